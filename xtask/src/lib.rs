@@ -8,3 +8,4 @@ pub mod shell;
 mod static_programs;
 pub mod test;
 pub mod toolchain;
+pub mod vm;

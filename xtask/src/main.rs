@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use xtask::shell::cargo;
+use xtask::vm::{self, Arch, Kernel};
 use xtask::{ebpf, install, setup, test};
 
 /// Commands of the other program, which defines their options.
@@ -46,6 +47,28 @@ enum Task {
     Test {
         /// Run only this test, test file or crate: `a_crash_is_repaired`, `dns`, `weave-ctl`, `weave_mesh::gob`
         name: Option<String>,
+        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the short group `smoke`
+        #[arg(long, value_delimiter = ',')]
+        kernel: Vec<Kernel>,
+        /// Architecture of the virtual machines
+        #[arg(long, requires = "kernel", default_value_t = Arch::HOST)]
+        arch: Arch,
+        /// Run the group `smoke`, and write the results into the table in docs/kernels.md
+        #[arg(long, requires = "kernel", conflicts_with = "name")]
+        table: bool,
+    },
+    /// Run a shell command in a virtual machine, or two commands in two connected machines
+    #[command(after_help = "Example:\n  cargo xtask vm --kernel 6.1 'uname -r' 'ping -c 3 172.30.0.1'")]
+    Vm {
+        /// Debian's kernel of this version
+        #[arg(long)]
+        kernel: Kernel,
+        /// Architecture of the machines
+        #[arg(long, default_value_t = Arch::HOST)]
+        arch: Arch,
+        /// Command of each machine. Two machines have the addresses 172.30.0.1 and 172.30.0.2
+        #[arg(required = true, num_args = 1..=2)]
+        commands: Vec<String>,
     },
     /// Build a release and install it
     Install {
@@ -62,7 +85,18 @@ fn main() -> ExitCode {
         Task::Setup { bench } => setup::run(setup::Detail::Full)
             .and_then(|()| if bench { setup::need(&setup::BENCH) } else { Ok(()) }),
         Task::BuildEbpf => ebpf::build().map(drop),
-        Task::Test { name } => return test::run(name.as_deref()),
+        Task::Test { name, kernel, .. } if kernel.is_empty() => return test::run(name.as_deref()),
+        Task::Test {
+            name,
+            kernel,
+            arch,
+            table,
+        } => return test::kernels::run(&kernel, arch, name.as_deref(), table),
+        Task::Vm {
+            kernel,
+            arch,
+            commands,
+        } => vm::run(kernel, arch, &commands),
         Task::Install { prefix } => install::run(&prefix),
         Task::InLab(words) => return in_lab(&words),
     };

@@ -19,7 +19,7 @@ pub enum Detail {
 }
 
 /// Programs that the lab always needs, and their Debian packages.
-const PROGRAMS: [(&str, &str); 11] = [
+pub const PROGRAMS: [(&str, &str); 11] = [
     ("ip", "iproute2"),
     ("ping", "iputils-ping"),
     ("iperf3", "iperf3"),

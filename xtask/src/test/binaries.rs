@@ -7,11 +7,16 @@ use std::rc::Rc;
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use crate::shell::{cargo, display, find, is_root, root};
+use super::cross::cargo_for;
+use crate::shell::{display, find, is_root, root};
+use crate::vm::{Arch, Machine, quote};
+
+/// Options that make a test binary list its tests.
+const LIST: [&str; 2] = ["--list", "--format=terse"];
 
 /// Test binary built by Cargo.
 #[derive(Debug)]
-struct Binary {
+pub struct Binary {
     /// Name of the crate or of the file in `tests/`, in Rust's spelling: `weave_dns`.
     name: String,
     program: PathBuf,
@@ -49,16 +54,17 @@ struct Target {
 /// Builds the test binaries selected by Cargo's `options` and lists their tests.
 pub fn tests(options: &[String]) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
-    for binary in build(options)? {
+    for binary in build(options, Arch::HOST)? {
         tests.extend(binary.tests()?);
     }
     Ok(tests)
 }
 
-fn build(options: &[String]) -> Result<Vec<Rc<Binary>>> {
-    let mut command = cargo();
+/// Builds the test binaries selected by Cargo's `options`.
+pub fn build(options: &[String], arch: Arch) -> Result<Vec<Rc<Binary>>> {
+    let mut command = cargo_for(arch, "test");
     command
-        .args(["test", "--no-run", "--quiet", "--locked"])
+        .args(["--no-run", "--quiet", "--locked"])
         .arg("--message-format=json-render-diagnostics")
         .args(options)
         .stderr(Stdio::inherit());
@@ -95,7 +101,7 @@ fn build(options: &[String]) -> Result<Vec<Rc<Binary>>> {
 impl Binary {
     fn tests(self: &Rc<Self>) -> Result<Vec<Test>> {
         let mut command = Command::new(&self.program);
-        command.args(["--list", "--format=terse"]);
+        command.args(LIST);
         let output = command.output().with_context(|| display(&command))?;
         ensure!(
             output.status.success(),
@@ -103,13 +109,30 @@ impl Binary {
             display(&command),
             output.status
         );
-        let text = String::from_utf8(output.stdout)?;
+        Ok(self.parse_list(&String::from_utf8(output.stdout)?))
+    }
+
+    /// Lists the tests in a virtual machine, as this host may be unable to run the binary.
+    pub fn tests_in(self: &Rc<Self>, machine: &mut Machine) -> Result<Vec<Test>> {
+        Ok(self.parse_list(&machine.output(&self.script(&LIST))?))
+    }
+
+    fn script(&self, options: &[&str]) -> String {
+        let [folder, program] = [&self.folder, &self.program].map(|path| quote(&path.to_string_lossy()));
+        let settings = std::env::vars().filter(|(name, _)| name.starts_with("WEAVE_LAB_"));
+        let settings: String = settings
+            .map(|(name, value)| format!("{name}={} ", quote(&value)))
+            .collect();
+        format!("cd {folder} && {settings}{program} {}", options.join(" "))
+    }
+
+    fn parse_list(self: &Rc<Self>, text: &str) -> Vec<Test> {
         let functions = text.lines().filter_map(|line| line.strip_suffix(": test"));
         let tests = functions.map(|function| Test {
             binary: Rc::clone(self),
             function: function.to_owned(),
         });
-        Ok(tests.collect())
+        tests.collect()
     }
 }
 
@@ -124,6 +147,15 @@ impl Test {
         self.binary.folder == root().join("tests")
     }
 
+    fn options(&self) -> [&str; 4] {
+        ["--exact", &self.function, "--nocapture", "--test-threads=1"]
+    }
+
+    /// Returns a shell command that runs only this test.
+    pub fn script(&self) -> String {
+        self.binary.script(&self.options())
+    }
+
     /// Returns a command that runs only this test, as root: namespaces and BPF require that.
     pub fn command(&self) -> Command {
         let mut command = if is_root() || find("sudo").is_none() {
@@ -133,9 +165,7 @@ impl Test {
             sudo.args(["--preserve-env", "--"]).arg(&self.binary.program);
             sudo
         };
-        command
-            .args(["--exact", &self.function, "--nocapture", "--test-threads=1"])
-            .current_dir(&self.binary.folder);
+        command.args(self.options()).current_dir(&self.binary.folder);
         command
     }
 }

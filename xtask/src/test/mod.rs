@@ -1,6 +1,8 @@
 //! `cargo xtask test`: runs all checks and tests, or a selection. `.ci/run` calls it.
 
 mod binaries;
+mod cross;
+pub mod kernels;
 mod runner;
 mod selection;
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
+use std::fmt;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -17,7 +18,7 @@ const PER_PROCESSOR: usize = 4;
 /// Parts of the names of tests that measure speed. They run one by one after all others.
 const SEQUENTIAL: [&str; 1] = ["sleeve::engine_tests::"];
 /// Time after which a test counts as hanging; all limits inside tests are shorter.
-const TIMEOUT: Duration = Duration::from_secs(45 * 60);
+pub const TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Time without a result after which the running tests are listed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 /// Duration from which on a passed test is listed.
@@ -30,6 +31,27 @@ pub enum Outcome {
     Failed,
     /// Reason for skipping the test.
     Skipped(String),
+}
+
+impl Outcome {
+    /// Returns the result of a test that has ended with this output.
+    pub fn of(success: bool, output: &str) -> Self {
+        match output.lines().find_map(reason_to_skip) {
+            _ if !success => Self::Failed,
+            Some(reason) => Self::Skipped(reason),
+            None => Self::Passed,
+        }
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Passed => f.write_str("ok"),
+            Self::Skipped(reason) => write!(f, "skipped: {reason}"),
+            Self::Failed => f.write_str("FAILED, with the output above"),
+        }
+    }
 }
 
 /// Finished test.
@@ -91,18 +113,11 @@ fn run_some(tests: Vec<Test>, at_once: usize, count: usize, done: &mut Vec<Done>
             let test = running.swap_remove(index);
             let time = test.start.elapsed();
             let (number, name, seconds) = (done.len() + 1, test.name, time.as_secs_f64());
-            let result = match &outcome {
-                Outcome::Passed if time < LISTED_FROM => None,
-                Outcome::Passed => Some("ok".to_owned()),
-                Outcome::Skipped(reason) => Some(format!("skipped: {reason}")),
-                Outcome::Failed => {
-                    let output = fs::read(&test.output)?;
-                    println!("\n{}", String::from_utf8_lossy(&output));
-                    Some("FAILED, with the output above".to_owned())
-                }
-            };
-            if let Some(result) = result {
-                println!("{number:>5}/{count} {seconds:>6.1} s  {name}  {result}");
+            if outcome == Outcome::Failed {
+                println!("\n{}", String::from_utf8_lossy(&fs::read(&test.output)?));
+            }
+            if outcome != Outcome::Passed || time >= LISTED_FROM {
+                println!("{number:>5}/{count} {seconds:>6.1} s  {name}  {outcome}");
                 last_output = Instant::now();
             }
             done.push(Done { name, outcome, time });
@@ -146,12 +161,11 @@ impl Running {
             }
             return Ok(None);
         };
-        if !status.success() {
-            return Ok(Some(Outcome::Failed));
-        }
         let output = fs::read(&self.output)?;
-        let reason = String::from_utf8_lossy(&output).lines().find_map(reason_to_skip);
-        Ok(Some(reason.map_or(Outcome::Passed, Outcome::Skipped)))
+        Ok(Some(Outcome::of(
+            status.success(),
+            &String::from_utf8_lossy(&output),
+        )))
     }
 }
 

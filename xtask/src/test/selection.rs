@@ -32,7 +32,7 @@ struct Target {
 
 /// Selected tests: all, or those that match a name.
 pub struct Selection {
-    /// `MODULE::FUNCTION`, or the beginning or end of that.
+    /// `MODULE::FUNCTION`, or the beginning or end of that; empty for all tests that use the kernel.
     name: String,
     /// Cargo options for the necessary builds, one list per binary.
     pub binaries: Vec<Vec<String>>,
@@ -41,6 +41,16 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Selects all end-to-end tests, and those of the BPF programs.
+    pub fn end_to_end() -> Self {
+        let options = |package| ["--package", package, "--test", "*"].map(str::to_owned).into();
+        Self {
+            name: String::new(),
+            binaries: vec![options("weave-overlay"), options("weave-tests")],
+            end_to_end: true,
+        }
+    }
+
     /// Looks up a name: a crate, a file in a directory `tests`, or a test.
     pub fn find(name: &str) -> Result<Self> {
         let mut command = cargo();
@@ -83,6 +93,10 @@ impl Selection {
     /// Returns true if the test is selected.
     pub fn has(&self, test: &Test) -> bool {
         let (test, name) = (test.name(), &self.name);
+        if name.is_empty() {
+            // The simulator does not depend on the kernel.
+            return !test.starts_with("sim");
+        }
         test == *name || test.starts_with(&format!("{name}::")) || test.ends_with(&format!("::{name}"))
     }
 }

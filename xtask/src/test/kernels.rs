@@ -1,0 +1,149 @@
+//! `cargo xtask test --kernel`: runs tests in a virtual machine, one after the other (docs/kernels.md).
+
+use std::fs;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+
+use super::binaries::{self, Test};
+use super::runner::{Done, Outcome, TIMEOUT};
+use super::selection::Selection;
+use super::{Results, cross};
+use crate::setup;
+use crate::shell::{heading, root};
+use crate::vm::{Arch, Guest, Kernel, Machine};
+
+/// Name of the group of tests that `.ci/run` runs.
+const SMOKE: &str = "smoke";
+/// Members of that group.
+const SMOKE_TESTS: &[&str] = &["bpf_programs"];
+/// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
+const FEATURE: &str = "FEATURE ";
+/// Document with the table of kernels.
+const TABLE: &str = "docs/kernels.md";
+
+/// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. `table`: the results replace the rows of
+/// these kernels in the table.
+pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> ExitCode {
+    let start = Instant::now();
+    let mut results = Results::default();
+    let name = if table { Some(SMOKE) } else { name };
+    for kernel in kernels {
+        let label = format!("{kernel} {arch}");
+        heading(&format!("Linux {label}"));
+        let mut run = Run {
+            label,
+            done: Vec::new(),
+            features: Vec::new(),
+        };
+        let ended = run.tests(*kernel, arch, name);
+        if let Err(error) = ended.and_then(|()| if table { run.write_row() } else { Ok(()) }) {
+            results.check(&format!("Linux {}", run.label), || Err(error));
+        }
+        results.0.extend(run.done);
+    }
+    results.tell(start.elapsed())
+}
+
+/// Results on one kernel.
+struct Run {
+    /// Kernel and architecture, as on the command line.
+    label: String,
+    done: Vec<Done>,
+    /// Cells of the kernel's row in the table, with the heading of each.
+    features: Vec<(String, String)>,
+}
+
+impl Run {
+    fn tests(&mut self, kernel: Kernel, arch: Arch, name: Option<&str>) -> Result<()> {
+        let selections = match name {
+            None => vec![Selection::end_to_end()],
+            Some(SMOKE) => SMOKE_TESTS
+                .iter()
+                .copied()
+                .map(Selection::find)
+                .collect::<Result<_>>()?,
+            Some(name) => vec![Selection::find(name)?],
+        };
+        setup::run(setup::Detail::Changes)?;
+        if name.is_none() {
+            setup::for_tests();
+        }
+        let guest = Guest::prepare(kernel, arch)?;
+        self.features.push(("release".to_owned(), guest.release.clone()));
+        cross::programs(arch)?;
+        // Everything is built first, because a machine does not notice when files of the host change.
+        let mut built = Vec::new();
+        for selection in &selections {
+            for options in &selection.binaries {
+                let binaries = binaries::build(options, arch)?;
+                built.extend(binaries.into_iter().map(|binary| (selection, binary)));
+            }
+        }
+        let mut machine = Machine::boot(&guest)?;
+        let mut tests = Vec::new();
+        for (selection, binary) in built {
+            let all = binary.tests_in(&mut machine)?;
+            tests.extend(all.into_iter().filter(|test| selection.has(test)));
+        }
+        ensure!(
+            !tests.is_empty(),
+            "no test is called {}",
+            name.unwrap_or_default()
+        );
+        for (number, test) in (1..).zip(&tests) {
+            println!("{number:>5}/{} {}", tests.len(), test.name());
+            self.test(&mut machine, test)?;
+        }
+        Ok(())
+    }
+
+    fn test(&mut self, machine: &mut Machine, test: &Test) -> Result<()> {
+        let (start, mut output) = (Instant::now(), String::new());
+        let code = machine.stream(&test.script(), TIMEOUT, |line| output.extend([line, "\n"]));
+        let outcome = Outcome::of(matches!(code, Ok(0)), &output);
+        if outcome == Outcome::Failed {
+            println!("\n{output}");
+        }
+        let features = output
+            .lines()
+            .filter_map(|line| line.split_once(FEATURE)?.1.split_once(": "));
+        for (name, value) in features {
+            println!("{:8}{name}: {value}", "");
+            self.features.push((name.to_owned(), value.to_owned()));
+        }
+        let (name, time) = (format!("{}: {}", self.label, test.name()), start.elapsed());
+        println!("{:8}{outcome}, after {:.1} s", "", time.as_secs_f64());
+        self.done.push(Done { name, outcome, time });
+        code.map(drop)
+    }
+
+    /// Replaces the kernel's row in the table, or adds it. The table's headings select the features.
+    fn write_row(&mut self) -> Result<()> {
+        let passed = self.done.iter().filter(|done| done.outcome == Outcome::Passed);
+        let summary = format!("{} of {} passed", passed.count(), self.done.len());
+        self.features.push(("smoke group".to_owned(), summary));
+        self.features.push(("kernel".to_owned(), self.label.clone()));
+        let text = fs::read_to_string(root().join(TABLE))?;
+        let mut lines: Vec<&str> = text.lines().collect();
+        let top = lines.iter().position(|line| line.starts_with("| kernel |"));
+        let top = top.with_context(|| format!("{TABLE} has no table of kernels"))?;
+        let cell = |heading: &str| {
+            let feature = self.features.iter().find(|(name, _)| name == heading.trim());
+            feature.map_or("?", |(_, value)| value)
+        };
+        let cells: Vec<&str> = lines[top].trim_matches('|').split('|').map(cell).collect();
+        let (row, own) = (
+            format!("| {} |", cells.join(" | ")),
+            format!("| {} |", self.label),
+        );
+        let before = lines[top..]
+            .iter()
+            .take_while(|line| line.starts_with('|') && !line.starts_with(&own));
+        let at = top + before.count();
+        lines.retain(|line| !line.starts_with(&own));
+        lines.insert(at, &row);
+        Ok(fs::write(root().join(TABLE), lines.join("\n") + "\n")?)
+    }
+}

@@ -1,0 +1,167 @@
+//! Downloads and unpacks Debian packages of any release and architecture, without installing them. apt uses package
+//! lists of its own for that, and checks signatures as usual.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use super::Arch;
+use crate::shell::{ask, display, run};
+
+/// Environment variable with the address of a Debian mirror, for machines whose apt knows none.
+const MIRROR_VARIABLE: &str = "DEBIAN_MIRROR";
+/// Keys with which Debian signs its package lists.
+pub const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+
+/// Package lists and downloads in a temporary folder, which is removed with this value.
+pub struct Archive {
+    folder: PathBuf,
+    arch: Arch,
+}
+
+impl Archive {
+    /// Downloads the package lists of `suites`, such as `bookworm-security`, into a new folder below `parent`.
+    pub fn open(parent: &Path, arch: Arch, suites: &[&str]) -> Result<Self> {
+        let folder = parent.join("apt");
+        for part in ["lists/partial", "archives/partial"] {
+            fs::create_dir_all(folder.join(part))?;
+        }
+        let mut sources = String::new();
+        for suite in suites {
+            // The lists of old releases are no longer renewed.
+            let options = format!("[signed-by={KEYRING} check-valid-until=no]");
+            sources += &format!("deb {options} {} {suite} main\n", mirror(suite)?);
+        }
+        fs::write(folder.join("sources.list"), sources)?;
+        fs::write(folder.join("status"), "")?;
+        let archive = Self { folder, arch };
+        // One suite is enough. If all are missing, the search for a package fails.
+        archive.apt("apt-get").args(["update", "-qq"]).status()?;
+        Ok(archive)
+    }
+
+    fn apt(&self, program: &str) -> Command {
+        let (folder, arch) = (self.folder.display(), self.arch);
+        let mut command = Command::new(program);
+        for option in [
+            format!("Dir::State::lists={folder}/lists"),
+            format!("Dir::Cache={folder}"),
+            format!("Dir::Cache::pkgcache={folder}/packages.bin"),
+            format!("Dir::Etc::sourcelist={folder}/sources.list"),
+            format!("APT::Architecture={arch}"),
+            format!("APT::Architectures={arch}"),
+            "Dir::Etc::sourceparts=-".to_owned(),
+            "Acquire::Retries=5".to_owned(),
+            "Acquire::Languages=none".to_owned(),
+            "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
+            "APT::Sandbox::User=root".to_owned(),
+            "Debug::NoLocking=true".to_owned(),
+            format!("Dir::State::status={folder}/status"),
+        ] {
+            command.arg("-o").arg(option);
+        }
+        command.current_dir(self.folder.join("archives"));
+        command
+    }
+
+    /// Returns the names of `package` and of all packages that it depends on, also indirectly.
+    pub fn dependencies(&self, package: &str) -> Result<Vec<String>> {
+        let mut command = self.apt("apt-cache");
+        command.args(["depends", "--recurse", "--important", package]);
+        let output = command.stderr(Stdio::inherit()).output()?;
+        ensure!(
+            output.status.success(),
+            "the mirror has no {package}; name another mirror in {MIRROR_VARIABLE}"
+        );
+        let text = String::from_utf8(output.stdout)?;
+        let names = text
+            .lines()
+            .filter(|line| line.starts_with(char::is_alphanumeric));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Downloads exactly these packages.
+    pub fn download(&self, packages: &[String]) -> Result<()> {
+        run(self.apt("apt-get").args(["download", "-qq"]).args(packages))
+    }
+
+    /// Downloads packages with their dependencies. Those that this host has installed are left out if `for_host`.
+    pub fn download_with_dependencies(&self, packages: &[&str], for_host: bool) -> Result<()> {
+        if for_host {
+            fs::copy("/var/lib/dpkg/status", self.folder.join("status"))?;
+        }
+        let options = ["install", "-qq", "--download-only", "--no-install-recommends"];
+        run(self.apt("apt-get").args(options).args(packages))
+    }
+
+    /// Unpacks all downloaded packages, without the files that match one of tar's patterns in `excluded`.
+    pub fn unpack(self, into: &Path, excluded: &[&str]) -> Result<()> {
+        // Debian has merged these folders into /usr, and packages use both names.
+        for name in ["bin", "sbin", "lib"] {
+            fs::create_dir_all(into.join("usr").join(name))?;
+            std::os::unix::fs::symlink(Path::new("usr").join(name), into.join(name))?;
+        }
+        for entry in fs::read_dir(self.folder.join("archives"))? {
+            let file = entry?.path();
+            if file.extension().is_none_or(|extension| extension != "deb") {
+                continue;
+            }
+            let mut command = Command::new("dpkg-deb");
+            command.arg("--fsys-tarfile").arg(&file).stdout(Stdio::piped());
+            let mut dpkg = command.spawn()?;
+            let mut tar = Command::new("tar");
+            tar.args(["-x", "--keep-directory-symlink", "-C"]).arg(into);
+            tar.args(excluded.iter().map(|pattern| format!("--exclude={pattern}")));
+            run(tar.stdin(dpkg.stdout.take().context("dpkg-deb has no output")?))?;
+            ensure!(dpkg.wait()?.success(), "`{}` failed", display(&command));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Archive {
+    fn drop(&mut self) {
+        let _only_disk_space = fs::remove_dir_all(&self.folder);
+    }
+}
+
+/// Returns the code name of this host's release, such as `bookworm`; `None` if it does not run Debian.
+pub fn host_release() -> Option<String> {
+    let text = fs::read_to_string("/etc/os-release").ok()?;
+    let name = text
+        .lines()
+        .find_map(|line| line.strip_prefix("VERSION_CODENAME="))?;
+    text.lines()
+        .any(|line| line == "ID=debian")
+        .then(|| name.to_owned())
+}
+
+/// Returns the address of the mirror that has `suite`.
+fn mirror(suite: &str) -> Result<String> {
+    let security = if suite.ends_with("-security") {
+        "-security"
+    } else {
+        ""
+    };
+    let beside = |main: String| format!("{}{security}", main.trim_end_matches('/'));
+    if let Ok(main) = std::env::var(MIRROR_VARIABLE) {
+        return Ok(beside(main));
+    }
+    let format = "$(RELEASE) $(COMPONENT) $(REPO_URI)";
+    let sources = ask(
+        "apt-get",
+        &["indextargets", "--no-release-info", "--format", format],
+    );
+    let configured = |suffix: &str| {
+        let start = format!("{}{suffix} main ", host_release()?);
+        let mut lines = sources.as_ref()?.lines();
+        lines.find_map(|line| line.strip_prefix(&start).map(str::to_owned))
+    };
+    // Repositories of other vendors use the release's name as well, but have no suite for updates.
+    let main = || configured("-updates").or_else(|| configured("")).map(beside);
+    let own = configured(security).filter(|_| !security.is_empty());
+    own.or_else(main)
+        .with_context(|| format!("apt knows no Debian mirror on this machine; name one in {MIRROR_VARIABLE}"))
+}
