@@ -26,6 +26,7 @@ use super::{Context, Failure, Outcome, need_root, note, out};
     It uses WeaveDNS as nameserver if it was started with 'docker run $(weave dns-args)' or attached --with-dns.\n\
     A Docker container is attached again automatically when it restarts.\n\n\
     Examples:\n  weave attach web\n  weave attach net:10.2.0.0/16 10.3.0.1/24 web\n  weave attach netns:blue\n  \
+    weave attach --namespace shop --label app=db netns:db\n  \
     weave attach --rewrite-hosts --add-host db:10.0.0.7 web"
 )]
 pub(crate) struct AttachArgs {
@@ -47,6 +48,8 @@ pub(crate) struct AttachArgs {
     /// With --rewrite-hosts: add this line to the hosts file; may be repeated
     #[arg(long, value_name = "NAME:ADDR")]
     add_host: Vec<StaticHost>,
+    #[command(flatten)]
+    labels: super::policy::LabelArgs,
 }
 
 /// Remove addresses from a container, and with the last one its interface; print them
@@ -76,6 +79,7 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
         return Err(NetError::HostNamespace.into());
     }
     let hosts = hosts(&container, &args)?;
+    args.labels.of(&container)?;
     let allocated: Vec<bool> = wanted.iter().map(|w| matches!(w, AddressArg::Net(_))).collect();
     let addrs = owner(context, &container)
         .attaching()
@@ -96,7 +100,13 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
             !args.no_multicast_route,
         )
     };
-    weave_net::attach::attach(&nl, &request).await?;
+    let admit = async |port: weave_net::link::Link| {
+        args.labels
+            .admit(context, &container, port.name)
+            .await
+            .map_err(|failure| failure.text)
+    };
+    weave_net::attach::attach_admitted(&nl, &request, admit).await?;
     if !args.without_dns {
         let names = Names::of(context, &container);
         if let Some(name) = fqdn(&container) {

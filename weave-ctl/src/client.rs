@@ -119,17 +119,36 @@ impl Client {
         form: &[(&str, &str)],
         accept: Option<&'static str>,
     ) -> Result<Reply, AskError> {
+        let body = (!form.is_empty()).then(|| (Bytes::from(form_body(form)), FORM));
+        self.ask_patiently(method, path, body, accept).await
+    }
+
+    /// Sends a POST request with a JSON body, and waits for a starting daemon likewise.
+    pub async fn ask_json(&self, path: &str, body: &impl serde::Serialize) -> Result<Reply, AskError> {
+        let body = (
+            serde_json::to_vec(body).unwrap_or_default().into(),
+            "application/json",
+        );
+        self.ask_patiently("POST", path, Some(body), None).await
+    }
+
+    async fn ask_patiently(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<(Bytes, &'static str)>,
+        accept: Option<&'static str>,
+    ) -> Result<Reply, AskError> {
         let begun = Instant::now();
         loop {
-            let body = (!form.is_empty()).then(|| (Bytes::from(form_body(form)), FORM));
-            let answer = self.ask_once(method, path, body, accept).await;
+            let answer = self.ask_once(method, path, body.clone(), accept).await;
             if !self.waits || !is_starting(&answer) || begun.elapsed() > START_TIME {
                 return answer;
             }
             match self.other_address() {
                 Some(there) if self.follows && !there.is_empty() => {
                     let there = Self::new(&there, &self.run_dir);
-                    return Box::pin(there.ask_accepting(method, path, form, accept)).await;
+                    return Box::pin(there.ask_patiently(method, path, body, accept)).await;
                 }
                 Some(_) => return answer,
                 None => {}

@@ -20,6 +20,7 @@ mod names;
 mod owner;
 mod password;
 mod plugin_v2;
+mod policy;
 mod proxy_env;
 mod ps;
 mod query;
@@ -90,6 +91,7 @@ enum Command {
     Launch(Box<launch::LaunchArgs>),
     Man(generated::ManArgs),
     Password(password::PasswordArgs),
+    Policy(policy::PolicyArgs),
     Prime(targets::PrimeArgs),
     Ps(ps::PsArgs),
     Report(query::ReportArgs),
@@ -269,6 +271,7 @@ fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
         Command::Connect(options) => block_on(targets::connect(options, context)),
         Command::Forget(options) => block_on(targets::forget(options, context)),
         Command::Password(args) => block_on(password::password(args, context)),
+        Command::Policy(args) => block_on(policy::policy(args, context)),
         Command::Prime(_) => block_on(targets::prime(context)),
         Command::Rmpeer(options) => block_on(targets::rmpeer(options, context)),
         Command::Attach(options) => block_on(attach::attach(options, context)),

@@ -84,6 +84,9 @@ async fn remove_all(paths: &Paths, bridge: &str) {
 pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     for link in nl.links().await? {
         attach::remove_filter(&link.name);
+        if bridge::is_port(&link.name) {
+            weave_overlay::policy::remove_filters(&link.name);
+        }
     }
     let rules = expose::clear(nl.ns()).await;
     let others = firewall::clear(nl.ns(), bridge).await;

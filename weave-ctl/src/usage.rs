@@ -23,7 +23,8 @@ weave launch        [--password <pass> | --password-file <file>]
                       [--dns-ttl <seconds>] [--dns-fallback-timeout <duration>]
                       [--resolv-conf <file>] [--docker-bridge <name>]
                       [--no-masq-local] [--xdp auto|native|generic|off]
-                      [--no-spoof-check]
+                      [--no-spoof-check] [--policy-dir <path>]
+                      [--allow-mcast=<bool>]
                       [--http-addr <endpoint>] [--status-addr <endpoint>]
                       [--metrics-addr <endpoint>] [--log-level <level>]
                       [--weave-bridge <name>] [--docker-api <endpoint>]
@@ -58,12 +59,17 @@ weave run           [--without-dns | --with-dns] [--rewrite-hosts]
 
 weave attach        [<addr> ...] [--without-dns | --with-dns]
                       [--rewrite-hosts]
+                      [--namespace <name>] [--label <key>=<value> ...]
                       [--add-host <name>:<address> ...]
                       [--no-multicast-route] <container>
       detach        [<addr> ...] <container>
 
 weave expose        [<addr> ...] [--without-masquerade] [-h <fqdn>]
       hide          [<addr> ...]
+
+weave policy        apply [--audit] -f <file> | list | show <container> |
+                      delete [<namespace>/]<name> ... | delete -f <file> |
+                      check <container> <container>:<port>[/udp] | watch
 
 weave cni           install | uninstall [--conf-dir <path>]
                       [--bin-dir <path>]

@@ -3,6 +3,8 @@
 //!
 //! ```text
 //! container's veth  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
+//! container's veth  --ingress--> weave_pod_out     network policy, for frames that weave_port has not judged
+//! container's veth  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others, heartbeats
 //! VXLAN device      --ingress--> weave_vxlan_in    frames that the host's stack has decapsulated: floods, ARP
 //! VXLAN device      --egress---> weave_vxlan_out   frames that the bridge floods or sends to the overlay
@@ -26,6 +28,7 @@ mod log;
 mod maps;
 mod outer;
 mod packet;
+mod policy;
 mod port;
 mod relay;
 mod resolve;
@@ -39,11 +42,24 @@ mod xdp;
 
 use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
+use weave_common::policy::Direction;
 
 /// Ingress of a container's host-side veth.
 #[classifier]
 pub fn weave_port(ctx: TcContext) -> i32 {
     port::ingress(&ctx)
+}
+
+/// Ingress of a container's host-side veth, while network policies exist.
+#[classifier]
+pub fn weave_pod_out(ctx: TcContext) -> i32 {
+    policy::filter(&ctx, Direction::Egress)
+}
+
+/// Egress of a container's host-side veth, while network policies exist.
+#[classifier]
+pub fn weave_pod_in(ctx: TcContext) -> i32 {
+    policy::filter(&ctx, Direction::Ingress)
 }
 
 /// Ingress of an underlay device.

@@ -7,6 +7,9 @@ use aya_ebpf::helpers::generated::{
 use aya_ebpf::programs::TcContext;
 use network_types::eth::{EthHdr, EtherType};
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
+use weave_common::policy::Direction;
+
+use crate::policy;
 
 /// Length of an Ethernet header, in bytes.
 pub const ETH_LEN: usize = EthHdr::LEN;
@@ -226,9 +229,13 @@ pub fn store<T>(ctx: &TcContext, value: &T) -> bool {
     }
 }
 
-/// Sends the frame into the container behind a host-side veth, without the host's network stack.
+/// Sends the frame into the container behind a host-side veth, without the host's network stack. This skips the port's
+/// filters, so network policy is applied here.
 #[inline(always)]
 pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
+    if !policy::allows(ctx, ifindex, Direction::Ingress) {
+        return DROP;
+    }
     // SAFETY: plain helper calls. The container's stack would drop a frame for another MAC address than that of the
     // veth, unless its type is PACKET_HOST (0).
     unsafe {

@@ -2,11 +2,12 @@
 
 use aya_ebpf::programs::TcContext;
 use weave_common::MacEntry;
+use weave_common::policy::Direction;
 
 use crate::departure::{Origin, to_peer};
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, OK, eth, ifindex, is_group, redirect, redirect_peer};
-use crate::{answer, learn, resolve, spoof};
+use crate::{answer, learn, policy, resolve, spoof};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -20,6 +21,9 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     if let Some(source) = source(port)
         && !spoof::is_genuine(ctx, &eth, source)
     {
+        return DROP;
+    }
+    if !policy::allows(ctx, port, Direction::Egress) {
         return DROP;
     }
     learn::local(config, eth.src_addr, port);

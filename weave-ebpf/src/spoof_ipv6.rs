@@ -20,13 +20,13 @@ const MIN_HEADER: usize = 8;
 /// Number of options in a message of neighbour discovery. Ordinary ones have at most two.
 const MAX_OPTIONS: usize = 4;
 
-const HOP_BY_HOP: u8 = IpProto::HopOpt as u8;
+pub const HOP_BY_HOP: u8 = IpProto::HopOpt as u8;
 const TCP: u8 = IpProto::Tcp as u8;
 const UDP: u8 = IpProto::Udp as u8;
-const ROUTING: u8 = IpProto::Ipv6Route as u8;
-const FRAGMENT: u8 = IpProto::Ipv6Frag as u8;
+pub const ROUTING: u8 = IpProto::Ipv6Route as u8;
+pub const FRAGMENT: u8 = IpProto::Ipv6Frag as u8;
 const ICMPV6: u8 = IpProto::Ipv6Icmp as u8;
-const DESTINATION: u8 = IpProto::Ipv6Opts as u8;
+pub const DESTINATION: u8 = IpProto::Ipv6Opts as u8;
 
 // Types of ICMPv6 messages: multicast listener discovery (RFC 2710, RFC 3810) and neighbour discovery.
 const LISTENER_REPORT: u8 = 131;

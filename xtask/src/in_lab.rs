@@ -82,6 +82,8 @@ enum Task {
 enum BenchInstead {
     /// Measure the control plane: allocations, joining, gossip, memory; table and target/bench-control.json
     Control(bench::control::Arguments),
+    /// Measure network policy with 1 to 10,000 rules, beside nftables
+    Policy(bench::policy::Arguments),
     /// Measure scrapes of the metrics of a peer with many neighbours and DNS names
     Metrics(bench::metrics::Arguments),
     /// Measure the start of containers with and without the proxy, and of many at once
@@ -105,6 +107,10 @@ fn main() -> ExitCode {
             instead: Some(BenchInstead::Metrics(arguments)),
             ..
         } => bench::metrics::run(&arguments),
+        Task::Bench {
+            instead: Some(BenchInstead::Policy(arguments)),
+            ..
+        } => bench::policy::run(&arguments),
         Task::Bench {
             instead: Some(BenchInstead::Dns(arguments)),
             ..

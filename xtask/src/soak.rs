@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Result, anyhow, ensure};
 use weave_tests::chaos::Chaos;
 use weave_tests::hostile::Hostile;
-use weave_tests::lab::Plan;
-use weave_tests::sim;
+use weave_tests::lab::{Options, Plan};
 use weave_tests::soak::Soak;
+use weave_tests::{policy, sim};
 
 use crate::released::is_released_and_root;
 use crate::shell::{heading, target};
@@ -41,6 +41,8 @@ enum Part {
     Chaos,
     /// Simulated clusters, one seed after another
     Sim,
+    /// Network policy: a million connections, and a thousand containers that send as they start
+    Policy,
 }
 
 /// Runs the parts one after another, even if one has failed.
@@ -68,6 +70,19 @@ pub fn run(args: &Args) -> Result<()> {
     }
     if wanted(Part::Chaos) {
         chaos(args)?;
+    }
+    if wanted(Part::Policy) {
+        let plan = || Plan::mesh(2).binary(target().join("release/weave-ctl"));
+        heading("A million connections under network policy, with a table of 16 flows");
+        policy::many_connections(
+            &plan()
+                .options(Options::new().env("WEAVE_POLICY_FLOWS", "16"))
+                .build("soak-flows")?,
+            1_000_000,
+        )?;
+        heading("A thousand containers that send as they start");
+        policy::many_starts(&plan().build("soak-starts")?, 1000)?;
+        println!("No forbidden packet has passed, and no allowed one was lost.");
     }
     if wanted(Part::Sim) {
         heading(&format!("Simulated clusters for {minutes} minutes"));

@@ -8,6 +8,7 @@ use weave_dns::names::Filter;
 use weave_docker::attachment::Attachment;
 use weave_ipam::adopt::Adopted;
 use weave_mesh::crypto::Password;
+use weave_policy::request as policy;
 use weave_report::Report;
 use weave_types::address::{Address, Cidr, IpNetwork};
 
@@ -167,6 +168,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
         call: Vec<u8>,
         process: Option<u32>,
     ) -> impl Future<Output = Result<String, String>> + Send;
+    /// `POST /policy`: executes a request about network policy (control.md 6.5).
+    fn policy(
+        &self,
+        request: policy::Request,
+    ) -> impl Future<Output = Result<policy::Reply, BackendError>> + Send;
     /// Returns the data for `/status*`, `/report` and `/metrics`.
     fn report(&self, detail: Detail) -> impl Future<Output = Result<Report, BackendError>> + Send;
     /// True once `/status` may answer with status 200.

@@ -12,6 +12,7 @@ use weave_dns::names::Filter;
 use weave_docker::attachment::{AttachedAddress, Attachment};
 use weave_ipam::adopt::Adopted;
 use weave_mesh::crypto::Password;
+use weave_policy::request as policy;
 use weave_report::Report;
 use weave_types::address::{Address, Cidr, IpNetwork};
 
@@ -348,6 +349,11 @@ impl Backend for Double {
         let text = String::from_utf8(call).unwrap();
         self.call(format!("plugin {text}"));
         if text == "bad" { Err(text) } else { Ok(text) }
+    }
+
+    async fn policy(&self, request: policy::Request) -> Result<policy::Reply, BackendError> {
+        self.call(format!("policy {request:?}"));
+        Ok(policy::Reply::default())
     }
 
     async fn report(&self, _: Detail) -> Result<Report, BackendError> {

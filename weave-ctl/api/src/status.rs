@@ -133,6 +133,10 @@ fn summary(report: &Report) -> String {
             line(&mut out, "DriverName", &plugin.driver_name);
         }
     }
+    if let Some(policy) = &report.policy {
+        out.push('\n');
+        policy_service(&mut out, policy);
+    }
     if let Some(fastdp) = &report.fast_datapath {
         out.push('\n');
         fast_datapath(&mut out, fastdp);
@@ -225,6 +229,25 @@ fn drops_line(out: &mut String, drops: &[(&str, u64)]) {
         "Drops",
         &with_reason(&total.to_string(), &reasons.join(", ")),
     );
+}
+
+fn policy_service(out: &mut String, policy: &weave_report::policy::Policy) {
+    line(out, "Service", "policy");
+    let failure = policy.trouble.as_ref().map(|why| format!("NOT ENFORCED: {why}"));
+    line(out, "Status", failure.as_deref().unwrap_or("ready"));
+    line(
+        out,
+        "Documents",
+        &format!("{} ({} audit only)", policy.documents, policy.audited),
+    );
+    line(
+        out,
+        "Restricted",
+        &format!("{} of this host's containers", policy.usage.restricted),
+    );
+    for problem in &policy.problems {
+        line(out, "Problem", problem);
+    }
 }
 
 fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection]) {

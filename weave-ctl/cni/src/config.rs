@@ -32,6 +32,22 @@ pub struct Config {
     pub valid_attachments: Option<Vec<ValidAttachment>>,
 }
 
+impl Config {
+    /// Returns the labels in `args.cni.labels` (CNI's CONVENTIONS.md), for network policy.
+    #[must_use]
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        let labels = self
+            .args
+            .iter()
+            .flat_map(|args| &args.cni)
+            .flat_map(|cni| &cni.labels)
+            .flatten();
+        labels
+            .map(|label| (label.key.clone(), label.value.clone()))
+            .collect()
+    }
+}
+
 /// Settings of address allocation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Ipam {
@@ -69,7 +85,14 @@ pub(crate) struct Args {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+struct Label {
+    key: String,
+    value: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct CniArgs {
+    labels: Option<Vec<Label>>,
     pub(crate) ips: Option<Vec<String>>,
     pub(crate) mac: Option<String>,
 }

@@ -121,6 +121,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         only_address: false,
         addresses: addresses.map(chosen).collect(),
         mac: input.network_options.static_mac,
+        pod: Default::default(),
         version: Version::V1_1_0,
         config: Config {
             ipam: Some(ipam),

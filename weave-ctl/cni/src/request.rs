@@ -43,6 +43,8 @@ pub struct Request {
     pub addresses: Vec<ChosenAddress>,
     /// Ethernet address chosen by the user.
     pub mac: Option<String>,
+    /// Namespace, name and UID of the pod; each is empty if the runtime does not give it.
+    pub pod: [String; 3],
     pub version: Version,
     pub config: Config,
 }
@@ -89,6 +91,8 @@ impl Request {
             only_address: call.variable("WEAVE_PROGRAM").ends_with("weave-ipam"),
             addresses: chosen_addresses(&config, args)?,
             mac: chosen_mac(&config, args),
+            pod: ["K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_UID"]
+                .map(|name| argument(args, name).unwrap_or_default().to_owned()),
             version,
             config,
         })

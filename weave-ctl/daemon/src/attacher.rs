@@ -19,7 +19,7 @@ use weave_docker::hosts::Hosts;
 use weave_docker::proxy::rules::{self, AddressRequest, WeaveCidr};
 use weave_docker::resolver::{self, WeaveDns};
 use weave_docker::{ContainerState, DockerContainer, process};
-use weave_net::attach::{self, AttachRequest};
+use weave_net::attach::AttachRequest;
 use weave_net::container::Container;
 use weave_net::{NetError, Netlink, ipv6, ps};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
@@ -27,6 +27,7 @@ use weave_types::address::{Cidr, IpNetwork, ipv4};
 use super::attachments::Attachments;
 use super::event::{Event, Events};
 use super::handle::Handle;
+use super::policy::{self, Description};
 
 /// Maximum number of containers processed at the same time.
 const MAX_CONCURRENT: usize = 16;
@@ -396,7 +397,12 @@ impl Attacher {
             bridge,
             either(options.multicast_route, |recorded| recorded.multicast_route),
         );
-        attach::attach(nl, &request).await.map_err(|e| e.to_string())?;
+        let description = docker
+            .as_ref()
+            .map_or(Ok(Description::Unknown), Description::of_docker)?;
+        policy::attach(nl, &self.context.events, &request, description)
+            .await
+            .map_err(|e| e.to_string())?;
         let Some(dns) = self.context.handle.dns() else {
             return Ok(());
         };

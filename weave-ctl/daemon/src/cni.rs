@@ -16,11 +16,12 @@ use weave_cni::request::{ChosenAddress, Command, Request};
 use weave_cni::routes;
 use weave_cni::version::Version;
 use weave_ipam::operations::{EXPOSE, IpamError};
-use weave_net::attach::{self, AttachRequest, PodInterface};
+use weave_net::attach::{AttachRequest, PodInterface};
 use weave_net::{NetError, Netlink, Netns, ipv6, mac_text, parse_mac, pod};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::handle::Handle;
+use super::policy::{self, Description};
 use crate::options::LaunchOptions;
 
 /// Time limit for the allocation of an address, which waits until the address range is divided.
@@ -37,6 +38,8 @@ pub(crate) struct Cni {
     nl: Netlink,
     deleter: pod::Deleter,
     bridge: String,
+    /// Whether the labels of pods come from the API server.
+    is_kubernetes: bool,
     /// Folder with saved requests.
     pending: PathBuf,
     /// Set once the saved requests are executed.
@@ -51,6 +54,7 @@ impl Cni {
             deleter: pod::Deleter::new(nl.clone()),
             nl,
             bridge: options.bridge.clone(),
+            is_kubernetes: options.policy.kubernetes,
             pending: options.paths.saved_requests(),
             caught_up: OnceCell::new(),
             exposing: Mutex::default(),
@@ -331,7 +335,10 @@ impl Handle {
                 multicast_filter: plan.has_own_subnet,
             }),
         };
-        let attached = attach::attach(&self.cni.nl, &wanted).await.map_err(other)?;
+        let description = Description::of_cni(request, self.cni.is_kubernetes).map_err(other)?;
+        let attached = policy::attach(&self.cni.nl, &self.events, &wanted, description)
+            .await
+            .map_err(other)?;
         Ok(Interface {
             host_end: pod::host_end(&request.attachment.port_id()),
             name: ifname.clone(),

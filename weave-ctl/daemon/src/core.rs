@@ -25,6 +25,7 @@ use weave_net::watch::Watcher;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::fastdp::maps;
 use weave_overlay::forwarding::Forwarding;
+use weave_policy::gossip::{self as policy, PolicyChannel};
 use weave_types::Now;
 
 use super::attachments::Attachments;
@@ -37,6 +38,7 @@ use super::mtu::Mtu;
 use super::neighbours::Neighbours;
 use super::overlays::Overlays;
 use super::periodic::Deadlines;
+use super::policy::PolicyState;
 use super::state::{Calls, Containers, Dns, ForwardingState, Host, LocalPeer, Storage, Transport};
 use crate::options::LaunchOptions;
 use crate::store::Store;
@@ -52,6 +54,8 @@ pub(crate) struct GossipChannels {
     pub(crate) takeovers: TakeoverChannel,
     /// WeaveDNS names; `None` if disabled.
     pub(crate) names: Option<Names>,
+    /// Network policies, and the labels of containers.
+    pub(crate) policy: PolicyChannel,
 }
 
 impl Channels for GossipChannels {
@@ -60,13 +64,16 @@ impl Channels for GossipChannels {
             .ipam
             .iter()
             .flat_map(|_| [CHANNEL, takeover_channel::CHANNEL]);
-        ipam.chain(self.names.iter().map(|_| names::CHANNEL)).collect()
+        ipam.chain(self.names.iter().map(|_| names::CHANNEL))
+            .chain([policy::CHANNEL])
+            .collect()
     }
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
         match (name, &mut self.ipam, &mut self.names) {
             (CHANNEL, Some(ipam), _) => Some(ipam),
             (takeover_channel::CHANNEL, Some(_), _) => Some(&mut self.takeovers),
             (names::CHANNEL, _, Some(names)) => Some(names),
+            (policy::CHANNEL, ..) => Some(&mut self.policy),
             _ => None,
         }
     }
@@ -115,6 +122,7 @@ pub(crate) struct Daemon {
     /// Outputs of the mesh that have not been processed yet.
     pub(super) outputs: VecDeque<Output>,
     pub(super) dns: Dns,
+    pub(super) policy: PolicyState,
     pub(super) storage: Storage,
     pub(super) containers: Containers,
     pub(super) overlays: Overlays,
@@ -185,6 +193,7 @@ impl Daemon {
             parts.options.host,
         );
         Ok(Self {
+            policy: PolicyState::restore(&parts.options, &parts.store)?,
             options: parts.options,
             encryption: parts.encryption,
             local: parts.local,
@@ -346,6 +355,7 @@ impl Daemon {
         for message in messages {
             if let TakeoverMessage::Left { peer } = message {
                 self.mesh.has_left(&peer.to_string());
+                self.forget_containers_of(*peer);
             }
         }
     }
@@ -429,6 +439,7 @@ impl Daemon {
 
     fn on_container(&mut self, event: ContainerEvent) {
         self.update_container_names(&event);
+        self.policy.discover_soon();
         self.containers.vanished.docker_tells |= matches!(event, ContainerEvent::Running { .. });
         self.update_plugged();
         self.with_ipam(|ipam, out| match event {

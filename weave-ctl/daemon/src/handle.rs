@@ -14,6 +14,7 @@ use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::{ClaimOptions, RequestId};
 use weave_mesh::crypto::Password;
 use weave_net::expose::Exposed;
+use weave_policy::request as policy;
 use weave_report::{Proxy, Report};
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
@@ -35,7 +36,7 @@ const LIFE_CHECK: Duration = Duration::from_secs(5);
 /// Handle of the running daemon. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Handle {
-    events: Events,
+    pub(super) events: Events,
     /// Default subnet of address allocation; `None` if disabled.
     default_subnet: Option<Cidr>,
     /// Range of the containers' IPv6 addresses.
@@ -421,12 +422,21 @@ impl Backend for Handle {
         self.run_plugin_call(&call, process).await
     }
 
+    async fn policy(&self, request: policy::Request) -> Result<policy::Reply, BackendError> {
+        self.run_policy_request(request).await
+    }
+
     async fn report(&self, detail: Detail) -> Result<Report, BackendError> {
         let asked = self.ask_at(When::AtOnce, move |daemon, answer| {
             send(answer, Ok(daemon.report(detail)))
         });
         let proxy = self.proxy_addresses().map(|addresses| Proxy { addresses });
-        asked.await.map(|report| Report { proxy, ..report })
+        let policy = self.policy_report().await?;
+        asked.await.map(|report| Report {
+            proxy,
+            policy,
+            ..report
+        })
     }
 
     fn proxy_addresses(&self) -> Option<Vec<String>> {

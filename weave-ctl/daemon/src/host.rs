@@ -31,6 +31,7 @@ impl Daemon {
                 ..
             } => {
                 self.on_port_deleted(index);
+                self.policy.ports.remove(index, self.started.elapsed());
                 if self.host.ports.remove(&index).is_some() {
                     self.update_claim();
                     self.host.lost.add(name, alias.as_deref());
@@ -50,6 +51,7 @@ impl Daemon {
                 up,
                 master,
                 alias,
+                peer_nsid,
                 ..
             } if is_port(&name) => {
                 self.containers.vanished.seen(index, &name, alias.as_deref());
@@ -58,7 +60,11 @@ impl Daemon {
                         new.insert(name.starts_with(HOST_END));
                         self.update_claim();
                     }
-                    self.add_port(&name, index, alias.as_deref());
+                    // This notification may be older than the admission of the port, and must not undo it.
+                    if up || alias.is_some() {
+                        self.add_port(&name, index, alias.as_deref());
+                        self.policy.ports.seen(index, &name, alias.as_deref(), peer_nsid);
+                    }
                     if self.overlays.fastdp.is_err() {
                         // The reconciliation also updates the source validation of sleeve.
                         self.reconcile_soon();
@@ -131,6 +137,7 @@ impl Daemon {
             self.mesh_input(Input::NetworkChanged);
         }
         self.host.addresses.clone_from(&current);
+        self.policy.touch();
         for (conn, local) in self.neighbours.local_addresses() {
             if !current.contains(&local) {
                 self.transport.connections.close(conn);
@@ -164,6 +171,12 @@ impl Daemon {
         if self.host.ports.len() != count {
             self.update_claim();
         }
+        for link in present.values() {
+            self.policy
+                .ports
+                .seen(link.index, &link.name, link.alias.as_deref(), link.peer_nsid);
+        }
+        self.policy.ports.retain(&alive, self.started.elapsed());
         self.update_sleeve_sources(present.values().copied());
         let Ok(datapath) = &mut self.overlays.fastdp else {
             return;

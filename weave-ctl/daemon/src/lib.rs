@@ -40,6 +40,7 @@ mod pending_writes;
 mod periodic;
 pub mod plugin;
 mod plugin_backend;
+mod policy;
 mod port_rules;
 mod proxy;
 mod reattach;

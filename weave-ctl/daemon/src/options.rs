@@ -53,6 +53,8 @@ pub struct LaunchOptions {
     pub no_fastdp: bool,
     /// Drop frames that containers send from addresses not assigned to them.
     pub spoof_check: bool,
+    /// Network policy.
+    pub policy: PolicyOptions,
     /// Do not masquerade traffic from outside to containers of this host.
     pub no_masq_local: bool,
     /// Password that encrypts traffic between peers; never empty.
@@ -82,6 +84,17 @@ pub struct LaunchOptions {
     pub log_level: tracing::level_filters::LevelFilter,
     /// Directories for state and run-time files; absolute.
     pub paths: Paths,
+}
+
+/// Options of network policy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PolicyOptions {
+    /// Folder whose documents this host publishes.
+    pub dir: PathBuf,
+    /// Multicast needs no rule (control.md 6.7).
+    pub allow_multicast: bool,
+    /// Policies and the labels of pods come from the API server of Kubernetes.
+    pub kubernetes: bool,
 }
 
 impl LaunchOptions {

@@ -116,7 +116,7 @@ impl Overlays {
 }
 
 /// Formats an error with its causes on one line. Further lines, such as the verifier's log, go to the debug log.
-fn one_line(error: &anyhow::Error) -> String {
+pub(super) fn one_line(error: &anyhow::Error) -> String {
     let causes: Vec<String> = error.chain().map(ToString::to_string).collect();
     // Some errors include the text of their cause.
     let repeated = |at: usize| {
@@ -170,7 +170,7 @@ pub(super) fn is_main(options: &LaunchOptions, port: u16) -> bool {
 /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
 async fn clear_fast_path(options: &LaunchOptions, nl: &Netlink, bridge: &Link) {
     let pins = &options.paths.bpf_dir;
-    match std::fs::remove_dir_all(pins) {
+    match weave_overlay::policy::pins::remove_others(pins) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             tracing::warn!("cannot remove {}: {error}", pins.display());
         }

@@ -83,6 +83,7 @@ impl Daemon {
         }
         self.queue_names();
         self.queue_peers();
+        self.queue_policy();
         if !self.storage.pending.updates.is_empty()
             && let Err(error) = self.storage.store.save_updates(&self.storage.pending.updates)
         {

@@ -59,6 +59,7 @@ impl Daemon {
                     .min(due.reconcile),
             ),
             self.overlays.fastdp.is_ok().then_some(due.repair),
+            Some(self.policy.next_deadline()),
             self.mesh.next_deadline(),
             self.neighbours.next_deadline(),
             self.channels.ipam.as_ref().and_then(Allocator::next_deadline),
@@ -80,6 +81,7 @@ impl Daemon {
         self.resume_allocator();
         self.retry_save();
         self.check_vanished();
+        self.update_policy();
         for conn in self.transport.send_quota.stuck(now) {
             self.transport.connections.close(conn);
             let error = "the peer does not read, and other connections wait for the memory".to_owned();

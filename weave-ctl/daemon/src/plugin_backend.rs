@@ -11,6 +11,7 @@ use weave_types::address::{Address, Cidr};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::handle::Handle;
+use super::policy::Description;
 
 impl AddressBackend for Handle {
     fn default_subnet(&self) -> Option<Cidr> {
@@ -19,6 +20,12 @@ impl AddressBackend for Handle {
 
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         self.ipv6
+    }
+
+    async fn admit(&self, port: &str) -> Result<(), String> {
+        self.admit_port(port, Description::Unknown)
+            .await
+            .map_err(|e| e.to_string())
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), String> {

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use weave_docker::attachment::Attachment;
-use weave_net::attach::{AttachRequest, attach};
+use weave_net::attach::AttachRequest;
 use weave_net::container::{self, Container};
 use weave_net::identity::Identity;
 use weave_types::address::IpNetwork;
 
 use super::core::Daemon;
 use super::event::{Event, Events, When};
+use super::policy::{self, Description};
 use super::repairs::Repairs;
 
 /// Deleted container interfaces, by the name of the host's interface.
@@ -86,7 +87,7 @@ impl Daemon {
                     let what = format!("{} had lost its interface", container.display);
                     if !addrs.is_empty() {
                         let request = AttachRequest::new(&container, addrs, &bridge, multicast_route);
-                        let attached = attach(&nl, &request).await;
+                        let attached = policy::attach(&nl, &events, &request, Description::AsBefore).await;
                         settled = attached.is_ok();
                         repairs.add("container", what, attached.map(drop));
                     } else if container.pid.is_none() {

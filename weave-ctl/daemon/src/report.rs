@@ -60,6 +60,7 @@ impl Daemon {
             ipam,
             dns: self.dns(detail),
             proxy: None,
+            policy: None,
             plugin: self.plugin(),
             fast_datapath: Some(self.fast_datapath()),
             sleeve: Some(self.sleeve()),

@@ -386,7 +386,10 @@ impl Store {
         self.put(&format!("{FLAG_PREFIX}{name}"), value)
     }
 
-    fn by_name<T: DeserializeOwned>(&self, prefix: &str) -> Result<BTreeMap<String, T>, StoreError> {
+    pub(crate) fn by_name<T: DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> Result<BTreeMap<String, T>, StoreError> {
         let parse = |(key, value): (String, Vec<u8>)| {
             let name = key.trim_start_matches(prefix).to_owned();
             Ok((name, self.parse(&key, &value)?))

@@ -22,7 +22,9 @@ pub struct DockerContainer {
     /// Full ID, 64 hexadecimal digits.
     pub id: String,
     /// Name without its leading slash; empty if the engine gives none.
-    pub(crate) name: String,
+    pub name: String,
+    /// Labels of the container and its image.
+    pub labels: BTreeMap<String, String>,
     /// True while the main process runs.
     pub running: bool,
     /// True between two runs, while Docker's restart policy is about to start the container again.
@@ -145,6 +147,7 @@ struct Config {
     hostname: String,
     domainname: String,
     env: Option<Vec<String>>,
+    labels: Option<BTreeMap<String, String>>,
     entrypoint: Option<Entrypoint>,
 }
 
@@ -186,6 +189,7 @@ impl From<Wire> for DockerContainer {
         Self {
             id: wire.id,
             name: wire.name.trim_start_matches('/').to_owned(),
+            labels: wire.config.labels.unwrap_or_default(),
             running: wire.state.running && !wire.state.restarting,
             restarting: wire.state.restarting,
             pid: u32::try_from(wire.state.pid).ok().filter(|pid| *pid != 0),

@@ -14,6 +14,7 @@ mod maps;
 mod mtu;
 mod names;
 mod overlays;
+mod policy;
 mod ring;
 mod space;
 #[cfg(test)]
@@ -62,6 +63,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             mtu::check,
             ipv6::check,
             maps::check,
+            policy::check,
             versions::check,
         ] {
             found.extend(check(&view));

@@ -100,11 +100,22 @@ pub struct Attached {
     pub(crate) added: Vec<IpNetwork>,
 }
 
-/// Attaches a container to the bridge. Idempotent.
+/// Attaches a container without asking anybody.
+#[cfg(test)]
+pub(crate) async fn attach(nl: &Netlink, request: &AttachRequest) -> Result<Attached, NetError> {
+    attach_admitted(nl, request, |_| std::future::ready(Ok(()))).await
+}
+
+/// Attaches a container to the bridge. Idempotent. `admit` gets the container's port before the container can use its
+/// new addresses, and may refuse it with a reason.
 ///
 /// # Errors
 /// If the bridge is missing or the kernel refuses a change. A veth pair created by this call is removed again.
-pub async fn attach(nl: &Netlink, request: &AttachRequest) -> Result<Attached, NetError> {
+pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
+    nl: &Netlink,
+    request: &AttachRequest,
+    admit: impl FnOnce(Link) -> F,
+) -> Result<Attached, NetError> {
     check_name(&request.ifname)?;
     if request.ns.id() == nl.ns().id() {
         return Err(NetError::HostNamespace);
@@ -136,7 +147,7 @@ pub async fn attach(nl: &Netlink, request: &AttachRequest) -> Result<Attached, N
             },
         };
         let addrs = ipv6::complete(ipv6::range_of(&bridge), &request.addrs);
-        configure(nl, &guest, request, &addrs, &pair, created).await
+        configure(nl, &guest, request, &addrs, &pair, created, admit).await
     };
     let result = configured.await;
     if result.is_err()
@@ -217,13 +228,14 @@ async fn create_pair(
         })
 }
 
-async fn configure(
+async fn configure<F: Future<Output = Result<(), String>>>(
     nl: &Netlink,
     guest: &Netlink,
     request: &AttachRequest,
     addrs: &[IpNetwork],
     Pair { host, guest: link }: &Pair,
     created: bool,
+    admit: impl FnOnce(Link) -> F,
 ) -> Result<Attached, NetError> {
     if created {
         nl.ns()
@@ -260,6 +272,13 @@ async fn configure(
     if !is_open && known.as_ref() != Some(&identity) {
         identity.write(nl, host.index).await?;
     }
+    let alias = (!is_open).then(|| identity.to_alias());
+    admit(Link {
+        alias,
+        ..host.clone()
+    })
+    .await
+    .map_err(NetError::NotAdmitted)?;
     let filters_multicast = request.pod.as_ref().is_none_or(|pod| pod.multicast_filter);
     if filters_multicast && (created || !added.is_empty()) {
         let subnets: Vec<Cidr> = ipv4(&current).collect();

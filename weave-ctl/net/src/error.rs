@@ -13,6 +13,9 @@ pub enum NetError {
         /// Cause.
         source: io::Error,
     },
+    /// The container may not be attached, for this reason.
+    #[error("{0}")]
+    NotAdmitted(String),
     /// The weave bridge does not exist (control.md 4.5).
     #[error("bridge \"{0}\" not present; did you launch weave?")]
     NoBridge(String),

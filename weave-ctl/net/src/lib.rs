@@ -7,6 +7,7 @@ pub(crate) mod arp;
 pub mod attach;
 pub mod bridge;
 pub mod bridge_check;
+pub mod connections;
 pub mod container;
 mod container_file;
 pub mod detach;

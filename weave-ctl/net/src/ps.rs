@@ -45,6 +45,8 @@ pub struct AttachedContainer {
     /// Name of the container that commands accept as an argument: twelve digits of a Docker ID, `netns:NAME` or
     /// `pid:N`.
     pub display: String,
+    /// ID of the container's network namespace in that of the host.
+    pub netns_id: i32,
     /// Name of the interface in the container.
     pub ifname: String,
     /// Ethernet address.
@@ -95,6 +97,7 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
             all.push(AttachedContainer {
                 id,
                 display,
+                netns_id: nsid,
                 ifname: interface.ifname,
                 mac: interface.mac,
                 cidrs: interface.cidrs,

@@ -52,6 +52,8 @@ pub enum Change {
         master: Option<u32>,
         /// Alias of the interface; see [`super::identity`].
         alias: Option<String>,
+        /// ID of the namespace with the other end of a veth pair.
+        peer_nsid: Option<i32>,
     },
     /// IP addresses changed.
     Address,
@@ -169,6 +171,7 @@ fn change(message: &Message) -> Option<Change> {
                 gone,
                 master: link.master,
                 alias: link.alias,
+                peer_nsid: link.peer_nsid,
             })
         }
         // Each new interface gets a link-local address of IPv6, and routes for it.

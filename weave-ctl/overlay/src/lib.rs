@@ -4,5 +4,6 @@
 pub mod fastdp;
 pub mod forwarding;
 pub mod heartbeat_timing;
+pub mod policy;
 pub mod sleeve;
 pub mod switch;

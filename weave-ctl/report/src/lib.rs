@@ -5,6 +5,7 @@
 pub mod fastdp;
 pub(crate) mod health;
 pub mod password;
+pub mod policy;
 pub(crate) mod sleeve;
 pub(crate) mod traffic;
 
@@ -47,6 +48,9 @@ pub struct Report {
     /// Extension: sleeve overlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleeve: Option<Sleeve>,
+    /// Extension: network policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<policy::Policy>,
     /// Extension: gossip by channel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<Gossip>,

@@ -111,6 +111,12 @@ pub struct LaunchArgs {
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_spoof_check: Option<bool>,
+    /// Folder with network policies, which this host publishes to all others [default: /etc/weave/policy]
+    #[arg(long, value_name = "DIR")]
+    pub(super) policy_dir: Option<std::path::PathBuf>,
+    /// Let multicast pass network policies without a rule [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) allow_mcast: Option<bool>,
     /// Control interface: ADDRESS:PORT, the /path of a Unix socket, or a comma-separated list; empty for none
     /// (WEAVE_HTTP_ADDR) [default: 127.0.0.1:6784]
     #[arg(long, value_name = "ENDPOINT")]

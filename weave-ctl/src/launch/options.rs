@@ -63,6 +63,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         ))
     })?;
     let mut paths = env.paths.clone();
+    weave_overlay::policy::pins::flow_capacity().map_err(|why| Failure::new(1, why))?;
     if let Some(dir) = &args.data_dir {
         paths.data_dir = absolute(dir);
     }
@@ -87,6 +88,14 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         mtu: from_env(args.mtu, env.mtu.as_deref(), "WEAVE_MTU", Mtu::Auto, |_| true)?,
         xdp: args.xdp.unwrap_or_default(),
         spoof_check: !args.no_spoof_check.unwrap_or(false),
+        policy: weave_daemon::options::PolicyOptions {
+            dir: args
+                .policy_dir
+                .as_deref()
+                .map_or_else(|| "/etc/weave/policy".into(), absolute),
+            allow_multicast: args.allow_mcast.unwrap_or(true),
+            kubernetes: false,
+        },
         no_fastdp: args.no_fastdp.unwrap_or(env.no_fastdp),
         no_masq_local: args.no_masq_local.unwrap_or(false),
         password,

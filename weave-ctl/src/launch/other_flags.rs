@@ -45,7 +45,7 @@ const FLAGS: &[(&str, Takes, Then)] = &[
     (
         "expect-npc",
         Boolean,
-        Refuse("network policies are not available in this version"),
+        Refuse("weave-npc does not work with this version; 'weave kube' enforces network policies itself"),
     ),
     ("host-root", Value, NO_CONTAINER),
     (

@@ -41,6 +41,8 @@ pub struct Sample {
     pub p50: f64,
     /// 99th percentile of the round-trip time, in microseconds.
     pub p99: f64,
+    /// TCP connections per second.
+    pub connections: f64,
     /// Received 64-byte packets per second at less than 1 % loss.
     pub udp: f64,
     /// CPU time of all cores per gigabit with one stream, in milliseconds.
@@ -92,13 +94,18 @@ impl Path {
         let (tcp1, gigabits) = self.iperf3(1, times)?;
         let cpu = (busy_milliseconds()? - before) / gigabits;
         let (tcp4, _) = self.iperf3(4, times)?;
-        let RoundTrip { p50, p99 } = self.own(&["pingpong-client"], PINGPONG, times.pingpong)?;
+        let RoundTrip {
+            p50,
+            p99,
+            connections,
+        } = self.own(&["pingpong-client"], PINGPONG, times.pingpong)?;
         let Udp { delivered, .. } = self.own(&["udp-sender"], UDP, times.udp)?;
         Ok(Sample {
             tcp1,
             tcp4,
             p50,
             p99,
+            connections,
             udp: delivered,
             cpu,
         })

@@ -11,6 +11,7 @@ mod memory;
 pub mod metrics;
 mod paths;
 pub mod pingpong;
+pub mod policy;
 mod report;
 pub mod udp;
 mod wireguard;

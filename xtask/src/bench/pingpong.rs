@@ -1,4 +1,4 @@
-//! Measures round trips of 64-byte messages over one TCP connection.
+//! Measures round trips of 64-byte messages over one TCP connection, and over a new one each.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,6 +17,8 @@ pub struct RoundTrip {
     pub p50: f64,
     /// 99th percentile.
     pub p99: f64,
+    /// Connections per second that are opened, used for one round trip and closed, as in netperf's TCP_CRR.
+    pub connections: f64,
 }
 
 /// Echoes every message, one connection after another, until killed.
@@ -48,6 +50,7 @@ pub fn measure(server: SocketAddr, milliseconds: u64) -> Result<()> {
             break;
         }
     }
+    drop(stream);
     // The first messages open the TCP window and warm up the caches.
     nanoseconds.drain(..nanoseconds.len().min(1000) / 2);
     nanoseconds.sort_unstable();
@@ -59,8 +62,22 @@ pub fn measure(server: SocketAddr, milliseconds: u64) -> Result<()> {
         "{}",
         serde_json::to_string(&RoundTrip {
             p50: at(50)?,
-            p99: at(99)?
+            p99: at(99)?,
+            connections: connections(server, milliseconds)?,
         })?
     );
     Ok(())
+}
+
+fn connections(server: SocketAddr, milliseconds: u64) -> Result<f64> {
+    // Otherwise closed connections use up the ports of this network namespace, which belongs to the lab.
+    std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "1000")?;
+    let (start, mut count, mut message) = (Instant::now(), 0.0, [0; MESSAGE]);
+    while start.elapsed() < Duration::from_millis(milliseconds.min(500)) {
+        let mut stream = TcpStream::connect_timeout(&server, LIMIT)?;
+        stream.write_all(&message)?;
+        stream.read_exact(&mut message)?;
+        count += 1.0;
+    }
+    Ok(count / start.elapsed().as_secs_f64())
 }

@@ -20,7 +20,7 @@ struct Figure {
     scale: f64,
 }
 
-const FIGURES: [Figure; 6] = [
+const FIGURES: [Figure; 7] = [
     Figure {
         name: "TCP 1 stream, Gb/s",
         of: |s| s.tcp1,
@@ -50,6 +50,11 @@ const FIGURES: [Figure; 6] = [
         name: "CPU, ms per Gb",
         of: |s| s.cpu,
         scale: 1.0,
+    },
+    Figure {
+        name: "connections, 1000/s",
+        of: |s| s.connections,
+        scale: 1e-3,
     },
 ];
 
@@ -150,6 +155,7 @@ mod tests {
             p50: 5.0,
             p99: 9.0,
             udp: 4e5,
+            connections: 20_000.0,
             cpu: 30.0,
         };
         Series {
@@ -203,7 +209,7 @@ mod tests {
         );
         let table = table(&[base, ours]);
         assert!(
-            table.contains("\n| native | 40.0 | 40.0 | 5.00 | 9.00 | 400 | 30.0 |\n"),
+            table.contains("\n| native | 40.0 | 40.0 | 5.00 | 9.00 | 400 | 30.0 | 20.0 |\n"),
             "{table}"
         );
         assert!(

@@ -7,6 +7,7 @@ mod expose;
 mod guard;
 mod names;
 mod params;
+mod policy;
 mod quota;
 mod reply;
 mod routes;

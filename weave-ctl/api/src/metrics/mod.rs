@@ -1,6 +1,7 @@
 //! Metrics in the text format of Prometheus (control.md 3.5), including those that the original does not have.
 
 mod page;
+mod policy;
 mod process;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,9 @@ pub(crate) fn render(report: &Report) -> String {
             "Settings of weave on this host that another program changed or deleted, and that were restored.";
         let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
         page.labelled(("weave_repairs_total", help, COUNTER), "kind", counts);
+    }
+    if let Some(policy_report) = &report.policy {
+        policy::policy(&mut page, policy_report);
     }
     if let Some(gossip_report) = &report.gossip {
         gossip(&mut page, gossip_report);

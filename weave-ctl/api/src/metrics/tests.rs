@@ -79,6 +79,9 @@ fn full() -> Report {
         ..Repairs::default()
     });
     report.process = Some(Process::default());
+    let usage = &mut report.policy.get_or_insert_default().usage;
+    usage.denied.push(weave_report::policy::DeniedPackets::default());
+    usage.blocked.push(("tcp".to_owned(), 80, 1));
     let traffic = Traffic {
         packets_in: 1,
         bytes_in: 2,
@@ -190,7 +193,13 @@ fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)
             let (name, kind) = rest.split_once(' ').unwrap();
             assert_eq!(helped, name, "no help, or for another");
             assert!(["counter", "gauge"].contains(&kind), "{line}");
-            assert_eq!(kind == "counter", name.ends_with("_total"), "{line}");
+            // Weave Net gave this counter its name.
+            let is_inherited = name == "weavenpc_policy_enforcement_errors";
+            assert_eq!(
+                kind == "counter",
+                name.ends_with("_total") || is_inherited,
+                "{line}"
+            );
             current = name.to_owned();
             let before = families.insert(current.clone(), (kind.to_owned(), Vec::new()));
             assert!(before.is_none(), "{name} twice");
@@ -240,7 +249,11 @@ fn neighbours_have_traffic_and_round_trip_time() {
 /// Returns the names of weave metrics in any text.
 fn mentioned(text: &str) -> BTreeSet<&str> {
     text.split(|c: char| c != '_' && !c.is_ascii_alphanumeric())
-        .filter(|word| word.starts_with("weave_") || word.starts_with("process_"))
+        .filter(|word| {
+            ["weave_", "weavenpc_", "process_"]
+                .iter()
+                .any(|start| word.starts_with(start))
+        })
         .collect()
 }
 

@@ -93,6 +93,7 @@ pub(super) fn channels(
     let ipam = options.ipam.as_ref();
     Ok(GossipChannels {
         ipam: ipam.map(|ipam| allocator(ipam, options, local, saved)),
+        policy: crate::policy::restore_channel(local.name, store)?,
         takeovers: TakeoverChannel::default(),
         names: options
             .dns

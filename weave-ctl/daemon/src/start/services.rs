@@ -88,6 +88,10 @@ impl Services {
             host.traffic_rules.clone(),
             events.clone(),
         ));
+        let folder = tokio::spawn(crate::policy::folder::watch(
+            options.policy.dir.clone(),
+            events.clone(),
+        ));
         let tracker = AttachTracker::default();
         let plugin = plugin::Service::new(options, &host.nl, handle, dns.as_ref().map(Server::handle));
         let following = follow_docker(context, &tracker, plugin.as_ref());
@@ -114,7 +118,7 @@ impl Services {
                 None => Plugin::Disabled,
             },
             dns,
-            background: [accepting, rules].into_iter().chain(following).collect(),
+            background: [accepting, folder, rules].into_iter().chain(following).collect(),
         })
     }
 

@@ -159,6 +159,15 @@ impl<A: AddressBackend> Plugin<A> {
         let Context { nl, bridge, .. } = &*self.0;
         let made = endpoint::create(nl, bridge, &request.endpoint_id, given, &addrs).await;
         let mac = made.map_err(|e| e.to_string())?;
+        if let Err(why) = self
+            .0
+            .backend
+            .admit(&endpoint::names(&request.endpoint_id).0)
+            .await
+        {
+            self.delete_endpoint(&request.endpoint_id).await;
+            return Err(why);
+        }
         Ok(EndpointCreated {
             err: "",
             interface: Interface {

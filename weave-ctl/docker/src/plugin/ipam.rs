@@ -25,6 +25,10 @@ pub trait AddressBackend: Clone + Send + Sync + 'static {
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         None
     }
+    /// Waits until network policy applies to a new port, or refuses the port.
+    fn admit(&self, _port: &str) -> impl Future<Output = Result<(), String>> + Send {
+        std::future::ready(Ok(()))
+    }
     /// Claims a specific address.
     fn claim(&self, cidr: Cidr) -> impl Future<Output = Result<(), String>> + Send;
     /// Allocates an address of a range.

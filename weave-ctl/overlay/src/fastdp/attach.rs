@@ -56,10 +56,14 @@ pub enum Hook {
     SleeveIn,
     /// TAP of sleeve: frames read by userspace.
     SleeveOut,
+    /// Port of a container, for network policy: frames into the container.
+    PodIn,
+    /// Port of a container, for network policy: frames out of the container.
+    PodOut,
 }
 
 impl Hook {
-    /// All hooks.
+    /// All hooks of the fast path.
     pub(crate) const ALL: [Self; 6] = [
         Self::Port,
         Self::Underlay,
@@ -79,13 +83,21 @@ impl Hook {
             Self::VxlanOut => "weave_vxlan_out",
             Self::SleeveIn => "weave_sleeve_in",
             Self::SleeveOut => "weave_sleeve_out",
+            Self::PodIn => "weave_pod_in",
+            Self::PodOut => "weave_pod_out",
         }
     }
 
     /// Returns whether the program handles frames that leave by the interface, instead of frames that arrive.
     #[must_use]
     pub fn is_egress(self) -> bool {
-        matches!(self, Self::VxlanOut | Self::SleeveOut)
+        matches!(self, Self::VxlanOut | Self::SleeveOut | Self::PodIn)
+    }
+
+    /// Returns the priority of the clsact filter. Network policy comes behind the fast path, which applies it itself.
+    #[must_use]
+    pub fn priority(self) -> u16 {
+        PRIORITY + u16::from(matches!(self, Self::PodIn | Self::PodOut))
     }
 
     fn direction(self) -> TcAttachType {
@@ -103,6 +115,8 @@ impl Hook {
             Self::VxlanOut => "vxlan-out",
             Self::SleeveIn => "sleeve-in",
             Self::SleeveOut => "sleeve-out",
+            Self::PodIn => "pod-in",
+            Self::PodOut => "pod-out",
         }
     }
 }
@@ -227,7 +241,7 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
     }
     let options = || {
         TcAttachOptions::Netlink(NlOptions {
-            priority: PRIORITY,
+            priority: hook.priority(),
             handle: HANDLE,
             ..NlOptions::default()
         })
@@ -237,7 +251,8 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
         Err(ProgramError::TcError(TcError::NetlinkError(error)))
             if error.raw_os_error() == Some(libc::EEXIST) =>
         {
-            let old = SchedClassifierLink::attached(interface, hook.direction(), PRIORITY, HANDLE, None)?;
+            let old =
+                SchedClassifierLink::attached(interface, hook.direction(), hook.priority(), HANDLE, None)?;
             program.attach_to_link(old)?
         }
         Err(error) => return Err(error.into()),
@@ -256,10 +271,19 @@ pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) 
         }
         return;
     }
-    if let Ok(link) = SchedClassifierLink::attached(interface, hook.direction(), PRIORITY, HANDLE, None) {
-        // Dropping the link deletes the filter, if there is one.
-        drop(link);
-    }
+    remove_filter_of(hook, interface);
+}
+
+/// Removes the clsact filter of `hook`, if there is one.
+pub(crate) fn remove_filter_of(hook: Hook, interface: &str) {
+    // Dropping the link deletes the filter.
+    drop(SchedClassifierLink::attached(
+        interface,
+        hook.direction(),
+        hook.priority(),
+        HANDLE,
+        None,
+    ));
 }
 
 /// Returns whether the program is attached to an interface through TCX, or `None` if the kernel does not
@@ -277,14 +301,8 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
 /// Removes the clsact filter from a container's interface or an underlay interface, if there is one. The
 /// qdisc stays, because other filters may use it.
 pub fn remove_filter(interface: &str) {
-    // Dropping the link deletes the filter. Both hooks are on ingress.
-    drop(SchedClassifierLink::attached(
-        interface,
-        Hook::Underlay.direction(),
-        PRIORITY,
-        HANDLE,
-        None,
-    ));
+    // Both hooks have the same position.
+    remove_filter_of(Hook::Underlay, interface);
 }
 
 /// Removes the pinned links of interfaces that no longer exist. `alive` returns whether an interface index

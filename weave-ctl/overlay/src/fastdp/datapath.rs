@@ -121,9 +121,7 @@ impl Datapath {
     }
 
     fn program(&mut self, hook: Hook) -> Result<&mut SchedClassifier, DatapathError> {
-        let missing = || LoadError::Missing(hook.program());
-        let program = self.ebpf.program_mut(hook.program()).ok_or_else(missing)?;
-        Ok(program.try_into().map_err(|_| missing())?)
+        Ok(loader::program(&mut self.ebpf, hook)?)
     }
 
     fn attach(&mut self, hook: Hook, name: &str, ifindex: u32) -> Result<(), DatapathError> {
@@ -324,15 +322,7 @@ impl Datapath {
     /// Restores missing pins of maps, so that the next daemon finds the maps. Returns the number of restored
     /// pins.
     pub fn restore_pins(&self) -> anyhow::Result<usize> {
-        let mut count = 0;
-        for name in loader::missing_pins(&self.bpf_dir) {
-            let map = self.ebpf.map(name).ok_or(LoadError::Missing(name))?;
-            let dir = loader::maps_dir(&self.bpf_dir);
-            std::fs::create_dir_all(&dir)?;
-            map.pin(dir.join(name))?;
-            count += 1;
-        }
-        Ok(count)
+        loader::restore_pins(&self.ebpf, &self.bpf_dir, loader::pinned_maps())
     }
 
     /// Attaches a program again that another process has detached.

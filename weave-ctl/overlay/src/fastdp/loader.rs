@@ -14,6 +14,7 @@ use weave_common::{
 
 use super::attach::Hook;
 use super::object;
+use crate::policy::{self, pins};
 
 /// Error while loading the fast path.
 #[derive(Debug, thiserror::Error)]
@@ -141,11 +142,46 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
     bpf_dir.join(format!("v{MAP_VERSION}"))
 }
 
-/// Returns the names of the maps whose pins are missing.
-pub(crate) fn missing_pins(bpf_dir: &Path) -> impl Iterator<Item = &'static str> {
-    let dir = maps_dir(bpf_dir);
-    let names = MAPS.iter().map(|map| map.name);
-    names.filter(move |name| !dir.join(name).exists())
+/// Returns the path of a map's pin.
+pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
+    let is_of_policy = name.starts_with(pins::SETTINGS);
+    if is_of_policy {
+        pins::dir(bpf_dir)
+    } else {
+        maps_dir(bpf_dir)
+    }
+    .join(name)
+}
+
+/// Returns the names of the pinned maps that the fast path uses.
+pub(crate) fn pinned_maps() -> impl Iterator<Item = &'static str> {
+    MAPS.iter().map(|map| map.name).chain(pins::MAPS)
+}
+
+/// Restores the missing pins of these maps, and returns their number.
+pub(crate) fn restore_pins(
+    ebpf: &Ebpf,
+    bpf_dir: &Path,
+    names: impl IntoIterator<Item = &'static str>,
+) -> anyhow::Result<usize> {
+    let mut count = 0;
+    for name in names {
+        let path = pin_path(bpf_dir, name);
+        if !path.exists() {
+            path.parent().map(fs::create_dir_all).transpose()?;
+            ebpf.map(name).ok_or(LoadError::Missing(name))?.pin(path)?;
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+/// Returns the program of a hook.
+pub(crate) fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, LoadError> {
+    let program = ebpf
+        .program_mut(hook.program())
+        .and_then(|program| program.try_into().ok());
+    program.ok_or(LoadError::Missing(hook.program()))
 }
 
 /// Returns the directory with the pinned links.
@@ -186,29 +222,12 @@ fn load_object(bpf_dir: &Path, path: PathBuf) -> Result<Loaded, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
-    raise_memlock();
     let adopted = remove_incompatible_pins(&maps)?;
     let mut loader = EbpfLoader::new();
     for map in &MAPS {
         loader.map_pin_path(map.name, maps.join(map.name));
     }
-    let mut ebpf = loader
-        .load_file(&path)
-        .map_err(|error| match not_permitted(&error) {
-            true => LoadError::NotPermitted(Box::new(error)),
-            false => LoadError::Load {
-                path,
-                source: Box::new(error),
-            },
-        })?;
-    for name in Hook::ALL.map(Hook::program) {
-        let program = ebpf.program_mut(name).ok_or(LoadError::Missing(name))?;
-        let program: &mut SchedClassifier = program.try_into().map_err(|error| LoadError::Program {
-            name,
-            source: Box::new(error),
-        })?;
-        program.load().map_err(|error| program_error(name, error))?;
-    }
+    let mut ebpf = load_hooks(loader, bpf_dir, path, &Hook::ALL)?;
     let program = ebpf
         .program_mut(XDP_PROGRAM)
         .ok_or(LoadError::Missing(XDP_PROGRAM))?;
@@ -221,6 +240,46 @@ fn load_object(bpf_dir: &Path, path: PathBuf) -> Result<Loaded, LoadError> {
         .map_err(|error| program_error(XDP_PROGRAM, error))?;
     remove_other_versions(bpf_dir);
     Ok(Loaded { ebpf, adopted })
+}
+
+/// Loads only the programs of network policy, which leaves the fast path as it is.
+pub(crate) fn load_policy(bpf_dir: &Path) -> Result<Ebpf, LoadError> {
+    let mut loader = EbpfLoader::new();
+    for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
+        loader.map_max_entries(unused.name, 1);
+    }
+    // Filters of an earlier daemon keep their map, which may have another layout, until they are replaced.
+    let sources = pin_path(bpf_dir, pins::SOURCES);
+    let _ = fs::remove_file(&sources);
+    loader.map_pin_path("SOURCES", sources);
+    load_hooks(loader, bpf_dir, object::find()?, &policy::HOOKS)
+}
+
+/// Creates the maps of the object at `path`, and loads the programs of these hooks.
+fn load_hooks(
+    mut loader: EbpfLoader<'_>,
+    bpf_dir: &Path,
+    path: PathBuf,
+    hooks: &[Hook],
+) -> Result<Ebpf, LoadError> {
+    raise_memlock();
+    prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
+    pins::share(&mut loader, bpf_dir);
+    let mut ebpf = loader
+        .load_file(&path)
+        .map_err(|error| match not_permitted(&error) {
+            true => LoadError::NotPermitted(Box::new(error)),
+            false => LoadError::Load {
+                path,
+                source: Box::new(error),
+            },
+        })?;
+    for hook in hooks {
+        program(&mut ebpf, *hook)?
+            .load()
+            .map_err(|error| program_error(hook.program(), error))?;
+    }
+    Ok(ebpf)
 }
 
 fn program_error(name: &'static str, error: ProgramError) -> LoadError {

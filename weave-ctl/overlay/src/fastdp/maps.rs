@@ -9,7 +9,7 @@ use weave_common::{
     NeighbourTraffic, NextHop, Owner, Sender, Source,
 };
 
-use super::loader::maps_dir;
+use super::loader::pin_path;
 use super::mac_audit::{MacAudit, MacTable};
 use super::table::{Hash, Table};
 
@@ -41,12 +41,15 @@ pub struct MapsError {
     pub(crate) error: MapError,
 }
 
-pub(super) fn failed(name: &'static str) -> impl Fn(MapError) -> MapsError {
+pub(crate) fn failed(name: &'static str) -> impl Fn(MapError) -> MapsError {
     move |error| MapsError { name, error }
 }
 
-fn open<T: TryFrom<Map, Error = MapError>>(bpf_dir: &Path, name: &'static str) -> Result<T, MapsError> {
-    MapData::from_pin(maps_dir(bpf_dir).join(name))
+pub(crate) fn open<T: TryFrom<Map, Error = MapError>>(
+    bpf_dir: &Path,
+    name: &'static str,
+) -> Result<T, MapsError> {
+    MapData::from_pin(pin_path(bpf_dir, name))
         .and_then(Map::from_map_data)
         .and_then(T::try_from)
         .map_err(failed(name))

@@ -9,7 +9,7 @@ use std::path::Path;
 use aya::Pod;
 use aya::maps::{HashMap, Map, MapData, MapError};
 
-use super::loader::maps_dir;
+use super::loader::pin_path;
 use super::maps::{MapsError, failed};
 
 /// Approximate size of the keys and values read by one system call, in bytes.
@@ -43,7 +43,7 @@ pub struct Hash<K: Pod, V: Pod> {
 impl<K: Pod, V: Pod> Hash<K, V> {
     /// Opens a pinned map.
     pub fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
-        let data = MapData::from_pin(maps_dir(bpf_dir).join(name)).map_err(failed(name))?;
+        let data = MapData::from_pin(pin_path(bpf_dir, name)).map_err(failed(name))?;
         let descriptor = data.fd().as_fd().try_clone_to_owned();
         Ok(Self {
             name,

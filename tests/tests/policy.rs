@@ -1,0 +1,15 @@
+//! Network policy without Kubernetes (control.md 6).
+#![allow(clippy::unwrap_used)]
+
+#[path = "policy/cases.rs"]
+mod cases;
+#[path = "policy/commands.rs"]
+mod commands;
+#[path = "policy/life.rs"]
+mod life;
+#[path = "policy/pods.rs"]
+mod pods;
+#[path = "policy/programs.rs"]
+mod programs;
+#[path = "policy/replies.rs"]
+mod replies;

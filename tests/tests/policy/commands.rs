@@ -1,0 +1,174 @@
+//! `weave policy` and the policy folder, as a user sees them.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use weave_tests::lab::{Host, Plan};
+use weave_tests::policy::{self, App, network_policy, with_file};
+use weave_tests::process::{LIMIT, wait_for};
+
+const ALLOW_WEB: &str = "\
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: allow-web
+spec:
+  podSelector:
+    matchLabels: {app: server}
+  ingress:
+  - from:
+    - podSelector:
+        matchLabels: {app: client}
+    ports:
+    - port: 8080
+";
+
+fn wait_text(wanted: &str, text: impl Fn() -> Result<String>) -> Result<()> {
+    wait_for(wanted, LIMIT, || {
+        let text = text()?;
+        ensure!(text.contains(wanted), "{text}");
+        Ok(Some(()))
+    })
+}
+
+fn list(host: &Host) -> Result<String> {
+    let output = host.weave(&["policy", "list"])?;
+    Ok(output.stdout + &output.stderr)
+}
+
+#[test]
+fn denials_are_explained_counted_and_logged() {
+    Plan::mesh(2).test("pol-why", |lab| {
+        let ([client, stranger, server], one, two) = (App::trio(lab)?, lab.host(1)?, lab.host(2)?);
+        let listener = server.listen(8080)?;
+        let bad = format!(
+            "{ALLOW_WEB}---\n{}",
+            ALLOW_WEB.replace("allow-web", "second").replace("8080", "80800")
+        );
+        let refused = with_file(one, &["apply"], &bad)?.fails_with(1)?;
+        ensure!(
+            refused.contains("policy.yaml:27: spec.ingress[0].ports[0].port: must be a number"),
+            "{refused}"
+        );
+        ensure!(list(one)?.starts_with("No policies"));
+
+        let watch = two.spawn(&["weave-ctl", "policy", "watch"])?;
+        with_file(one, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
+        wait_text(&format!("audit TCP {}:", stranger.ip), || {
+            stranger.connect(&listener).and_then(|_| watch.printed())
+        })?;
+        ensure!(with_file(one, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n");
+        client.connect(&listener)?;
+        wait_text(&format!("denied TCP {}:", stranger.ip), || {
+            stranger.cannot_connect(&listener).and_then(|()| watch.printed())
+        })?;
+        wait_text(&format!("to {}:8080 blocked by Weave NPC.\n", server.ip), || {
+            stranger.cannot_connect(&listener).map(|()| two.log())
+        })?;
+        let metrics = || two.exec(&["curl", "-s", "http://127.0.0.1:6784/metrics"])?.ok();
+        wait_text(
+            "weavenpc_blocked_connections_total{dport=\"8080\",protocol=\"tcp\"} ",
+            metrics,
+        )?;
+        wait_text(
+            "{document=\"NetworkPolicy default/allow-web\",rule=\"ingress isolation\",mode=\"enforce\"} ",
+            metrics,
+        )?;
+
+        for (from, port, code, reason) in [
+            (
+                &client,
+                "8080",
+                0,
+                "permitted by NetworkPolicy default/allow-web, ingress rule 1",
+            ),
+            (
+                &client,
+                "80",
+                2,
+                "`allow-web` would allow this if the port were 8080",
+            ),
+            (
+                &client,
+                "8080/udp",
+                2,
+                "`allow-web` would allow this if the protocol were TCP",
+            ),
+            (&stranger, "8080", 2, "had the label app=client"),
+        ] {
+            for host in lab.hosts() {
+                let output = host.weave(&[
+                    "policy",
+                    "check",
+                    &from.container.id(),
+                    &format!("{}:{port}", server.container.id()),
+                ])?;
+                ensure!(
+                    output.code == code
+                        && output.stdout.contains(reason)
+                        && !output.stdout.contains("otherwise"),
+                    "{output}"
+                );
+            }
+        }
+        let shown = one.weave(&["policy", "show", &server.container.id()])?.ok()?;
+        ensure!(
+            shown.contains("allow 8080/tcp from containers with app=client in namespace default"),
+            "{shown}"
+        );
+        ensure!(
+            one.weave(&["policy", "check", "nobody", "10.0.0.1:80"])?
+                .fails_with(1)?
+                .contains("no attached container")
+        );
+
+        two.weave(&["policy", "delete", "allow-web"])?.ok()?;
+        stranger.connect(&listener)?;
+        ensure!(
+            one.weave(&["policy", "delete", "allow-web"])?
+                .fails_with(1)?
+                .contains("there is no document")
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_folder_publishes_and_withdraws_its_documents() {
+    Plan::mesh(2).test("pol-folder", |lab| {
+        let (one, two, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
+        let (file, option) = (
+            dir.path().join("web.yaml"),
+            format!("--policy-dir={}", dir.path().display()),
+        );
+        std::fs::write(&file, ALLOW_WEB)?;
+        one.launch(&[&option])?;
+        two.launch(&[&one.address().to_string()])?;
+        wait_text("web.yaml on h1", || list(two))?;
+
+        std::fs::write(&file, ALLOW_WEB.replace("- from", "- form"))?;
+        wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || list(one))?;
+        ensure!(
+            list(one)?.contains("web.yaml on h1"),
+            "a mistake has withdrawn the document"
+        );
+        std::fs::remove_file(&file)?;
+        wait_text("No policies", || list(two))?;
+
+        std::fs::write(
+            &file,
+            format!("{ALLOW_WEB}---\n{}", ALLOW_WEB.replace("allow-web", "second")),
+        )?;
+        wait_text("default/second", || list(two))?;
+        policy::apply(two, &[network_policy("allow-web", "server", json!({}))])?;
+        one.weave(&["stop"])?.ok()?;
+        std::fs::remove_file(&file)?;
+        one.launch(&[&option, &two.address().to_string()])?;
+        for host in lab.hosts() {
+            wait_for("the withdrawal", LIMIT, || {
+                Ok((!list(host)?.contains("second")).then_some(()))
+            })?;
+            wait_text("applied on h2", || list(host))?;
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,261 @@
+//! Policy while things change: documents, containers, the daemon, and the kernel's state.
+
+use std::io::{ErrorKind, Read};
+use std::net::TcpStream;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use weave_tests::lab::{Host, Options, Plan};
+use weave_tests::policy::{self, App, apply, network_policy, only_between};
+use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::proxied::World;
+use weave_tests::runtime::{self, Runtime};
+
+fn is_reset(ends: [TcpStream; 2]) -> Result<()> {
+    for mut end in ends {
+        let result = end.read_exact(&mut [0]).map_err(|error| error.kind());
+        ensure!(
+            matches!(
+                result,
+                Err(ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset)
+            ),
+            "{result:?}"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the port of the only container of a host.
+fn port(host: &Host) -> Result<String> {
+    let links = host.exec(&["ip", "-br", "link"])?.ok()?;
+    let mut names = links.lines().filter_map(|line| line.split('@').next());
+    anyhow::Context::context(
+        names.find(|name| name.starts_with("vethwepl")).map(str::to_owned),
+        "no port",
+    )
+}
+
+#[test]
+fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
+    Plan::mesh(2).test("pol-reset", |lab| {
+        let ([client, stranger, server], host) = (App::trio(lab)?, lab.host(1)?);
+        let listener = server.listen(80)?;
+        let (allowed, forbidden) = (client.connect(&listener)?, stranger.connect(&listener)?);
+        // These listeners close once they have their connection.
+        let (outgoing, other_port) = (
+            server.connect(&stranger.listen(90)?)?,
+            client.connect(&server.listen(81)?)?,
+        );
+        let [_, mut ingress] = only_between("client", "server", 80);
+        ingress["spec"]["policyTypes"] = json!(["Ingress"]);
+        apply(host, &[ingress])?;
+        is_reset(forbidden)?;
+        is_reset(other_port)?;
+        policy::exchange(&outgoing)?;
+
+        apply(host, &only_between("client", "server", 80))?;
+        is_reset(outgoing)?;
+        policy::exchange(&allowed)?;
+        host.attach(&client.container, &[])?;
+        policy::exchange(&allowed)?;
+        host.attach(&client.container, &["--label=app=other"])?;
+        is_reset(allowed)
+    });
+}
+
+#[test]
+fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
+    Plan::mesh(1).test("pol-atomic", |lab| {
+        let ([client, stranger, server], host) = (App::trio(lab)?, lab.host(1)?);
+        let by_label = only_between("client", "server", 80);
+        // Each change renumbers identities and rule sets.
+        let mut by_address = by_label.clone();
+        by_address[1]["spec"]["ingress"][0]["from"] =
+            json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("{}/32", stranger.ip)]}}]);
+        apply(host, &by_label)?;
+        let (good, bad, echo) = (client.udp(0)?, stranger.udp(0)?, server.udp(80)?);
+        std::thread::scope(|scope| {
+            let changing = scope.spawn(|| {
+                (0..8).try_for_each(|_| apply(host, &by_address).and_then(|()| apply(host, &by_label)))?;
+                host.kill_daemon()?;
+                host.launch(&[])?;
+                apply(host, &by_address)
+            });
+            while !changing.is_finished() {
+                bad.send_to(b"x", (server.ip, 80))?;
+                good.send_to(b"x", (server.ip, 80))?;
+                let from = policy::sender(&echo)?;
+                ensure!(from.ip() == client.ip, "packet from {from}");
+                echo.send_to(b"x", from)?;
+                policy::sender(&good)?;
+            }
+            changing.join().unwrap()
+        })
+    });
+}
+
+#[test]
+fn new_containers_neither_leak_nor_lose_their_first_packet() {
+    Plan::mesh(2).test("pol-start", |lab| policy::many_starts(lab, 16));
+}
+
+#[test]
+fn an_address_brings_no_rights_to_its_next_container() {
+    Plan::mesh(2).test("pol-reuse", |lab| {
+        let ([client, _, server], host) = (App::trio(lab)?, lab.host(1)?);
+        apply(host, &only_between("client", "server", 80))?;
+        let listener = server.listen(80)?;
+        client.connect(&listener)?;
+        host.detach(&client.container, &[])?;
+        // The same namespace gets a port with the same name again.
+        for container in [client.container, host.container("next")?] {
+            let cidr = format!("{}/12", client.ip);
+            host.attach(&container, &[&cidr])?;
+            let next = App {
+                container,
+                ip: client.ip,
+            };
+            next.cannot_connect(&listener)?;
+            host.attach(&next.container, &["--label=app=client", &cidr])?;
+            next.connect(&listener)?;
+            host.detach(&next.container, &[])?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn the_policy_outlives_the_daemon_and_is_repaired() {
+    Plan::mesh(2).test("pol-life", |lab| {
+        let ([client, stranger, server], host) = (App::trio(lab)?, lab.host(2)?);
+        apply(host, &only_between("client", "server", 80))?;
+        let mut listener = server.listen(80)?;
+        let lasting = client.connect(&listener)?;
+        let holds = |listener: &_| {
+            client
+                .connect(listener)
+                .and_then(|_| stranger.cannot_connect(listener))
+        };
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
+        host.kill_daemon()?;
+        holds(&listener)?;
+        let refused = host
+            .weave(&["attach", "10.40.9.9/12", &host.container("late")?.id()])?
+            .fails_with(1)?;
+        ensure!(refused.contains("network policy needs the daemon"), "{refused}");
+
+        let peer = lab.host(1)?.address().to_string();
+        host.launch(&["--no-fastdp", &peer])?;
+        holds(&listener)?;
+        policy::exchange(&lasting)?;
+        drop(lasting);
+
+        let [from, to] = [stranger.ip.to_string(), format!("{}:80", server.ip)];
+        let is_denied = || Ok((host.weave(&["policy", "check", &from, &to])?.code == 2).then_some(()));
+        let settings = weave_overlay::policy::pins::dir(host.bpf_dir()).join("POLICY");
+        let switch_off = format!(
+            "bpftool map update pinned {} key 0 0 0 0 value 0 0 0 0 0 0 0 0",
+            settings.display()
+        );
+        for damage in [
+            switch_off,
+            format!("tc qdisc del dev {} clsact", port(host)?),
+            format!("ip link del {}", port(host)?),
+        ] {
+            wait_for("the rules", LIMIT, is_denied)?;
+            host.exec(&["sh", "-c", &damage])?.ok()?;
+            wait_for("the repair", LIMIT, || {
+                let filters = host
+                    .exec(&["tc", "filter", "show", "dev", &port(host)?, "egress"])?
+                    .ok()?;
+                Ok(is_denied()?.filter(|()| filters.contains("weave_pod_in")))
+            })?;
+            holds(&listener)?;
+        }
+
+        // A reboot, after which no other host answers.
+        lab.host(1)?.kill_daemon()?;
+        host.detach(&server.container, &[])?;
+        host.kill_daemon()?;
+        std::fs::remove_dir_all(host.bpf_dir())?;
+        host.launch(&[])?;
+        listener = App::attach(host, "server2")?.listen(80)?;
+        App::attach(host, "client2")?.connect(&listener)?;
+        App::attach(host, "stranger2")?.cannot_connect(&listener)?;
+        host.weave(&["reset", "--force"])?.ok()?;
+        ensure!(!host.bpf_dir().exists());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
+    Plan::mesh(1)
+        .options(Options::new().without_bpf())
+        .test("pol-nobpf", |lab| {
+            let host = lab.host(1)?;
+            host.launch(&[])?;
+            let applied = policy::with_file(
+                host,
+                &["apply"],
+                &network_policy("closed", "db", json!({})).to_string(),
+            )?;
+            ensure!(
+                applied.success() && applied.stderr.contains("cannot enforce"),
+                "{applied}"
+            );
+            let db = host.container("db")?;
+            let refused = host
+                .weave(&["attach", "--label=app=db", &db.id()])?
+                .fails_with(1)?;
+            ensure!(
+                refused.contains("default/closed applies") && refused.contains("BPF is not permitted"),
+                "{refused}"
+            );
+            ensure!(port(host).is_err());
+            App::attach(host, "web")?;
+            for command in ["status", "doctor"] {
+                let text = host.weave(&[command])?.stdout;
+                ensure!(
+                    text.contains("NOT ENFORCED: BPF") || text.contains("cannot enforce network policy"),
+                    "{text}"
+                );
+            }
+            Ok(())
+        });
+}
+
+#[test]
+fn labels_come_from_docker_and_from_cni() {
+    Plan::mesh(1).test("pol-docker", |lab| {
+        let host = lab.host(1)?;
+        // The engine's mount namespace, in which the daemon runs, sees only earlier namespaces.
+        let pod = host.container("db")?;
+        let world = World::start(host)?;
+        world.launch(&[])?;
+        let runtime = Runtime::new(host)?;
+        let mut config = runtime::config("1.0.0");
+        config["args"] = json!({"cni": {"labels": [{"key": "app", "value": "db"}]}});
+        let db = runtime::address(&runtime.call("ADD", &pod, "eth0", &config)?.ok()?)?.to_string();
+        let peer = json!({"podSelector": {"matchLabels": {"app": "web"}}, "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}});
+        apply(host, &[network_policy("db", "db", json!({"ingress": [{"from": [peer]}]}))])?;
+
+        let (web, project) = ("--label=app=web", "--label=com.docker.compose.project=shop");
+        let engine = &world.engine;
+        world.run_detached("proxied", &[web, project, "--label=password=very secret"])?;
+        world.run_detached("elsewhere", &[web, project, "--label=weave.namespace=other"])?;
+        engine.run_with("box", &["--name=plugged", "--network=weave", web, project])?;
+        engine.run_with("box", &["--name=attached", web, "--label=weave.namespace=shop"])?;
+        engine.attach("attached")?;
+        let ping = |name| engine.docker(&["exec", name, "ping", "-c", "1", "-W", "1", &db]);
+        for name in ["proxied", "plugged", "attached"] {
+            wait_for(name, LIMIT, || ping(name)?.ok().map(Some))?;
+        }
+        ensure!(!ping("elsewhere")?.success());
+        let shown = engine.weave(&["policy", "show", "shop/proxied"])?.ok()?;
+        ensure!(shown.contains("app=web") && !shown.contains("secret"), "{shown}");
+        Ok(())
+    });
+}

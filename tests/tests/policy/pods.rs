@@ -1,0 +1,300 @@
+//! The `e2e-` cases with real containers on two hosts, on each path that a packet can take into a container.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+
+use anyhow::{Context, Result, ensure};
+use socket2::{Domain, Socket};
+use weave_common::policy::{SCTP, TCP, UDP};
+use weave_policy::workload::Port;
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
+use weave_tests::policy::{self, begin_connection};
+use weave_tests::process::{LIMIT, wait_for};
+
+use super::cases::{self, Cell, State, Step};
+
+/// Sockets at one address of a pod. None of them blocks.
+struct Sockets {
+    container: Container,
+    listeners: Vec<TcpListener>,
+    servers: Vec<UdpSocket>,
+    client: UdpSocket,
+    /// Raw socket, as not every kernel has SCTP. It has the system calls of a UDP socket.
+    sctp: UdpSocket,
+}
+
+impl Sockets {
+    fn open(container: &Container, ip: IpAddr) -> Result<Self> {
+        let open = |kind: i32, protocol: u8, port| -> Result<Socket> {
+            let address = SocketAddr::new(ip, port);
+            let socket = Socket::new(
+                Domain::for_address(address),
+                kind.into(),
+                Some(i32::from(protocol).into()),
+            )?;
+            socket.set_nonblocking(true)?;
+            socket.bind(&address.into())?;
+            if protocol == TCP {
+                socket.listen(1000)?;
+            }
+            Ok(socket)
+        };
+        let (tcp, udp) = (
+            |port| open(libc::SOCK_STREAM, TCP, port),
+            |port| open(libc::SOCK_DGRAM, UDP, port),
+        );
+        netns::inside(container.netns(), || {
+            Ok(Self {
+                container: container.clone(),
+                listeners: vec![tcp(80)?.into(), tcp(81)?.into()],
+                servers: vec![udp(80)?.into(), udp(81)?.into()],
+                client: udp(0)?.into(),
+                sctp: open(libc::SOCK_RAW, SCTP, 0)?.into(),
+            })
+        })
+    }
+}
+
+/// Returns the waiting probes of a step with their senders. Those of earlier steps may have been judged by other rules.
+fn received(socket: &UdpSocket, step: u8) -> impl Iterator<Item = ([u8; 12], SocketAddr)> {
+    let next = || {
+        let mut buffer = [0; 100];
+        let (len, from) = socket.recv_from(&mut buffer).ok()?;
+        Some((*buffer[..len].last_chunk::<12>()?, from))
+    };
+    std::iter::from_fn(next).filter(move |(probe, _)| probe[0] == 200 && probe[4] == step)
+}
+
+struct Cluster<'a> {
+    lab: &'a Lab,
+    state: State,
+    sockets: BTreeMap<IpAddr, Sockets>,
+    created: usize,
+}
+
+impl Cluster<'_> {
+    fn host_of(&self, pod: &str) -> Result<&Host> {
+        self.lab.host(1 + pod.bytes().map(usize::from).sum::<usize>() % 2)
+    }
+
+    fn change_pods(&mut self, wanted: &State) -> Result<()> {
+        let cidrs = |[ipv4, ipv6]: [IpAddr; 2]| vec![format!("{ipv4}/16"), format!("{ipv6}/64")];
+        let run = |host: &Host, command, args: Vec<String>, container: &Container| {
+            let args = Vec::from_iter(args.iter().map(String::as_str));
+            host.weave(&[&[command], &args[..], &[&container.id()]].concat())?
+                .ok()
+        };
+        for (name, pod) in &self.state.pods {
+            if wanted
+                .pods
+                .get(name)
+                .is_none_or(|new| new.addresses != pod.addresses)
+            {
+                let [sockets, _] = pod.addresses.map(|ip| self.sockets.remove(&ip).unwrap());
+                run(
+                    self.host_of(name)?,
+                    "detach",
+                    cidrs(pod.addresses),
+                    &sockets.container,
+                )?;
+            }
+        }
+        for (name, pod) in wanted
+            .pods
+            .iter()
+            .filter(|(name, pod)| self.state.pods.get(*name) != Some(pod))
+        {
+            self.created += 1;
+            let known = self
+                .sockets
+                .get(&pod.addresses[0])
+                .map(|sockets| sockets.container.clone());
+            let container = known.clone().map_or_else(
+                || self.host_of(name)?.container(&format!("p{}", self.created)),
+                Ok,
+            )?;
+            let labels = pod
+                .labels
+                .iter()
+                .map(|(key, value)| format!("--label={key}={value}"));
+            run(
+                self.host_of(name)?,
+                "attach",
+                labels.chain(cidrs(pod.addresses)).collect(),
+                &container,
+            )?;
+            for ip in pod.addresses.into_iter().filter(|_| known.is_none()) {
+                self.sockets.insert(
+                    ip,
+                    wait_for("the address", LIMIT, || Sockets::open(&container, ip).map(Some))?,
+                );
+            }
+            if self.state.documents.is_empty() {
+                policy::wait_known(self.lab, pod.addresses[0])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn change_to(&mut self, wanted: State) -> Result<()> {
+        self.change_pods(&wanted)?;
+        policy::apply(
+            self.lab.host(1)?,
+            &Vec::from_iter(wanted.documents.values().cloned()),
+        )?;
+        let deleted = self
+            .state
+            .documents
+            .keys()
+            .filter(|name| !wanted.documents.contains_key(*name));
+        let deleted = Vec::from_iter(deleted.map(String::as_str));
+        if !deleted.is_empty() {
+            self.lab
+                .host(2)?
+                .weave(&[&["policy", "delete"], &deleted[..]].concat())?
+                .ok()?;
+        }
+        self.state = wanted;
+        Ok(())
+    }
+
+    /// Tries all connections until the allowed ones work, and the hosts have dropped a packet for each of the others.
+    fn check(&self, step: u8, expected: &BTreeMap<Cell, bool>) -> Result<()> {
+        let forbidden = expected.values().filter(|is_allowed| !**is_allowed).count() as u64;
+        let drops = policy::denied(self.lab)? + forbidden;
+        let (mut arrived, mut working, mut streams) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+        wait_for("all verdicts", LIMIT, || {
+            for (ip, sockets) in &self.sockets {
+                let open = expected
+                    .keys()
+                    .filter(|cell| cell.0 == *ip && !working.contains(*cell));
+                netns::inside(sockets.container.netns(), || {
+                    open.into_iter()
+                        .try_for_each(|cell| send(sockets, *cell, step, &mut streams))
+                })?;
+                self.receive(step, &mut arrived, &mut working)?;
+            }
+            let dropped = policy::denied(self.lab)?;
+            self.receive(step, &mut arrived, &mut working)?;
+            working.extend(
+                streams
+                    .iter()
+                    .filter(|(_, stream)| stream.peer_addr().is_ok())
+                    .map(|(cell, _)| *cell),
+            );
+            let leaked = arrived.union(&working).find(|cell| !expected[cell]);
+            if let Some(cell) = leaked {
+                return Ok(Some(Err(anyhow::anyhow!(
+                    "{cell:?} is forbidden, but has passed"
+                ))));
+            }
+            let missing = expected
+                .iter()
+                .find(|(cell, is_allowed)| **is_allowed && !working.contains(*cell));
+            ensure!(
+                missing.is_none() && dropped >= drops,
+                "{missing:?} does not pass; {dropped} of {drops} drops"
+            );
+            Ok(Some(Ok(())))
+        })?
+    }
+
+    /// Answers probes. A UDP cell works once the reply has come back.
+    fn receive(&self, step: u8, arrived: &mut BTreeSet<Cell>, working: &mut BTreeSet<Cell>) -> Result<()> {
+        let port = |protocol, probe: [u8; 12]| Port {
+            protocol,
+            number: probe[3].into(),
+        };
+        for (ip, sockets) in &self.sockets {
+            for server in &sockets.servers {
+                for (probe, from) in received(server, step) {
+                    arrived.insert((from.ip(), *ip, port(UDP, probe)));
+                    server.send_to(&probe, from)?;
+                }
+            }
+            working.extend(
+                received(&sockets.sctp, step).map(|(probe, from)| (from.ip(), *ip, port(SCTP, probe))),
+            );
+            working.extend(
+                received(&sockets.client, step).map(|(probe, from)| (*ip, from.ip(), port(UDP, probe))),
+            );
+            while sockets.listeners.iter().any(|listener| listener.accept().is_ok()) {}
+        }
+        Ok(())
+    }
+}
+
+fn send(
+    sockets: &Sockets,
+    cell @ (from, to, port): Cell,
+    step: u8,
+    streams: &mut BTreeMap<Cell, TcpStream>,
+) -> Result<()> {
+    // Common header of SCTP (RFC 9260 section 3.1), with the step as its tag.
+    let probe = [200, 0, 0, port.number as u8, step, 0, 0, 0, 0, 0, 0, 0];
+    match port.protocol {
+        TCP if streams
+            .get(&cell)
+            .is_some_and(|stream| matches!(stream.take_error(), Ok(None))) => {}
+        TCP => drop(streams.insert(cell, begin_connection(from, (to, port.number).into())?)),
+        // A probe that cannot be sent now is repeated.
+        UDP => drop(sockets.client.send_to(&probe, (to, port.number))),
+        _ => drop(sockets.sctp.send_to(&probe, (to, 0))),
+    }
+    Ok(())
+}
+
+fn run(name: &str, plan: Plan, overlay: &str) {
+    plan.test(name, |lab| {
+        // The cases have addresses of their own.
+        lab.launch_all(&["--ipalloc-range=10.48.0.0/16"])?;
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| host.wait_connections(1, overlay))?;
+        let mut cluster = Cluster {
+            lab,
+            state: State::default(),
+            sockets: BTreeMap::new(),
+            created: 0,
+        };
+        for (
+            number,
+            Step {
+                name,
+                state,
+                expected,
+            },
+        ) in (1..).zip(cases::steps(&cases::recorded(), "e2e-"))
+        {
+            cluster
+                .change_to(state)
+                .and_then(|()| cluster.check(number, &expected))
+                .context(name)?;
+        }
+        ensure!(cluster.created > 9);
+        Ok(())
+    });
+}
+
+#[test]
+fn on_the_fast_path_and_within_a_host() {
+    run("pol-fast", Plan::mesh(2), "established fastdp");
+}
+
+#[test]
+fn from_sleeve_into_the_fast_path_and_over_the_bridge() {
+    run(
+        "pol-mixed",
+        Plan::mesh(2).host_options(2, Options::new().no_fastdp()),
+        "established sleeve",
+    );
+}
+
+#[test]
+fn from_sleeve_over_the_bridge_and_into_the_fast_path() {
+    run(
+        "pol-sleeve",
+        Plan::mesh(2).host_options(1, Options::new().no_fastdp()),
+        "established sleeve",
+    );
+}

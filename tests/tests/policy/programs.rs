@@ -1,0 +1,335 @@
+//! Verdicts of the loaded programs on single frames (`BPF_PROG_TEST_RUN`).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weave_common::policy::{ICMP, SCTP, Settings, TCP, UDP, Verdict};
+use weave_overlay::policy::Enforcer;
+use weave_overlay::policy::probe::{TestFrame, first_frame, frame};
+use weave_policy::Direction::{self, Egress, Ingress};
+use weave_policy::compile::Compiler;
+use weave_policy::document::Document;
+use weave_policy::explain::Probe;
+use weave_policy::rules::{Decision, RuleSet};
+use weave_policy::workload::Workload;
+use weave_policy::world::{Holder, LocalPort, World};
+use weave_tests::lab::Plan;
+use weave_tests::policy::only_between;
+use weave_tests::{engine, process};
+
+use super::cases::{self, Pod, State};
+
+struct Kernel(Enforcer, Compiler);
+
+fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
+    let plan = Plan::mesh(1).without_firewall();
+    plan.test(name, |lab| {
+        body(&mut Kernel(
+            Enforcer::load(lab.host(1)?.bpf_dir())?,
+            Compiler::default(),
+        ))
+    });
+}
+
+impl Kernel {
+    /// Enforces a state. The pods have the ports 100, 101, … in the order of their names.
+    fn enforce(&mut self, state: &State) -> Result<World> {
+        let mut world = World::default();
+        for source in state.documents.values() {
+            world.documents.push(Arc::new(Document::parse(source)?));
+        }
+        for (ifindex, (name, pod)) in (100..).zip(&state.pods) {
+            let workload = Arc::new(Workload::of_container(name, pod.labels.clone()).unwrap());
+            let holder = Holder {
+                workload,
+                instance: weave_mesh::reconcile::hash(name.as_bytes()),
+            };
+            world.set_holder(&pod.addresses, Some(&holder));
+            world.ports.insert(
+                ifindex,
+                LocalPort {
+                    workload: Some(holder.workload),
+                    addresses: pod.addresses.into(),
+                    netns_id: None,
+                },
+            );
+        }
+        let world = world.finish();
+        let flags = Settings::ENABLED | Settings::CLOSE_UNKNOWN | Settings::ALLOW_MULTICAST;
+        self.0.set_rules(&self.1.compile(&world)?, flags)?;
+        Ok(world)
+    }
+
+    /// Checks all cells of all cases, and returns the number of steps.
+    fn check(&mut self, file: &Value) -> Result<usize> {
+        let mut count = 0;
+        for step in cases::steps(file, "") {
+            let world = self.enforce(&step.state)?;
+            let side = |(ip, holder): (&IpAddr, _)| {
+                let Holder { workload, .. }: &Holder = holder;
+                (
+                    *ip,
+                    (
+                        world.port_of(*ip).unwrap(),
+                        Direction::BOTH.map(|direction| RuleSet::new(&world, workload, direction)),
+                    ),
+                )
+            };
+            let sides: BTreeMap<_, _> = world.holders.iter().map(side).collect();
+            for ((source, destination, port), expected) in step.expected {
+                let passes = [(Egress, source, destination), (Ingress, destination, source)]
+                    .iter()
+                    .all(|&(direction, own, other)| {
+                        let (ifindex, rules) = &sides[&own];
+                        let probe = Probe {
+                            ifindex: *ifindex,
+                            direction,
+                            source,
+                            destination,
+                            port,
+                            is_from_host: false,
+                        };
+                        let is_denied =
+                            self.0.test(direction, &(&probe).into()).unwrap().action == Verdict::DENY;
+                        let explained = rules[direction as usize].decide(other, port);
+                        assert_eq!(
+                            is_denied,
+                            matches!(explained, Decision::Denied(_)),
+                            "{}: {probe:?}",
+                            step.name
+                        );
+                        !is_denied
+                    });
+                ensure!(
+                    passes == expected,
+                    "{}: {source} to {destination} {port}\n{}",
+                    step.name,
+                    json!(step.state.documents)
+                );
+            }
+            count += 1;
+        }
+        let counters = &mut self.0.counters;
+        let counted: u64 = counters
+            .denied()
+            .values()
+            .chain(counters.blocked().values())
+            .sum();
+        ensure!(
+            counted == 0 && counters.flows() == 0 && counters.next_sample().is_none(),
+            "dry runs have left traces"
+        );
+        Ok(count)
+    }
+
+    fn passes(&mut self, ifindex: u32, direction: Direction, bytes: Vec<u8>) -> bool {
+        let frame = TestFrame {
+            ifindex,
+            bytes,
+            is_from_host: false,
+            is_dry: false,
+        };
+        self.0.test(direction, &frame).unwrap().action != Verdict::DENY
+    }
+}
+
+#[test]
+fn all_cells_of_all_cases_have_the_expected_verdict() {
+    with_kernel("pol-cases", |kernel| {
+        ensure!(kernel.check(&cases::recorded())? >= 259);
+        Ok(())
+    });
+}
+
+#[test]
+fn two_thousand_random_policies_agree_with_the_oracle() {
+    with_kernel("pol-random", |kernel| {
+        engine::need("python3")?;
+        let seed = std::env::var("WEAVE_POLICY_SEED").unwrap_or_else(|_| "1".to_owned());
+        let script = format!("{}/generate.py", cases::FOLDER);
+        let file = process::run(
+            Command::new("python3").args(["-B", &script, &seed, "350"]),
+            5 * process::LIMIT,
+        )?
+        .ok()?;
+        ensure!(kernel.check(&file.parse()?)? == 350);
+        Ok(())
+    });
+}
+
+const CLIENT: u32 = 100;
+const SERVER: u32 = 101;
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+/// Returns a client (10.0.0.1, fd00::1) that may connect to port 80 of a server (10.0.0.2, fd00::2).
+fn pair() -> State {
+    let pod = |(app, last): (&str, u8)| {
+        let addresses = ["10.0.0.", "fd00::"].map(|start| ip(&format!("{start}{last}")));
+        (
+            app.to_owned(),
+            Pod {
+                labels: [("app".to_owned(), app.to_owned())].into(),
+                addresses,
+            },
+        )
+    };
+    let documents =
+        only_between("client", "server", 80).map(|document| (document["metadata"].to_string(), document));
+    State {
+        documents: documents.into(),
+        pods: [("client", 1), ("server", 2)].map(pod).into(),
+    }
+}
+
+fn packet(protocol: u8, from: &str, to: &str) -> Vec<u8> {
+    first_frame(protocol, from.parse().unwrap(), to.parse().unwrap())
+}
+
+fn patched(mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
+    frame[at..at + bytes.len()].copy_from_slice(bytes);
+    frame
+}
+
+#[test]
+fn unusual_frames_do_not_get_around_the_rules() {
+    with_kernel("pol-odd", |kernel| {
+        kernel.enforce(&pair())?;
+        let udp = |port| packet(UDP, "10.0.0.1:40000", &format!("10.0.0.2:{port}"));
+        let fragment =
+            |frame, id: u8, offset: u16| patched(frame, 18, [[0, id], offset.to_be_bytes()].as_flattened());
+        let with_options = |port| {
+            // The options look like the allowed port.
+            let payload = [&udp(80)[34..38], &udp(port)[34..]].concat();
+            patched(frame(UDP, ip("10.0.0.1"), ip("10.0.0.2"), &payload), 14, &[0x46])
+        };
+        let behind_headers = |count: usize, port| {
+            let headers = [
+                [60, 0, 0, 80, 0, 0, 0, 0].repeat(count - 1),
+                vec![UDP, 0, 0, 80, 0, 0, 0, 0],
+            ]
+            .concat();
+            frame(
+                60,
+                ip("fd00::1"),
+                ip("fd00::2"),
+                &[&headers, &udp(port)[34..]].concat(),
+            )
+        };
+        let stray = |flags| patched(packet(TCP, "10.0.0.1:80", "10.0.0.2:81"), 47, &[flags]);
+        let cases = [
+            ("allowed port", udp(80), true),
+            ("other port", udp(81), false),
+            ("other protocol", packet(SCTP, "10.0.0.1:1", "10.0.0.2:80"), false),
+            ("tunnel", packet(47, "10.0.0.1:1", "10.0.0.2:80"), false),
+            ("IPv4 options", with_options(80), true),
+            ("port in IPv4 options", with_options(81), false),
+            (
+                "port in the padding of a short packet",
+                patched(udp(80), 16, &[0, 22]),
+                false,
+            ),
+            ("first fragment", fragment(udp(80), 1, 0x2000), true),
+            ("its second fragment", fragment(udp(81), 1, 3), true),
+            ("forbidden first fragment", fragment(udp(81), 2, 0x2000), false),
+            (
+                "second fragment that looks allowed",
+                fragment(udp(80), 2, 3),
+                false,
+            ),
+            ("extension headers", behind_headers(3, 80), true),
+            ("port in an extension header", behind_headers(3, 81), false),
+            ("too many extension headers", behind_headers(9, 81), false),
+            (
+                "IPv4 identity in IPv6",
+                packet(UDP, "[::ffff:10.0.0.1]:1", "[fd00::2]:80"),
+                false,
+            ),
+            (
+                "VLAN tag",
+                [&[0; 12], &[0x81, 0, 0, 0][..], &udp(81)[12..]].concat(),
+                false,
+            ),
+            ("ARP", patched(udp(81), 12, &[8, 6]), true),
+            ("multicast", packet(UDP, "10.0.0.9:1", "239.1.1.1:81"), true),
+            ("all hosts", packet(UDP, "10.0.0.9:1", "224.0.0.1:81"), false),
+            ("all nodes", packet(UDP, "[fd00::9]:1", "[ff02::1]:81"), false),
+            (
+                "solicited node",
+                packet(UDP, "[fd00::9]:1", "[ff02::1:ff00:2]:81"),
+                false,
+            ),
+            (
+                "broadcast",
+                packet(UDP, "10.0.0.9:1", "255.255.255.255:81"),
+                false,
+            ),
+            ("stray ACK", stray(0x10), false),
+            ("stray SYN-ACK", stray(0x12), false),
+            ("stray RST", stray(0x04), false),
+            (
+                "stray echo reply",
+                frame(ICMP, ip("10.0.0.1"), ip("10.0.0.2"), &[0; 8]),
+                false,
+            ),
+        ];
+        for (name, frame, expected) in cases {
+            ensure!(kernel.passes(SERVER, Ingress, frame) == expected, "{name}");
+        }
+        ensure!(
+            !kernel.passes(999, Ingress, udp(80)),
+            "a port without rules is open"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn flows_without_a_socket_get_replies_while_the_rules_and_the_other_end_stay() {
+    with_kernel("pol-flows", |kernel| {
+        let mut state = pair();
+        for (protocol, port) in [(UDP, 40000), (TCP, 40001)] {
+            kernel.enforce(&state)?;
+            let client = format!("10.0.0.1:{port}");
+            let request = packet(protocol, &client, "10.0.0.2:80");
+            let reply = patched(packet(protocol, "10.0.0.2:80", &client), 47, &[0x10]);
+            let error = frame(
+                ICMP,
+                ip("10.9.9.9"),
+                ip("10.0.0.1"),
+                &[&[3, 4, 0, 0, 0, 0, 0, 0], &request[14..42]].concat(),
+            );
+            let arrive = |kernel: &mut Kernel| {
+                [&reply, &error].map(|frame| kernel.passes(CLIENT, Ingress, frame.clone()))
+            };
+            ensure!(arrive(kernel) == [false; 2] && !kernel.passes(SERVER, Egress, reply.clone()));
+            ensure!(
+                kernel.passes(CLIENT, Egress, request.clone()) && kernel.passes(SERVER, Ingress, request)
+            );
+            ensure!(arrive(kernel) == [true; 2] && kernel.passes(SERVER, Egress, reply.clone()));
+
+            let mut forbidding = state.clone();
+            forbidding.pods.last_entry().unwrap().get_mut().labels.clear();
+            kernel.enforce(&forbidding)?;
+            ensure!(
+                !arrive(kernel)[0],
+                "a reply passes although its request is forbidden now"
+            );
+
+            let (name, server) = state.pods.pop_last().unwrap();
+            state.pods.insert(name + "-next", server);
+            kernel.enforce(&state)?;
+            ensure!(
+                !arrive(kernel)[0],
+                "another container with the address has taken the flow over"
+            );
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,125 @@
+//! Replies pass, and nothing else passes as a reply. With real sockets.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use weave_tests::lab::{Lab, Options, Plan, netns};
+use weave_tests::policy::{self, App, apply, network_policy, only_between};
+use weave_tests::process::{LIMIT, wait_for};
+
+/// Checks that the hosts drop a packet, and that the receiver gets none.
+fn is_dropped(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> std::io::Result<usize>) -> Result<()> {
+    let before = policy::denied(lab)?;
+    wait_for("a denial", LIMIT, || {
+        let _ = send();
+        Ok((policy::denied(lab)? > before).then_some(()))
+    })?;
+    receiver.set_nonblocking(true)?;
+    ensure!(receiver.recv(&mut [0]).is_err(), "the packet has arrived");
+    Ok(receiver.set_nonblocking(false)?)
+}
+
+fn replies(lab: &Lab) -> Result<()> {
+    let [client, stranger, server] = App::trio(lab)?;
+    let host = lab.host(2)?;
+    apply(host, &only_between("client", "server", 80))?;
+
+    let refused = client.inside(|| Ok(TcpStream::connect_timeout(&(server.ip, 80).into(), LIMIT)))?;
+    ensure!(refused.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
+    let connected = client.udp(0)?;
+    connected.connect((server.ip, 80))?;
+    connected.send(b"x")?;
+    ensure!(policy::sender(&connected).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
+
+    let listener = server.listen(80)?;
+    for cookies in ["net.ipv4.tcp_syncookies=2", "net.ipv4.tcp_syncookies=1"] {
+        server.container.exec(&["sysctl", "-qwe", cookies])?.ok()?;
+        client.connect(&listener)?;
+    }
+    stranger.cannot_connect(&listener)?;
+
+    let (echo, mut buffer) = (server.udp(80)?, [0; 9000]);
+    for (socket, size) in [(&connected, 1), (&client.udp(0)?, 1), (&client.udp(0)?, 9000)] {
+        socket.set_read_timeout(Some(LIMIT / 60))?;
+        echo.set_read_timeout(Some(LIMIT / 60))?;
+        wait_for("an echo", LIMIT, || {
+            socket.send_to(&buffer[..size], (server.ip, 80))?;
+            let (len, from) = echo.recv_from(&mut buffer)?;
+            echo.send_to(&buffer[..len], from)?;
+            Ok((socket.recv(&mut buffer)? == size).then_some(()))
+        })?;
+    }
+
+    // The server's socket looks as if the client had asked for something.
+    let victim = client.udp(5000)?;
+    victim.connect((server.ip, 80))?;
+    echo.connect((client.ip, 5000))?;
+    is_dropped(lab, &victim, || echo.send(b"x"))?;
+    drop(echo);
+    // The server's socket looks as if it had asked the stranger for something.
+    let (waiting, forger) = (server.udp(80)?, stranger.udp(80)?);
+    waiting.connect((stranger.ip, 80))?;
+    is_dropped(lab, &waiting, || forger.send_to(b"x", (server.ip, 80)))?;
+    drop(waiting);
+
+    // A container and its own host reach each other; another host is a stranger.
+    let expose = |number| {
+        anyhow::Ok(
+            lab.host(number)?
+                .weave(&["expose"])?
+                .ok()?
+                .trim()
+                .parse::<IpAddr>()?,
+        )
+    };
+    let (own, other) = (expose(2)?, expose(1)?);
+    let to = listener.local_addr()?;
+    netns::inside(host.netns(), || Ok(TcpStream::connect_timeout(&to, LIMIT)?))?;
+    host.open_port("tcp", 7000)?;
+    server.connect(&netns::inside(host.netns(), || {
+        Ok(TcpListener::bind((own, 7000))?)
+    })?)?;
+    let (echo, far) = (
+        server.udp(80)?,
+        netns::inside(lab.host(1)?.netns(), || Ok(UdpSocket::bind((other, 0))?))?,
+    );
+    is_dropped(lab, &echo, || far.send_to(b"x", to))?;
+
+    // Nobody gets a container's rights by sending from its address.
+    stranger
+        .container
+        .exec(&["sysctl", "-qw", "net.ipv4.ip_nonlocal_bind=1"])?
+        .ok()?;
+    stranger
+        .container
+        .exec(&["ip", "route", "add", "local", &client.ip.to_string(), "dev", "lo"])?
+        .ok()?;
+    let spoofed = stranger.inside(|| Ok(UdpSocket::bind((client.ip, 0))?))?;
+    is_dropped(lab, &echo, || {
+        spoofed.send_to(b"x", to).and(forger.send_to(b"x", to))
+    })?;
+
+    apply(host, &[network_policy("server", "server", json!({}))])?;
+    server.container.wait_ping(stranger.ip)?;
+    stranger.container.no_ping(server.ip)
+}
+
+#[test]
+fn replies_pass_on_the_fast_path() {
+    Plan::mesh(2).test("pol-reply", replies);
+}
+
+#[test]
+fn replies_pass_without_the_fast_path() {
+    Plan::mesh(2)
+        .options(Options::new().no_fastdp())
+        .test("pol-reply2", replies);
+}
+
+#[test]
+fn tcp_does_not_need_the_table_of_flows() {
+    let plan = Plan::mesh(2).options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
+    plan.test("pol-many", |lab| policy::many_connections(lab, 3000));
+}

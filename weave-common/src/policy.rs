@@ -1,0 +1,286 @@
+//! Keys and values of the maps of network policy (control.md 6).
+//!
+//! Ports, addresses and rules exist twice, in *banks* 0 and 1. The programs read the bank that [`Settings`] names. The
+//! controller writes the other one and then switches, so that each change takes effect at one moment.
+
+use bytemuck::{Pod, Zeroable};
+
+use crate::Ipv6;
+
+/// Version of the maps of network policy. It is separate from [`crate::MAP_VERSION`], so that the policy stays in force
+/// while the fast path is replaced.
+pub const MAP_VERSION: u32 = 1;
+
+/// Maximum number of addresses and address blocks in one bank.
+pub const MAX_ADDRESSES: u32 = 1 << 20;
+/// Maximum number of port prefixes of all rule sets in one bank.
+pub const MAX_RULES: u32 = 1 << 20;
+/// Default size of the table of flows that have no socket of their own.
+pub const DEFAULT_FLOWS: u32 = 16384;
+/// Maximum number of rules whose denials are counted separately.
+pub const MAX_COUNTED_RULES: u32 = 16384;
+/// Maximum number of destination ports whose blocked connections are counted separately.
+pub const MAX_COUNTED_PORTS: u32 = 1024;
+/// Size of the ring of [`Denial`]s, in bytes.
+pub const DENIAL_RING: u32 = 64 * 1024;
+
+// Numbers of IP protocols.
+pub const ICMP: u8 = 1;
+pub const TCP: u8 = 6;
+pub const UDP: u8 = 17;
+pub const ICMPV6: u8 = 58;
+pub const SCTP: u8 = 132;
+
+/// Lowest port that Linux gives to clients by default (`ip_local_port_range`).
+pub const FIRST_CLIENT_PORT: u16 = 32768;
+
+/// Direction of a packet or connection, seen from the container whose rules apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum Direction {
+    /// Into the container.
+    Ingress,
+    /// Out of the container.
+    Egress,
+}
+
+impl Direction {
+    /// Both directions, in the order of arrays that they index.
+    pub const BOTH: [Self; 2] = [Self::Ingress, Self::Egress];
+
+    /// Returns the direction of replies.
+    #[must_use]
+    #[inline(always)]
+    pub const fn reverse(self) -> Self {
+        match self {
+            Self::Ingress => Self::Egress,
+            Self::Egress => Self::Ingress,
+        }
+    }
+
+    /// Returns the name of the section of a document.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+        }
+    }
+}
+
+/// Value of the only entry of `POLICY`. It is written and read as one word.
+#[repr(C, align(8))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+pub struct Settings {
+    /// Number of the latest change. Its lowest bit is the bank in use.
+    pub generation: u32,
+    /// [`Settings::ENABLED`], [`Settings::CLOSE_UNKNOWN`], [`Settings::ALLOW_MULTICAST`].
+    pub flags: u32,
+}
+
+impl Settings {
+    /// Documents exist. Without this flag all packets pass.
+    pub const ENABLED: u32 = 1;
+    /// Ports without an entry in `POLICY_PORTS` are closed.
+    pub const CLOSE_UNKNOWN: u32 = 2;
+    /// Packets to multicast groups that a receiver has to join pass without a rule (control.md 6.7).
+    pub const ALLOW_MULTICAST: u32 = 4;
+}
+
+/// Key of `POLICY_PORTS`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct PortKey {
+    pub bank: u32,
+    /// Interface index of the container's port.
+    pub ifindex: u32,
+}
+
+/// Value of `POLICY_PORTS`: the rules of one container's interface.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+pub struct PortRules {
+    /// Number of the rule set for each [`Direction`], or [`PortRules::OPEN`].
+    pub rule_sets: [u32; 2],
+    /// ID of the container's network namespace in that of the host; negative if unknown.
+    pub netns_id: i32,
+    /// Time until which flows may be older than the port's first rules, in seconds of the kernel's monotonic clock.
+    pub settling_until_s: u32,
+}
+
+impl PortRules {
+    /// No rule applies in this direction.
+    pub const OPEN: u32 = 0;
+}
+
+/// Key of `POLICY_ADDRS`, a longest-prefix map.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct AddressKey {
+    pub bank: u32,
+    /// IPv6 address, or IPv4-mapped address.
+    pub address: [u8; 16],
+}
+
+impl AddressKey {
+    /// Number of bits before the address.
+    pub const FIXED_BITS: u32 = 32;
+}
+
+/// Value of `POLICY_ADDRS`: the meaning of an address to the rules.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+pub struct Party {
+    /// Number shared by all addresses that no rule tells apart.
+    pub identity: u32,
+    /// Number that changes when another container gets the address; [`Party::HOST`]; or 0 outside the network.
+    pub owner: u32,
+}
+
+impl Party {
+    /// Identity of addresses that no rule names. Its verdicts also apply where another identity has none.
+    pub const ANYONE: u32 = 0;
+    /// Identity of frames whose addresses or ports cannot be read.
+    pub const UNREADABLE: u32 = 1;
+    /// Owner of the addresses of this host.
+    pub const HOST: u32 = 1;
+}
+
+/// Key of `POLICY_RULES`, a longest-prefix map. Only protocol and port may be cut off by the prefix.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct RuleKey {
+    pub rule_set: u32,
+    /// [`Party::identity`] of the other end.
+    pub identity: u32,
+    pub bank: u8,
+    /// Number of the IP protocol.
+    pub protocol: u8,
+    /// Destination port of the connection, in network byte order.
+    pub port: [u8; 2],
+}
+
+impl RuleKey {
+    /// Number of bits before the protocol.
+    pub const FIXED_BITS: u32 = 72;
+}
+
+/// Value of `POLICY_RULES`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
+pub struct Verdict {
+    /// [`Verdict::ALLOW`], [`Verdict::AUDIT`] or [`Verdict::DENY`].
+    pub action: u32,
+    /// Number of the rule that decides.
+    pub rule: u32,
+}
+
+impl Verdict {
+    pub const ALLOW: u32 = 0;
+    /// The packet passes, but a document in audit mode would deny it.
+    pub const AUDIT: u32 = 1;
+    pub const DENY: u32 = 2;
+
+    /// No rule applies.
+    pub const OPEN: Self = Self {
+        action: Self::ALLOW,
+        rule: 0,
+    };
+    /// The container's rules are not there yet.
+    pub const CLOSED: Self = Self {
+        action: Self::DENY,
+        rule: 1,
+    };
+    /// The source address is not the container's.
+    pub const SPOOFED: Self = Self {
+        action: Self::DENY,
+        rule: 2,
+    };
+    /// The other end is the container's own host.
+    pub const HOST: Self = Self {
+        action: Self::ALLOW,
+        rule: 3,
+    };
+    /// Lowest number of a rule of a document.
+    pub const FIRST_RULE: u32 = 16;
+}
+
+/// Key of `POLICY_FLOWS`: the packets between two sockets, in both directions.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+pub struct Flow {
+    /// Address at the container's end; IPv4-mapped for IPv4.
+    pub local: Ipv6,
+    /// Address at the other end.
+    pub remote: Ipv6,
+    /// Interface index of the container's port.
+    pub ifindex: u32,
+    /// Port at the container's end, or the identifier of an ICMP echo; in network byte order.
+    pub local_port: u16,
+    /// Port at the other end, like `local_port`.
+    pub remote_port: u16,
+    /// Number of the IP protocol, or [`Flow::FRAGMENTS`].
+    pub protocol: u32,
+    /// Identification of the fragmented packet; otherwise zero.
+    pub packet_id: u32,
+}
+
+impl Flow {
+    /// Protocol of the entries for the remaining fragments of an allowed packet. They have no ports.
+    pub const FRAGMENTS: u32 = 256;
+}
+
+/// Value of `POLICY_FLOWS`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+pub struct FlowState {
+    /// End of the entry's life, in seconds of the kernel's monotonic clock.
+    pub expires_s: u32,
+    /// [`Direction`] of the first packet.
+    pub direction: u32,
+    /// [`Party::owner`] of the other end.
+    pub owner: u32,
+}
+
+/// Item of the ring `POLICY_EVENTS`: a sample of the denied packets.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
+pub struct Denial {
+    pub flow: Flow,
+    pub verdict: Verdict,
+    /// [`Direction`] of the packet.
+    pub direction: u64,
+}
+
+impl Denial {
+    /// Reads an item of the ring; `None` if its length is wrong.
+    #[must_use]
+    pub fn read(item: &[u8]) -> Option<Self> {
+        bytemuck::try_pod_read_unaligned(item).ok()
+    }
+}
+
+/// Returns protocol and destination port as one number of 24 bits, which is the key of `POLICY_BLOCKED`.
+#[must_use]
+#[inline(always)]
+pub const fn protocol_port(protocol: u8, port: u16) -> u32 {
+    (protocol as u32) << 16 | port as u32
+}
+
+/// Positions in `__sk_buff::cb` by which `BPF_PROG_TEST_RUN` talks to the programs of network policy.
+pub mod test_run {
+    /// Input: interface index of the port.
+    pub const PORT: usize = 0;
+    /// Input: 1 if only the rules are consulted, and nothing is counted or remembered.
+    pub const DRY: usize = 1;
+    /// Output: [`super::Verdict::action`].
+    pub const ACTION: usize = 2;
+    /// Output: [`super::Verdict::rule`].
+    pub const RULE: usize = 3;
+    /// Input: replaces `ingress_ifindex`, which a test run cannot set on Linux 5.10.
+    pub const ARRIVED_AT: usize = 4;
+}
+
+crate::map_types!(
+    AddressKey, Flow, FlowState, Party, PortKey, PortRules, RuleKey, Settings, Verdict
+);

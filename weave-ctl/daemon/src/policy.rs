@@ -1,0 +1,361 @@
+//! Network policy in the daemon's loop: collects changes from all sources, has them enforced in the background, and
+//! answers the requests that wait for that (control.md 6).
+
+mod admit;
+mod discover;
+pub(crate) mod folder;
+mod kernel;
+mod ports;
+mod requests;
+mod status;
+mod waiting;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde_json::Value;
+use weave_mesh::channel::Outlet;
+use weave_overlay::heartbeat_timing::next_multiple;
+use weave_overlay::policy::pins;
+use weave_policy::document::Document;
+use weave_policy::gossip::{CHANNEL, PolicyChannel, Receipts};
+use weave_policy::kubernetes::Cluster;
+use weave_policy::records::{Endpoint, Records};
+use weave_policy::world::{LocalPort, World};
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+pub(crate) use admit::attach;
+use discover::Discovery;
+use kernel::{Kernel, Outcome};
+pub(crate) use ports::Description;
+use ports::Ports;
+use waiting::Waiter;
+
+use super::core::{Daemon, GossipChannels, unix_now};
+use super::event::{Event, When};
+use crate::options::LaunchOptions;
+use crate::store::{self, Store, StoreError};
+
+// Prefixes of keys in the store.
+const RECORD_PREFIX: &str = "policy:record:";
+const PORT_PREFIX: &str = "policy:port:";
+const OBJECT_PREFIX: &str = "policy:object:";
+
+/// Interval of the periodic tasks.
+const TICK: Duration = Duration::from_secs(1);
+/// Interval at which old records are removed, and this host's are renewed if necessary.
+const SWEEP: Duration = Duration::from_secs(3600);
+/// Maximum wait at the start for a neighbour's documents. Weave Net peers send none.
+const HEARING: Duration = Duration::from_secs(2);
+/// Delay after a failure to enforce the policy.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// State of network policy, besides the gossip channel.
+pub(crate) struct PolicyState {
+    pub(super) ports: Ports,
+    cluster: Cluster,
+    kernel: Kernel,
+    discovery: Discovery,
+    /// Number of the latest change.
+    revision: u64,
+    /// Latest attempt to enforce the policy.
+    done: Attempt,
+    is_enforcing: bool,
+    /// Time from which the documents count as known; `None` while the daemon starts.
+    known_from: Option<Now>,
+    waiters: Vec<Waiter>,
+    /// Changes that are saved with the next tick, so that they do not slow down attaching while no policy exists.
+    unsaved: store::Updates,
+    /// Mistakes in the policy folder; `None` until it has been read.
+    folder_problems: Option<Vec<String>>,
+    errors: u64,
+    next_tick: Now,
+    next_sweep: Now,
+}
+
+#[derive(Default)]
+struct Attempt {
+    revision: u64,
+    at: Now,
+    world: Arc<World>,
+    outcome: Outcome,
+}
+
+/// Returns the gossip channel with the records that an earlier daemon saved.
+pub(crate) fn restore_channel(own: PeerName, store: &Store) -> Result<PolicyChannel, StoreError> {
+    let saved: BTreeMap<String, String> = store.by_name(RECORD_PREFIX)?;
+    Ok(PolicyChannel::new(Records::restore(
+        own,
+        saved.values().map(String::as_str),
+    )))
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis() as u64
+}
+
+impl PolicyState {
+    pub(crate) fn restore(options: &LaunchOptions, store: &Store) -> Result<Self, StoreError> {
+        let objects: BTreeMap<String, Value> = store.by_name(OBJECT_PREFIX)?;
+        let outcome = Outcome {
+            is_enabled: pins::is_enabled(&options.paths.bpf_dir),
+            ..Outcome::default()
+        };
+        Ok(Self {
+            ports: Ports::restore(store.by_name(PORT_PREFIX)?),
+            cluster: Cluster::restore(objects.values().filter(|_| options.policy.kubernetes)),
+            kernel: Kernel::new(options),
+            discovery: Discovery::default(),
+            revision: 1,
+            done: Attempt {
+                outcome,
+                ..Attempt::default()
+            },
+            is_enforcing: false,
+            known_from: None,
+            waiters: Vec::new(),
+            unsaved: store::Updates::new(),
+            folder_problems: None,
+            errors: 0,
+            next_tick: Now::ZERO,
+            next_sweep: SWEEP,
+        })
+    }
+
+    /// Records a change of something that verdicts depend on.
+    pub(super) fn touch(&mut self) {
+        self.revision += 1;
+    }
+
+    pub(super) fn next_deadline(&self) -> Now {
+        self.next_tick
+    }
+}
+
+impl Daemon {
+    /// Passes all changes of this turn on: to other hosts, the disk and the kernel.
+    pub(super) fn update_policy(&mut self) {
+        let now = self.now();
+        let is_tick = self.policy.next_tick <= now;
+        if is_tick {
+            self.tick_policy(now);
+        }
+        self.collect_changes();
+        if !self.policy.unsaved.is_empty() && (is_tick || self.has_policies()) {
+            self.queue_policy();
+        }
+        if self.channels.policy.has_unsent() {
+            self.with_policy(PolicyChannel::send_changes);
+        }
+        if self.policy.done.revision != self.policy.revision
+            && !self.policy.is_enforcing
+            && self.knows_documents(now)
+            && !self.awaits_discovery()
+        {
+            self.enforce();
+        }
+        self.discover_containers(is_tick);
+        self.answer_waiters(now);
+    }
+
+    fn tick_policy(&mut self, now: Now) {
+        self.policy.next_tick = next_multiple(now, TICK);
+        self.policy.ports.expire(now);
+        if self.policy.next_sweep <= now {
+            self.policy.next_sweep = now + SWEEP;
+            self.with_policy(|channel, out| channel.expire(out));
+            self.publish_containers();
+        }
+        let Attempt { outcome, at, .. } = &self.policy.done;
+        if outcome.is_enabled {
+            tokio::spawn(
+                self.policy
+                    .kernel
+                    .clone()
+                    .maintain(self.host.nl.clone(), self.events.clone()),
+            );
+        }
+        if outcome.trouble().is_some() && *at + RETRY <= now {
+            self.policy.touch();
+        }
+    }
+
+    /// Takes the changes of ports, records and Kubernetes objects, and starts a new revision if there are any.
+    fn collect_changes(&mut self) {
+        let ports = self.policy.ports.take_changes();
+        // Other hosts may return records of an earlier life of this host.
+        if !ports.is_empty() | self.channels.policy.take_contradicted() {
+            self.publish_containers();
+        }
+        let ports = ports
+            .into_iter()
+            .map(|(name, value)| (format!("{PORT_PREFIX}{name}"), value));
+        let records = self.channels.policy.records.take_changes().into_iter();
+        let records =
+            records.map(|(key, line)| (format!("{RECORD_PREFIX}{key:016x}"), line.map(Value::from)));
+        let objects = self.policy.cluster.take_changes().into_iter();
+        let objects = objects.map(|(name, value)| (format!("{OBJECT_PREFIX}{name}"), value));
+        for (key, value) in ports.chain(records).chain(objects) {
+            self.policy.unsaved.insert(key, value);
+            self.policy.touch();
+        }
+    }
+
+    fn publish_containers(&mut self) {
+        if let Err(why) = self
+            .channels
+            .policy
+            .records
+            .set_endpoints(unix_ms(), self.policy.ports.endpoints())
+        {
+            self.policy.errors += 1;
+            tracing::warn!("{why}");
+        }
+    }
+
+    /// Withdraws the labels of the containers of a host that has left for good.
+    pub(super) fn forget_containers_of(&mut self, host: PeerName) {
+        if let Err(why) = self.channels.policy.records.forget_host(unix_ms(), host) {
+            tracing::warn!("{why}");
+        }
+    }
+
+    /// Hands all unsaved changes to the next write.
+    pub(super) fn queue_policy(&mut self) {
+        self.storage.pending.updates.append(&mut self.policy.unsaved);
+    }
+
+    fn with_policy(&mut self, act: impl FnOnce(&mut PolicyChannel, &mut dyn Outlet)) {
+        let act = |channels: &mut GossipChannels, out: &mut dyn Outlet| act(&mut channels.policy, out);
+        let ((), outputs) = self.mesh.with_outlet(
+            self.started.elapsed(),
+            unix_now(),
+            CHANNEL,
+            &mut self.channels,
+            act,
+        );
+        self.outputs.extend(outputs);
+    }
+
+    /// Returns the documents with rules, from all sources.
+    fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
+        let published = self
+            .channels
+            .policy
+            .records
+            .documents()
+            .map(|published| published.document);
+        self.policy
+            .cluster
+            .documents()
+            .chain(published)
+            .filter(|document| document.is_policy())
+    }
+
+    fn has_policies(&self) -> bool {
+        self.policies().next().is_some()
+    }
+
+    /// Returns whether the sources of documents have been heard. Until then the kernel keeps the rules that it has.
+    fn knows_documents(&mut self, now: Now) -> bool {
+        if self.calls.starting.is_some()
+            || self.policy.folder_problems.is_none()
+            || self.options.policy.kubernetes && !self.policy.cluster.is_known()
+        {
+            return false;
+        }
+        let is_alone = || self.mesh.membership(now).neighbours.is_empty();
+        let known_from = self
+            .policy
+            .known_from
+            .get_or_insert_with(|| if is_alone() { now } else { now + HEARING });
+        self.channels.policy.has_heard || *known_from <= now
+    }
+
+    /// Returns a snapshot of everything that verdicts depend on.
+    fn world(&self) -> World {
+        let (cluster, records) = (&self.policy.cluster, &self.channels.policy.records);
+        let mut world = World::default();
+        world.host.clone_from(&self.host.addresses);
+        world.documents.extend(
+            records
+                .documents()
+                .map(|published| Arc::clone(published.document)),
+        );
+        cluster.fill(&mut world);
+        let mut remote: Vec<&Endpoint> = records.remote_endpoints().collect();
+        remote.sort_by_key(|endpoint| endpoint.since);
+        for endpoint in remote {
+            world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
+        }
+        for (ifindex, port) in self.policy.ports.iter() {
+            let (holder, addresses) = (
+                port.endpoint
+                    .as_ref()
+                    .and_then(|endpoint| cluster.holder(endpoint)),
+                port.addresses(),
+            );
+            world.set_holder(&addresses, holder.as_ref());
+            let workload = holder.map(|holder| holder.workload);
+            world.ports.insert(
+                ifindex,
+                LocalPort {
+                    workload,
+                    addresses,
+                    netns_id: port.netns_id,
+                },
+            );
+        }
+        world.finish()
+    }
+
+    /// Starts to bring the kernel up to the current revision.
+    fn enforce(&mut self) {
+        let mut attempt = Attempt {
+            revision: self.policy.revision,
+            at: self.now(),
+            ..Attempt::default()
+        };
+        let receipts = self.channels.policy.take_receipts();
+        if !self.policy.done.outcome.is_enabled {
+            if !self.has_policies() {
+                return self.on_enforced(attempt, receipts);
+            }
+            // The filters find the maps of the fast path by their pins.
+            let pinned = self.datapath().map(|datapath| datapath.restore_pins());
+            self.record_failure(pinned.transpose().map(drop));
+        }
+        self.policy.is_enforcing = true;
+        attempt.world = Arc::new(self.world());
+        let ports = self.policy.ports.filtered(self.options.spoof_check);
+        let (kernel, nl, events) = (
+            self.policy.kernel.clone(),
+            self.host.nl.clone(),
+            self.events.clone(),
+        );
+        tokio::spawn(async move {
+            attempt.outcome = kernel.enforce(&nl, Arc::clone(&attempt.world), ports).await;
+            let report = move |daemon: &mut Daemon| daemon.on_enforced(attempt, receipts);
+            events.send(Event::Call(When::AtOnce, Box::new(report))).await;
+        });
+    }
+
+    fn on_enforced(&mut self, attempt: Attempt, receipts: Receipts) {
+        let trouble = attempt.outcome.trouble();
+        if !receipts.is_empty() {
+            self.with_policy(|_, out| receipts.send(out, trouble.is_none()));
+        }
+        if let Some(why) = trouble {
+            self.policy.errors += 1;
+            if self.policy.done.outcome.trouble() != trouble {
+                tracing::error!("cannot enforce network policy: {why}");
+            }
+        }
+        (self.policy.done, self.policy.is_enforcing) = (attempt, false);
+    }
+}

@@ -1,0 +1,98 @@
+//! Admission of a new container: its rules are in the kernel before its interface comes up.
+
+use weave_api::backend::BackendError;
+use weave_cni::request::Request;
+use weave_docker::DockerContainer;
+use weave_net::attach::{AttachRequest, Attached, attach_admitted};
+use weave_net::link::Link;
+use weave_net::{NetError, Netlink};
+use weave_policy::records::Endpoint;
+use weave_policy::workload::{Labels, Workload, check_name};
+
+use super::{Description, unix_ms};
+use crate::core::Daemon;
+use crate::event::{Events, When};
+
+impl Description {
+    /// Describes a container by its labels; without any, it keeps those that it has.
+    pub(crate) fn of_container(name: &str, labels: Option<Labels>) -> Result<Self, String> {
+        let wrap = if labels.is_some() {
+            Self::Known
+        } else {
+            Self::Default
+        };
+        Ok(wrap(Endpoint::of_container(Workload::of_container(
+            name,
+            labels.unwrap_or_default(),
+        )?)))
+    }
+
+    /// Describes the container of a CNI request. Outside Kubernetes, its labels are those in the network's configuration.
+    pub(crate) fn of_cni(request: &Request, is_kubernetes: bool) -> Result<Self, String> {
+        let [namespace, name, uid] = &request.pod;
+        if is_kubernetes && !name.is_empty() {
+            check_name(namespace).and(check_name(name))?;
+            return Ok(Self::Known(Endpoint::of_pod(namespace, name, uid)));
+        }
+        let id: String = request.attachment.container.chars().take(12).collect();
+        Self::of_container(
+            if name.is_empty() { &id } else { name },
+            Some(request.config.labels()),
+        )
+    }
+
+    pub(crate) fn of_docker(container: &DockerContainer) -> Result<Self, String> {
+        Self::of_container(&container.name, Some(container.labels.clone()))
+    }
+}
+
+/// Attaches a container, which can send and receive only once its rules are enforced.
+pub(crate) async fn attach(
+    nl: &Netlink,
+    events: &Events,
+    request: &AttachRequest,
+    description: Description,
+) -> Result<Attached, NetError> {
+    attach_admitted(nl, request, |port| async {
+        admit(events, port, description)
+            .await
+            .map_err(|why| why.to_string())
+    })
+    .await
+}
+
+/// Waits until source validation and network policy apply to a port, and other hosts know its container.
+///
+/// # Errors
+/// Fails if the container must not be attached, because its rules cannot be enforced.
+pub(super) async fn admit(events: &Events, port: Link, description: Description) -> Result<(), BackendError> {
+    let admitted = events.ask(When::Started, move |daemon, answer| {
+        daemon.add_port(&port.name, port.index, port.alias.as_deref());
+        daemon
+            .policy
+            .ports
+            .seen(port.index, &port.name, port.alias.as_deref(), port.peer_nsid);
+        daemon.describe_port(port.index, description);
+        daemon.answer_when_enforced(Some(port.index), answer);
+    });
+    admitted.await.map(drop)
+}
+
+impl Daemon {
+    pub(super) fn describe_port(&mut self, ifindex: u32, description: Description) {
+        // The container must win over earlier holders of its addresses, whatever the clocks say.
+        let addresses = self
+            .policy
+            .ports
+            .get(ifindex)
+            .map(super::ports::Port::addresses)
+            .unwrap_or_default();
+        let earlier = self.channels.policy.records.remote_endpoints();
+        let earlier =
+            earlier.filter(|other| other.addresses.iter().any(|address| addresses.contains(address)));
+        let since = earlier
+            .map(|other| other.since.saturating_add(1))
+            .fold(unix_ms(), u64::max);
+        self.policy.ports.describe(ifindex, description, since);
+    }
+}

@@ -1,0 +1,131 @@
+//! Publishes the documents in this host's policy folder, and follows their changes.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use weave_policy::document::Document;
+use weave_policy::yaml;
+
+use super::unix_ms;
+use crate::core::Daemon;
+use crate::event::{Event, Events, When};
+
+/// Interval at which the folder is listed. Notifications would miss links, mounts, and a folder that appears later.
+const POLL: Duration = Duration::from_secs(1);
+/// Time for which a changed folder must stay as it is, so that no half-written file is read.
+const QUIET: Duration = Duration::from_millis(200);
+const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
+
+/// Inode, size and time of change of each file, by name; or the reason why the folder cannot be listed.
+type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, String>;
+
+#[derive(Default)]
+struct Contents {
+    /// Documents by file, `None` for a file with a mistake. All is `None` if the folder cannot be listed.
+    files: Option<BTreeMap<String, Option<Vec<Document>>>>,
+    problems: Vec<String>,
+}
+
+/// Follows the folder until the task is aborted.
+pub(crate) async fn watch(dir: PathBuf, events: Events) {
+    let mut published: Option<Listing> = None;
+    loop {
+        let (dir, before) = (dir.clone(), published.clone());
+        if let Ok(Some((listing, contents))) = spawn_blocking(move || changes(&dir, before.as_ref())).await {
+            published = Some(listing);
+            events
+                .send(Event::Call(
+                    When::AtOnce,
+                    Box::new(|daemon| daemon.on_folder(contents)),
+                ))
+                .await;
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Contents)> {
+    let listing = list(dir);
+    if before == Some(&listing) {
+        return None;
+    }
+    let contents = read(dir, &listing);
+    // Attaching waits for the first reading.
+    let is_stable = before.is_none() || {
+        std::thread::sleep(QUIET);
+        list(dir) == listing
+    };
+    is_stable.then_some((listing, contents))
+}
+
+fn list(dir: &Path) -> Listing {
+    let failed = |error: io::Error| format!("cannot read the policy folder {}: {error}", dir.display());
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
+        entries => entries.map_err(failed)?,
+    };
+    let mut files = BTreeMap::new();
+    for entry in entries {
+        let name = entry
+            .map_err(failed)?
+            .file_name()
+            .to_string_lossy()
+            .replace(char::is_control, "?");
+        if !name.starts_with('.') && EXTENSIONS.iter().any(|extension| name.ends_with(extension)) {
+            let file = std::fs::metadata(dir.join(&name))
+                .ok()
+                .filter(std::fs::Metadata::is_file);
+            files.insert(
+                name,
+                file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec())),
+            );
+        }
+    }
+    Ok(files)
+}
+
+fn read(dir: &Path, listing: &Listing) -> Contents {
+    let (mut files, mut owners) = (BTreeMap::new(), BTreeMap::new());
+    let mut problems = Vec::from_iter(listing.as_ref().err().cloned());
+    for (name, state) in listing.iter().flatten() {
+        let path = dir.join(name).display().to_string();
+        let text = state
+            .ok_or(io::Error::other("it is not a file"))
+            .and_then(|_| io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1)));
+        let documents = text
+            .map_err(|error| format!("cannot read {path}: {error}"))
+            .and_then(|text| {
+                let documents = yaml::parse(&path, &text)?;
+                if let Some((id, other)) = documents
+                    .iter()
+                    .find_map(|document| owners.get_key_value(&document.id))
+                {
+                    return Err(format!("{path}: {id} is also in {other}: rename or remove one"));
+                }
+                owners.extend(documents.iter().map(|document| (document.id.clone(), name)));
+                Ok(documents)
+            });
+        files.insert(name.clone(), documents.map_err(|why| problems.push(why)).ok());
+    }
+    Contents {
+        files: listing.is_ok().then_some(files),
+        problems,
+    }
+}
+
+impl Daemon {
+    fn on_folder(&mut self, Contents { files, mut problems }: Contents) {
+        problems
+            .extend(files.and_then(|files| self.channels.policy.records.set_folder(unix_ms(), &files).err()));
+        let known = self.policy.folder_problems.take().unwrap_or_default();
+        for problem in problems.iter().filter(|problem| !known.contains(problem)) {
+            self.policy.errors += 1;
+            tracing::warn!("policy file refused; its earlier documents stay in force: {problem}");
+        }
+        self.policy.folder_problems = Some(problems);
+    }
+}

@@ -1,0 +1,258 @@
+//! Work on the kernel's side of network policy, outside the daemon's loop: writes the rules, ends connections that they
+//! forbid, and repairs what other programs change.
+
+mod denials;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Mutex;
+use tokio::task::block_in_place;
+use weave_common::policy::{PortRules, Settings, TCP, Verdict};
+use weave_net::Netlink;
+use weave_net::connections;
+use weave_overlay::policy::{Enforcer, FilteredPort, HOOKS, permit_reset, pins};
+use weave_policy::Direction;
+use weave_policy::compile::{Compiler, Tables};
+use weave_policy::explain::{self, Probe};
+use weave_policy::request::Reply;
+use weave_policy::rules::{Decision, RuleSet};
+use weave_policy::workload::Port;
+use weave_policy::world::{LocalPort, World};
+
+use crate::event::{Event, Events, When};
+use crate::options::LaunchOptions;
+use crate::overlays::one_line;
+use crate::repairs::Repairs;
+use denials::Recent;
+
+/// Minimum interval at which maps and filters are checked.
+const CHECK: Duration = Duration::from_secs(2);
+/// Pause after a check, as a multiple of its duration. Large maps are checked less often.
+const CHECK_PAUSE: u32 = 100;
+/// Maximum interval at which maps and filters are checked.
+const MAX_CHECK: Duration = Duration::from_secs(30);
+
+/// Result of an attempt to enforce the policy.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// Whether the kernel has rules now.
+    pub(super) is_enabled: bool,
+    /// Reason why they are not the current ones.
+    pub(super) failure: Option<String>,
+    /// Reasons why ports have no filters, by interface index.
+    pub(super) failed_ports: BTreeMap<u32, String>,
+}
+
+impl Outcome {
+    pub(super) fn trouble(&self) -> Option<&String> {
+        self.failure.as_ref().or(self.failed_ports.values().next())
+    }
+}
+
+/// Handle of the enforced state. Clones share it.
+#[derive(Clone)]
+pub(super) struct Kernel(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    bpf_dir: PathBuf,
+    allow_multicast: bool,
+    /// Loaded with the first policy.
+    enforcer: Option<Enforcer>,
+    compiler: Compiler,
+    /// Input and output of the latest compilation that reached the kernel.
+    world: Arc<World>,
+    tables: Tables,
+    /// Flags in the kernel; `None` if the maps have to be written in any case.
+    flags: Option<u32>,
+    recent: Recent,
+    next_check: Option<Instant>,
+}
+
+impl Kernel {
+    pub(super) fn new(options: &LaunchOptions) -> Self {
+        let (bpf_dir, allow_multicast) = (options.paths.bpf_dir.clone(), options.policy.allow_multicast);
+        Self(Arc::new(Mutex::new(State {
+            bpf_dir,
+            allow_multicast,
+            ..State::default()
+        })))
+    }
+
+    /// Makes the kernel enforce a world on these ports.
+    pub(super) async fn enforce(
+        &self,
+        nl: &Netlink,
+        world: Arc<World>,
+        ports: BTreeMap<u32, FilteredPort>,
+    ) -> Outcome {
+        let mut state = self.0.lock().await;
+        match block_in_place(|| state.write(&world, &ports)) {
+            Ok(failed_ports) => {
+                let earlier = std::mem::replace(&mut state.world, Arc::clone(&world));
+                if world.may_forbid_more_than(&earlier) {
+                    end_forbidden_connections(nl, &state.bpf_dir, &world, state.restricted().collect()).await;
+                }
+                Outcome {
+                    is_enabled: world.policies().next().is_some(),
+                    failure: None,
+                    failed_ports,
+                }
+            }
+            Err(error) => Outcome {
+                is_enabled: pins::is_enabled(&state.bpf_dir),
+                failure: Some(one_line(&error)),
+                ..Outcome::default()
+            },
+        }
+    }
+
+    /// Logs denials, and has maps and filters written again if another program has changed them.
+    pub(super) async fn maintain(self, nl: Netlink, events: Events) {
+        let Ok(mut guard) = self.0.try_lock() else { return };
+        let (state, start) = (&mut *guard, Instant::now());
+        state.read_samples();
+        let Some(enforcer) = state.enforcer.as_mut().filter(|_| state.next_check < Some(start)) else {
+            return;
+        };
+        let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
+        for ifindex in enforcer.ports() {
+            for hook in HOOKS {
+                if matches!(
+                    nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await,
+                    Ok(false)
+                ) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_)))
+                {
+                    enforcer.forget_port(ifindex);
+                    was_changed = true;
+                }
+            }
+        }
+        state.next_check = Some(Instant::now() + (start.elapsed() * CHECK_PAUSE).clamp(CHECK, MAX_CHECK));
+        if was_changed {
+            state.flags = None;
+            let mut repairs = Repairs::default();
+            let what = "the maps or filters of network policy had been changed".to_owned();
+            repairs.add("policy", what, Ok::<(), String>(()));
+            events.send(Event::Repaired(repairs)).await;
+            events
+                .send(Event::Call(
+                    When::AtOnce,
+                    Box::new(|daemon| daemon.policy.touch()),
+                ))
+                .await;
+        }
+    }
+
+    /// Answers `weave policy check`.
+    pub(super) async fn check(&self, world: &World, question: (&str, &str, Port)) -> Result<Reply, String> {
+        let mut state = self.0.lock().await;
+        let ask = |probe: &Probe| match &mut state.enforcer {
+            Some(enforcer) => enforcer
+                .test(probe.direction, &probe.into())
+                .map_err(|error| one_line(&error)),
+            None => Ok(Verdict::OPEN),
+        };
+        block_in_place(|| explain::check(world, question, ask))
+    }
+}
+
+impl State {
+    /// Returns the ports that did not get their filters.
+    fn write(
+        &mut self,
+        world: &World,
+        ports: &BTreeMap<u32, FilteredPort>,
+    ) -> anyhow::Result<BTreeMap<u32, String>> {
+        // Samples name rules and containers that may be gone afterwards.
+        self.read_samples();
+        let enforcer = match &mut self.enforcer {
+            Some(enforcer) => enforcer,
+            empty => empty.insert(Enforcer::load(&self.bpf_dir)?),
+        };
+        let tables = self.compiler.compile(world)?;
+        let (mut flags, mut failed) = (0, BTreeMap::new());
+        if world.policies().next().is_none() {
+            enforcer.disable(ports)?;
+        } else {
+            let flag = |is_set, flag| if is_set { flag } else { 0 };
+            flags = Settings::ENABLED
+                | flag(world.enforced_on(None).is_some(), Settings::CLOSE_UNKNOWN)
+                | flag(self.allow_multicast, Settings::ALLOW_MULTICAST);
+            failed = enforcer.set_ports(ports)?;
+            if self.flags.take() != Some(flags) || self.tables != tables {
+                enforcer.set_rules(&tables, flags)?;
+            }
+        }
+        (self.tables, self.flags) = (tables, Some(flags));
+        Ok(failed)
+    }
+
+    /// Returns the interface indices of the ports to which rules apply.
+    fn restricted(&self) -> impl Iterator<Item = u32> {
+        let ports = self.tables.ports.iter();
+        ports
+            .filter(|(_, port)| port.rule_sets != [PortRules::OPEN; 2])
+            .map(|(ifindex, _)| *ifindex)
+    }
+}
+
+/// Ends the connections at these ports that the rules would not let begin now.
+async fn end_forbidden_connections(nl: &Netlink, bpf_dir: &Path, world: &Arc<World>, ports: Vec<u32>) {
+    if ports.is_empty() {
+        return;
+    }
+    let namespaces = connections::namespaces_by_id(nl).await.unwrap_or_default();
+    for (&ifindex, port) in ports
+        .iter()
+        .filter_map(|ifindex| world.ports.get_key_value(ifindex))
+    {
+        let LocalPort {
+            workload: Some(workload),
+            netns_id: Some(netns_id),
+            addresses,
+        } = port.clone()
+        else {
+            continue;
+        };
+        let Some(ns) = namespaces.get(&netns_id) else {
+            continue;
+        };
+        let (world, name, bpf_dir) = (Arc::clone(world), workload.to_string(), bpf_dir.to_owned());
+        let ended = ns.run(move || {
+            let [ingress, egress] =
+                Direction::BOTH.map(|direction| RuleSet::new(&world, &workload, direction));
+            connections::abort(|connection| {
+                let (protocol, local, remote) = (connection.protocol, connection.local, connection.remote);
+                let (rules, number) = match connection.is_accepted {
+                    true => (&ingress, local.port()),
+                    false => (&egress, remote.port()),
+                };
+                let is_forbidden = addresses.contains(&local.ip())
+                    && !addresses.contains(&remote.ip())
+                    && !remote.ip().is_multicast()
+                    && matches!(
+                        rules.decide(remote.ip(), Port { protocol, number }),
+                        Decision::Denied(_)
+                    );
+                if is_forbidden && protocol == TCP {
+                    // If this fails, the other end notices by a timeout.
+                    let _ = permit_reset(&bpf_dir, ifindex, local, remote);
+                }
+                is_forbidden
+            })
+        });
+        match ended.await.map_err(std::io::Error::other).flatten() {
+            Ok(0) => {}
+            Ok(count) => {
+                tracing::info!("Reset {count} connections of {name} that network policy forbids now")
+            }
+            Err(error) => tracing::warn!(
+                "cannot reset the connections of {name} that network policy forbids now (the kernel needs CONFIG_INET_DIAG_DESTROY); restart the container to end them: {error}"
+            ),
+        }
+    }
+}

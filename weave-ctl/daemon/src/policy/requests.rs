@@ -1,0 +1,272 @@
+//! Execution of `POST /policy`, and the input from Kubernetes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::task::block_in_place;
+use weave_api::backend::BackendError::{self, BadRequest};
+use weave_net::bridge::is_port;
+use weave_policy::document::{Document, DocumentId};
+use weave_policy::kubernetes::{Change, Kind, Update};
+use weave_policy::records::Records;
+use weave_policy::request::{File, Reply, Request};
+use weave_policy::workload::Labels;
+use weave_policy::{explain, yaml};
+
+use super::admit::admit;
+use super::{Description, unix_ms};
+use crate::core::Daemon;
+use crate::event::When;
+use crate::handle::Handle;
+use crate::requests::send;
+
+impl Handle {
+    pub(crate) async fn run_policy_request(&self, request: Request) -> Result<Reply, BackendError> {
+        let kernel = || self.with_daemon(|daemon| daemon.policy.kernel.clone());
+        let world = || self.with_daemon(|daemon| daemon.world());
+        match request {
+            Request::Apply { files, audit } => self.apply(&files, audit).await,
+            Request::Delete { files, names } => self.delete(&files, names).await,
+            Request::List => self.list().await,
+            Request::Show { container } => explain::show(&world().await?, &container)
+                .map(Reply::from)
+                .map_err(BadRequest),
+            Request::Check { from, to, port } => {
+                let warnings = self
+                    .events
+                    .ask(When::Started, |daemon, answer| {
+                        daemon.answer_when_enforced(None, answer)
+                    })
+                    .await?;
+                let reply = kernel().await?.check(&world().await?, (&from, &to, port)).await;
+                Ok(Reply {
+                    warnings,
+                    ..reply.map_err(BadRequest)?
+                })
+            }
+            Request::Watch { cursor } => Ok(kernel().await?.denials_since(cursor).await),
+            Request::Admit { port, name, labels } => self.admit_attached(&port, &name, labels).await,
+        }
+    }
+
+    /// Runs a function in the loop.
+    pub(super) async fn with_daemon<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&mut Daemon) -> T + Send + 'static,
+    ) -> Result<T, BackendError> {
+        self.events
+            .ask(When::AtOnce, |daemon, answer| send(answer, Ok(act(daemon))))
+            .await
+    }
+
+    async fn apply(&self, files: &[File], audit: bool) -> Result<Reply, BackendError> {
+        let documents = parse(files)?
+            .into_values()
+            .map(|document| if audit { document.audited() } else { document });
+        let documents: Vec<Document> = documents.collect();
+        let line = |document: &Document| {
+            format!(
+                "{} applied{}\n",
+                document.id,
+                if document.is_audit { " (audit only)" } else { "" }
+            )
+        };
+        let text = documents.iter().map(line).collect();
+        self.change(text, |records| records.apply(unix_ms(), documents))
+            .await
+    }
+
+    async fn delete(&self, files: &[File], mut names: Vec<String>) -> Result<Reply, BackendError> {
+        names.extend(parse(files)?.keys().map(DocumentId::full_path));
+        let found = self.with_daemon(move |daemon| {
+            let find = |name: &String| {
+                let published = daemon
+                    .channels
+                    .policy
+                    .records
+                    .documents()
+                    .map(|published| &published.document.id);
+                explain::find_document(published, name).map_err(|why| {
+                    let of_cluster = explain::find_document(
+                        daemon.policy.cluster.documents().map(|document| &document.id),
+                        name,
+                    );
+                    of_cluster.map_or(why, |id| {
+                        format!("{id} belongs to Kubernetes: delete it with kubectl")
+                    })
+                })
+            };
+            names
+                .iter()
+                .map(find)
+                .collect::<Result<std::collections::BTreeSet<_>, _>>()
+        });
+        let ids = found.await?.map_err(BadRequest)?;
+        let text = ids.iter().map(|id| format!("{id} deleted\n")).collect();
+        self.change(text, |records| {
+            records.delete(unix_ms(), ids.into_iter().collect())
+        })
+        .await
+    }
+
+    /// Changes documents, and waits until the change is enforced and saved.
+    async fn change(
+        &self,
+        text: String,
+        change: impl FnOnce(&mut Records) -> Result<(), String> + Send + 'static,
+    ) -> Result<Reply, BackendError> {
+        let enforced = self.events.ask(When::Started, |daemon, answer| {
+            match change(&mut daemon.channels.policy.records) {
+                Ok(()) => daemon.answer_when_enforced(None, answer),
+                Err(why) => send(answer, Err(BadRequest(why))),
+            }
+        });
+        let mut warnings = enforced.await?;
+        warnings.extend(self.save_policy().await);
+        Ok(Reply {
+            warnings,
+            ..text.into()
+        })
+    }
+
+    /// Waits for the disk; returns a warning if it fails.
+    async fn save_policy(&self) -> Option<String> {
+        let saved = self.events.ask(When::AtOnce, |daemon, answer| {
+            daemon.queue_policy();
+            daemon.answer_when_written(answer);
+        });
+        saved
+            .await
+            .err()
+            .map(|why| format!("this host may forget the change when weave restarts: {why}"))
+    }
+
+    async fn list(&self) -> Result<Reply, BackendError> {
+        let state = self.with_daemon(|daemon| {
+            let sources = daemon.channels.policy.records.documents().map(|published| {
+                let host = daemon
+                    .mesh
+                    .peer(published.origin)
+                    .map_or_else(|| published.origin.to_string(), |peer| peer.nickname.clone());
+                (
+                    published.document.id.clone(),
+                    format!("{} on {host}", published.file.unwrap_or("applied")),
+                )
+            });
+            (daemon.world(), sources.collect::<BTreeMap<_, _>>())
+        });
+        let (world, sources) = state.await?;
+        let report = self.policy_report().await?.unwrap_or_default();
+        let mut denied: BTreeMap<&str, u64> = BTreeMap::new();
+        for rule in &report.usage.denied {
+            *denied.entry(&rule.document).or_default() += rule.packets;
+        }
+        let facts = |document: &Document| {
+            let source = sources
+                .get(&document.id)
+                .cloned()
+                .or_else(|| document.is_policy().then(|| "Kubernetes".to_owned()))?;
+            Some((
+                source,
+                denied.get(document.id.to_string().as_str()).copied().unwrap_or(0),
+            ))
+        };
+        let text = block_in_place(|| explain::list(&world, facts));
+        let trouble = report
+            .trouble
+            .map(|why| format!("this host cannot enforce network policy: {why}"));
+        Ok(Reply {
+            warnings: trouble.into_iter().chain(report.problems).collect(),
+            ..text.into()
+        })
+    }
+
+    /// Admits a container of `weave attach`.
+    async fn admit_attached(
+        &self,
+        port: &str,
+        name: &str,
+        labels: Option<Labels>,
+    ) -> Result<Reply, BackendError> {
+        let has_labels = labels.as_ref().is_some_and(|labels| !labels.is_empty());
+        self.admit_port(port, Description::of_container(name, labels).map_err(BadRequest)?)
+            .await?;
+        // Labels from the command line cannot be discovered again.
+        let warning = if has_labels {
+            self.save_policy().await
+        } else {
+            None
+        };
+        Ok(Reply {
+            warnings: warning.into_iter().collect(),
+            ..Reply::default()
+        })
+    }
+
+    /// Calls [`admit`] for the port with a name.
+    pub(crate) async fn admit_port(&self, port: &str, description: Description) -> Result<(), BackendError> {
+        if !is_port(port) {
+            return Err(BadRequest(format!("{port:?} is not the port of a container")));
+        }
+        let nl = self.with_daemon(|daemon| daemon.host.nl.clone()).await?;
+        let link = nl
+            .link(port)
+            .await
+            .map_err(|error| BadRequest(error.to_string()))?;
+        admit(&self.events, link, description).await
+    }
+
+    /// Passes on an event of a watch of the API server.
+    #[allow(dead_code)]
+    pub(crate) async fn change_cluster(&self, kind: Kind, change: Change) {
+        let update = block_in_place(|| Update::new(kind, &change));
+        let changed = self.with_daemon(|daemon| {
+            for problem in daemon.policy.cluster.update(update) {
+                daemon.policy.errors += 1;
+                tracing::warn!("{problem}");
+            }
+            daemon.channels.policy.has_other_documents |= daemon.has_policies();
+        });
+        // Nothing is lost if the daemon is stopping: the next one lists all objects again.
+        let _ = changed.await;
+    }
+
+    /// Waits until the kernel enforces the policies that the API server has listed.
+    #[allow(dead_code)]
+    pub(crate) async fn policy_enforced(&self) -> Result<(), BackendError> {
+        loop {
+            if self
+                .with_daemon(|daemon| daemon.policy.cluster.is_listed())
+                .await?
+            {
+                let warnings = self.events.ask(When::Started, |daemon, answer| {
+                    daemon.answer_when_enforced(None, answer)
+                });
+                if warnings.await?.is_empty() {
+                    return Ok(());
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+}
+
+/// Reads the documents of all files, or of none.
+fn parse(files: &[File]) -> Result<BTreeMap<DocumentId, Document>, BackendError> {
+    let mut all = BTreeMap::new();
+    for File { name, text } in files {
+        let documents = block_in_place(|| yaml::parse(name, text)).map_err(BadRequest)?;
+        if documents.is_empty() {
+            return Err(BadRequest(format!("{name} contains no document")));
+        }
+        for document in documents {
+            if let Some(twice) = all.insert(document.id.clone(), document) {
+                return Err(BadRequest(format!(
+                    "{name}: {} is also in another file: rename or remove one",
+                    twice.id
+                )));
+            }
+        }
+    }
+    Ok(all)
+}

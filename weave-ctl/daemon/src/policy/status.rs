@@ -1,0 +1,57 @@
+//! Network policy in the daemon's report.
+
+use weave_api::backend::BackendError;
+use weave_report::policy::{Policy, PolicyUsage};
+
+use crate::core::Daemon;
+use crate::handle::Handle;
+
+impl Handle {
+    /// Returns `None` while network policy is not in use.
+    pub(crate) async fn policy_report(&self) -> Result<Option<Policy>, BackendError> {
+        let state = self.with_daemon(|daemon| Some((daemon.policy_report()?, daemon.policy.kernel.clone())));
+        let Some((report, kernel)) = state.await? else {
+            return Ok(None);
+        };
+        Ok(Some(Policy {
+            usage: kernel.usage().await,
+            ..report
+        }))
+    }
+}
+
+impl Daemon {
+    fn policy_report(&self) -> Option<Policy> {
+        let (policy, is_kubernetes) = (&self.policy, self.options.policy.kubernetes);
+        let mut problems = policy.folder_problems.clone().unwrap_or_default();
+        problems.extend(policy.cluster.problems());
+        if is_kubernetes && !policy.cluster.is_listed() {
+            problems.push(
+                "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
+            );
+        }
+        if policy.done.world.enforced_on(None).is_some() {
+            let closed = policy
+                .ports
+                .iter()
+                .filter(|(_, port)| port.endpoint.is_none())
+                .filter_map(|(ifindex, port)| {
+                    let why = policy.discovery.failures.get(&ifindex)?;
+                    Some(format!(
+                        "the container at {} is closed, because its labels are unknown: {why}",
+                        port.name
+                    ))
+                });
+            problems.extend(closed);
+        }
+        let report = Policy {
+            documents: self.policies().count(),
+            audited: self.policies().filter(|document| document.is_audit).count(),
+            trouble: policy.done.outcome.trouble().cloned(),
+            problems,
+            errors: policy.errors + self.channels.policy.refused,
+            usage: PolicyUsage::default(),
+        };
+        (is_kubernetes || report != Policy::default()).then_some(report)
+    }
+}

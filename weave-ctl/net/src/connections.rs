@@ -1,0 +1,138 @@
+//! Lists and ends the TCP and UDP connections of containers, through `sock_diag(7)`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use weave_common::policy::{FIRST_CLIENT_PORT, TCP, UDP};
+
+use super::{NetError, Netlink, Netns, namespaces};
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const SOCK_DESTROY: u16 = 21;
+const TCP_TIME_WAIT: u8 = 6;
+/// Size of `struct nlmsghdr`, in bytes.
+const HEADER: usize = 16;
+
+/// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
+type SocketId = [u8; 48];
+
+/// Connected socket.
+#[derive(Clone, Copy, Debug)]
+pub struct Connection {
+    /// Number of the IP protocol.
+    pub protocol: u8,
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
+    /// Whether the other end began the connection. The kernel does not record this. It is assumed if the local port has a
+    /// listener, or if only the remote port is one that clients get.
+    pub is_accepted: bool,
+}
+
+/// Returns the network namespaces that have a name or a process, by their ID in the namespace of `nl`.
+pub async fn namespaces_by_id(nl: &Netlink) -> Result<BTreeMap<i32, Netns>, NetError> {
+    Ok(namespaces::by_nsid(nl)
+        .await?
+        .into_iter()
+        .map(|(id, found)| (id, found.ns))
+        .collect())
+}
+
+/// Ends the unwanted connections in the namespace of the calling thread, and returns their number. Their processes get
+/// `ECONNABORTED`, and the other ends of TCP a reset.
+///
+/// # Errors
+/// `EOPNOTSUPP` if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
+pub fn abort(is_unwanted: impl Fn(&Connection) -> bool) -> io::Result<usize> {
+    let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
+    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
+    let range: Vec<u16> = range.split_whitespace().flat_map(str::parse).collect();
+    let is_client =
+        |end: SocketAddr| matches!(range[..], [first, last] if (first..=last).contains(&end.port()));
+    let mut count = 0;
+    for protocol in [TCP, UDP] {
+        let mut sockets = Vec::new();
+        for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
+            let ids = ask(
+                &socket,
+                (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP),
+                [family, protocol],
+                &[0; _],
+            )?;
+            sockets.extend(ids.into_iter().map(|id| (ends(family, &id), family, id)));
+        }
+        let listeners = sockets.extract_if(.., |([_, remote], ..)| remote.port() == 0);
+        let listeners: BTreeSet<u16> = listeners.map(|([local, _], ..)| local.port()).collect();
+        for ([local, remote], family, id) in sockets {
+            let is_accepted =
+                listeners.contains(&local.port()) || !is_client(local) && remote.port() >= FIRST_CLIENT_PORT;
+            if is_unwanted(&Connection {
+                protocol,
+                local,
+                remote,
+                is_accepted,
+            }) {
+                ask(&socket, (SOCK_DESTROY, NLM_F_ACK), [family, protocol], &id)?;
+                count += 1;
+            }
+        }
+    }
+    Ok(count)
+}
+
+/// Returns the local and the remote end of a socket.
+fn ends(family: u8, id: &SocketId) -> [SocketAddr; 2] {
+    [(0, 4), (2, 20)].map(|(port, address)| {
+        let ip = match i32::from(family) {
+            libc::AF_INET => IpAddr::from(std::array::from_fn::<_, 4, _>(|i| id[address + i])),
+            _ => IpAddr::from(std::array::from_fn::<_, 16, _>(|i| id[address + i])).to_canonical(),
+        };
+        SocketAddr::new(ip, u16::from_be_bytes([id[port], id[port + 1]]))
+    })
+}
+
+/// Sends a `struct inet_diag_req_v2`, and returns the sockets in the response.
+fn ask(
+    socket: &netlink_sys::Socket,
+    (kind, flags): (u16, u16),
+    [family, protocol]: [u8; 2],
+    id: &SocketId,
+) -> io::Result<Vec<SocketId>> {
+    let body = [
+        &[family, protocol, 0, 0][..],
+        &(!(1u32 << TCP_TIME_WAIT)).to_ne_bytes(),
+        id,
+    ]
+    .concat();
+    let len = (HEADER + body.len()) as u32;
+    let request = [
+        &len.to_ne_bytes()[..],
+        &kind.to_ne_bytes(),
+        &(flags | NLM_F_REQUEST).to_ne_bytes(),
+        &[0; 8],
+        &body,
+    ];
+    socket.send_to(&request.concat(), &netlink_sys::SocketAddr::new(0, 0), 0)?;
+    let mut ids = Vec::new();
+    loop {
+        let (datagram, _) = socket.recv_from_full()?;
+        let mut rest = datagram.as_slice();
+        while let Some(([a, b, c, d, kind_0, kind_1, ..], body)) = rest.split_first_chunk::<HEADER>() {
+            if matches!(u16::from_ne_bytes([*kind_0, *kind_1]), NLMSG_DONE | NLMSG_ERROR) {
+                return match body.first_chunk().map_or(0, |code| -i32::from_ne_bytes(*code)) {
+                    // The socket was closed meanwhile, or the kernel lacks the address family.
+                    0 | libc::ENOENT | libc::ESTALE => Ok(ids),
+                    errno => Err(io::Error::from_raw_os_error(errno)),
+                };
+            }
+            // A `struct inet_diag_msg` has the socket's ID behind four bytes.
+            ids.extend(body.get(4..).and_then(<[u8]>::first_chunk::<48>));
+            let len = u32::from_ne_bytes([*a, *b, *c, *d]) as usize;
+            rest = rest
+                .get(len.max(HEADER).next_multiple_of(4)..)
+                .unwrap_or_default();
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Atomic change of ports, addresses and rules: writes the differences into the bank that is not in use, then switches.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use aya::Pod;
+use aya::maps::lpm_trie::Key;
+use aya::maps::{Array, LpmTrie, MapData};
+use weave_common::policy::{AddressKey, Party, PortKey, PortRules, RuleKey, Settings, Verdict};
+use weave_policy::compile::Tables;
+
+use super::pins;
+use crate::fastdp::maps::{MapsError, failed, open};
+use crate::fastdp::table::Table;
+
+/// Time after a switch during which the old bank is not written. Programs that still read it need microseconds.
+const GRACE: Duration = Duration::from_millis(2);
+/// Time after a port's first rules in which replies to earlier requests are expected, in seconds.
+const SETTLING_S: u32 = 3;
+
+pub(super) struct Banks {
+    map: Array<MapData, Settings>,
+    settings: Settings,
+    switched: Instant,
+    ports: Table<PortKey, PortRules>,
+    addresses: Trie<AddressKey, Party>,
+    rules: Trie<RuleKey, Verdict>,
+}
+
+impl Banks {
+    pub(super) fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
+        let mut banks = Self {
+            map: open(bpf_dir, pins::SETTINGS)?,
+            settings: Settings::default(),
+            switched: Instant::now(),
+            ports: Table::open(bpf_dir, pins::PORTS)?,
+            addresses: Trie::open(bpf_dir, pins::ADDRESSES)?,
+            rules: Trie::open(bpf_dir, pins::RULES)?,
+        };
+        banks.reread()?;
+        Ok(banks)
+    }
+
+    /// Reads the maps; returns whether they differ from what was written.
+    pub(super) fn reread(&mut self) -> Result<bool, MapsError> {
+        let found = self.map.get(&0, 0).map_err(failed(pins::SETTINGS))?;
+        let has_other_settings = std::mem::replace(&mut self.settings, found) != found;
+        Ok(has_other_settings
+            | (self.ports.take_repaired()? > 0)
+            | self.addresses.reread()?
+            | self.rules.reread()?)
+    }
+
+    pub(super) fn commit(&mut self, tables: &Tables, flags: u32) -> Result<(), MapsError> {
+        let settings = Settings {
+            generation: self.settings.generation.wrapping_add(1),
+            flags,
+        };
+        let bank = settings.generation & 1;
+        let addresses = tables.addresses.iter().map(|(block, party)| {
+            let key = AddressKey {
+                bank,
+                address: block.start.to_be_bytes(),
+            };
+            ((key, AddressKey::FIXED_BITS + u32::from(block.len)), *party)
+        });
+        let rules = tables.verdicts.iter().map(|(prefix, verdict)| {
+            let key = RuleKey {
+                rule_set: prefix.rule_set,
+                identity: prefix.identity,
+                bank: bank as u8,
+                protocol: prefix.first.protocol,
+                port: prefix.first.number.to_be_bytes(),
+            };
+            ((key, RuleKey::FIXED_BITS + u32::from(prefix.bits)), *verdict)
+        });
+        std::thread::sleep(GRACE.saturating_sub(self.switched.elapsed()));
+        self.addresses
+            .replace(addresses.collect(), |key| key.bank == bank)?;
+        self.rules
+            .replace(rules.collect(), |key| u32::from(key.bank) == bank)?;
+
+        let mut ports = self.ports.written().clone();
+        ports.retain(|key, _| key.bank != bank);
+        for (&ifindex, rules) in &tables.ports {
+            let before = ports.get(&PortKey {
+                bank: bank ^ 1,
+                ifindex,
+            });
+            let settling_until_s = match before {
+                _ if rules.rule_sets == [PortRules::OPEN; 2] => 0,
+                Some(before) if before.rule_sets != [PortRules::OPEN; 2] => before.settling_until_s,
+                None if self.settings.flags & Settings::CLOSE_UNKNOWN != 0 => 0,
+                _ => monotonic_s() + SETTLING_S,
+            };
+            ports.insert(
+                PortKey { bank, ifindex },
+                PortRules {
+                    settling_until_s,
+                    ..*rules
+                },
+            );
+        }
+        self.ports.replace(&ports)?;
+
+        self.map.set(0, settings, 0).map_err(failed(pins::SETTINGS))?;
+        (self.settings, self.switched) = (settings, Instant::now());
+        Ok(())
+    }
+
+    /// Switches the policy off, and empties both banks.
+    pub(super) fn clear(&mut self) -> Result<(), MapsError> {
+        self.commit(&Tables::default(), 0)?;
+        self.commit(&Tables::default(), 0)
+    }
+}
+
+/// Returns the clock of the BPF programs, in seconds.
+pub(super) fn monotonic_s() -> u32 {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: `time` is writable; this clock always exists.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
+    time.tv_sec as u32
+}
+
+/// Longest-prefix map with its contents, by key and prefix length.
+struct Trie<K, V> {
+    name: &'static str,
+    map: LpmTrie<MapData, K, V>,
+    written: BTreeMap<(K, u32), V>,
+}
+
+impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
+    fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
+        Ok(Self {
+            name,
+            map: open(bpf_dir, name)?,
+            written: BTreeMap::new(),
+        })
+    }
+
+    fn reread(&mut self) -> Result<bool, MapsError> {
+        let found = self
+            .map
+            .iter()
+            .map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
+        let found = found.collect::<Result<_, _>>().map_err(failed(self.name))?;
+        Ok(std::mem::replace(&mut self.written, found) != self.written)
+    }
+
+    /// Replaces the entries of one bank.
+    fn replace(
+        &mut self,
+        wanted: BTreeMap<(K, u32), V>,
+        is_in_bank: impl Fn(&K) -> bool,
+    ) -> Result<(), MapsError> {
+        for ((key, bits), _) in self
+            .written
+            .extract_if(.., |key, _| is_in_bank(&key.0) && !wanted.contains_key(key))
+        {
+            self.map.remove(&Key::new(bits, key)).map_err(failed(self.name))?;
+        }
+        for ((key, bits), value) in wanted {
+            if self.written.get(&(key, bits)) != Some(&value) {
+                self.map
+                    .insert(&Key::new(bits, key), value, 0)
+                    .map_err(failed(self.name))?;
+                self.written.insert((key, bits), value);
+            }
+        }
+        Ok(())
+    }
+}

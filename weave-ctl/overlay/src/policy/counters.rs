@@ -1,0 +1,96 @@
+//! Maps that the programs of network policy write: counters, samples of denials, and the table of flows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use aya::maps::{MapData, PerCpuHashMap, PerCpuValues, RingBuf};
+use weave_common::policy::{Denial, Flow, FlowState, MAX_COUNTED_RULES, TCP, UDP, Verdict, protocol_port};
+
+use super::banks::monotonic_s;
+use super::pins;
+use crate::fastdp::maps::open;
+use crate::fastdp::table::Hash;
+
+type CounterMap = PerCpuHashMap<MapData, u32, u64>;
+
+pub struct Counters {
+    denied: CounterMap,
+    /// Keys of `denied`.
+    rules: BTreeSet<u32>,
+    blocked: CounterMap,
+    flows: Hash<Flow, FlowState>,
+    samples: RingBuf<MapData>,
+}
+
+impl Counters {
+    pub(super) fn open(bpf_dir: &Path) -> anyhow::Result<Self> {
+        let (denied, mut blocked): (CounterMap, CounterMap) =
+            (open(bpf_dir, pins::DENIED)?, open(bpf_dir, pins::BLOCKED)?);
+        for other_ports in [TCP, UDP].map(|protocol| protocol_port(protocol, 0)) {
+            if blocked.get(&other_ports, 0).is_err() {
+                create(&mut blocked, other_ports)?;
+            }
+        }
+        Ok(Self {
+            rules: denied.keys().collect::<Result<_, _>>()?,
+            denied,
+            blocked,
+            flows: Hash::open(bpf_dir, pins::FLOWS)?,
+            samples: open(bpf_dir, pins::EVENTS)?,
+        })
+    }
+
+    /// Creates the counters of these rules, so that the programs need not, and removes all others.
+    pub(super) fn set_rules(&mut self, numbers: impl Iterator<Item = u32>) -> anyhow::Result<()> {
+        let fixed = [0, Verdict::CLOSED.rule, Verdict::SPOOFED.rule];
+        let wanted: BTreeSet<u32> = fixed
+            .into_iter()
+            .chain(numbers)
+            .take(MAX_COUNTED_RULES as usize)
+            .collect();
+        for number in self.rules.extract_if(.., |number| !wanted.contains(number)) {
+            self.denied.remove(&number)?;
+        }
+        for number in &wanted - &self.rules {
+            create(&mut self.denied, number)?;
+            self.rules.insert(number);
+        }
+        Ok(())
+    }
+
+    /// Returns the denied packets by [`Verdict::rule`].
+    #[must_use]
+    pub fn denied(&self) -> BTreeMap<u32, u64> {
+        sums(&self.denied)
+    }
+
+    /// Returns the blocked attempts to connect, by [`protocol_port`].
+    #[must_use]
+    pub fn blocked(&self) -> BTreeMap<u32, u64> {
+        sums(&self.blocked)
+    }
+
+    /// Returns the number of live entries in the table of flows without a socket.
+    #[must_use]
+    pub fn flows(&self) -> usize {
+        let (entries, now) = (self.flows.entries().unwrap_or_default(), monotonic_s());
+        entries.iter().filter(|(_, state)| state.expires_s >= now).count()
+    }
+
+    /// Returns the next sample of a denied packet.
+    pub fn next_sample(&mut self) -> Option<Denial> {
+        Denial::read(&self.samples.next()?)
+    }
+}
+
+fn create(map: &mut CounterMap, key: u32) -> anyhow::Result<()> {
+    let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
+    Ok(map.insert(key, PerCpuValues::try_from(vec![0; cpus])?, 0)?)
+}
+
+fn sums(map: &CounterMap) -> BTreeMap<u32, u64> {
+    map.iter()
+        .map_while(Result::ok)
+        .map(|(key, cpus)| (key, cpus.iter().sum()))
+        .collect()
+}

@@ -1,0 +1,79 @@
+//! Pinned maps of network policy, which the fast path and the filters share.
+
+use std::path::{Path, PathBuf};
+
+use aya::EbpfLoader;
+use aya::maps::{Array, MapData};
+use weave_common::policy::{DEFAULT_FLOWS, MAP_VERSION, Settings};
+
+use crate::fastdp::maps;
+
+pub(crate) const SETTINGS: &str = "POLICY";
+pub(super) const PORTS: &str = "POLICY_PORTS";
+pub(super) const ADDRESSES: &str = "POLICY_ADDRS";
+pub(super) const RULES: &str = "POLICY_RULES";
+pub(super) const FLOWS: &str = "POLICY_FLOWS";
+pub(super) const DENIED: &str = "POLICY_DENIED";
+pub(super) const BLOCKED: &str = "POLICY_BLOCKED";
+pub(super) const EVENTS: &str = "POLICY_EVENTS";
+pub(crate) const MAPS: [&str; 8] = [SETTINGS, PORTS, ADDRESSES, RULES, FLOWS, DENIED, BLOCKED, EVENTS];
+/// Pin of the filters' own copy of the map `SOURCES`.
+pub(crate) const SOURCES: &str = "POLICY_SOURCES";
+
+/// Returns the directory of the pins, below the pin directory.
+#[must_use]
+pub fn dir(bpf_dir: &Path) -> PathBuf {
+    bpf_dir.join(format!("policy-v{MAP_VERSION}"))
+}
+
+/// Returns whether the kernel enforces a policy now, with or without a daemon.
+#[must_use]
+pub fn is_enabled(bpf_dir: &Path) -> bool {
+    let settings = maps::open::<Array<MapData, Settings>>(bpf_dir, SETTINGS);
+    settings.is_ok_and(|map| {
+        map.get(&0, 0)
+            .is_ok_and(|settings| settings.flags & Settings::ENABLED != 0)
+    })
+}
+
+/// Returns the size of the table of flows without a socket: `WEAVE_POLICY_FLOWS`, or the default.
+///
+/// # Errors
+/// The text for an invalid value.
+pub fn flow_capacity() -> Result<u32, String> {
+    let Ok(text) = std::env::var("WEAVE_POLICY_FLOWS") else {
+        return Ok(DEFAULT_FLOWS);
+    };
+    let size = text.parse().ok().filter(|size| (16..=4_000_000).contains(size));
+    size.ok_or_else(|| {
+        format!("invalid value {text:?} of WEAVE_POLICY_FLOWS: give a number from 16 to 4000000")
+    })
+}
+
+/// Makes a loader use the pinned maps, and pin those that it creates.
+pub(crate) fn share(loader: &mut EbpfLoader<'_>, bpf_dir: &Path) {
+    let (dir, capacity) = (dir(bpf_dir), flow_capacity().unwrap_or(DEFAULT_FLOWS));
+    let pinned = MapData::from_pin(dir.join(FLOWS)).and_then(|map| map.info());
+    if pinned.is_ok_and(|info| info.max_entries() != capacity) {
+        // If this fails, the table only keeps its size.
+        let _ = std::fs::remove_file(dir.join(FLOWS));
+    }
+    loader.map_max_entries(FLOWS, capacity);
+    for name in MAPS {
+        loader.map_pin_path(name, dir.join(name));
+    }
+}
+
+/// Removes the pin directory, except for the maps of a policy that is in force.
+///
+/// # Errors
+/// Fails if a pin cannot be removed.
+pub fn remove_others(bpf_dir: &Path) -> std::io::Result<()> {
+    if !is_enabled(bpf_dir) {
+        return std::fs::remove_dir_all(bpf_dir);
+    }
+    let entries = std::fs::read_dir(bpf_dir)?.flatten().map(|entry| entry.path());
+    entries
+        .filter(|path| *path != dir(bpf_dir))
+        .try_for_each(std::fs::remove_dir_all)
+}

@@ -1,0 +1,92 @@
+//! Frames for `BPF_PROG_TEST_RUN`, with which `weave policy check` asks the loaded programs.
+
+use std::net::{IpAddr, SocketAddr};
+
+use aya::programs::{ProgramError, SchedClassifier, TestRun as _, TestRunOptions};
+use weave_common::policy::{FIRST_CLIENT_PORT, ICMP, ICMPV6, TCP, Verdict, test_run};
+use weave_common::{host_ip, ip_bytes};
+use weave_policy::explain::Probe;
+
+// Layout of `struct __sk_buff`, in words of 32 bits. The kernel demands room for all of it.
+const CB: usize = 12;
+const CONTEXT_WORDS: usize = 128;
+
+/// Frame at a container's port.
+pub struct TestFrame {
+    /// Interface index of the port.
+    pub ifindex: u32,
+    pub bytes: Vec<u8>,
+    /// Whether a process of this host sends the frame.
+    pub is_from_host: bool,
+    /// Whether only the rules are consulted, and nothing is counted or remembered.
+    pub is_dry: bool,
+}
+
+impl From<&Probe> for TestFrame {
+    fn from(probe: &Probe) -> Self {
+        let (source, destination) = (
+            (probe.source, FIRST_CLIENT_PORT),
+            (probe.destination, probe.port.number),
+        );
+        Self {
+            ifindex: probe.ifindex,
+            bytes: first_frame(probe.port.protocol, source.into(), destination.into()),
+            is_from_host: probe.is_from_host,
+            is_dry: true,
+        }
+    }
+}
+
+impl TestFrame {
+    pub(super) fn run(&self, program: &SchedClassifier) -> Result<Verdict, ProgramError> {
+        let (mut input, mut output) = ([[0; 4]; CB + 5], [[0; 4]; CONTEXT_WORDS]);
+        input[CB + test_run::ARRIVED_AT] = if self.is_from_host { 0 } else { u32::MAX }.to_ne_bytes();
+        input[CB + test_run::PORT] = self.ifindex.to_ne_bytes();
+        input[CB + test_run::DRY] = u32::from(self.is_dry).to_ne_bytes();
+        program.test_run(TestRunOptions {
+            data_in: Some(&self.bytes),
+            ctx_in: Some(input.as_flattened()),
+            ctx_out: Some(output.as_flattened_mut()),
+            ..TestRunOptions::default()
+        })?;
+        let [action, rule] = [test_run::ACTION, test_run::RULE].map(|at| u32::from_ne_bytes(output[CB + at]));
+        Ok(Verdict { action, rule })
+    }
+}
+
+/// Returns the first frame of a connection: TCP SYN, ICMP echo request, or any packet of another protocol. It has 20
+/// bytes behind the IP header, and neither MAC addresses nor checksums.
+#[must_use]
+pub fn first_frame(protocol: u8, source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
+    let mut payload = [0; 20];
+    payload[..4].copy_from_slice(
+        [source.port(), destination.port()]
+            .map(u16::to_be_bytes)
+            .as_flattened(),
+    );
+    match protocol {
+        TCP => payload[12..14].copy_from_slice(&[0x50, 0x02]),
+        ICMP => payload[0] = 8,
+        ICMPV6 => payload[0] = 128,
+        _ => {}
+    }
+    frame(protocol, source.ip(), destination.ip(), &payload)
+}
+
+/// Returns an Ethernet frame with an IP packet, without MAC addresses and checksum.
+#[must_use]
+pub fn frame(protocol: u8, source: IpAddr, destination: IpAddr, payload: &[u8]) -> Vec<u8> {
+    let [from, to] = [source, destination].map(|ip| ip_bytes(host_ip(ip)));
+    let len = |header: usize| ((header + payload.len()) as u16).to_be_bytes();
+    let parts: [&[u8]; 5] = match source {
+        IpAddr::V4(_) => [
+            &[0x08, 0, 0x45, 0],
+            &len(20),
+            &[0, 0, 0, 0, 64, protocol, 0, 0],
+            &from[12..],
+            &to[12..],
+        ],
+        IpAddr::V6(_) => [&[0x86, 0xdd, 0x60, 0, 0, 0], &len(0), &[protocol, 64], &from, &to],
+    };
+    [&[0; 12], parts.concat().as_slice(), payload].concat()
+}

@@ -1,0 +1,234 @@
+//! Translates a [`World`] into the contents of the BPF maps.
+//!
+//! Addresses that no rule tells apart share an identity, and containers that the same documents select share a rule set.
+//! The order of rules is resolved here, so that the kernel needs at most two look-ups however many rules there are.
+
+mod identities;
+mod numbering;
+mod ranges;
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
+
+use weave_common::policy::{MAX_ADDRESSES, MAX_RULES, Party, PortRules, Verdict};
+use weave_mesh::reconcile::hash;
+
+use crate::Direction;
+use crate::block::Block;
+use crate::document::{Action, DocumentId};
+use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
+use crate::workload::{Port, Workload};
+use crate::world::{Remote, World};
+use identities::{Identities, Traits};
+use numbering::Numbering;
+use ranges::Decisions;
+
+/// Contents of one bank of the BPF maps.
+#[derive(Debug, Default, PartialEq)]
+pub struct Tables {
+    /// Rule sets by the interface index of a port. Ports of containers with unknown labels are missing.
+    pub ports: BTreeMap<u32, PortRules>,
+    pub addresses: BTreeMap<Block, Party>,
+    pub verdicts: BTreeMap<PortPrefix, Verdict>,
+    /// Names of the rules, by [`Verdict::rule`].
+    pub rules: BTreeMap<u32, RuleName>,
+}
+
+/// Ports with a common verdict for one rule set and identity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PortPrefix {
+    pub rule_set: u32,
+    pub identity: u32,
+    pub first: Port,
+    /// Length of the prefix: up to 8 bits of the protocol, then 16 of the port.
+    pub bits: u8,
+}
+
+/// Rule as counters and logs name it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RuleName {
+    pub document: DocumentId,
+    /// Name within the document, for example `ingress rule 2`.
+    pub rule: String,
+    pub is_audit: bool,
+    pub denies: bool,
+}
+
+/// The rules do not fit into the kernel's maps.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the policies of this host need more than {MAX_RULES} entries in the kernel: use fewer ports, address blocks or documents"
+)]
+pub struct TooLarge;
+
+/// Properties on which the rule set of a container depends: direction, documents, and the container's named ports.
+type RuleSetKey = (Direction, BTreeSet<DocumentId>, BTreeSet<(String, Port)>);
+
+/// Compiler. It keeps the numbers of identities and rule sets, so that a small change touches few entries.
+#[derive(Default)]
+pub struct Compiler {
+    identities: Numbering<Traits>,
+    rule_sets: Numbering<RuleSetKey>,
+}
+
+impl Compiler {
+    /// # Errors
+    /// Fails if the result would not fit into the maps.
+    pub fn compile(&mut self, world: &World) -> Result<Tables, TooLarge> {
+        self.identities.begin_round();
+        self.rule_sets.begin_round();
+        let (mut tables, mut sets, mut by_labels) = (Tables::default(), BTreeMap::new(), HashMap::new());
+        for (ifindex, port) in &world.ports {
+            let Some(workload) = port.workload.as_deref() else {
+                continue;
+            };
+            let Workload {
+                namespace,
+                labels,
+                ports,
+                ..
+            } = workload;
+            let rule_sets = *by_labels.entry((namespace, labels, ports)).or_insert_with(|| {
+                Direction::BOTH
+                    .map(|direction| self.number(RuleSet::new(world, workload, direction), &mut sets))
+            });
+            let netns_id = port.netns_id.unwrap_or(-1);
+            tables.ports.insert(
+                *ifindex,
+                PortRules {
+                    rule_sets,
+                    netns_id,
+                    settling_until_s: 0,
+                },
+            );
+        }
+        if sets.is_empty() {
+            return Ok(tables);
+        }
+        let mut identities = Identities::new(world, sets.values(), &mut self.identities);
+        for (number, set) in &sets {
+            tables.add_rule_set(*number, set, &mut identities)?;
+        }
+        tables.addresses = identities.addresses;
+        if tables.addresses.len() > MAX_ADDRESSES as usize {
+            return Err(TooLarge);
+        }
+        Ok(tables)
+    }
+
+    /// Returns the number of a rule set, and adds it to `sets` if it is new.
+    fn number<'a>(&mut self, set: RuleSet<'a>, sets: &mut BTreeMap<u32, RuleSet<'a>>) -> u32 {
+        if set.rules.is_empty() {
+            return PortRules::OPEN;
+        }
+        let documents: BTreeSet<&DocumentId> = set.rules.iter().map(|placed| &placed.document.id).collect();
+        let uses_names =
+            set.direction == Direction::Ingress && set.rules.iter().any(PlacedRule::has_named_ports);
+        let ports = if uses_names {
+            set.subject.ports.clone()
+        } else {
+            BTreeSet::new()
+        };
+        let number = self
+            .rule_sets
+            .number((set.direction, documents.into_iter().cloned().collect(), ports));
+        sets.entry(number).or_insert(set);
+        number
+    }
+}
+
+impl Tables {
+    fn add_rule_set<'a>(
+        &mut self,
+        rule_set: u32,
+        set: &RuleSet<'a>,
+        identities: &mut Identities<'a>,
+    ) -> Result<(), TooLarge> {
+        let numbers: Vec<u32> = set.rules.iter().map(|placed| self.name_rule(placed)).collect();
+        let mut add = |identity, ports: Range<u32>, decision: Decision| {
+            let verdict = decision.verdict(|position| numbers[position]);
+            for (first, bits) in ranges::prefixes(ports) {
+                self.verdicts.insert(
+                    PortPrefix {
+                        rule_set,
+                        identity,
+                        first,
+                        bits,
+                    },
+                    verdict,
+                );
+            }
+            if self.verdicts.len() > MAX_RULES as usize {
+                Err(TooLarge)
+            } else {
+                Ok(())
+            }
+        };
+        let with = |wanted: fn(&PlacedRule<'_>) -> bool| {
+            (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
+        };
+
+        // Any rule that denies may be meant for a frame that cannot be read.
+        add(
+            Party::UNREADABLE,
+            ALL_PORTS,
+            set.first_match(with(|placed| placed.rule.action == Action::Deny), false),
+        )?;
+
+        let for_anyone: Vec<usize> = with(|placed| placed.rule.peers.is_empty()).collect();
+        let anyone = Decisions::new(set, &Remote::outside(Block::IPV6), for_anyone.iter().copied());
+        let otherwise = anyone.at(ALL_PORTS.start);
+        add(Party::ANYONE, ALL_PORTS, otherwise)?;
+        for (ports, decision) in anyone.differences(&Decisions::uniform(otherwise)) {
+            add(Party::ANYONE, ports, decision)?;
+        }
+
+        for (identity, positions) in identities.named_by(set) {
+            let matching = positions.into_iter().chain(for_anyone.iter().copied());
+            let decisions = Decisions::new(set, &identities.examples[&identity], matching);
+            for (ports, decision) in decisions.differences(&anyone) {
+                add(identity, ports, decision)?;
+            }
+        }
+
+        // Single ports are the longest prefixes, and so override the verdicts for the Service's own address.
+        for (address, ports) in set
+            .world
+            .services
+            .iter()
+            .filter(|_| set.direction == Direction::Egress)
+        {
+            let identity = identities.addresses[&Block::from(*address)].identity;
+            for port in ports.keys() {
+                add(
+                    identity,
+                    port.index()..port.index() + 1,
+                    set.decide(*address, *port),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of a rule. It follows from the rule's name, so that counters survive a restart.
+    fn name_rule(&mut self, placed: &PlacedRule<'_>) -> u32 {
+        let name = RuleName {
+            document: placed.document.id.clone(),
+            rule: placed.label(),
+            is_audit: placed.document.is_audit,
+            denies: placed.rule.action == Action::Deny,
+        };
+        let mut number = hash(format!("{placed} {}", name.is_audit).as_bytes()) as u32;
+        loop {
+            number = number.wrapping_add(1).max(Verdict::FIRST_RULE);
+            match self.rules.entry(number) {
+                Entry::Occupied(taken) if *taken.get() != name => {}
+                entry => {
+                    entry.or_insert(name);
+                    return number;
+                }
+            }
+        }
+    }
+}

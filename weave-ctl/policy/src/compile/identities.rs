@@ -1,0 +1,147 @@
+//! Division of all addresses into identities: groups that the rules of this host do not tell apart.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use weave_common::policy::Party;
+use weave_mesh::reconcile::mix;
+
+use super::numbering::Numbering;
+use crate::Direction;
+use crate::block::Block;
+use crate::document::Peer;
+use crate::rules::{PlacedRule, RuleSet};
+use crate::workload::{Labels, Workload};
+use crate::world::{Remote, World};
+
+/// Properties that all addresses of an identity share.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct Traits {
+    /// Smallest block of the rules that contains the addresses. The address of a Service is a block of its own.
+    block: Block,
+    /// Container without its name, and without labels that no rule asks for.
+    workload: Option<Workload>,
+    node: Option<Labels>,
+    is_host: bool,
+}
+
+pub(super) struct Identities<'a> {
+    world: &'a World,
+    pub(super) addresses: BTreeMap<Block, Party>,
+    /// One member of each identity.
+    pub(super) examples: BTreeMap<u32, Remote<'a>>,
+    /// Identities of containers, nodes and this host.
+    known: BTreeSet<u32>,
+    /// Identities that each peer of a rule matches, as far as needed.
+    matched: HashMap<&'a Peer, BTreeSet<u32>>,
+}
+
+impl<'a> Identities<'a> {
+    pub(super) fn new(
+        world: &'a World,
+        sets: impl Iterator<Item = &'a RuleSet<'a>>,
+        numbering: &mut Numbering<Traits>,
+    ) -> Self {
+        let mut blocks = BTreeSet::from([Block::IPV4, Block::IPV6]);
+        blocks.extend(world.services.keys().map(|address| Block::from(*address)));
+        let mut keys = BTreeSet::new();
+        for peer in sets
+            .flat_map(|set| &set.rules)
+            .flat_map(|placed| &placed.rule.peers)
+        {
+            match peer {
+                Peer::Addresses { block, except } => blocks.extend(except.iter().chain([block])),
+                Peer::Pods(pods) => keys.extend(pods.labels.0.iter().map(|requirement| &requirement.key)),
+                Peer::Nodes(labels) => keys.extend(labels.0.iter().map(|requirement| &requirement.key)),
+                Peer::Unsupported => {}
+            }
+        }
+        let lengths: BTreeSet<u8> = blocks.iter().map(|block| block.len).collect();
+        let asked = |labels: &Labels| -> Labels {
+            let asked = labels.iter().filter(|(key, _)| keys.contains(key));
+            asked.map(|(key, value)| (key.clone(), value.clone())).collect()
+        };
+        let traits = |remote: &Remote<'_>| {
+            let mut around = lengths
+                .range(..=remote.addresses.len)
+                .rev()
+                .map(|len| remote.addresses.widen(*len));
+            Traits {
+                block: around.find(|block| blocks.contains(block)).unwrap_or(Block::IPV6),
+                workload: remote.workload.map(|workload| Workload {
+                    name: String::new(),
+                    namespace: workload.namespace.clone(),
+                    labels: asked(&workload.labels),
+                    ports: workload.ports.clone(),
+                }),
+                node: remote.node.map(asked),
+                is_host: remote.is_host,
+            }
+        };
+        let (mut addresses, mut examples) = (BTreeMap::new(), BTreeMap::new());
+        let mut add = |remote: Remote<'a>, owner| {
+            let identity = numbering.number(traits(&remote));
+            addresses.insert(remote.addresses, Party { identity, owner });
+            examples.entry(identity).or_insert(remote);
+            identity
+        };
+        for block in &blocks {
+            add(Remote::outside(*block), 0);
+        }
+        let known = world.holders.keys().chain(world.nodes.keys()).chain(&world.host);
+        let known = known
+            .map(|address| add(world.remote(*address), owner(world, *address)))
+            .collect();
+        Self {
+            world,
+            addresses,
+            examples,
+            known,
+            matched: HashMap::new(),
+        }
+    }
+
+    /// Returns the identities that a rule set may treat differently from unknown addresses, each with the positions of
+    /// the rules whose peers match it.
+    pub(super) fn named_by(&mut self, set: &RuleSet<'a>) -> BTreeMap<u32, BTreeSet<usize>> {
+        let mut named: BTreeMap<u32, BTreeSet<usize>> = BTreeMap::new();
+        if set.direction == Direction::Egress {
+            let uses_names = set.rules.iter().any(PlacedRule::has_named_ports);
+            let special = self
+                .known
+                .iter()
+                .filter(|identity| uses_names || self.examples[identity].is_host);
+            named.extend(special.map(|identity| (*identity, BTreeSet::new())));
+        }
+        for (position, placed) in set.rules.iter().enumerate() {
+            for peer in &placed.rule.peers {
+                for identity in self.matched_by(peer) {
+                    named.entry(*identity).or_default().insert(position);
+                }
+            }
+        }
+        named
+    }
+
+    fn matched_by(&mut self, peer: &'a Peer) -> &BTreeSet<u32> {
+        self.matched.entry(peer).or_insert_with(|| {
+            let matches = |identity: &u32| self.world.matches(peer, &self.examples[identity]);
+            match peer {
+                Peer::Addresses { block, .. } => {
+                    let inside = self.addresses.range(*block..=block.last());
+                    inside.map(|(_, party)| party.identity).filter(matches).collect()
+                }
+                _ => self.known.iter().copied().filter(matches).collect(),
+            }
+        })
+    }
+}
+
+/// Returns [`Party::owner`] of an address.
+fn owner(world: &World, address: IpAddr) -> u32 {
+    match world.holders.get(&address) {
+        Some(holder) => (mix(holder.instance) as u32).max(Party::HOST + 1),
+        None if world.host.contains(&address) => Party::HOST,
+        None => 0,
+    }
+}

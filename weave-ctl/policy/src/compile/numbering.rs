@@ -1,0 +1,43 @@
+//! Numbers for identities and rule sets that stay the same from one compilation to the next.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+
+/// Highest number with a fixed meaning to the BPF programs.
+const RESERVED: u32 = 1;
+
+/// Numbers by key. A key loses its number after a round in which it was not used.
+pub(super) struct Numbering<K> {
+    current: HashMap<K, u32>,
+    previous: HashMap<K, u32>,
+    last: u32,
+}
+
+impl<K> Default for Numbering<K> {
+    fn default() -> Self {
+        Self {
+            current: HashMap::new(),
+            previous: HashMap::new(),
+            last: RESERVED,
+        }
+    }
+}
+
+impl<K: Hash + Eq> Numbering<K> {
+    pub(super) fn begin_round(&mut self) {
+        self.previous = std::mem::take(&mut self.current);
+        // Starting again only costs time: each bank of the maps is consistent in itself.
+        if self.last > u32::MAX / 2 {
+            *self = Self::default();
+        }
+    }
+
+    pub(super) fn number(&mut self, key: K) -> u32 {
+        *self.current.entry(key).or_insert_with_key(|key| {
+            self.previous.remove(key).unwrap_or_else(|| {
+                self.last += 1;
+                self.last
+            })
+        })
+    }
+}

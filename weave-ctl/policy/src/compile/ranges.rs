@@ -1,0 +1,77 @@
+//! Decisions for all ports at once, and their division into prefixes. Ports are values of [`Port::index`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use crate::Direction;
+use crate::rules::{ALL_PORTS, Decision, RuleSet};
+use crate::workload::Port;
+use crate::world::Remote;
+
+/// Decisions by the first port to which they apply. Each applies up to the next one.
+pub(super) struct Decisions(BTreeMap<u32, Decision>);
+
+impl Decisions {
+    pub(super) fn uniform(decision: Decision) -> Self {
+        Self([(ALL_PORTS.start, decision)].into())
+    }
+
+    /// Evaluates the rules at the positions `matching`, whose peers include `remote`.
+    pub(super) fn new(set: &RuleSet<'_>, remote: &Remote<'_>, matching: impl Iterator<Item = usize>) -> Self {
+        // The kernel recognises packets of the host by their origin, not by their address.
+        let is_host = remote.is_host && set.direction == Direction::Egress;
+        let ranges = matching.flat_map(|position| {
+            let ranges = set.rules[position].ports(set.subject, remote);
+            ranges.into_iter().map(move |range| (position, range))
+        });
+        let mut borders = BTreeMap::from([(ALL_PORTS.start, Vec::new())]);
+        for (serial, (position, range)) in ranges.enumerate() {
+            for border in [range.start, range.end] {
+                borders.entry(border).or_default().push((position, serial));
+            }
+        }
+        let (mut inside, mut decisions) = (BTreeSet::new(), BTreeMap::new());
+        for (port, crossed) in borders.range(ALL_PORTS) {
+            for range in crossed {
+                if !inside.remove(range) {
+                    inside.insert(*range);
+                }
+            }
+            let decision = set.first_match(inside.iter().map(|(position, _)| *position), is_host);
+            if decisions.values().next_back() != Some(&decision) {
+                decisions.insert(*port, decision);
+            }
+        }
+        Self(decisions)
+    }
+
+    pub(super) fn at(&self, port: u32) -> Decision {
+        self.0
+            .range(..=port)
+            .next_back()
+            .map_or(Decision::Open, |(_, decision)| *decision)
+    }
+
+    /// Returns the ranges for which `other` does not have the same decision throughout.
+    pub(super) fn differences(&self, other: &Self) -> impl Iterator<Item = (Range<u32>, Decision)> {
+        let ends = self.0.keys().skip(1).chain([&ALL_PORTS.end]);
+        let ranges = self
+            .0
+            .iter()
+            .zip(ends)
+            .map(|((start, decision), end)| (*start..*end, *decision));
+        ranges.filter(|(range, decision)| {
+            other.at(range.start) != *decision || other.0.range(range.start + 1..range.end).next().is_some()
+        })
+    }
+}
+
+/// Returns the fewest prefixes that cover a range: first port, and length in bits.
+pub(super) fn prefixes(mut range: Range<u32>) -> impl Iterator<Item = (Port, u8)> {
+    std::iter::from_fn(move || {
+        let first = range.start;
+        let free_bits = (range.end - first).checked_ilog2()?.min(first.trailing_zeros());
+        range.start += 1 << free_bits;
+        Some((Port::from_index(first), (ALL_PORTS.end.ilog2() - free_bits) as u8))
+    })
+}

@@ -1,0 +1,197 @@
+//! Policy documents after parsing. NetworkPolicy and ClusterNetworkPolicy share one form.
+
+use std::fmt::{self, Display};
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::block::Block;
+use crate::selector::Selector;
+use crate::workload::{Labels, protocol_name};
+
+/// Annotation that puts a document into audit mode if its value is `"true"`.
+pub(crate) const AUDIT_ANNOTATION: &str = "weave.works/audit";
+/// Label that each namespace has, with its name.
+pub(crate) const NAME_LABEL: &str = "kubernetes.io/metadata.name";
+
+/// Type of a document.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum DocumentKind {
+    ClusterNetworkPolicy,
+    NetworkPolicy,
+    /// Labels of a namespace.
+    Namespace,
+}
+
+/// Name under which a document replaces earlier ones.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct DocumentId {
+    pub kind: DocumentKind,
+    /// Empty except for a NetworkPolicy.
+    pub namespace: String,
+    pub name: String,
+}
+
+impl DocumentId {
+    /// Returns `KIND/[NAMESPACE/]NAME`, which is never ambiguous.
+    #[must_use]
+    pub fn full_path(&self) -> String {
+        format!("{:?}/{}", self.kind, self.path())
+    }
+
+    /// Returns `NAMESPACE/NAME`, or the name alone.
+    #[must_use]
+    pub fn path(&self) -> String {
+        match self.namespace.as_str() {
+            "" => self.name.clone(),
+            namespace => format!("{namespace}/{}", self.name),
+        }
+    }
+}
+
+impl Display for DocumentId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {}", self.kind, self.path())
+    }
+}
+
+/// Valid document.
+#[derive(Debug, PartialEq)]
+pub struct Document {
+    pub id: DocumentId,
+    /// Denials are reported, but not enforced.
+    pub is_audit: bool,
+    /// Source without the metadata that has no meaning here, for gossip and the disk.
+    pub(crate) source: Value,
+    /// Labels of a Namespace.
+    pub(crate) labels: Labels,
+    /// `None` for a Namespace.
+    pub(crate) policy: Option<Policy>,
+}
+
+impl Document {
+    /// Returns whether the document has rules, as all but a Namespace have.
+    #[must_use]
+    pub fn is_policy(&self) -> bool {
+        self.policy.is_some()
+    }
+}
+
+/// Rules for a group of containers.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Policy {
+    /// Order among the documents of a tier; lower numbers come first.
+    pub(crate) priority: u16,
+    pub(crate) subject: Pods,
+    /// Rules for each direction. Those of a NetworkPolicy end with one of [`Tier::Isolation`].
+    pub(crate) rules: [Vec<Rule>; 2],
+}
+
+/// Groups of rules, in the order of evaluation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    Admin,
+    NetworkPolicy,
+    /// Denial of everything that no NetworkPolicy allows, for containers that one selects.
+    Isolation,
+    Baseline,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    Accept,
+    Deny,
+    /// Skips the remaining rules of the tier.
+    Pass,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Rule {
+    pub(crate) tier: Tier,
+    pub(crate) action: Action,
+    /// Name in a ClusterNetworkPolicy; may be empty.
+    pub(crate) name: String,
+    /// Other ends to which the rule applies; empty for all.
+    pub(crate) peers: Vec<Peer>,
+    /// Destination ports to which the rule applies; empty for all ports of all protocols.
+    pub(crate) ports: Vec<Ports>,
+}
+
+/// Containers, chosen by their labels and those of their namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Pods {
+    pub(crate) namespaces: Selector,
+    pub(crate) labels: Selector,
+}
+
+/// Other ends of connections.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Peer {
+    Pods(Pods),
+    Nodes(Selector),
+    Addresses {
+        block: Block,
+        except: Vec<Block>,
+    },
+    /// Type that this version does not know. It matches nothing.
+    Unsupported,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum Ports {
+    Range(u8, RangeInclusive<u16>),
+    /// Port that the destination has named, with this protocol or with any.
+    Named(Option<u8>, String),
+}
+
+/// Formats a list.
+pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    texts.join(separator)
+}
+
+impl Display for Pods {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.labels.0.as_slice() {
+            [] => f.write_str("all containers")?,
+            _ => write!(f, "containers with {}", self.labels)?,
+        }
+        match self.namespaces.0.as_slice() {
+            [] => f.write_str(" in all namespaces"),
+            [only] if let Some(name) = only.required_value(NAME_LABEL) => write!(f, " in namespace {name}"),
+            _ => write!(f, " in namespaces with {}", self.namespaces),
+        }
+    }
+}
+
+impl Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pods(pods) => pods.fmt(f),
+            Self::Nodes(labels) if labels.0.is_empty() => f.write_str("all nodes"),
+            Self::Nodes(labels) => write!(f, "nodes with {labels}"),
+            Self::Addresses { block, except } if except.is_empty() => block.fmt(f),
+            Self::Addresses { block, except } => write!(f, "{block} except {}", join(except, " and ")),
+            Self::Unsupported => f.write_str("a type of peer that weave does not support"),
+        }
+    }
+}
+
+impl Display for Ports {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Range(protocol, range) => write!(f, "{}/{}", range_text(range), protocol_name(*protocol)),
+            Self::Named(Some(protocol), name) => write!(f, "{name}/{}", protocol_name(*protocol)),
+            Self::Named(None, name) => f.write_str(name),
+        }
+    }
+}
+
+/// Formats a range of ports as `80` or `8000-8080`.
+pub(crate) fn range_text(range: &RangeInclusive<u16>) -> String {
+    match (range.start(), range.end()) {
+        (first, last) if first == last => first.to_string(),
+        (first, last) => format!("{}-{last}", first.max(&1)),
+    }
+}

@@ -1,0 +1,355 @@
+//! Texts of `weave policy list`, `show` and `check`.
+
+mod near_miss;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use weave_common::policy::{ICMP, ICMPV6, Verdict};
+
+use crate::Direction;
+use crate::document::{Action, Document, DocumentId, Tier, join};
+use crate::parse::peers_field;
+use crate::request::Reply;
+use crate::rules::{Decision, PlacedRule, RuleSet};
+use crate::workload::{Port, Workload};
+use crate::world::World;
+
+/// Attempt to connect, as one container's port sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct Probe {
+    /// Interface index of the port.
+    pub ifindex: u32,
+    pub direction: Direction,
+    pub source: IpAddr,
+    pub destination: IpAddr,
+    pub port: Port,
+    /// Whether a process of this host sends it.
+    pub is_from_host: bool,
+}
+
+/// Returns the addresses of `NAME`, `NAMESPACE/NAME`, `netns:NAME` or an address.
+fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, String> {
+    if let Ok(address) = text
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .parse::<IpAddr>()
+    {
+        return Ok(vec![address.to_canonical()]);
+    }
+    let mut found: BTreeMap<(bool, String), Vec<IpAddr>> = BTreeMap::new();
+    for (address, holder) in &world.holders {
+        let Workload { name, namespace, .. } = &*holder.workload;
+        let wanted = text
+            .strip_prefix(namespace)
+            .and_then(|rest| rest.strip_prefix('/'))
+            .unwrap_or(text);
+        if name == wanted || name.strip_prefix("netns:") == Some(wanted) {
+            found
+                .entry((world.port_of(*address).is_some(), holder.workload.to_string()))
+                .or_default()
+                .push(*address);
+        }
+    }
+    // As in other commands, a name means this host's container if there is one.
+    let has_local = found.keys().any(|(is_local, _)| *is_local);
+    found.retain(|(is_local, _), _| *is_local == has_local);
+    if found.len() > 1 {
+        return Err(format!(
+            "{text} is ambiguous: write {}",
+            join(found.keys().map(|(_, name)| name), " or ")
+        ));
+    }
+    let missing =
+        || format!("no attached container is called {text}: give its name, NAMESPACE/NAME, or an address");
+    found.into_values().next().ok_or_else(missing)
+}
+
+/// Returns the container that has an address, or else the address.
+fn name_of(world: &World, address: IpAddr) -> String {
+    world
+        .workload(address)
+        .map_or_else(|| address.to_string(), Workload::to_string)
+}
+
+/// Finds the document that a user calls `NAME`, `NAMESPACE/NAME` or `KIND/[NAMESPACE/]NAME`.
+///
+/// # Errors
+/// Fails unless exactly one document has that name.
+pub fn find_document<'a>(
+    ids: impl Iterator<Item = &'a DocumentId>,
+    text: &str,
+) -> Result<DocumentId, String> {
+    let full = DocumentId::full_path;
+    let found: Vec<_> = ids
+        .filter(|id| id.name == text || id.path() == text || full(id).eq_ignore_ascii_case(text))
+        .collect();
+    match found.as_slice() {
+        [only] => Ok((*only).clone()),
+        [] => Err(format!("there is no document {text}: see 'weave policy list'")),
+        _ => Err(format!(
+            "{text} is ambiguous: write {}",
+            join(found.into_iter().map(full), " or ")
+        )),
+    }
+}
+
+/// Returns the table of all documents. `facts` returns a document's source and its denied packets, or `None` to hide it.
+pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -> String {
+    let containers: BTreeMap<_, _> = world
+        .holders
+        .values()
+        .map(|holder| ((holder.instance, &holder.workload.name), &holder.workload))
+        .collect();
+    let mut rows = vec![["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"].map(str::to_owned)];
+    for document in &world.documents {
+        let Some((source, denied)) = facts(document) else {
+            continue;
+        };
+        let selected = containers
+            .values()
+            .filter(|workload| world.is_subject(document, workload))
+            .count();
+        let mode = if document.is_audit { "audit" } else { "enforce" };
+        let [mode, selected, denied] =
+            [mode.to_owned(), selected.to_string(), denied.to_string()].map(|text| {
+                if document.is_policy() {
+                    text
+                } else {
+                    "-".to_owned()
+                }
+            });
+        rows.push([
+            format!("{:?}", document.id.kind),
+            document.id.path(),
+            mode,
+            selected,
+            denied,
+            source,
+        ]);
+    }
+    if rows.len() == 1 {
+        return "No policies: all connections are allowed.\n".to_owned();
+    }
+    let widths: [usize; 6] =
+        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let line = |row: &[String; 6]| {
+        join(
+            row.iter()
+                .zip(widths)
+                .map(|(cell, width)| format!("{cell:width$}")),
+            "  ",
+        )
+    };
+    rows.iter()
+        .map(|row| line(row).trim_end().to_owned() + "\n")
+        .collect()
+}
+
+/// Describes a container and its rules.
+///
+/// # Errors
+/// Fails if there is no such container.
+pub fn show(world: &World, container: &str) -> Result<String, String> {
+    let address = addresses(world, container)?[0];
+    let holder = world
+        .holders
+        .get(&address)
+        .ok_or_else(|| format!("no container has the address {address}: see 'weave ps'"))?;
+    let workload = &holder.workload;
+    let all = world
+        .holders
+        .iter()
+        .filter(|(_, other)| other.instance == holder.instance && other.workload == *workload);
+    let mut text = format!(
+        "Container: {}\nNamespace: {}\n",
+        workload.name, workload.namespace
+    );
+    let _ = writeln!(text, "Addresses: {}", join(all.map(|(address, _)| address), " "));
+    let _ = writeln!(
+        text,
+        "   Labels: {}",
+        join(
+            workload
+                .labels
+                .iter()
+                .map(|(key, value)| format!("{key}={value}")),
+            " "
+        )
+    );
+    if !workload.ports.is_empty() {
+        let _ = writeln!(
+            text,
+            "    Ports: {}",
+            join(
+                workload.ports.iter().map(|(name, port)| format!("{name}={port}")),
+                " "
+            )
+        );
+    }
+    for (direction, title) in Direction::BOTH.into_iter().zip(["Ingress", "Egress"]) {
+        let rules = RuleSet::new(world, workload, direction).rules;
+        let summary = if rules.is_empty() {
+            "open, no policy selects the container"
+        } else {
+            "the first rule that matches decides"
+        };
+        let _ = writeln!(text, "\n{title}: {summary}");
+        text.extend(rules.iter().map(rule_line));
+    }
+    Ok(text)
+}
+
+fn rule_line(placed: &PlacedRule<'_>) -> String {
+    let rule = placed.rule;
+    let action = match rule.action {
+        Action::Accept => "allow",
+        Action::Deny => "deny",
+        Action::Pass => "pass",
+    };
+    let ports = if rule.ports.is_empty() {
+        "everything".to_owned()
+    } else {
+        join(&rule.ports, ", ")
+    };
+    let peers = if rule.peers.is_empty() {
+        "anywhere".to_owned()
+    } else {
+        join(&rule.peers, ", or ")
+    };
+    let audit = if placed.document.is_audit {
+        ", audit only"
+    } else {
+        ""
+    };
+    format!(
+        "  {action:5} {ports} {} {peers}  [{placed}{audit}]\n",
+        peers_field(placed.direction)
+    )
+}
+
+/// Says whether a connection is allowed, and why. `kernel` asks the loaded programs about an end on this host; their
+/// verdict counts. An end on another host is judged by the documents, which that host has as well.
+///
+/// # Errors
+/// Fails if an end is unknown, or the kernel cannot be asked.
+pub fn check(
+    world: &World,
+    (from, to, mut port): (&str, &str, Port),
+    mut kernel: impl FnMut(&Probe) -> Result<Verdict, String>,
+) -> Result<Reply, String> {
+    let (sources, destinations) = (addresses(world, from)?, addresses(world, to)?);
+    let mut pairs = sources
+        .iter()
+        .flat_map(|source| destinations.iter().map(|destination| (*source, *destination)));
+    let pair = pairs.find(|(source, destination)| source.is_ipv4() == destination.is_ipv4());
+    let (source, destination) =
+        pair.ok_or_else(|| format!("{from} and {to} have no common address family"))?;
+    if port.protocol == ICMP && source.is_ipv6() {
+        port.protocol = ICMPV6;
+    }
+    let backends = world.backends(destination, port);
+    let mut sides = vec![(Direction::Egress, destination, port)];
+    sides.extend(
+        backends
+            .iter()
+            .map(|backend| (Direction::Ingress, backend.address, backend.port)),
+    );
+    sides.extend(
+        backends
+            .is_empty()
+            .then_some((Direction::Ingress, destination, port)),
+    );
+
+    let (mut reasons, mut denied) = (String::new(), false);
+    for (direction, destination, port) in sides.into_iter().filter(|_| source != destination) {
+        let (own, other) = if direction == Direction::Egress {
+            (source, destination)
+        } else {
+            (destination, source)
+        };
+        let ifindex = world.port_of(own);
+        let (mut action, reason) = match world.workload(own) {
+            Some(workload) => side(
+                &RuleSet::new(world, workload, direction),
+                other,
+                port,
+                ifindex.is_some(),
+            ),
+            None => (
+                Verdict::ALLOW,
+                "not a known container, so no policy applies".to_owned(),
+            ),
+        };
+        let place = if ifindex.is_none() && world.workload(own).is_some() {
+            " (on another host)"
+        } else {
+            ""
+        };
+        let _ = writeln!(
+            reasons,
+            "  {} of {}{place}: {reason}",
+            direction.name(),
+            name_of(world, own)
+        );
+        if let Some(ifindex) = ifindex {
+            let is_from_host = world.remote(source).is_host;
+            let enforced = kernel(&Probe {
+                ifindex,
+                direction,
+                source,
+                destination,
+                port,
+                is_from_host,
+            })?
+            .action;
+            if std::mem::replace(&mut action, enforced) != enforced {
+                reasons.push_str("    but the kernel decides otherwise, which counts: see 'weave doctor'\n");
+            }
+        }
+        denied |= action == Verdict::DENY;
+    }
+    let result = if denied { "denied" } else { "allowed" };
+    let text = format!(
+        "{result}: {} -> {} {port}\n{reasons}",
+        name_of(world, source),
+        name_of(world, destination)
+    );
+    Ok(Reply {
+        denied,
+        ..text.into()
+    })
+}
+
+/// Returns the [`Verdict::action`] of one end, with its reason.
+fn side(set: &RuleSet<'_>, other: IpAddr, port: Port, is_local: bool) -> (u32, String) {
+    let mut remote = set.world.remote(other);
+    remote.is_host &= is_local;
+    let (decision, remote, judged_port) = set.decide_for(other, remote, port);
+    let mut reason = match decision {
+        Decision::Open if set.rules.is_empty() => "open, no policy selects it".to_owned(),
+        Decision::Open => "open, no enforced rule matches".to_owned(),
+        Decision::Host => "open to its own host".to_owned(),
+        Decision::Allowed(position) => format!("permitted by {}", set.rules[position]),
+        Decision::Audited(position) => format!("audit only; if enforced, blocked by {}", set.rules[position]),
+        Decision::Denied(position) => format!("blocked by {}", set.rules[position]),
+    };
+    if let Decision::Audited(position) | Decision::Denied(position) = decision {
+        let tier = set.rules[position].rule.tier;
+        if tier == Tier::Isolation {
+            reason.push_str(": no rule matches");
+        }
+        if remote.addresses != other.into() {
+            let _ = write!(
+                reason,
+                "\n    each backend of a Service needs a rule, and {} {judged_port} has none",
+                remote.addresses
+            );
+        }
+        if let Some(miss) = near_miss::closest(set, &set.rules[position], &remote, judged_port) {
+            let _ = write!(reason, "\n    near miss: {miss}");
+        }
+    }
+    (decision.verdict(|_| 0).action, reason)
+}

@@ -1,0 +1,121 @@
+//! Finds the rule that comes closest to allowing a denied connection, and says what differs.
+
+use crate::Direction;
+use crate::document::{Action, NAME_LABEL, Peer, Pods, Ports, join, range_text};
+use crate::rules::{PlacedRule, RuleSet};
+use crate::workload::{Port, Workload, protocol_name};
+use crate::world::{Remote, World};
+
+/// Maximum number of ports that are suggested.
+const MAX_PORTS: usize = 4;
+
+/// Returns "`DOCUMENT` would allow this if …"; `None` if no rule allows anything.
+pub(super) fn closest(
+    set: &RuleSet<'_>,
+    denying: &PlacedRule<'_>,
+    remote: &Remote<'_>,
+    port: Port,
+) -> Option<String> {
+    let world = set.world;
+    // Documents that do not select the container count as well: its own labels may be the mistake.
+    let rules = world
+        .policies()
+        .flat_map(|document| PlacedRule::all(document, set.direction));
+    let rules = rules.filter(|placed| placed.rule.action == Action::Accept);
+    let misses = rules.filter_map(|placed| {
+        let mut differences = pods(world, &placed.document.policy.as_ref()?.subject, set.subject);
+        let is_foreign = !differences.is_empty();
+        let peers = placed
+            .rule
+            .peers
+            .iter()
+            .map(|wanted| peer(world, wanted, remote, set.direction));
+        differences.extend(peers.min_by_key(Vec::len).unwrap_or_default());
+        differences.extend(ports(&placed, set.subject, remote, port));
+        if placed.document.is_audit && !denying.document.is_audit {
+            differences.push("it were not in audit mode".to_owned());
+        }
+        if placed.order() > denying.order() {
+            differences.push(format!("`{}` did not come first", denying.document.id.name));
+        }
+        // A rule without differences was skipped by a Pass.
+        (!differences.is_empty()).then_some((differences, is_foreign, placed))
+    });
+    let (differences, _, placed) =
+        misses.min_by_key(|(differences, is_foreign, _)| (differences.len(), *is_foreign))?;
+    Some(format!(
+        "`{}` would allow this if {} ({placed})",
+        placed.document.id.name,
+        differences.join(" and ")
+    ))
+}
+
+fn pods(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
+    let namespaces = wanted
+        .namespaces
+        .unmet(world.namespace_labels(workload))
+        .map(|unmet| match unmet.required_value(NAME_LABEL) {
+            Some(name) => format!("{workload} were in namespace {name}"),
+            None => format!("the labels of namespace {} matched {unmet}", workload.namespace),
+        });
+    let labels = wanted
+        .labels
+        .unmet(&workload.labels)
+        .map(|unmet| match unmet.required_value(&unmet.key) {
+            Some(_) => format!("{workload} had the label {unmet}"),
+            None => format!("the labels of {workload} matched {unmet}"),
+        });
+    namespaces.chain(labels).collect()
+}
+
+fn peer(world: &World, wanted: &Peer, remote: &Remote<'_>, direction: Direction) -> Vec<String> {
+    let end = if direction == Direction::Ingress {
+        "source"
+    } else {
+        "destination"
+    };
+    match (wanted, remote.workload) {
+        _ if world.matches(wanted, remote) => Vec::new(),
+        (Peer::Pods(wanted), Some(workload)) => pods(world, wanted, workload),
+        (Peer::Addresses { block, except }, _) => {
+            match except.iter().find(|except| except.contains(remote.addresses)) {
+                Some(except) => vec![format!("{except} were not excepted")],
+                None => vec![format!("the {end} were in {block}")],
+            }
+        }
+        _ => vec![format!("the {end} were among {wanted}")],
+    }
+}
+
+fn ports(placed: &PlacedRule<'_>, subject: &Workload, remote: &Remote<'_>, port: Port) -> Option<String> {
+    let ranges = placed.ports(subject, remote);
+    if ranges.iter().any(|range| range.contains(&port.index())) {
+        return None;
+    }
+    let ranges = ranges.iter().map(|range| {
+        let (first, last) = (Port::from_index(range.start), Port::from_index(range.end - 1));
+        (first.protocol, first.number..=last.number)
+    });
+    let mut ranges: Vec<_> = ranges.collect();
+    if let Some((protocol, _)) = ranges.iter().find(|(_, range)| range.contains(&port.number)) {
+        return Some(format!(
+            "the protocol were {}",
+            protocol_name(*protocol).to_uppercase()
+        ));
+    }
+    if ranges.is_empty() {
+        return Some(format!(
+            "the destination had a port named {}",
+            join(&placed.rule.ports, " or ")
+        ));
+    }
+    ranges.sort_by_key(|(protocol, range)| (*protocol != port.protocol, range.start().abs_diff(port.number)));
+    let texts = ranges
+        .into_iter()
+        .take(MAX_PORTS)
+        .map(|(protocol, range)| match protocol == port.protocol {
+            true => range_text(&range),
+            false => Ports::Range(protocol, range).to_string(),
+        });
+    Some(format!("the port were {}", join(texts, " or ")))
+}

@@ -1,0 +1,146 @@
+//! Access to the fields of a document, with errors that name the field.
+
+use std::ops::RangeInclusive;
+
+use serde_json::{Map, Value};
+
+use crate::document::join;
+use crate::workload::{Labels, check_key, check_value};
+
+/// Mistake in a document.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {reason}", path.strip_prefix('.').unwrap_or("document").escape_debug())]
+pub struct Invalid {
+    /// Position, for example `.spec.ingress[0].ports`.
+    pub(crate) path: String,
+    reason: String,
+}
+
+/// Value at a position in a document. A missing value is null.
+pub(crate) struct Field<'a> {
+    pub(crate) value: &'a Value,
+    path: String,
+    /// Whether unknown fields are mistakes. They are not in documents that a newer API server has checked.
+    pub(crate) is_strict: bool,
+}
+
+impl<'a> Field<'a> {
+    pub(crate) fn root(value: &'a Value, is_strict: bool) -> Self {
+        Self {
+            value,
+            path: String::new(),
+            is_strict,
+        }
+    }
+
+    pub(crate) fn invalid(&self, reason: impl Into<String>) -> Invalid {
+        Invalid {
+            path: self.path.clone(),
+            reason: reason.into(),
+        }
+    }
+
+    fn expected(&self, what: &str) -> Invalid {
+        match self.value {
+            Value::Null => self.invalid(format!("is missing: it must be {what}")),
+            Value::Array(_) => self.invalid(format!("must be {what}, not a list")),
+            Value::Object(_) => self.invalid(format!("must be {what}, not a mapping")),
+            other => self.invalid(format!("must be {what}, not {:.80}", other.to_string())),
+        }
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        !self.value.is_null()
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Self {
+        Self {
+            value: &self.value[name],
+            path: format!("{}.{name}", self.path),
+            is_strict: self.is_strict,
+        }
+    }
+
+    fn keys(&self) -> Result<impl Iterator<Item = &'a String> + use<'a>, Invalid> {
+        if self.exists() && !self.value.is_object() {
+            return Err(self.expected("a mapping"));
+        }
+        Ok(self.value.as_object().into_iter().flat_map(Map::keys))
+    }
+
+    /// Returns all fields of a mapping. Others are refused, since a misspelt restriction would allow too much.
+    pub(crate) fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N], Invalid> {
+        match self
+            .keys()?
+            .find(|key| self.is_strict && !names.contains(&key.as_str()))
+        {
+            Some(key) => Err(self
+                .get(key)
+                .invalid(format!("unknown field; known here: {}", join(names, ", ")))),
+            None => Ok(names.map(|name| self.get(name))),
+        }
+    }
+
+    /// Reads each item of a list; a missing list is empty.
+    pub(crate) fn list<T>(&self, read: impl Fn(&Self) -> Result<T, Invalid>) -> Result<Vec<T>, Invalid> {
+        if self.exists() && !self.value.is_array() {
+            return Err(self.expected("a list"));
+        }
+        let item = |(index, value)| {
+            let item = Self {
+                value,
+                path: format!("{}[{index}]", self.path),
+                is_strict: self.is_strict,
+            };
+            if item.exists() {
+                read(&item)
+            } else {
+                Err(item.invalid("is empty: fill it in or remove it"))
+            }
+        };
+        self.value
+            .as_array()
+            .into_iter()
+            .flatten()
+            .enumerate()
+            .map(item)
+            .collect()
+    }
+
+    pub(crate) fn text(&self) -> Result<&'a str, Invalid> {
+        self.value
+            .as_str()
+            .ok_or_else(|| self.expected("a text (numbers and true need quotes)"))
+    }
+
+    /// Reads a text that passes a check.
+    pub(crate) fn checked(&self, check: fn(&str) -> Result<(), String>) -> Result<String, Invalid> {
+        let text = self.text()?;
+        if self.is_strict {
+            check(text).map_err(|why| self.invalid(why))?;
+        }
+        Ok(text.to_owned())
+    }
+
+    pub(crate) fn number(&self, range: RangeInclusive<u16>) -> Result<u16, Invalid> {
+        let number = self.value.as_u64().and_then(|number| u16::try_from(number).ok());
+        let wanted = || self.expected(&format!("a number from {} to {}", range.start(), range.end()));
+        number.filter(|number| range.contains(number)).ok_or_else(wanted)
+    }
+
+    /// Reads one of the given words, and returns its meaning.
+    pub(crate) fn one_of<T: Copy>(&self, words: &[(&str, T)]) -> Result<T, Invalid> {
+        let found = words.iter().find(|(word, _)| self.value == word);
+        let wanted = || self.expected(&join(words.iter().map(|(word, _)| word), " or "));
+        found.map(|(_, meaning)| *meaning).ok_or_else(wanted)
+    }
+
+    pub(crate) fn labels(&self) -> Result<Labels, Invalid> {
+        let label = |key: &String| {
+            let value = self.get(key);
+            check_key(key).map_err(|why| value.invalid(why))?;
+            Ok((key.clone(), value.checked(check_value)?))
+        };
+        self.keys()?.map(label).collect()
+    }
+}

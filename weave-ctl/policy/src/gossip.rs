@@ -1,0 +1,384 @@
+//! Gossip channel `weave-policy` (control.md 6.4): spreads the [`Records`], and confirms to their origin that they are
+//! enforced. A message consists of lines of JSON. Weave Net peers relay the channel without reading it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use weave_mesh::channel::{Channel, GossipData, Neighbour, Outlet, Rejected};
+use weave_mesh::reconcile::{Reconcile, Stamp, Stamps};
+use weave_mesh::serial;
+use weave_types::name::PeerName;
+
+use crate::records::{Entry, Records};
+
+/// Name of the mesh channel.
+pub const CHANNEL: &str = "weave-policy";
+/// Size from which no further record is added to a message, in bytes. Messages have at most 10 MiB (wire.md 2).
+const MAX_MESSAGE: usize = 6 << 20;
+
+type Keys = BTreeSet<u64>;
+/// Versions of records, by key.
+type Versions = BTreeMap<u64, u64>;
+
+/// Records received from other hosts, to be confirmed once they are enforced.
+#[derive(Default)]
+pub struct Receipts(BTreeMap<PeerName, Versions>);
+
+impl Receipts {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the records.
+    pub fn send(self, out: &mut dyn Outlet, enforced: bool) {
+        for (origin, versions) in self.0 {
+            // An origin that cannot be reached does not wait for this host.
+            let _ = out.unicast(
+                origin,
+                serde_json::to_vec(&Confirmation { versions, enforced }).unwrap_or_default(),
+            );
+        }
+    }
+}
+
+/// Unicast to the origin of records.
+#[derive(Default, Serialize, Deserialize)]
+struct Confirmation {
+    versions: Versions,
+    enforced: bool,
+}
+
+/// Change of this host that others have yet to confirm.
+#[derive(Default)]
+pub struct Delivery {
+    versions: Versions,
+    /// Hosts that have not confirmed it.
+    pub missing: BTreeSet<PeerName>,
+    /// Hosts that have received it, but cannot enforce it.
+    pub failed: BTreeSet<PeerName>,
+}
+
+/// State of the channel.
+pub struct PolicyChannel {
+    pub records: Records,
+    /// Keys for [`Reconcile::changed`].
+    changed: Keys,
+    receipts: Receipts,
+    /// Confirmations that deliveries wait for.
+    confirmed: BTreeMap<PeerName, Confirmation>,
+    /// Whether another host has replaced a record of this host.
+    is_contradicted: bool,
+    /// Whether this host's records have been sent since documents exist.
+    has_introduced: bool,
+    /// Whether a neighbour has sent its records, or had none that are newer.
+    pub has_heard: bool,
+    /// Whether documents exist that do not come by gossip.
+    pub has_other_documents: bool,
+    /// Number of records that were refused.
+    pub refused: u64,
+}
+
+impl PolicyChannel {
+    #[must_use]
+    pub fn new(records: Records) -> Self {
+        let (
+            changed,
+            receipts,
+            confirmed,
+            is_contradicted,
+            has_introduced,
+            has_heard,
+            has_other_documents,
+            refused,
+        ) = Default::default();
+        Self {
+            records,
+            changed,
+            receipts,
+            confirmed,
+            is_contradicted,
+            has_introduced,
+            has_heard,
+            has_other_documents,
+            refused,
+        }
+    }
+
+    /// Returns whether anybody needs the labels of containers yet.
+    fn is_in_use(&self) -> bool {
+        self.has_other_documents || self.records.knows_documents()
+    }
+
+    /// Returns whether [`Self::send_changes`] has something to do.
+    #[must_use]
+    pub fn has_unsent(&self) -> bool {
+        !self.records.unsent.is_empty() || self.is_in_use() && !self.has_introduced
+    }
+
+    /// Returns whether this host has to publish its containers again.
+    pub fn take_contradicted(&mut self) -> bool {
+        std::mem::take(&mut self.is_contradicted)
+    }
+
+    /// Sends this host's changes to all others.
+    pub fn send_changes(&mut self, out: &mut dyn Outlet) {
+        let mut keys = std::mem::take(&mut self.records.unsent);
+        if self.is_in_use() && !std::mem::replace(&mut self.has_introduced, true) {
+            // Hosts behind Weave Net peers have not heard of them so far.
+            let own = self
+                .records
+                .entries
+                .iter()
+                .filter(|(_, entry)| entry.record.origin == self.records.own);
+            keys.extend(own.map(|(key, _)| key));
+        }
+        if !keys.is_empty() {
+            self.changed.extend(&keys);
+            out.broadcast(Arc::new(keys));
+        }
+    }
+
+    /// Returns a delivery of the changes that are not sent yet, to the reachable hosts that have containers.
+    pub fn delivery(&self, is_reachable: impl Fn(PeerName) -> bool) -> Delivery {
+        let version = |key: &u64| {
+            let entry = self
+                .records
+                .entries
+                .get(key)
+                .filter(|entry| entry.record.origin == self.records.own)?;
+            Some((*key, entry.stamp.version))
+        };
+        let missing = self
+            .records
+            .hosts()
+            .into_iter()
+            .filter(|host| is_reachable(*host))
+            .collect();
+        Delivery {
+            versions: self.records.unsent.iter().filter_map(version).collect(),
+            missing,
+            failed: BTreeSet::new(),
+        }
+    }
+
+    /// Updates the hosts that deliveries wait for. `deliveries` are all that exist.
+    pub fn check<'a>(&mut self, deliveries: impl Iterator<Item = &'a mut Delivery>) {
+        let mut is_needed = false;
+        for Delivery {
+            versions,
+            missing,
+            failed,
+        } in deliveries
+        {
+            missing.retain(|host| {
+                let confirmation = self.confirmed.get(host);
+                failed.extend(
+                    confirmation
+                        .is_some_and(|confirmation| !confirmation.enforced)
+                        .then_some(*host),
+                );
+                let confirmed = |key| confirmation?.versions.get(key);
+                versions.iter().any(|(key, version)| {
+                    confirmed(key).is_none_or(|has| serial::order(*has, *version, u64::MAX).is_lt())
+                })
+            });
+            is_needed |= !missing.is_empty();
+        }
+        if !is_needed {
+            self.confirmed.clear();
+        }
+    }
+
+    /// Returns the records that were received since the last call. Without documents nobody waits for confirmations.
+    pub fn take_receipts(&mut self) -> Receipts {
+        let receipts = std::mem::take(&mut self.receipts);
+        if self.is_in_use() {
+            receipts
+        } else {
+            Receipts::default()
+        }
+    }
+
+    /// Removes records that are no longer needed.
+    pub fn expire(&mut self, out: &dyn Outlet) {
+        self.records.expire(now_ms(out), |host| out.is_known(host));
+    }
+
+    /// Merges the records of a message. Returns the keys of the valid ones, and of those among them that were new.
+    fn receive(&mut self, out: &dyn Outlet, payload: &[u8]) -> (Keys, Keys) {
+        self.has_heard = true;
+        let (mut valid, mut new) = (Keys::new(), Keys::new());
+        for line in str::from_utf8(payload).unwrap_or("?").lines() {
+            let merged = Entry::decode(line).and_then(|entry| {
+                let (key, origin, version) = (entry.key(), entry.record.origin, entry.stamp.version);
+                valid.insert(key);
+                let is_forgotten =
+                    self.stamp(key).is_none() && entry.has_expired(now_ms(out), out.is_known(origin));
+                if !is_forgotten && self.records.merge(entry)? {
+                    new.insert(key);
+                    match origin == self.records.own {
+                        true => self.is_contradicted = true,
+                        false => drop(self.receipts.0.entry(origin).or_default().insert(key, version)),
+                    }
+                }
+                Ok(())
+            });
+            if let Err(why) = merged {
+                self.refused += 1;
+                if self.refused.is_power_of_two() {
+                    tracing::warn!(
+                        "skipping another host's record of network policy, {} so far: {why}",
+                        self.refused
+                    );
+                }
+            }
+        }
+        (valid, new)
+    }
+
+    /// Encodes records until there are `limit` bytes.
+    fn lines(&self, keys: impl Iterator<Item = u64>, limit: usize) -> Vec<u8> {
+        let mut lines = Vec::new();
+        for entry in keys.filter_map(|key| self.records.entries.get(&key)) {
+            lines.extend(entry.line.as_bytes());
+            lines.push(b'\n');
+            if lines.len() >= limit {
+                break;
+            }
+        }
+        lines
+    }
+
+    /// Returns records to pass on.
+    fn forward(&mut self, keys: Keys) -> Option<GossipData> {
+        self.changed.extend(&keys);
+        (!keys.is_empty()).then(|| Arc::new(keys) as GossipData)
+    }
+}
+
+fn now_ms(out: &dyn Outlet) -> u64 {
+    out.unix_now().unsigned_abs().saturating_mul(1000)
+}
+
+fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
+    data.downcast_ref::<Keys>().into_iter().flatten().copied()
+}
+
+impl Channel for PolicyChannel {
+    fn on_unicast(&mut self, out: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Result<(), Rejected> {
+        if out.is_known(from)
+            && let Ok(Confirmation { versions, enforced }) = serde_json::from_slice(payload)
+        {
+            let confirmed = self.confirmed.entry(from).or_default();
+            confirmed.versions.extend(
+                versions
+                    .into_iter()
+                    .filter(|(key, _)| self.records.entries.contains_key(key)),
+            );
+            confirmed.enforced = enforced;
+        }
+        Ok(())
+    }
+
+    fn on_broadcast(
+        &mut self,
+        out: &mut dyn Outlet,
+        _: PeerName,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
+        let (mut valid, _) = self.receive(out, payload);
+        valid.retain(|key| self.records.entries.contains_key(key));
+        Ok(self.forward(valid))
+    }
+
+    fn on_gossip(&mut self, out: &mut dyn Outlet, payload: &[u8]) -> Result<Option<GossipData>, Rejected> {
+        let (_, new) = self.receive(out, payload);
+        Ok(self.forward(new))
+    }
+
+    fn full_state(&mut self, _: &mut dyn Outlet) -> Option<GossipData> {
+        Some(Arc::new(self.records.entries.keys().copied().collect::<Keys>()))
+    }
+
+    fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
+        Arc::new(keys(&old).chain(keys(&new)).collect::<Keys>())
+    }
+
+    fn encode(&mut self, _: i64, data: &GossipData) -> Vec<u8> {
+        // Documents come first, in case not everything fits.
+        let mut keys: Vec<u64> = keys(data).collect();
+        keys.sort_by_key(|key| {
+            self.records
+                .entries
+                .get(key)
+                .and_then(Entry::document_id)
+                .is_none()
+        });
+        self.lines(keys.into_iter(), MAX_MESSAGE)
+    }
+
+    /// Neighbours that only relay the channel are spared the labels as long as no document needs them.
+    fn wants_gossip(&self, _: Neighbour) -> bool {
+        self.is_in_use()
+    }
+
+    fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
+        Some(self)
+    }
+
+    /// Containers outlive their host's daemon, and so do their records.
+    fn on_peer_removed(&mut self, _: &mut dyn Outlet, _: PeerName) {}
+}
+
+impl Reconcile for PolicyChannel {
+    fn scope(&self) -> u32 {
+        0
+    }
+
+    fn atomic(&self) -> bool {
+        false
+    }
+
+    fn last_version(&self) -> u64 {
+        u64::MAX
+    }
+
+    fn spreads(&self) -> bool {
+        false
+    }
+
+    fn stamps(&self) -> Stamps {
+        self.records
+            .entries
+            .iter()
+            .map(|(key, entry)| (*key, entry.stamp))
+            .collect()
+    }
+
+    fn stamp(&self, key: u64) -> Option<Stamp> {
+        self.records.entries.get(&key).map(|entry| entry.stamp)
+    }
+
+    fn changed(&mut self) -> Keys {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Ignores the usual limit: documents that were applied together must take effect together.
+    fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
+        self.lines(std::iter::from_fn(|| Some(wanted.pop_first()?.0)), MAX_MESSAGE)
+    }
+
+    fn apply(&mut self, out: &mut dyn Outlet, _: PeerName, payload: &[u8]) -> Option<Keys> {
+        Some(self.receive(out, payload).1)
+    }
+
+    fn news(&self, keys: &Keys) -> Option<GossipData> {
+        Some(Arc::new(keys.clone()))
+    }
+
+    fn up_to_date(&mut self, _: PeerName) {
+        self.has_heard = true;
+    }
+}

@@ -1,0 +1,195 @@
+//! Kubernetes objects, reduced to the fields that network policy needs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+use weave_common::policy::TCP;
+
+use super::Kind;
+use crate::document::{Document, DocumentKind};
+use crate::field::{Field, Invalid};
+use crate::parse::PROTOCOLS;
+use crate::workload::{Labels, Port, Workload};
+
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) enum Object {
+    #[serde(serialize_with = "save", deserialize_with = "load")]
+    Document(Arc<Document>),
+    Pod(Pod),
+    Node {
+        addresses: Vec<IpAddr>,
+        labels: Labels,
+    },
+    Service(Service),
+    Slice(Slice),
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) struct Pod {
+    #[serde(with = "crate::workload::shared")]
+    pub(super) workload: Arc<Workload>,
+    /// UID by which the kubelet knows the pod.
+    pub(super) uid: String,
+    /// Time of creation (RFC 3339, UTC).
+    pub(super) created: String,
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) struct Service {
+    /// Cluster, external and load balancer addresses.
+    pub(super) addresses: Vec<IpAddr>,
+    /// Name, port and node port.
+    pub(super) ports: Vec<(String, Port, Option<u16>)>,
+}
+
+/// EndpointSlice.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) struct Slice {
+    pub(super) service: String,
+    /// Target ports by the name of the Service's port.
+    pub(super) ports: BTreeMap<String, u16>,
+    /// Addresses, with the names of their pods.
+    pub(super) endpoints: Vec<(IpAddr, Option<String>)>,
+}
+
+impl Object {
+    /// Returns `None` for pods that have ended or use the host's network.
+    pub(super) fn read(kind: Kind, value: &Value) -> Result<Option<Self>, Invalid> {
+        let document = |kind| {
+            Document::read_as(kind, &Field::root(value, false))
+                .map(Arc::new)
+                .map(Self::Document)
+        };
+        Ok(Some(match kind {
+            Kind::NetworkPolicy => document(DocumentKind::NetworkPolicy)?,
+            Kind::ClusterNetworkPolicy => document(DocumentKind::ClusterNetworkPolicy)?,
+            Kind::Namespace => document(DocumentKind::Namespace)?,
+            Kind::Pod => return Ok(pod(value).map(Self::Pod)),
+            Kind::Node => Self::Node {
+                addresses: addresses(items(&value["status"]["addresses"]).map(|item| &item["address"])),
+                labels: labels(value),
+            },
+            Kind::Service => Self::Service(service(value)),
+            Kind::EndpointSlice => Self::Slice(slice(value)),
+        }))
+    }
+}
+
+fn pod(value: &Value) -> Option<Pod> {
+    let (metadata, spec, status) = (&value["metadata"], &value["spec"], &value["status"]);
+    if spec["hostNetwork"] == true || matches!(status["phase"].as_str(), Some("Succeeded" | "Failed")) {
+        return None;
+    }
+    let containers = items(&spec["containers"]).chain(items(&spec["initContainers"]));
+    let named = |item: &Value| Some((item["name"].as_str()?.to_owned(), port(item, "containerPort")?));
+    let workload = Workload {
+        name: text(&metadata["name"]),
+        namespace: text(&metadata["namespace"]),
+        labels: labels(value),
+        ports: containers
+            .flat_map(|container| items(&container["ports"]))
+            .filter_map(named)
+            .collect(),
+    };
+    // The API server has only a mirror of a static pod, with another UID.
+    let mirrored = &metadata["annotations"]["kubernetes.io/config.mirror"];
+    Some(Pod {
+        workload: Arc::new(workload),
+        uid: text(if mirrored.is_string() {
+            mirrored
+        } else {
+            &metadata["uid"]
+        }),
+        created: text(&metadata["creationTimestamp"]),
+        addresses: addresses(
+            items(&status["podIPs"])
+                .map(|item| &item["ip"])
+                .chain([&status["podIP"]]),
+        ),
+    })
+}
+
+fn service(value: &Value) -> Service {
+    let spec = &value["spec"];
+    // Anybody who may create a Service can name any external address, but kube-proxy then really redirects it.
+    let own = items(&spec["clusterIPs"])
+        .chain([&spec["clusterIP"]])
+        .chain(items(&spec["externalIPs"]));
+    let balancers =
+        items(&value["status"]["loadBalancer"]["ingress"]).filter(|item| item["ipMode"] != "Proxy");
+    let ports = items(&spec["ports"]).filter_map(|item| {
+        Some((
+            text(&item["name"]),
+            port(item, "port")?,
+            number(&item["nodePort"]),
+        ))
+    });
+    let is_proxied = value["metadata"]["labels"]["service.kubernetes.io/service-proxy-name"].is_null()
+        && spec["clusterIP"] != "None"
+        && spec["type"] != "ExternalName";
+    Service {
+        addresses: addresses(own.chain(balancers.map(|item| &item["ip"]))),
+        ports: ports.filter(|_| is_proxied).collect(),
+    }
+}
+
+fn slice(value: &Value) -> Slice {
+    let endpoint = |item: &Value| {
+        let target = &item["targetRef"];
+        let pod = (target["kind"] == "Pod").then(|| text(&target["name"]));
+        Some((item["addresses"][0].as_str()?.parse().ok()?, pod))
+    };
+    Slice {
+        service: text(&value["metadata"]["labels"]["kubernetes.io/service-name"]),
+        ports: items(&value["ports"])
+            .filter_map(|item| Some((text(&item["name"]), number(&item["port"])?)))
+            .collect(),
+        endpoints: items(&value["endpoints"]).filter_map(endpoint).collect(),
+    }
+}
+
+pub(super) fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn labels(object: &Value) -> Labels {
+    Labels::deserialize(&object["metadata"]["labels"]).unwrap_or_default()
+}
+
+fn number(value: &Value) -> Option<u16> {
+    value.as_u64()?.try_into().ok()
+}
+
+fn port(item: &Value, field: &str) -> Option<Port> {
+    let protocol = PROTOCOLS.iter().find(|(name, _)| item["protocol"] == *name);
+    Some(Port {
+        protocol: protocol.map_or(TCP, |(_, protocol)| *protocol),
+        number: number(&item[field])?,
+    })
+}
+
+fn addresses<'a>(values: impl Iterator<Item = &'a Value>) -> Vec<IpAddr> {
+    let mut all: Vec<IpAddr> = values.filter_map(|value| value.as_str()?.parse().ok()).collect();
+    all.sort();
+    all.dedup();
+    all
+}
+
+fn save<S: Serializer>(document: &Arc<Document>, serializer: S) -> Result<S::Ok, S::Error> {
+    document.source.serialize(serializer)
+}
+
+fn load<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Document>, D::Error> {
+    let source = Value::deserialize(deserializer)?;
+    Document::read(&Field::root(&source, false))
+        .map(Arc::new)
+        .map_err(serde::de::Error::custom)
+}

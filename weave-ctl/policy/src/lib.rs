@@ -1,0 +1,27 @@
+//! Network policy (control.md 6). Pure: no sockets, files or clocks.
+//!
+//! ```text
+//! files ── yaml ── parse ──▶ records (gossip) ──┐            ┌── compile ──▶ contents of the BPF maps
+//!                                               ├──▶ world ──┤
+//! API server ── parse ─────▶ kubernetes ────────┘            └── explain ──▶ answers to `weave policy`
+//! ```
+
+pub mod block;
+pub mod compile;
+pub mod document;
+pub mod explain;
+mod field;
+pub mod gossip;
+pub mod kubernetes;
+mod parse;
+pub mod records;
+pub mod request;
+pub mod rules;
+mod selector;
+#[cfg(test)]
+mod tests;
+pub mod workload;
+pub mod world;
+pub mod yaml;
+
+pub use weave_common::policy::Direction;

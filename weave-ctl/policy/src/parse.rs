@@ -1,0 +1,350 @@
+//! Checks and reads NetworkPolicy (networking.k8s.io/v1), ClusterNetworkPolicy (policy.networking.k8s.io/v1alpha2) and
+//! Namespace objects.
+
+use std::ops::RangeInclusive;
+
+use serde_json::{Value, json};
+use weave_common::policy::{SCTP, TCP, UDP};
+
+use crate::Direction;
+use crate::block::Block;
+use crate::document::{
+    AUDIT_ANNOTATION, Action, Document, DocumentId, DocumentKind, NAME_LABEL, Peer, Pods, Policy, Ports,
+    Rule, Tier,
+};
+use crate::field::{Field, Invalid};
+use crate::selector::Selector;
+use crate::workload::{DEFAULT_NAMESPACE, Labels, check_name};
+
+const PORTS: RangeInclusive<u16> = 1..=u16::MAX;
+pub(crate) const PROTOCOLS: [(&str, u8); 3] = [("TCP", TCP), ("UDP", UDP), ("SCTP", SCTP)];
+/// Fields of `metadata`. Those from the fifth on are in the output of `kubectl get`, and have no meaning here.
+const METADATA: [&str; 15] = [
+    "name",
+    "namespace",
+    "labels",
+    "annotations",
+    "uid",
+    "resourceVersion",
+    "generation",
+    "creationTimestamp",
+    "managedFields",
+    "ownerReferences",
+    "finalizers",
+    "selfLink",
+    "generateName",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
+];
+
+impl DocumentKind {
+    fn api_version(self) -> &'static str {
+        match self {
+            Self::ClusterNetworkPolicy => "policy.networking.k8s.io/v1alpha2",
+            Self::NetworkPolicy => "networking.k8s.io/v1",
+            Self::Namespace => "v1",
+        }
+    }
+}
+
+impl Document {
+    /// Reads a document that a user has written.
+    ///
+    /// # Errors
+    /// The first mistake.
+    pub fn parse(value: &Value) -> Result<Self, Invalid> {
+        Self::read(&Field::root(value, true))
+    }
+
+    pub(crate) fn read(root: &Field<'_>) -> Result<Self, Invalid> {
+        let kind = root.get("kind").one_of(&[
+            ("NetworkPolicy", DocumentKind::NetworkPolicy),
+            ("ClusterNetworkPolicy", DocumentKind::ClusterNetworkPolicy),
+            ("Namespace", DocumentKind::Namespace),
+        ])?;
+        root.get("apiVersion").one_of(&[(kind.api_version(), ())])?;
+        Self::read_as(kind, root)
+    }
+
+    /// Reads a document whose type is known, as the items of a list of the API server do not name theirs.
+    pub(crate) fn read_as(kind: DocumentKind, root: &Field<'_>) -> Result<Self, Invalid> {
+        let [_, _, metadata, spec, _] = root.fields(["apiVersion", "kind", "metadata", "spec", "status"])?;
+        let [name, namespace, labels, annotations, ..] = metadata.fields(METADATA)?;
+        let name = name.checked(check_name)?;
+        let namespace = match kind {
+            DocumentKind::NetworkPolicy if namespace.exists() => namespace.checked(check_name)?,
+            DocumentKind::NetworkPolicy => DEFAULT_NAMESPACE.to_owned(),
+            _ => String::new(),
+        };
+        let audit = annotations.get(AUDIT_ANNOTATION);
+        if audit.exists() && root.is_strict {
+            audit.text().and(audit.one_of(&[("true", ()), ("false", ())]))?;
+        }
+        let (labels, policy) = match kind {
+            DocumentKind::Namespace => (labels.labels()?, None),
+            _ if !spec.exists() && root.is_strict => return Err(spec.invalid("is missing")),
+            DocumentKind::NetworkPolicy => (Labels::new(), Some(network_policy(&spec, &namespace)?)),
+            DocumentKind::ClusterNetworkPolicy => (Labels::new(), Some(cluster_policy(&spec)?)),
+        };
+        let source = json!({
+            "apiVersion": kind.api_version(),
+            "kind": kind,
+            "metadata": {"name": name, "namespace": namespace, "labels": labels},
+            "spec": spec.value,
+        });
+        let id = DocumentId {
+            kind,
+            namespace,
+            name,
+        };
+        let document = Self {
+            id,
+            is_audit: false,
+            source,
+            labels,
+            policy,
+        };
+        Ok(if audit.value == "true" {
+            document.audited()
+        } else {
+            document
+        })
+    }
+
+    /// Returns the document in audit mode.
+    #[must_use]
+    pub fn audited(mut self) -> Self {
+        self.is_audit = self.is_policy();
+        self.source["metadata"]["annotations"] = json!({AUDIT_ANNOTATION: "true"});
+        self
+    }
+}
+
+/// Returns the name of the field with the peers of a rule.
+pub(crate) fn peers_field(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Ingress => "from",
+        Direction::Egress => "to",
+    }
+}
+
+fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> {
+    let [pods, types, ingress, egress] = spec.fields(["podSelector", "policyTypes", "ingress", "egress"])?;
+    let mut types =
+        types.list(|item| item.one_of(&[("Ingress", Direction::Ingress), ("Egress", Direction::Egress)]))?;
+    if types.is_empty() {
+        types.push(Direction::Ingress);
+        types.extend(egress.exists().then_some(Direction::Egress));
+    }
+    let own = Selector::equal(NAME_LABEL, namespace);
+    let rule = |tier, action, peers, ports| Rule {
+        tier,
+        action,
+        name: String::new(),
+        peers,
+        ports,
+    };
+    let rules = |direction, section: Field<'_>| {
+        let mut rules = section.list(|item| {
+            let [peers, ports] = item.fields([peers_field(direction), "ports"])?;
+            let peers = peers.list(|item| peer(item, &own))?;
+            Ok(rule(
+                Tier::NetworkPolicy,
+                Action::Accept,
+                peers,
+                ports.list(port)?,
+            ))
+        })?;
+        rules.push(rule(Tier::Isolation, Action::Deny, Vec::new(), Vec::new()));
+        Ok(if types.contains(&direction) {
+            rules
+        } else {
+            Vec::new()
+        })
+    };
+    Ok(Policy {
+        priority: 0,
+        subject: Pods {
+            namespaces: own.clone(),
+            labels: Selector::parse(&pods)?,
+        },
+        rules: [
+            rules(Direction::Ingress, ingress)?,
+            rules(Direction::Egress, egress)?,
+        ],
+    })
+}
+
+fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<Peer, Invalid> {
+    let [pods, namespaces, addresses] = field.fields(["podSelector", "namespaceSelector", "ipBlock"])?;
+    match (pods.exists() || namespaces.exists(), addresses.exists()) {
+        (true, false) => Ok(Peer::Pods(Pods {
+            namespaces: if namespaces.exists() {
+                Selector::parse(&namespaces)?
+            } else {
+                own_namespace.clone()
+            },
+            labels: Selector::parse(&pods)?,
+        })),
+        (false, true) => {
+            let [cidr, except] = addresses.fields(["cidr", "except"])?;
+            let outer = block(&cidr)?;
+            let except = except.list(|item| match block(item)? {
+                inner if outer.contains(inner) && inner != outer || !item.is_strict => Ok(inner),
+                inner => Err(item.invalid(format!("{inner} must be a smaller block inside {outer}"))),
+            })?;
+            Ok(Peer::Addresses { block: outer, except })
+        }
+        (false, false) if !field.is_strict => Ok(Peer::Unsupported),
+        _ => {
+            Err(field
+                .invalid("needs either ipBlock, or podSelector and/or namespaceSelector ({} selects all)"))
+        }
+    }
+}
+
+fn block(field: &Field<'_>) -> Result<Block, Invalid> {
+    let text = field.text()?;
+    Block::parse(text).ok_or_else(|| {
+        field.invalid(format!(
+            "{text:?} is not an address block like 10.0.0.0/8 or fd00::/64"
+        ))
+    })
+}
+
+fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
+    let [protocol, first, last] = field.fields(["protocol", "port", "endPort"])?;
+    let protocol = if protocol.exists() {
+        protocol.one_of(&PROTOCOLS)?
+    } else {
+        TCP
+    };
+    match first.value {
+        Value::Null | Value::String(_) if last.exists() => Err(last.invalid("needs a port with a number")),
+        Value::Null => Ok(Ports::Range(protocol, 0..=u16::MAX)),
+        Value::String(_) => Ok(Ports::Named(Some(protocol), first.checked(check_port_name)?)),
+        _ => range(protocol, &first, if last.exists() { &last } else { &first }),
+    }
+}
+
+fn range(protocol: u8, first: &Field<'_>, last: &Field<'_>) -> Result<Ports, Invalid> {
+    let first = first.number(PORTS)?;
+    Ok(Ports::Range(protocol, first..=last.number(first..=u16::MAX)?))
+}
+
+fn check_port_name(text: &str) -> Result<(), String> {
+    match text.contains(|c: char| c.is_ascii_alphabetic()) {
+        true => check_name(text),
+        false => Err(format!(
+            "{text:?} is not the name of a port: write a number without quotes, a range with endPort"
+        )),
+    }
+}
+
+fn cluster_policy(spec: &Field<'_>) -> Result<Policy, Invalid> {
+    let [tier, priority, subject, ingress, egress] =
+        spec.fields(["tier", "priority", "subject", "ingress", "egress"])?;
+    let tier = tier.one_of(&[("Admin", Tier::Admin), ("Baseline", Tier::Baseline)])?;
+    let (name, subject) = choice(&subject, ["namespaces", "pods"])?;
+    Ok(Policy {
+        priority: priority.number(0..=1000)?,
+        subject: cluster_pods(name, &subject)?,
+        rules: [
+            ingress.list(|item| cluster_rule(item, tier, Direction::Ingress))?,
+            egress.list(|item| cluster_rule(item, tier, Direction::Egress))?,
+        ],
+    })
+}
+
+/// Returns the one field that a mapping has, with its name.
+fn choice<'a, const N: usize>(
+    field: &Field<'a>,
+    names: [&'static str; N],
+) -> Result<(&'static str, Field<'a>), Invalid> {
+    let mut given = names
+        .into_iter()
+        .zip(field.fields(names)?)
+        .filter(|(_, field)| field.exists());
+    match (given.next(), given.next()) {
+        (Some(only), None) => Ok(only),
+        _ => Err(field.invalid(format!("needs exactly one of {}", names.join(", ")))),
+    }
+}
+
+fn cluster_pods(name: &str, field: &Field<'_>) -> Result<Pods, Invalid> {
+    if name == "namespaces" {
+        return Ok(Pods {
+            namespaces: Selector::parse(field)?,
+            labels: Selector::default(),
+        });
+    }
+    let [namespaces, labels] = field.fields(["namespaceSelector", "podSelector"])?;
+    Ok(Pods {
+        namespaces: Selector::parse(&namespaces)?,
+        labels: Selector::parse(&labels)?,
+    })
+}
+
+fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<Rule, Invalid> {
+    let [name, action, peers, protocols] =
+        field.fields(["name", "action", peers_field(direction), "protocols"])?;
+    let mut rule = Rule {
+        tier,
+        action: action.one_of(&[
+            ("Accept", Action::Accept),
+            ("Deny", Action::Deny),
+            ("Pass", Action::Pass),
+        ])?,
+        name: if name.exists() {
+            name.text()?.escape_debug().take(100).collect()
+        } else {
+            String::new()
+        },
+        peers: peers.list(cluster_peers)?.into_iter().flatten().collect(),
+        ports: protocols.list(cluster_ports)?,
+    };
+    if rule.peers.is_empty() {
+        return Err(peers.invalid("needs at least one peer"));
+    }
+    // The API demands that a rule with an unknown type of peer fails closed.
+    if rule.action != Action::Accept && rule.peers.contains(&Peer::Unsupported) {
+        (rule.action, rule.peers) = (Action::Deny, Vec::new());
+    }
+    Ok(rule)
+}
+
+fn cluster_peers(field: &Field<'_>) -> Result<Vec<Peer>, Invalid> {
+    match choice(field, ["namespaces", "pods", "nodes", "networks"]) {
+        Ok(("networks", list)) => list.list(|item| {
+            Ok(Peer::Addresses {
+                block: block(item)?,
+                except: Vec::new(),
+            })
+        }),
+        Ok(("nodes", labels)) => Ok(vec![Peer::Nodes(Selector::parse(&labels)?)]),
+        Ok((name, pods)) => Ok(vec![Peer::Pods(cluster_pods(name, &pods)?)]),
+        Err(_) if !field.is_strict => Ok(vec![Peer::Unsupported]),
+        Err(error) => Err(error),
+    }
+}
+
+fn cluster_ports(field: &Field<'_>) -> Result<Ports, Invalid> {
+    let (name, field) = choice(field, ["tcp", "udp", "sctp", "destinationNamedPort"])?;
+    let Some(&(_, protocol)) = PROTOCOLS
+        .iter()
+        .find(|(known, _)| known.eq_ignore_ascii_case(name))
+    else {
+        return Ok(Ports::Named(None, field.checked(check_port_name)?));
+    };
+    let [port] = field.fields(["destinationPort"])?;
+    if !port.exists() {
+        return Ok(Ports::Range(protocol, 0..=u16::MAX));
+    }
+    match choice(&port, ["number", "range"])? {
+        ("number", number) => range(protocol, &number, &number),
+        (_, ends) => {
+            let [first, last] = ends.fields(["start", "end"])?;
+            range(protocol, &first, &last)
+        }
+    }
+}

@@ -1,0 +1,486 @@
+//! Records that all hosts share by gossip: documents, and the labels and addresses of containers (control.md 6.4).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use weave_mesh::reconcile::{Stamp, hash};
+use weave_mesh::serial;
+use weave_types::name::PeerName;
+
+use crate::document::{Document, DocumentId};
+use crate::workload::{Workload, check_name};
+
+/// Number of records among which a host divides its containers. With a fixed number, ended containers leave nothing.
+const BUCKETS: u8 = 16;
+/// Maximum size of one encoded record, in bytes.
+const MAX_RECORD: usize = 2 << 20;
+/// Maximum size of all records, in bytes.
+const MAX_TOTAL: usize = 64 << 20;
+/// Memory that a record takes besides its content, in bytes.
+const OVERHEAD: usize = 512;
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// Age at which the containers of an absent host are forgotten. Each host renews its records daily.
+const ABSENT_MS: u64 = 7 * DAY_MS;
+/// Age at which the deletion of a document is forgotten. A host that returns later brings the document back.
+const DELETED_MS: u64 = 365 * DAY_MS;
+
+/// Interface of a container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    #[serde(with = "crate::workload::shared")]
+    pub workload: Arc<Workload>,
+    /// UID of the Kubernetes pod, or empty if the runtime gave none. The labels of a pod come from the API server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
+    pub addresses: Vec<IpAddr>,
+    /// Time of the attachment in Unix milliseconds. Of two endpoints with one address, the later has it.
+    pub since: u64,
+}
+
+impl Endpoint {
+    /// Describes a container; addresses and time are filled in later.
+    #[must_use]
+    pub fn of_container(workload: Workload) -> Self {
+        Self {
+            workload: Arc::new(workload),
+            pod: None,
+            addresses: Vec::new(),
+            since: 0,
+        }
+    }
+
+    /// Describes a Kubernetes pod; addresses and time are filled in later.
+    #[must_use]
+    pub fn of_pod(namespace: &str, name: &str, uid: &str) -> Self {
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        Self {
+            pod: Some(uid.to_owned()),
+            ..Self::of_container(Workload {
+                name,
+                namespace,
+                ..Workload::default()
+            })
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Content {
+    Endpoints {
+        bucket: u8,
+        endpoints: Vec<Endpoint>,
+    },
+    /// `file`: name in the origin's folder, or `None` for `policy apply`. `source`: `None` once deleted.
+    Document {
+        id: DocumentId,
+        file: Option<String>,
+        source: Option<Value>,
+    },
+}
+
+/// Unit of gossip. Of two records with one key, the later version wins.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) origin: PeerName,
+    /// Unix milliseconds, or one more than the version that the record replaces.
+    version: u64,
+    content: Content,
+}
+
+impl Content {
+    fn key(&self, origin: PeerName) -> u64 {
+        let name = match self {
+            Self::Endpoints { bucket, .. } => format!("{origin} {bucket}"),
+            Self::Document { id, file: None, .. } => id.to_string(),
+            Self::Document { id, .. } => format!("{origin} {id}"),
+        };
+        hash(name.as_bytes())
+    }
+}
+
+/// Checked record.
+pub(crate) struct Entry {
+    pub(crate) record: Record,
+    /// Encoded record, as its origin wrote it.
+    pub(crate) line: String,
+    pub(crate) stamp: Stamp,
+    document: Option<Arc<Document>>,
+}
+
+impl Entry {
+    pub(crate) fn decode(line: &str) -> Result<Self, String> {
+        if line.len() > MAX_RECORD {
+            return Err(format!("it is larger than {} MiB: divide it", MAX_RECORD >> 20));
+        }
+        let mut record: Record = serde_json::from_str(line).map_err(|_| "it is not a record")?;
+        let (is_valid, document) = match &mut record.content {
+            Content::Endpoints { bucket, endpoints } => (
+                *bucket < BUCKETS && endpoints.iter().all(|endpoint| endpoint.workload.is_printable()),
+                None,
+            ),
+            Content::Document { id, file, source } => {
+                let document = source
+                    .take()
+                    .as_ref()
+                    .map(Document::parse)
+                    .transpose()
+                    .map_err(|e| e.to_string())?;
+                let is_named = document
+                    .as_ref()
+                    .map_or(check_name(&id.name).is_ok(), |document| document.id == *id);
+                (
+                    is_named && !file.iter().any(|file| file.contains(char::is_control)),
+                    document.map(Arc::new),
+                )
+            }
+        };
+        let stamp = Stamp {
+            version: record.version,
+            tag: hash(line.as_bytes()) as u32,
+        };
+        let line = line.to_owned();
+        is_valid
+            .then_some(Self {
+                record,
+                line,
+                stamp,
+                document,
+            })
+            .ok_or_else(|| "it has invalid names".to_owned())
+    }
+
+    pub(crate) fn key(&self) -> u64 {
+        self.record.content.key(self.record.origin)
+    }
+
+    fn size(&self) -> usize {
+        self.line.len() + OVERHEAD
+    }
+
+    fn is_newer_than(&self, other: &Self) -> bool {
+        let (ours, theirs) = (self.stamp, other.stamp);
+        serial::order(ours.version, theirs.version, u64::MAX)
+            .then(ours.tag.cmp(&theirs.tag))
+            .is_gt()
+    }
+
+    /// `is_present`: whether the origin is in the topology.
+    pub(crate) fn has_expired(&self, now_ms: u64, is_present: bool) -> bool {
+        let age = now_ms.saturating_sub(self.record.version);
+        match self.record.content {
+            Content::Endpoints { .. } => !is_present && age > ABSENT_MS,
+            Content::Document { .. } => self.document.is_none() && age > DELETED_MS,
+        }
+    }
+
+    fn endpoints(&self) -> &[Endpoint] {
+        match &self.record.content {
+            Content::Endpoints { endpoints, .. } => endpoints,
+            Content::Document { .. } => &[],
+        }
+    }
+
+    pub(crate) fn document_id(&self) -> Option<&DocumentId> {
+        match &self.record.content {
+            Content::Document { id, .. } => Some(id),
+            Content::Endpoints { .. } => None,
+        }
+    }
+
+    fn file(&self) -> Option<&str> {
+        match &self.record.content {
+            Content::Document { file, .. } => file.as_deref(),
+            Content::Endpoints { .. } => None,
+        }
+    }
+}
+
+/// Document in force.
+pub struct Published<'a> {
+    pub document: &'a Arc<Document>,
+    /// Host on which it was published.
+    pub origin: PeerName,
+    /// Name of the file in that host's folder; `None` for `policy apply`.
+    pub file: Option<&'a str>,
+}
+
+/// Copy of all hosts' records. Times are Unix milliseconds.
+pub struct Records {
+    pub(crate) own: PeerName,
+    pub(crate) entries: BTreeMap<u64, Entry>,
+    /// Keys of the records of each document: one for `policy apply`, and one for each host that has it in its folder.
+    by_document: BTreeMap<DocumentId, BTreeSet<u64>>,
+    bytes: usize,
+    /// Keys of the records that this host has changed and not sent yet.
+    pub(crate) unsent: BTreeSet<u64>,
+    /// Keys of all records that have changed since [`Self::take_changes`].
+    changes: BTreeSet<u64>,
+}
+
+impl Records {
+    /// Starts with the lines that [`Self::take_changes`] returned to an earlier daemon.
+    pub fn restore<'a>(own: PeerName, saved: impl Iterator<Item = &'a str>) -> Self {
+        let (entries, by_document, bytes, unsent, changes) = Default::default();
+        let mut records = Self {
+            own,
+            entries,
+            by_document,
+            bytes,
+            unsent,
+            changes,
+        };
+        for line in saved {
+            if let Err(why) = Entry::decode(line).and_then(|entry| records.merge(entry)) {
+                tracing::warn!("skipping a saved record of network policy: {why}");
+            }
+        }
+        records.changes.clear();
+        records
+    }
+
+    /// Returns the keys of the records that have changed, each with its encoding, or `None` if it is gone.
+    pub fn take_changes(&mut self) -> Vec<(u64, Option<String>)> {
+        let keys = std::mem::take(&mut self.changes).into_iter();
+        keys.map(|key| (key, self.entries.get(&key).map(|entry| entry.line.clone())))
+            .collect()
+    }
+
+    /// Adds a record unless a newer one is there; returns whether it was added.
+    pub(crate) fn merge(&mut self, entry: Entry) -> Result<bool, String> {
+        let known = self.entries.get(&entry.key());
+        if known.is_some_and(|known| !entry.is_newer_than(known)) {
+            return Ok(false);
+        }
+        self.check_room(std::slice::from_ref(&entry))?;
+        self.set(entry.key(), Some(entry));
+        Ok(true)
+    }
+
+    fn check_room(&self, new: &[Entry]) -> Result<(), String> {
+        let replaced: usize = new
+            .iter()
+            .filter_map(|entry| self.entries.get(&entry.key()))
+            .map(Entry::size)
+            .sum();
+        if self.bytes + new.iter().map(Entry::size).sum::<usize>() > MAX_TOTAL + replaced {
+            return Err(format!(
+                "all policies and labels together exceed {} MiB: delete some",
+                MAX_TOTAL >> 20
+            ));
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, key: u64, entry: Option<Entry>) {
+        self.changes.insert(key);
+        if let Some(old) = self.entries.remove(&key) {
+            self.bytes -= old.size();
+            if let Some(id) = old.document_id()
+                && self
+                    .by_document
+                    .get_mut(id)
+                    .is_some_and(|keys| keys.remove(&key) && keys.is_empty())
+            {
+                self.by_document.remove(id);
+            }
+        }
+        if let Some(entry) = entry {
+            self.bytes += entry.size();
+            if let Some(id) = entry.document_id() {
+                self.by_document.entry(id.clone()).or_default().insert(key);
+            }
+            self.entries.insert(key, entry);
+        }
+    }
+
+    /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
+    fn publish(&mut self, now: u64, origin: PeerName, contents: Vec<Content>) -> Result<(), String> {
+        let entry = |content: Content| {
+            let (name, rivals) = match &content {
+                Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
+                Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
+            };
+            let rivals = rivals.into_iter().flatten().copied().chain([content.key(origin)]);
+            let version = rivals
+                .filter_map(|key| self.entries.get(&key))
+                .fold(now, |version, rival| {
+                    let rival = rival.stamp.version;
+                    if serial::order(version, rival, u64::MAX).is_gt() {
+                        version
+                    } else {
+                        rival.wrapping_add(1)
+                    }
+                });
+            let line = serde_json::to_string(&Record {
+                origin,
+                version,
+                content,
+            })
+            .unwrap_or_default();
+            Entry::decode(&line).map_err(|why| format!("cannot publish {name}: {why}"))
+        };
+        let entries: Vec<Entry> = contents.into_iter().map(entry).collect::<Result<_, _>>()?;
+        self.check_room(&entries)?;
+        for entry in entries {
+            self.unsent.insert(entry.key());
+            self.set(entry.key(), Some(entry));
+        }
+        Ok(())
+    }
+
+    /// Publishes documents for `policy apply`.
+    ///
+    /// # Errors
+    /// Fails, without any change, if they are too large. So do the other functions that publish.
+    pub fn apply(&mut self, now: u64, documents: Vec<Document>) -> Result<(), String> {
+        let content = |Document { id, source, .. }| Content::Document {
+            id,
+            file: None,
+            source: Some(source),
+        };
+        self.publish(now, self.own, documents.into_iter().map(content).collect())
+    }
+
+    /// Withdraws documents, wherever they were published.
+    pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), String> {
+        let content = |id| Content::Document {
+            id,
+            file: None,
+            source: None,
+        };
+        self.publish(now, self.own, ids.into_iter().map(content).collect())
+    }
+
+    /// Publishes the changes of this host's folder. `files` has the documents of each file, or `None` for a file with a
+    /// mistake, whose earlier documents stay.
+    pub fn set_folder(
+        &mut self,
+        now: u64,
+        files: &BTreeMap<String, Option<Vec<Document>>>,
+    ) -> Result<(), String> {
+        let own = self
+            .entries
+            .values()
+            .filter(|entry| entry.record.origin == self.own);
+        let before =
+            own.filter_map(|entry| Some((entry.document_id()?, (entry.file()?, entry.document.as_deref()?))));
+        let mut before: BTreeMap<_, _> = before.collect();
+        let content = |id: &DocumentId, file: &str, source| Content::Document {
+            id: id.clone(),
+            file: Some(file.to_owned()),
+            source,
+        };
+        let mut contents = Vec::new();
+        for (file, documents) in files {
+            for document in documents.iter().flatten() {
+                if before.remove(&document.id) != Some((file, document)) {
+                    contents.push(content(&document.id, file, Some(document.source.clone())));
+                }
+            }
+        }
+        let removed = before
+            .into_iter()
+            .filter(|(_, (file, _))| !matches!(files.get(*file), Some(None)));
+        contents.extend(removed.map(|(id, (file, _))| content(id, file, None)));
+        self.publish(now, self.own, contents)
+    }
+
+    /// Publishes the containers of this host, each with a number that stays the same, as far as they have changed.
+    pub fn set_endpoints(
+        &mut self,
+        now: u64,
+        endpoints: impl Iterator<Item = (u32, Endpoint)>,
+    ) -> Result<(), String> {
+        let mut buckets = vec![Vec::new(); BUCKETS.into()];
+        for (number, endpoint) in endpoints {
+            buckets[number as usize % usize::from(BUCKETS)].push(endpoint);
+        }
+        let changed = (0..).zip(buckets).filter_map(|(bucket, endpoints)| {
+            let has_any = !endpoints.is_empty();
+            let content = Content::Endpoints { bucket, endpoints };
+            let is_due =
+                self.entries
+                    .get(&content.key(self.own))
+                    .map_or(has_any, |Entry { record, .. }| {
+                        record.content != content || now.saturating_sub(record.version) > DAY_MS
+                    });
+            is_due.then_some(content)
+        });
+        self.publish(now, self.own, changed.collect())
+    }
+
+    /// Withdraws the containers of a host that has left the cluster for good.
+    pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), String> {
+        let empty = (0..BUCKETS).map(|bucket| Content::Endpoints {
+            bucket,
+            endpoints: Vec::new(),
+        });
+        let has_any = |content: &Content| {
+            self.entries
+                .get(&content.key(host))
+                .is_some_and(|e| !e.endpoints().is_empty())
+        };
+        self.publish(now, host, empty.filter(has_any).collect())
+    }
+
+    /// Removes old deletions, and the containers of hosts that have been absent for long.
+    pub(crate) fn expire(&mut self, now: u64, is_present: impl Fn(PeerName) -> bool) {
+        let hides_file = |entry: &Entry| {
+            entry.file().is_none()
+                && entry
+                    .document_id()
+                    .and_then(|id| self.by_document.get(id))
+                    .is_some_and(|keys| keys.len() > 1)
+        };
+        let old = self
+            .entries
+            .values()
+            .filter(|entry| entry.has_expired(now, is_present(entry.record.origin)) && !hides_file(entry));
+        for key in old.map(Entry::key).collect::<Vec<_>>() {
+            self.set(key, None);
+        }
+    }
+
+    /// Returns the documents in force, ordered by their IDs.
+    pub fn documents(&self) -> impl Iterator<Item = Published<'_>> {
+        self.by_document.values().filter_map(|keys| {
+            // A deleted file withdraws only its own publication.
+            let entries = keys.iter().filter_map(|key| self.entries.get(key));
+            let entries = entries.filter(|entry| entry.document.is_some() || entry.file().is_none());
+            let latest = entries.reduce(|a, b| if b.is_newer_than(a) { b } else { a })?;
+            Some(Published {
+                document: latest.document.as_ref()?,
+                origin: latest.record.origin,
+                file: latest.file(),
+            })
+        })
+    }
+
+    /// Returns the containers of the other hosts.
+    pub fn remote_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.entries
+            .values()
+            .filter(|entry| entry.record.origin != self.own)
+            .flat_map(Entry::endpoints)
+    }
+
+    /// Returns the other hosts that have containers.
+    pub(crate) fn hosts(&self) -> BTreeSet<PeerName> {
+        let used = self
+            .entries
+            .values()
+            .filter(|entry| !entry.endpoints().is_empty());
+        used.map(|entry| entry.record.origin)
+            .filter(|host| *host != self.own)
+            .collect()
+    }
+
+    /// Returns whether any document exists or has been deleted.
+    pub(crate) fn knows_documents(&self) -> bool {
+        !self.by_document.is_empty()
+    }
+}

@@ -1,0 +1,68 @@
+//! Requests of `weave policy` and `weave attach` to the daemon: the JSON bodies of `POST /policy` (control.md 6.5).
+
+use serde::{Deserialize, Serialize};
+
+use crate::workload::{Labels, Port};
+
+/// File with documents.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct File {
+    /// Name for error messages.
+    pub name: String,
+    pub text: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Request {
+    Apply {
+        files: Vec<File>,
+        audit: bool,
+    },
+    /// Deletes the documents that are in the files, and those with the names `[KIND/][NAMESPACE/]NAME`.
+    Delete {
+        files: Vec<File>,
+        names: Vec<String>,
+    },
+    List,
+    Show {
+        container: String,
+    },
+    Check {
+        from: String,
+        to: String,
+        port: Port,
+    },
+    /// Asks for the denials since the reply with this cursor; without one, only for a cursor.
+    Watch {
+        cursor: Option<u64>,
+    },
+    /// Describes the container behind a port, and waits until its rules are enforced. Without labels, a container keeps
+    /// those that it has.
+    Admit {
+        port: String,
+        name: String,
+        labels: Option<Labels>,
+    },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Reply {
+    /// Lines for standard output.
+    pub text: String,
+    pub warnings: Vec<String>,
+    /// For [`Request::Check`]: whether the connection is denied.
+    pub denied: bool,
+    /// For [`Request::Watch`]: the cursor of the next request.
+    pub cursor: u64,
+}
+
+impl From<String> for Reply {
+    fn from(text: String) -> Self {
+        Self {
+            text,
+            ..Self::default()
+        }
+    }
+}

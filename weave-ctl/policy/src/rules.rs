@@ -1,0 +1,216 @@
+//! Meaning of the documents: the ordered rules of a container, and the one that decides about a connection.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::Range;
+
+use weave_common::policy::{Verdict, protocol_port};
+
+use crate::Direction;
+use crate::document::{Action, Document, Ports, Rule, Tier};
+use crate::workload::{Port, Workload};
+use crate::world::{Remote, World};
+
+/// All ports of all protocols, as values of [`Port::index`].
+pub(crate) const ALL_PORTS: Range<u32> = 0..1 << 24;
+
+/// Rule with its place in a document.
+#[derive(Clone, Copy)]
+pub(crate) struct PlacedRule<'a> {
+    pub(crate) document: &'a Document,
+    pub(crate) direction: Direction,
+    /// Position in the document's section, from 0.
+    index: usize,
+    pub(crate) rule: &'a Rule,
+}
+
+impl<'a> PlacedRule<'a> {
+    /// Returns the rules of one section of a document.
+    pub(crate) fn all(document: &'a Document, direction: Direction) -> impl Iterator<Item = Self> {
+        let rules = document
+            .policy
+            .iter()
+            .flat_map(move |policy| &policy.rules[direction as usize]);
+        rules.enumerate().map(move |(index, rule)| Self {
+            document,
+            direction,
+            index,
+            rule,
+        })
+    }
+
+    /// Returns the key by which rules are ordered for evaluation.
+    pub(crate) fn order(&self) -> impl Ord + use<'a> {
+        let priority = self.document.policy.as_ref().map(|policy| policy.priority);
+        (self.rule.tier, priority, &self.document.id, self.index)
+    }
+
+    /// Returns the name of the rule within its document.
+    pub(crate) fn label(&self) -> String {
+        let (direction, number) = (self.direction.name(), self.index + 1);
+        match (self.rule.tier, self.rule.name.as_str()) {
+            (Tier::Isolation, _) => format!("{direction} isolation"),
+            (_, "") => format!("{direction} rule {number}"),
+            (_, name) => format!("{direction} rule {number} ({name})"),
+        }
+    }
+
+    /// Returns the ports to which the rule applies, as ranges of [`Port::index`].
+    pub(crate) fn ports(&self, subject: &Workload, remote: &Remote<'_>) -> Vec<Range<u32>> {
+        let destination = match self.direction {
+            Direction::Ingress => Some(subject),
+            Direction::Egress => remote.workload,
+        };
+        let mut ranges = Vec::from_iter(self.rule.ports.is_empty().then_some(ALL_PORTS));
+        for ports in &self.rule.ports {
+            match ports {
+                Ports::Range(protocol, range) => {
+                    ranges.push(
+                        protocol_port(*protocol, *range.start())..protocol_port(*protocol, *range.end()) + 1,
+                    );
+                }
+                Ports::Named(protocol, name) => {
+                    let named = destination.into_iter().flat_map(|workload| &workload.ports);
+                    let named = named
+                        .filter(|(known, port)| known == name && protocol.is_none_or(|p| p == port.protocol));
+                    ranges.extend(named.map(|(_, port)| port.index()..port.index() + 1));
+                }
+            }
+        }
+        ranges
+    }
+
+    pub(crate) fn has_named_ports(&self) -> bool {
+        self.rule
+            .ports
+            .iter()
+            .any(|ports| matches!(ports, Ports::Named(..)))
+    }
+}
+
+impl fmt::Display for PlacedRule<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, {}", self.document.id, self.label())
+    }
+}
+
+/// Result of a container's rules for a connection. Numbers are positions in the [`RuleSet`]. Stricter results are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Decision {
+    /// No rule applies.
+    Open,
+    /// The other end is the container's own host (control.md 6.7).
+    Host,
+    Allowed(usize),
+    /// Allowed, but denied if all documents in audit mode were enforced.
+    Audited(usize),
+    Denied(usize),
+}
+
+impl Decision {
+    /// Returns the form in which the BPF programs know the decision. `number` numbers the rule at a position.
+    pub(crate) fn verdict(self, number: impl FnOnce(usize) -> u32) -> Verdict {
+        let (action, position) = match self {
+            Self::Open => return Verdict::OPEN,
+            Self::Host => return Verdict::HOST,
+            Self::Allowed(position) => (Verdict::ALLOW, position),
+            Self::Audited(position) => (Verdict::AUDIT, position),
+            Self::Denied(position) => (Verdict::DENY, position),
+        };
+        Verdict {
+            action,
+            rule: number(position),
+        }
+    }
+}
+
+/// Rules of one container for one direction, in the order of evaluation.
+pub struct RuleSet<'a> {
+    pub(crate) world: &'a World,
+    pub(crate) subject: &'a Workload,
+    pub(crate) direction: Direction,
+    pub(crate) rules: Vec<PlacedRule<'a>>,
+}
+
+impl<'a> RuleSet<'a> {
+    #[must_use]
+    pub fn new(world: &'a World, subject: &'a Workload, direction: Direction) -> Self {
+        let documents = world
+            .policies()
+            .filter(|document| world.is_subject(document, subject));
+        let mut rules: Vec<_> = documents
+            .flat_map(|document| PlacedRule::all(document, direction))
+            .collect();
+        rules.sort_by_key(PlacedRule::order);
+        Self {
+            world,
+            subject,
+            direction,
+            rules,
+        }
+    }
+
+    /// Decides about a connection with the address `remote` and the destination port `port`.
+    #[must_use]
+    pub fn decide(&self, remote: IpAddr, port: Port) -> Decision {
+        self.decide_for(remote, self.world.remote(remote), port).0
+    }
+
+    /// As [`Self::decide`], and returns the other end and port that were judged. kube-proxy may choose any backend of a
+    /// Service, so the one with the strictest result counts.
+    pub(crate) fn decide_for(
+        &self,
+        address: IpAddr,
+        remote: Remote<'a>,
+        port: Port,
+    ) -> (Decision, Remote<'a>, Port) {
+        let judge = |remote: Remote<'a>, port: Port| {
+            let applies = |placed: &PlacedRule<'_>| {
+                let peers = &placed.rule.peers;
+                (peers.is_empty() || peers.iter().any(|peer| self.world.matches(peer, &remote)))
+                    && placed
+                        .ports(self.subject, &remote)
+                        .iter()
+                        .any(|range| range.contains(&port.index()))
+            };
+            let matching = (0..self.rules.len()).filter(|position| applies(&self.rules[*position]));
+            (self.first_match(matching, remote.is_host), remote, port)
+        };
+        match self.direction {
+            Direction::Ingress if remote.is_host => (Decision::Host, remote, port),
+            Direction::Ingress => judge(remote, port),
+            Direction::Egress => (self.world.backends(address, port).iter())
+                .map(|backend| judge(self.world.backend(backend), backend.port))
+                .max_by_key(|(decision, ..)| *decision)
+                .unwrap_or_else(|| judge(remote, port)),
+        }
+    }
+
+    /// Decides by the positions of the rules that match a connection, in ascending order. Only administrators' rules
+    /// apply to connections with the container's own host.
+    pub(crate) fn first_match(
+        &self,
+        matching: impl Iterator<Item = usize> + Clone,
+        is_host: bool,
+    ) -> Decision {
+        let decide = |with_audited: bool| {
+            let mut passed = None;
+            for position in matching.clone() {
+                let PlacedRule { document, rule, .. } = self.rules[position];
+                match rule.action {
+                    _ if is_host && rule.tier != Tier::Admin => return Decision::Host,
+                    _ if document.is_audit && !with_audited || passed == Some(rule.tier) => {}
+                    Action::Pass => passed = Some(rule.tier),
+                    Action::Accept => return Decision::Allowed(position),
+                    Action::Deny => return Decision::Denied(position),
+                }
+            }
+            Decision::Open
+        };
+        match (decide(false), decide(true)) {
+            (denied @ Decision::Denied(_), _) => denied,
+            (_, Decision::Denied(position)) => Decision::Audited(position),
+            (allowed, _) => allowed,
+        }
+    }
+}

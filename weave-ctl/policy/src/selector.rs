@@ -1,0 +1,106 @@
+//! Label selectors of Kubernetes.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crate::field::{Field, Invalid};
+use crate::workload::{Labels, check_key, check_value};
+
+/// Conditions on labels, all of which must hold. The empty selector matches everything.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Selector(pub(crate) Vec<Requirement>);
+
+/// Condition on one label.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Requirement {
+    pub(crate) key: String,
+    /// Values of which the label has one; empty for any value.
+    values: BTreeSet<String>,
+    is_negated: bool,
+}
+
+impl Selector {
+    /// Returns the selector for one label with one value.
+    pub(crate) fn equal(key: &str, value: &str) -> Self {
+        Self(vec![Requirement {
+            key: key.to_owned(),
+            values: [value.to_owned()].into(),
+            is_negated: false,
+        }])
+    }
+
+    /// Reads a `LabelSelector`; a missing one matches everything.
+    pub(crate) fn parse(field: &Field<'_>) -> Result<Self, Invalid> {
+        let [labels, expressions] = field.fields(["matchLabels", "matchExpressions"])?;
+        let labels = labels.labels()?;
+        let mut all: Vec<Requirement> = labels
+            .iter()
+            .flat_map(|(key, value)| Self::equal(key, value).0)
+            .collect();
+        all.extend(expressions.list(Requirement::parse)?);
+        Ok(Self(all))
+    }
+
+    /// Returns the conditions that the labels do not meet.
+    pub(crate) fn unmet<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = &'a Requirement> {
+        self.0.iter().filter(|requirement| !requirement.matches(labels))
+    }
+
+    pub(crate) fn matches(&self, labels: &Labels) -> bool {
+        self.unmet(labels).next().is_none()
+    }
+}
+
+impl Requirement {
+    fn parse(field: &Field<'_>) -> Result<Self, Invalid> {
+        let [key, operator, values] = field.fields(["key", "operator", "values"])?;
+        let (has_values, is_negated) = operator.one_of(&[
+            ("In", (true, false)),
+            ("NotIn", (true, true)),
+            ("Exists", (false, false)),
+            ("DoesNotExist", (false, true)),
+        ])?;
+        let given = values.list(|value| value.checked(check_value))?;
+        if given.is_empty() == has_values {
+            return Err(values.invalid("In and NotIn need values; Exists and DoesNotExist take none"));
+        }
+        Ok(Self {
+            key: key.checked(check_key)?,
+            values: given.into_iter().collect(),
+            is_negated,
+        })
+    }
+
+    fn matches(&self, labels: &Labels) -> bool {
+        let is_listed = |value| self.values.is_empty() || self.values.contains(value);
+        labels.get(&self.key).is_some_and(is_listed) != self.is_negated
+    }
+
+    /// Returns the value, if the condition is that the label `key` has exactly one.
+    pub(crate) fn required_value(&self, key: &str) -> Option<&String> {
+        self.values
+            .first()
+            .filter(|_| self.key == key && self.values.len() == 1 && !self.is_negated)
+    }
+}
+
+/// Notation of `kubectl --selector`.
+impl fmt::Display for Requirement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (key, values) = (&self.key, crate::document::join(&self.values, ","));
+        match (self.values.len(), self.is_negated) {
+            (0, false) => write!(f, "{key}"),
+            (0, true) => write!(f, "!{key}"),
+            (1, false) => write!(f, "{key}={values}"),
+            (1, true) => write!(f, "{key}!={values}"),
+            (_, false) => write!(f, "{key} in ({values})"),
+            (_, true) => write!(f, "{key} notin ({values})"),
+        }
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&crate::document::join(&self.0, ","))
+    }
+}

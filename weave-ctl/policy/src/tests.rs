@@ -1,0 +1,276 @@
+//! Tests of reading documents, of the records and of the Kubernetes objects. The verdicts are tested in the kernel:
+//! tests/tests/policy.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+use weave_types::name::PeerName;
+
+use crate::Direction;
+use crate::compile::Compiler;
+use crate::document::Document;
+use crate::kubernetes::{Change, Cluster, Kind, Update};
+use crate::records::{Endpoint, Entry, Records};
+use crate::rules::{Decision, RuleSet};
+use crate::workload::Workload;
+use crate::world::{LocalPort, World};
+use crate::yaml;
+
+const HEAD: &str =
+    "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a, namespace: y}\nspec:\n";
+
+fn policy(spec: &str) -> Document {
+    yaml::parse("f", &format!("{HEAD}  {spec}")).unwrap().remove(0)
+}
+
+fn host(number: u64) -> Records {
+    Records::restore(PeerName::from_u64(number).unwrap(), std::iter::empty())
+}
+
+fn send(from: &Records, to: &mut Records) {
+    for entry in from.entries.values() {
+        to.merge(Entry::decode(&entry.line).unwrap()).unwrap();
+    }
+}
+
+fn sources(records: &Records) -> Vec<Value> {
+    records
+        .documents()
+        .map(|published| published.document.source.clone())
+        .collect()
+}
+
+#[test]
+fn mistakes_are_reported_with_line_and_reason() {
+    for (spec, expected) in [
+        (
+            "podselector: {}",
+            "f:5: spec.podselector: unknown field; known here: podSelector",
+        ),
+        (
+            "podSelector:\n    matchLabels:\n      a: b\n      a.b/c: 1",
+            "f:8: spec.podSelector.matchLabels.a.b/c: must be a text",
+        ),
+        ("policyTypes: [ingress]", "must be Ingress or Egress"),
+        ("ingress: {}", "must be a list"),
+        ("ingress:\n  -", "spec.ingress[0]: is empty"),
+        ("ingress: [{from: [{}]}]", "needs either ipBlock"),
+        (
+            "ingress: [{from: [{ipBlock: {cidr: 10.0.0.1}}]}]",
+            "is not an address block",
+        ),
+        (
+            "ingress: [{from: [{ipBlock: {cidr: '::/0', except: [10.0.0.0/8]}}]}]",
+            "inside ::/0",
+        ),
+        ("ingress: [{ports: [{port: '80'}]}]", "without quotes"),
+        ("ingress: [{ports: [{port: 0}]}]", "from 1 to 65535"),
+        ("ingress: [{ports: [{port: .nan}]}]", "f:5: "),
+        (
+            "ingress: [{ports: [{port: 90, endPort: 80}]}]",
+            "from 90 to 65535",
+        ),
+        (
+            "podSelector: {matchExpressions: [{key: a, operator: In}]}",
+            "need values",
+        ),
+        ("ingress: []\n  ingress: [{}]", "f:6: not valid YAML"),
+        ("ingress: [", "not valid YAML"),
+        (&"[".repeat(100_000), "not valid YAML"),
+        (
+            &format!("ingress: []\n---\n{HEAD}  egress: []"),
+            "f:7: NetworkPolicy y/a is there twice",
+        ),
+    ] {
+        let error = yaml::parse("f", &format!("{HEAD}  {spec}\n")).unwrap_err();
+        assert!(error.contains(expected), "{spec:.80}: {error}");
+    }
+    assert!(yaml::parse("f", "# nothing\n---\n").unwrap().is_empty());
+}
+
+proptest! {
+    #[test]
+    fn damaged_documents_and_records_cause_no_panic(at in 0..600_usize, new in "[ -~\n]{0,4}") {
+        let mut records = host(1);
+        records.apply(1, vec![policy("egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}], ports: [{port: 1, endPort: 9}]}]")]).unwrap();
+        for mut text in [sources(&records)[0].to_string(), records.take_changes().remove(0).1.unwrap()] {
+            text.replace_range(at % text.len()..=at % text.len(), &new);
+            let _ = (yaml::parse("f", &text), Entry::decode(&text));
+        }
+    }
+
+    #[test]
+    fn the_last_change_wins_whatever_the_clocks_say(changes in prop::collection::vec((any::<bool>(), 0..3_u8, 0..1_u64 << 50), 1..12)) {
+        let (mut one, mut other) = (host(1), host(2));
+        for (port, (swap, way, clock)) in (1..).zip(changes) {
+            if swap {
+                std::mem::swap(&mut one, &mut other);
+            }
+            let document = policy(&format!("ingress: [{{ports: [{{port: {port}}}]}}]"));
+            let expected = Vec::from_iter((way != 0).then(|| document.source.clone()));
+            match way {
+                0 => one.delete(clock, vec![document.id]),
+                1 => one.apply(clock, vec![document]),
+                _ => one.set_folder(clock, &[("f".to_owned(), Some(vec![document]))].into()),
+            }.unwrap();
+            send(&other, &mut one);
+            send(&one, &mut other);
+            prop_assert_eq!([sources(&one), sources(&other)], [expected.clone(), expected]);
+        }
+    }
+}
+
+#[test]
+fn a_deleted_file_withdraws_only_its_own_publication() {
+    let (mut one, mut two) = (host(1), host(2));
+    for (now, records) in [(1, &mut one), (2, &mut two)] {
+        records
+            .set_folder(now, &[("f".to_owned(), Some(vec![policy("{}")]))].into())
+            .unwrap();
+    }
+    two.set_folder(3, &BTreeMap::new()).unwrap();
+    send(&two, &mut one);
+    assert_eq!(sources(&one).len(), 1);
+    one.set_folder(4, &BTreeMap::new()).unwrap();
+    assert!(sources(&one).is_empty());
+}
+
+#[test]
+fn containers_that_come_and_go_leave_nothing() {
+    let (mut one, mut two) = (host(1), host(2));
+    for number in 0..200 {
+        one.set_endpoints(1, [(number, Endpoint::of_pod("n", "p", ""))].into_iter())
+            .unwrap();
+        send(&one, &mut two);
+    }
+    assert_eq!((two.entries.len(), two.remote_endpoints().count()), (16, 1));
+    two.forget_host(1, one.own).unwrap();
+    assert_eq!(two.remote_endpoints().count(), 0);
+    two.expire(1 << 40, |_| false);
+    assert!(two.entries.is_empty());
+}
+
+fn pod(name: &str, app: &str, ip: &str) -> Value {
+    json!({"metadata": {"namespace": "y", "name": name, "uid": name, "labels": {"app": app, "name": name}}, "status": {"podIP": ip}})
+}
+
+fn listed(objects: &[(Kind, Value)]) -> Cluster {
+    let mut cluster = Cluster::default();
+    for kind in Kind::ALL {
+        assert!(!cluster.is_known());
+        let items = objects
+            .iter()
+            .filter(|(of, _)| *of == kind)
+            .map(|(_, value)| value.clone());
+        assert!(
+            cluster
+                .update(Update::new(kind, &Change::ReplaceAll(items.collect())))
+                .is_empty()
+        );
+    }
+    cluster
+}
+
+fn world(cluster: &Cluster) -> World {
+    let mut world = World::default();
+    world.host.insert([192, 168, 0, 1].into());
+    cluster.fill(&mut world);
+    world.finish()
+}
+
+fn to_db() -> (Kind, Value) {
+    (
+        Kind::NetworkPolicy,
+        policy("egress: [{to: [{podSelector: {matchLabels: {app: db}}}], ports: [{port: 5432}]}]").source,
+    )
+}
+
+#[test]
+fn a_service_is_allowed_if_all_its_backends_are() {
+    let endpoint = |name, ip| json!({"addresses": [ip], "targetRef": {"kind": "Pod", "name": name}});
+    let metadata = json!({"namespace": "y", "name": "db", "labels": {"kubernetes.io/service-name": "db"}});
+    let endpoints = [
+        endpoint("one", "10.0.0.1"),
+        endpoint("new", "10.0.0.2"),
+        endpoint("gone", "10.0.0.3"),
+    ];
+    let mut cluster = listed(&[
+        to_db(),
+        (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        (Kind::Pod, pod("new", "db", "")),
+        (
+            Kind::Service,
+            json!({"metadata": metadata, "spec": {"clusterIP": "10.96.0.5", "ports": [{"port": 80, "nodePort": 30080}]}}),
+        ),
+        (
+            Kind::EndpointSlice,
+            json!({"metadata": metadata, "ports": [{"port": 5432}], "endpoints": endpoints}),
+        ),
+    ]);
+    let allowed = |cluster: &Cluster| {
+        let (world, client) = (
+            world(cluster),
+            Workload {
+                namespace: "y".to_owned(),
+                ..Workload::default()
+            },
+        );
+        [
+            ("10.96.0.5", "80"),
+            ("192.168.0.1", "30080"),
+            ("10.96.0.5", "5432"),
+            ("192.168.0.1", "22"),
+        ]
+        .map(|(ip, port)| {
+            RuleSet::new(&world, &client, Direction::Egress)
+                .decide(ip.parse().unwrap(), port.parse().unwrap())
+                < Decision::Denied(0)
+        })
+    };
+    assert_eq!(allowed(&cluster), [true, true, false, true]);
+
+    // The stored objects apply until the API server has listed everything again.
+    let saved = cluster.take_changes();
+    let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
+    restored.update(Update::new(Kind::NetworkPolicy, &Change::ReplaceAll(Vec::new())));
+    assert_eq!(allowed(&restored), [true, true, false, true]);
+
+    cluster.update(Update::new(
+        Kind::Pod,
+        &Change::Upsert(pod("new", "other", "10.0.0.2")),
+    ));
+    assert_eq!(allowed(&cluster), [false, false, false, true]);
+    assert!(
+        cluster
+            .holder(&Endpoint::of_pod("y", "one", "uid of a newer pod"))
+            .is_none()
+    );
+}
+
+#[test]
+fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
+    let mut compiler = Compiler::default();
+    let [few, many] = [2, 200].map(|count| {
+        let pods = (0..count).map(|n| {
+            (
+                Kind::Pod,
+                pod(&format!("p{n}"), ["db", "web"][n % 2], &format!("10.0.0.{n}")),
+            )
+        });
+        let mut world = world(&listed(&Vec::from_iter(pods.chain([to_db()]))));
+        let ports = world.holders.values().map(|holder| LocalPort {
+            workload: Some(Arc::clone(&holder.workload)),
+            ..LocalPort::default()
+        });
+        world.ports = (0..).zip(ports).collect();
+        compiler.compile(&world).unwrap()
+    });
+    assert_eq!(few.verdicts, many.verdicts);
+    assert_eq!(
+        BTreeSet::from_iter(many.ports.values().map(|port| port.rule_sets)).len(),
+        1
+    );
+}

@@ -1,0 +1,219 @@
+//! Snapshot of everything that verdicts depend on: documents, containers, nodes and Services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crate::block::Block;
+use crate::document::{Document, NAME_LABEL, Peer, Pods};
+use crate::workload::{Labels, Port, Workload};
+
+/// Input of [`crate::compile`] and [`crate::explain`].
+#[derive(Debug, Default)]
+pub struct World {
+    pub documents: Vec<Arc<Document>>,
+    /// Containers of all hosts, by address.
+    pub holders: BTreeMap<IpAddr, Holder>,
+    /// Interfaces of this host's containers, by the interface index of their port.
+    pub ports: BTreeMap<u32, LocalPort>,
+    /// Addresses of this host.
+    pub host: BTreeSet<IpAddr>,
+    /// Labels of Kubernetes nodes, by address.
+    pub(crate) nodes: BTreeMap<IpAddr, Labels>,
+    /// Destinations that kube-proxy replaces after egress rules have judged them.
+    pub(crate) services: BTreeMap<IpAddr, BTreeMap<Port, Vec<Backend>>>,
+    /// Labels of the namespaces, by name.
+    namespaces: BTreeMap<String, Labels>,
+}
+
+/// Container that has an address.
+#[derive(Clone, Debug)]
+pub struct Holder {
+    pub workload: Arc<Workload>,
+    /// Number that tells the container from earlier holders of the address.
+    pub instance: u64,
+}
+
+/// Interface of a container on this host.
+#[derive(Clone, Debug, Default)]
+pub struct LocalPort {
+    /// `None` while the container's labels are unknown; the port is then closed.
+    pub workload: Option<Arc<Workload>>,
+    pub addresses: Vec<IpAddr>,
+    /// ID of the container's network namespace in that of the host.
+    pub netns_id: Option<i32>,
+}
+
+/// Real destination of connections to a Service.
+#[derive(Clone, Debug)]
+pub(crate) struct Backend {
+    pub(crate) address: IpAddr,
+    pub(crate) port: Port,
+    /// Pod that the Service names, which is known before its address is.
+    pub(crate) workload: Option<Arc<Workload>>,
+}
+
+/// Other end of a connection, with all that rules can ask about it.
+#[derive(Clone, Copy)]
+pub(crate) struct Remote<'a> {
+    pub(crate) addresses: Block,
+    pub(crate) workload: Option<&'a Workload>,
+    pub(crate) node: Option<&'a Labels>,
+    pub(crate) is_host: bool,
+}
+
+impl Remote<'_> {
+    /// Returns addresses about which nothing else is known.
+    pub(crate) fn outside(addresses: Block) -> Self {
+        Self {
+            addresses,
+            workload: None,
+            node: None,
+            is_host: false,
+        }
+    }
+}
+
+impl World {
+    /// Completes the snapshot once its fields are filled: orders the documents, and gives each namespace its labels.
+    #[must_use]
+    pub fn finish(mut self) -> Self {
+        // Of two documents with one name, the one that was added last counts.
+        self.documents.reverse();
+        self.documents.sort_by(|a, b| a.id.cmp(&b.id));
+        self.documents.dedup_by(|a, b| a.id == b.id);
+        // Packets to a container's address reach that container, even if a Service claims the address.
+        self.services
+            .retain(|address, _| !self.holders.contains_key(address));
+        for document in self.documents.iter().filter(|document| !document.is_policy()) {
+            self.namespaces
+                .insert(document.id.name.clone(), document.labels.clone());
+        }
+        let backends = self.services.values().flat_map(BTreeMap::values).flatten();
+        let workloads = (self.holders.values().map(|holder| &holder.workload))
+            .chain(self.ports.values().flat_map(|port| &port.workload))
+            .chain(backends.flat_map(|backend| &backend.workload));
+        for workload in workloads {
+            if !self.namespaces.contains_key(&workload.namespace) {
+                self.namespaces.insert(workload.namespace.clone(), Labels::new());
+            }
+        }
+        for (name, labels) in &mut self.namespaces {
+            labels.insert(NAME_LABEL.to_owned(), name.clone());
+        }
+        self
+    }
+
+    /// Gives addresses to a container; `None` for one whose labels are unknown.
+    pub fn set_holder(&mut self, addresses: &[IpAddr], holder: Option<&Holder>) {
+        for address in addresses {
+            match holder {
+                Some(holder) => self.holders.insert(*address, holder.clone()),
+                None => self.holders.remove(address),
+            };
+        }
+    }
+
+    /// Returns whether documents or labels have changed. Containers that come and go forbid no existing connection.
+    #[must_use]
+    pub fn may_forbid_more_than(&self, earlier: &Self) -> bool {
+        let is_same = |(a, b): (&Arc<Document>, &Arc<Document>)| Arc::ptr_eq(a, b);
+        let is_relabelled = |(address, holder): (_, &Holder)| {
+            earlier
+                .holders
+                .get(address)
+                .is_some_and(|old| old.instance == holder.instance && old.workload != holder.workload)
+        };
+        self.documents.len() != earlier.documents.len()
+            || !self.documents.iter().zip(&earlier.documents).all(is_same)
+            || self.holders.iter().any(is_relabelled)
+            || self.nodes != earlier.nodes
+    }
+
+    /// Returns the documents that have rules.
+    pub fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
+        self.documents.iter().filter(|document| document.is_policy())
+    }
+
+    /// Returns an enforced document that selects the container, or may select one whose labels are unknown.
+    #[must_use]
+    pub fn enforced_on(&self, workload: Option<&Workload>) -> Option<&Arc<Document>> {
+        let applies =
+            |document: &Document| workload.is_none_or(|workload| self.is_subject(document, workload));
+        self.policies()
+            .find(|document| !document.is_audit && applies(document))
+    }
+
+    /// Returns whether a document's rules apply to a container.
+    #[must_use]
+    pub fn is_subject(&self, document: &Document, workload: &Workload) -> bool {
+        document
+            .policy
+            .as_ref()
+            .is_some_and(|policy| self.selects(&policy.subject, workload))
+    }
+
+    /// Returns the port of the container on this host that has an address.
+    #[must_use]
+    pub fn port_of(&self, address: IpAddr) -> Option<u32> {
+        let found = self
+            .ports
+            .iter()
+            .rfind(|(_, port)| port.addresses.contains(&address));
+        found.map(|(ifindex, _)| *ifindex)
+    }
+
+    /// Returns the container that has an address.
+    #[must_use]
+    pub fn workload(&self, address: IpAddr) -> Option<&Workload> {
+        self.holders.get(&address).map(|holder| &*holder.workload)
+    }
+
+    pub(crate) fn namespace_labels(&self, workload: &Workload) -> &Labels {
+        static NONE: Labels = Labels::new();
+        self.namespaces.get(&workload.namespace).unwrap_or(&NONE)
+    }
+
+    fn selects(&self, pods: &Pods, workload: &Workload) -> bool {
+        pods.labels.matches(&workload.labels) && pods.namespaces.matches(self.namespace_labels(workload))
+    }
+
+    pub(crate) fn matches(&self, peer: &Peer, remote: &Remote<'_>) -> bool {
+        let contains = |block: &Block| block.contains(remote.addresses);
+        match peer {
+            Peer::Pods(pods) => remote
+                .workload
+                .is_some_and(|workload| self.selects(pods, workload)),
+            Peer::Nodes(selector) => remote.node.is_some_and(|labels| selector.matches(labels)),
+            Peer::Addresses { block, except } => contains(block) && !except.iter().any(contains),
+            Peer::Unsupported => false,
+        }
+    }
+
+    pub(crate) fn remote(&self, address: IpAddr) -> Remote<'_> {
+        let workload = self.workload(address);
+        Remote {
+            addresses: address.into(),
+            workload,
+            node: self.nodes.get(&address),
+            // A container may have the same address as another network's interface on this host.
+            is_host: workload.is_none() && self.host.contains(&address),
+        }
+    }
+
+    pub(crate) fn backend<'a>(&'a self, backend: &'a Backend) -> Remote<'a> {
+        let remote = self.remote(backend.address);
+        Remote {
+            workload: backend.workload.as_deref().or(remote.workload),
+            ..remote
+        }
+    }
+
+    /// Returns the real destinations of a connection to a Service; empty for other connections.
+    pub(crate) fn backends(&self, address: IpAddr, port: Port) -> &[Backend] {
+        self.services
+            .get(&address)
+            .and_then(|ports| ports.get(&port))
+            .map_or(&[], Vec::as_slice)
+    }
+}

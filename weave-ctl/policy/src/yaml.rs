@@ -1,0 +1,158 @@
+//! Reads the documents of a YAML or JSON file. A mistake anywhere refuses the whole file, with its line.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
+use serde_saphyr::Spanned;
+
+use crate::document::Document;
+use crate::field::{Field, Invalid};
+
+/// Maximum size of a file, in bytes.
+pub const MAX_FILE: usize = 8 << 20;
+
+/// Reads all documents of a file, including the items of a `List`.
+///
+/// # Errors
+/// The first mistake, as `FILE:LINE: FIELD: REASON`.
+pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, String> {
+    if text.len() > MAX_FILE {
+        return Err(format!("{file} is larger than {} MiB: divide it", MAX_FILE >> 20));
+    }
+    let options = serde_saphyr::options! {
+        // Otherwise a namespace `y` or a label `on` would be a truth value.
+        strict_booleans: true,
+        with_snippet: false,
+        budget: serde_saphyr::budget! { max_documents: 20_000, max_nodes: 1_000_000, max_events: 2_000_000 },
+    };
+    let roots: Vec<Spanned<Node>> =
+        serde_saphyr::from_str_multiple_with_options(text, options).map_err(|error| {
+            let line = error.location().map_or(1, |location| location.line());
+            format!("{file}:{line}: not valid YAML: {error}")
+        })?;
+    let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
+    for root in roots {
+        let first_line = root.referenced.line();
+        let documents = documents(&root.value.to_json()).map_err(|invalid| {
+            format!(
+                "{file}:{}: {invalid}",
+                root.value.line_of(&invalid.path).unwrap_or(first_line)
+            )
+        })?;
+        if let Some(twice) = documents
+            .iter()
+            .find(|document| !seen.insert(document.id.clone()))
+        {
+            return Err(format!(
+                "{file}:{first_line}: {} is there twice: rename or remove one",
+                twice.id
+            ));
+        }
+        all.extend(documents);
+    }
+    Ok(all)
+}
+
+fn documents(value: &Value) -> Result<Vec<Document>, Invalid> {
+    let root = Field::root(value, true);
+    if !root.exists() || value["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) {
+        return root.get("items").list(Document::read);
+    }
+    Ok(vec![Document::read(&root)?])
+}
+
+/// YAML value with the positions of its parts.
+enum Node {
+    Scalar(Value),
+    List(Vec<Spanned<Node>>),
+    Mapping(Vec<(Spanned<String>, Node)>),
+}
+
+impl Node {
+    fn to_json(&self) -> Value {
+        match self {
+            Self::Scalar(value) => value.clone(),
+            Self::List(items) => items.iter().map(|item| item.value.to_json()).collect(),
+            Self::Mapping(fields) => fields
+                .iter()
+                .map(|(key, node)| (key.value.clone(), node.to_json()))
+                .collect(),
+        }
+    }
+
+    /// Returns the line of the field at [`Invalid::path`], or else that of the closest field around it.
+    fn line_of(&self, path: &str) -> Option<u64> {
+        let (location, node, rest) = match self {
+            Self::Scalar(_) => return None,
+            Self::List(items) => {
+                let (index, rest) = path.strip_prefix('[')?.split_once(']')?;
+                let item = items.get(index.parse::<usize>().ok()?)?;
+                (item.referenced, &item.value, rest)
+            }
+            // Keys of labels contain dots, so the longest key that fits is meant.
+            Self::Mapping(fields) => fields
+                .iter()
+                .filter_map(|(key, node)| {
+                    Some((
+                        key.referenced,
+                        node,
+                        path.strip_prefix('.')?.strip_prefix(&key.value)?,
+                    ))
+                })
+                .filter(|(_, _, rest)| rest.is_empty() || rest.starts_with(['.', '[']))
+                .min_by_key(|(_, _, rest)| rest.len())?,
+        };
+        node.line_of(rest).or(Some(location.line()))
+    }
+}
+
+impl<'de> Deserialize<'de> for Node {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(NodeVisitor)
+    }
+}
+
+struct NodeVisitor;
+
+macro_rules! visit_scalars {
+    ($($method:ident: $type:ty),+) => {$(
+        fn $method<E>(self, value: $type) -> Result<Node, E> {
+            Ok(Node::Scalar(value.into()))
+        }
+    )+};
+}
+
+impl<'de> Visitor<'de> for NodeVisitor {
+    type Value = Node;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a text, number, list or mapping")
+    }
+
+    visit_scalars!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_str: &str);
+
+    fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Node, E> {
+        // JSON would turn these into null, and a missing port means all ports.
+        let number =
+            serde_json::Number::from_f64(value).ok_or_else(|| E::custom("the number is not finite"))?;
+        Ok(Node::Scalar(number.into()))
+    }
+
+    fn visit_unit<E>(self) -> Result<Node, E> {
+        Ok(Node::Scalar(Value::Null))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
+        std::iter::from_fn(|| items.next_element().transpose())
+            .collect::<Result<_, _>>()
+            .map(Node::List)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Node, A::Error> {
+        std::iter::from_fn(|| fields.next_entry().transpose())
+            .collect::<Result<_, _>>()
+            .map(Node::Mapping)
+    }
+}

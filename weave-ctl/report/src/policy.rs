@@ -1,0 +1,50 @@
+//! Network policy in the report.
+
+use serde::{Deserialize, Serialize};
+
+/// State of network policy on this host. Absent while there is neither a document nor a problem.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Policy {
+    /// Number of documents with rules.
+    pub documents: usize,
+    /// Number of those that are in audit mode.
+    pub audited: usize,
+    /// Reason why the kernel does not have the current rules.
+    pub trouble: Option<String>,
+    /// Files and objects that cannot be read, and containers that are closed because their labels are unknown.
+    pub problems: Vec<String>,
+    /// Number of failures since the start.
+    pub errors: u64,
+    #[serde(flatten)]
+    pub usage: PolicyUsage,
+}
+
+/// Contents of the BPF maps of network policy.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PolicyUsage {
+    /// Number of container interfaces on this host to which rules apply.
+    pub restricted: usize,
+    /// Number of entries in the map of rules.
+    pub rule_entries: usize,
+    /// Number of live entries in the table of flows without a socket.
+    pub flows: usize,
+    /// Size of that table.
+    pub flow_capacity: u32,
+    pub denied: Vec<DeniedPackets>,
+    /// Blocked attempts to connect: protocol, destination port, number.
+    pub blocked: Vec<(String, u16, u64)>,
+}
+
+/// Packets that one rule has denied.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DeniedPackets {
+    /// Kind and name of the document; empty for denials that no document causes.
+    pub document: String,
+    pub rule: String,
+    /// Whether the packets passed, because the document is in audit mode.
+    pub audit: bool,
+    pub packets: u64,
+}

@@ -1,0 +1,291 @@
+//! `weave policy`, and the labels of `weave attach` (control.md 6).
+
+use std::io::{self, IsTerminal as _, Read};
+use std::time::Duration;
+
+use weave_docker::container::Resolved;
+use weave_overlay::policy::pins;
+use weave_policy::request::{File, Reply, Request};
+use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
+use weave_policy::yaml::MAX_FILE;
+
+use super::client::{AskError, DISABLED};
+use super::{Context, Failure, Outcome, note, out, try_out};
+
+/// Exit status of `check` for a denied connection.
+const DENIED: u8 = 2;
+/// Interval at which `watch` asks for denials.
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// Time after which a waiting command says so.
+const PROGRESS: Duration = Duration::from_secs(1);
+
+/// Restrict which containers may connect to each other, and explain why a connection is denied
+#[derive(Debug, clap::Args)]
+#[command(
+    arg_required_else_help = false,
+    after_help = "Documents are NetworkPolicy, ClusterNetworkPolicy and Namespace as in Kubernetes, in YAML or JSON. \
+    They apply on all hosts. Without any, all connections are allowed.\n\n\
+    Examples:\n  weave policy apply -f allow-web.yaml\n  weave policy check web db:5432\n  \
+    weave policy show db\n  weave policy delete shop/allow-web"
+)]
+pub(crate) struct PolicyArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Add or replace documents on all hosts; a mistake in one refuses all
+    #[command(
+        after_help = "Examples:\n  weave policy apply -f allow-web.yaml\n  weave policy apply --audit -f deny-all.yaml"
+    )]
+    Apply {
+        /// File with documents, or - for standard input; may be repeated
+        #[arg(
+            short,
+            long = "filename",
+            alias = "file",
+            value_name = "FILE",
+            required = true
+        )]
+        files: Vec<String>,
+        /// Only report what the documents would deny: see 'weave policy watch'
+        #[arg(long)]
+        audit: bool,
+    },
+    /// Withdraw documents from all hosts
+    #[command(
+        after_help = "Examples:\n  weave policy delete shop/allow-web\n  weave policy delete -f allow-web.yaml"
+    )]
+    Delete {
+        /// Names as 'weave policy list' shows them
+        #[arg(value_name = "[NAMESPACE/]NAME", required_unless_present = "files")]
+        names: Vec<String>,
+        /// Namespace of the names
+        #[arg(short, long)]
+        namespace: Option<String>,
+        /// Withdraw the documents that are in this file; may be repeated
+        #[arg(short, long = "filename", alias = "file", value_name = "FILE")]
+        files: Vec<String>,
+    },
+    /// List all documents
+    List,
+    /// Show the labels and the rules of a container
+    Show {
+        /// Container on any host: NAME, NAMESPACE/NAME or address
+        container: String,
+    },
+    /// Say whether a connection is allowed, and by which rule; the exit status is 2 if it is denied
+    #[command(
+        after_help = "Examples:\n  weave policy check web db:5432\n  weave policy check shop/web 10.0.0.53:53/udp\n  weave policy check web db:icmp"
+    )]
+    Check {
+        /// Container on any host (NAME or NAMESPACE/NAME), or any address
+        from: String,
+        /// The same, with the port
+        #[arg(value_name = "TO:PORT[/udp]", value_parser = destination)]
+        to: (String, Port),
+    },
+    /// Print the connections that this host denies, until interrupted (up to 20 per second and CPU)
+    Watch,
+}
+
+fn destination(text: &str) -> Result<(String, Port), String> {
+    let (to, port) = text
+        .rsplit_once(':')
+        .ok_or("the port is missing: write it like db:5432 or dns:53/udp")?;
+    Ok((to.to_owned(), port.parse()?))
+}
+
+pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
+    let request = match args.action {
+        Action::Apply { files, audit } => Request::Apply {
+            files: read(files)?,
+            audit,
+        },
+        Action::Delete {
+            names,
+            namespace,
+            files,
+        } => {
+            let prefix = namespace.map(|namespace| namespace + "/").unwrap_or_default();
+            Request::Delete {
+                files: read(files)?,
+                names: names.iter().map(|name| format!("{prefix}{name}")).collect(),
+            }
+        }
+        Action::List => Request::List,
+        Action::Show { container } => Request::Show {
+            container: known_name(container).await,
+        },
+        Action::Check { from, to: (to, port) } => Request::Check {
+            from: known_name(from).await,
+            to: known_name(to).await,
+            port,
+        },
+        Action::Watch => return watch(context).await,
+    };
+    let mut asked = std::pin::pin!(call(context, &request));
+    let reply = match tokio::time::timeout(PROGRESS, &mut asked).await {
+        Ok(reply) => reply?,
+        Err(_) => {
+            if io::stderr().is_terminal() {
+                note("Waiting until the hosts enforce the policy ...");
+            }
+            asked.await?
+        }
+    };
+    out(&reply.text);
+    if reply.denied {
+        Err(Failure::silent(DENIED))
+    } else {
+        Ok(())
+    }
+}
+
+/// Replaces a Docker ID, `pid:N` or the path of a namespace by the name under which policy knows the container.
+async fn known_name(text: String) -> String {
+    let is_local = text.starts_with("pid:")
+        || text.starts_with("netns:/")
+        || text.len() >= 6 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    match is_local {
+        true => weave_docker::container::resolve(&text)
+            .await
+            .map_or(text, |container| name(&container)),
+        false => text,
+    }
+}
+
+fn name(container: &Resolved) -> String {
+    container
+        .docker
+        .as_ref()
+        .map_or(&container.id, |docker| &docker.name)
+        .clone()
+}
+
+fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
+    let text = |from: &mut dyn Read| io::read_to_string(from.take(MAX_FILE as u64 + 1));
+    let file = |name: String| {
+        let (text, name) = match name.as_str() {
+            "-" => (text(&mut io::stdin()), "standard input".to_owned()),
+            path => (
+                std::fs::File::open(path).and_then(|mut file| text(&mut file)),
+                name,
+            ),
+        };
+        match text {
+            Ok(text) if text.len() <= MAX_FILE => Ok(File { name, text }),
+            Ok(_) => Err(Failure::new(
+                1,
+                format!("{name} is larger than {} MiB: divide it", MAX_FILE >> 20),
+            )),
+            Err(error) => Err(Failure::new(1, format!("cannot read {name}: {error}"))),
+        }
+    };
+    names.into_iter().map(file).collect()
+}
+
+async fn watch(context: &Context) -> Outcome {
+    let mut cursor = call(context, &Request::Watch { cursor: None }).await?.cursor;
+    note("Watching the denials on this host; Ctrl-C ends.");
+    loop {
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        let reply = call(context, &Request::Watch { cursor: Some(cursor) }).await?;
+        cursor = reply.cursor;
+        if try_out(&reply.text).is_err() {
+            return Ok(());
+        }
+    }
+}
+
+async fn call(context: &Context, request: &Request) -> Result<Reply, Failure> {
+    let client = context.env.client();
+    let body = client
+        .outcome(client.ask_json("/policy", request).await)
+        .map_err(|failure| match failure.code {
+            DISABLED => Failure::new(
+                DISABLED,
+                "the running daemon has no network policy: stop it, and launch this version",
+            ),
+            _ => failure,
+        })?;
+    print_warnings(&body)
+}
+
+/// Reads a reply, and prints its warnings.
+fn print_warnings(body: &str) -> Result<Reply, Failure> {
+    let reply: Reply = serde_json::from_str(body)
+        .map_err(|error| Failure::new(1, format!("invalid reply of the daemon: {error}")))?;
+    reply
+        .warnings
+        .iter()
+        .for_each(|warning| note(&format!("WARNING: {warning}")));
+    Ok(reply)
+}
+
+/// Options of `weave attach` for containers that Docker does not know.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LabelArgs {
+    /// Namespace of the container in network policies [default: default]
+    #[arg(long, value_parser = |text: &str| workload::check_name(text).map(|()| text.to_owned()))]
+    namespace: Option<String>,
+    /// Label of the container in network policies; may be repeated. Attaching again replaces namespace and labels
+    #[arg(long, value_name = "KEY=VALUE", value_parser = workload::parse_label)]
+    label: Vec<(String, String)>,
+}
+
+impl LabelArgs {
+    fn are_given(&self) -> bool {
+        self.namespace.is_some() || !self.label.is_empty()
+    }
+
+    /// Returns the labels of a container; `None` if it keeps those that it has.
+    pub(super) fn of(&self, container: &Resolved) -> Result<Option<Labels>, Failure> {
+        let namespace = self
+            .namespace
+            .iter()
+            .map(|name| (NAMESPACE_LABEL.to_owned(), name.clone()));
+        match &container.docker {
+            Some(_) if self.are_given() => Err(Failure::new(
+                1,
+                format!(
+                    "the labels of a Docker container are Docker's: use 'docker run --label KEY=VALUE --label {NAMESPACE_LABEL}=NAME'"
+                ),
+            )),
+            Some(docker) => Ok(Some(docker.labels.clone())),
+            None => Ok(self
+                .are_given()
+                .then(|| self.label.iter().cloned().chain(namespace).collect())),
+        }
+    }
+
+    /// Waits until the rules of a container apply to its port.
+    pub(super) async fn admit(&self, context: &Context, container: &Resolved, port: String) -> Outcome {
+        let (client, labels) = (context.env.client(), self.of(container)?);
+        let asked = client
+            .ask_json(
+                "/policy",
+                &Request::Admit {
+                    port,
+                    name: name(container),
+                    labels,
+                },
+            )
+            .await;
+        if !matches!(
+            asked,
+            Err(AskError::Connect { .. }) | Ok(super::client::Reply { status: 404, .. })
+        ) {
+            return print_warnings(&client.outcome(asked)?).map(drop);
+        }
+        // Containers with given addresses can be attached without a daemon, which discovers them later.
+        if self.are_given() || pins::is_enabled(&context.env.paths.bpf_dir) {
+            return Err(Failure::new(
+                1,
+                "network policy needs the daemon to attach a container: run 'weave launch' first",
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,77 @@
+//! Cache of flows that were allowed a moment ago. A missing entry only costs the full evaluation.
+
+use aya_ebpf::btf_maps::PerCpuArray;
+use aya_ebpf::helpers::generated::bpf_jiffies64;
+use aya_ebpf::macros::btf_map;
+use weave_common::policy::{Direction, Flow};
+
+use super::maps::{Job, POLICY_FLOWS};
+use super::parse::Kind;
+
+const SLOT_BITS: u32 = 10;
+/// Life of an entry in ticks of the kernel, which last 1 to 10 ms. Sockets close without notice to the cache.
+const LIFETIME: u64 = 8;
+
+/// Allowed flow. Its size is one cache line.
+#[repr(C)]
+pub struct Slot {
+    flow: Flow,
+    expires: u64,
+    generation: u32,
+    is_in_table: bool,
+}
+
+/// Slots by the hash of a flow. The lowest bit of the index is the direction.
+#[btf_map]
+pub static POLICY_CACHE: PerCpuArray<Slot, { 1 << SLOT_BITS }> = PerCpuArray::new();
+
+/// Returns the slot of the packet; `None` if its verdict depends on more than flow and direction.
+#[inline(always)]
+fn slot(job: &Job) -> Option<&'static mut Slot> {
+    let (packet, flow) = (&job.packet, &job.packet.flow);
+    if packet.kind != Kind::Data || packet.has_more_fragments || job.is_dry || job.is_trusted {
+        return None;
+    }
+    let [.., remote, ports, _] = *words(flow);
+    // Fibonacci hashing.
+    let hash = (remote.rotate_left(40) ^ ports).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - SLOT_BITS);
+    let index = hash as u32 & !1 | u32::from(packet.direction == Direction::Egress);
+    // SAFETY: the entry belongs to this CPU, on which programs do not interrupt each other.
+    POLICY_CACHE.get_ptr_mut(index).map(|slot| unsafe { &mut *slot })
+}
+
+#[inline(always)]
+fn words(flow: &Flow) -> &[u64; 6] {
+    const { assert!(size_of::<Flow>() == size_of::<[u64; 6]>()) };
+    // SAFETY: a flow has this size and alignment, and no padding.
+    unsafe { &*core::ptr::from_ref(flow).cast() }
+}
+
+#[inline(always)]
+fn ticks() -> u64 {
+    // SAFETY: plain helper call.
+    unsafe { bpf_jiffies64() }
+}
+
+/// Was the packet's flow allowed a moment ago, by the same rules?
+#[inline(always)]
+pub fn allows(job: &Job) -> bool {
+    let Some(slot) = slot(job) else { return false };
+    let (cached, flow) = (words(&slot.flow), words(&job.packet.flow));
+    let difference = (0..6).fold(0, |bits, i| bits | cached[i] ^ flow[i]);
+    difference == 0
+        && slot.generation == job.settings.generation
+        && ticks() < slot.expires
+        && (!slot.is_in_table || POLICY_FLOWS.get_ptr(&job.packet.flow).is_some())
+}
+
+/// Adds the flow of an allowed packet.
+#[inline(never)]
+pub fn add(job: &Job) {
+    if let Some(slot) = slot(job) {
+        slot.flow = job.packet.flow;
+        slot.expires = ticks() + LIFETIME;
+        slot.generation = job.settings.generation;
+        slot.is_in_table = job.is_in_table;
+    }
+}

@@ -1,0 +1,93 @@
+//! Maps of network policy, and the working memory for one packet.
+
+use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
+use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
+use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
+use aya_ebpf::macros::btf_map;
+use weave_common::MAX_SOURCES;
+use weave_common::policy::{
+    AddressKey, DEFAULT_FLOWS, DENIAL_RING, Denial, Flow, FlowState, MAX_ADDRESSES, MAX_COUNTED_PORTS,
+    MAX_COUNTED_RULES, MAX_RULES, Party, PortKey, PortRules, RuleKey, Settings, Verdict,
+};
+
+use super::parse::Packet;
+
+/// Flag of maps that take memory only for the entries that they have.
+const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+
+#[btf_map]
+pub static POLICY: Array<Settings, 1> = Array::new();
+
+/// Rule sets of each container's port.
+#[btf_map]
+pub static POLICY_PORTS: HashMap<PortKey, PortRules, { 2 * MAX_SOURCES as usize }, ON_DEMAND> =
+    HashMap::new();
+
+/// Identity of each address and address block.
+#[btf_map]
+pub static POLICY_ADDRS: LpmTrie<AddressKey, Party, { 2 * MAX_ADDRESSES as usize }> = LpmTrie::new();
+
+/// Verdicts of all rule sets.
+#[btf_map]
+pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> = LpmTrie::new();
+
+/// Flows for which the container has no connected socket.
+#[btf_map]
+pub static POLICY_FLOWS: LruHashMap<Flow, FlowState, { DEFAULT_FLOWS as usize }> = LruHashMap::new();
+
+/// Denied packets by the number of their rule. The controller creates the entries.
+#[btf_map]
+pub static POLICY_DENIED: PerCpuHashMap<u32, u64, { MAX_COUNTED_RULES as usize }, ON_DEMAND> =
+    PerCpuHashMap::new();
+
+/// Blocked attempts to connect, by protocol and destination port (control.md 6.8).
+#[btf_map]
+pub static POLICY_BLOCKED: PerCpuHashMap<u32, u64, { MAX_COUNTED_PORTS as usize }> = PerCpuHashMap::new();
+
+/// Samples of denied packets for the controller.
+#[btf_map]
+pub static POLICY_EVENTS: RingBuf<Denial, { DENIAL_RING as usize }> = RingBuf::new();
+
+/// Working memory for real packets (0) and test runs (1). The fast path leaves too little of the stack.
+#[btf_map]
+pub static POLICY_JOBS: PerCpuArray<Job, 2> = PerCpuArray::new();
+
+/// Working memory for the verdict on one packet.
+#[repr(C)]
+pub struct Job {
+    pub packet: Packet,
+    /// Packet that an ICMP error quotes, or key of the packet's other fragments.
+    pub related: Packet,
+    pub denial: Denial,
+    /// Argument of the search for a socket: `struct bpf_sock_tuple`.
+    pub tuple: [u64; 5],
+    pub settings: Settings,
+    pub port: PortRules,
+    /// Other end of the packet's flow.
+    pub party: Party,
+    pub verdict: Verdict,
+    /// Second in which this CPU has reported `samples` denials.
+    pub sampled_s: u32,
+    pub samples: u32,
+    /// Only the rules are consulted, and nothing is counted or remembered.
+    pub is_dry: bool,
+    /// The packet comes from a process of this host, or from the container itself (control.md 6.7).
+    pub is_trusted: bool,
+    /// The packet or its replies depend on an entry in `POLICY_FLOWS`.
+    pub is_in_table: bool,
+}
+
+impl Job {
+    /// Returns the bank that was in use when the packet arrived.
+    #[inline(always)]
+    pub fn bank(&self) -> u32 {
+        self.settings.generation & 1
+    }
+}
+
+/// Returns the kernel's monotonic clock, in seconds.
+#[inline(always)]
+pub fn now_s() -> u32 {
+    // SAFETY: plain helper call.
+    (unsafe { bpf_ktime_get_ns() } / 1_000_000_000) as u32
+}

@@ -1,0 +1,170 @@
+//! Network policy: decides whether a packet may enter or leave a container (control.md 6).
+//!
+//! A packet passes if the rules allow a connection in its direction, or if it is a reply in a connection that the rules
+//! allow in the opposite direction. The container's own sockets prove that such a connection exists.
+
+mod cache;
+mod flows;
+mod maps;
+mod parse;
+mod report;
+mod rules;
+mod socket;
+
+use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::programs::TcContext;
+use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, test_run};
+
+use crate::maps::source;
+use crate::packet::{DROP, NEXT, eth, ifindex};
+use crate::spoof;
+use maps::{Job, POLICY, POLICY_JOBS, POLICY_PORTS};
+use parse::Kind;
+
+/// Interface on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached to it.
+const LOOPBACK: u32 = 1;
+
+// Flags of `policy_verdict`.
+const EGRESS: u32 = Direction::Egress as u32;
+const TEST: u32 = 2;
+const DRY: u32 = 4;
+const TRUSTED: u32 = 8;
+
+/// May the frame pass the container's port `port`? For the fast path, whose redirections skip the port's filters.
+#[inline(always)]
+pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
+    settings().is_none_or(|settings| verdict(ctx, settings, port, direction as u32).action != Verdict::DENY)
+}
+
+/// Judges a frame in a filter at a container's port, which works with and without the fast path.
+#[inline(always)]
+pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
+    let Some(settings) = settings() else { return NEXT };
+    let (skb, is_test) = (ctx.skb.skb, ifindex(ctx) == LOOPBACK);
+    // SAFETY: reads fields of the context. Volatile, as the verifier refuses a choice between their addresses.
+    let (test, real) = unsafe {
+        let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
+        let flags = if input(test_run::DRY) == 0 {
+            TEST
+        } else {
+            TEST | DRY
+        };
+        let real = (
+            ifindex(ctx),
+            (&raw const (*skb).ingress_ifindex).read_volatile(),
+            0,
+        );
+        ((input(test_run::PORT), input(test_run::ARRIVED_AT), flags), real)
+    };
+    let (port, arrived_at, mut flags) = if is_test { test } else { real };
+    // Source addresses do not tell: the host also puts its own into packets that it masquerades.
+    if direction == Direction::Ingress && (arrived_at == 0 || arrived_at == port) {
+        flags |= TRUSTED;
+    }
+    if direction == Direction::Egress && !is_test && is_spoofed(ctx, port) {
+        report::count(Verdict::SPOOFED.rule);
+        return DROP;
+    }
+    let Verdict { action, rule } = verdict(ctx, settings, port, flags | direction as u32);
+    if is_test {
+        // SAFETY: writes fields of the context that tc programs may write.
+        unsafe {
+            (&raw mut (*skb).cb[test_run::ACTION]).write_volatile(action);
+            (&raw mut (*skb).cb[test_run::RULE]).write_volatile(rule);
+        }
+    }
+    if action == Verdict::DENY { DROP } else { NEXT }
+}
+
+/// Validates the source addresses, by which other containers' rules know the sender.
+#[inline(never)]
+fn is_spoofed(ctx: &TcContext, port: u32) -> bool {
+    source(port).is_some_and(|source| !eth(ctx).is_some_and(|eth| spoof::is_genuine(ctx, &eth, source)))
+}
+
+/// Returns the [`Settings`], read as one word; `None` if there is no policy.
+#[inline(always)]
+fn settings() -> Option<u64> {
+    // SAFETY: the settings have the size and alignment of one word.
+    let word = unsafe { POLICY.get_ptr(0)?.cast::<u64>().read_volatile() };
+    (bytemuck::cast::<u64, Settings>(word).flags & Settings::ENABLED != 0).then_some(word)
+}
+
+#[inline(always)]
+fn verdict(ctx: &TcContext, settings: u64, port: u32, flags: u32) -> Verdict {
+    // SAFETY: a call within BPF, with the context of this program.
+    bytemuck::cast(unsafe { policy_verdict(ctx.skb.skb, settings, port, flags) })
+}
+
+/// Returns a [`Verdict`]. The function is global, so that the verifier checks it once and not at each call; such functions
+/// take and return only integers.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
+#[inline(never)]
+unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u32, flags: u32) -> u64 {
+    // Real packets can interrupt a test run, which therefore has memory of its own.
+    let Some(job) = POLICY_JOBS.get_ptr_mut(u32::from(flags & TEST != 0)) else {
+        return bytemuck::cast(Verdict::CLOSED);
+    };
+    // SAFETY: the entry belongs to this CPU, on which programs with the same entry do not interrupt each other.
+    let job = unsafe { &mut *job };
+    job.settings = bytemuck::cast(settings);
+    job.packet.flow.ifindex = port;
+    job.packet.direction = if flags & EGRESS == 0 {
+        Direction::Ingress
+    } else {
+        Direction::Egress
+    };
+    job.is_dry = flags & DRY != 0;
+    job.is_trusted = flags & TRUSTED != 0;
+    judge(&TcContext::new(skb), job);
+    bytemuck::cast(job.verdict)
+}
+
+/// Sets `job.verdict`.
+#[inline(always)]
+fn judge(ctx: &TcContext, job: &mut Job) {
+    job.verdict = Verdict::OPEN;
+    parse::frame(ctx, &mut job.packet);
+    if job.packet.kind == Kind::Exempt || cache::allows(job) {
+        return;
+    }
+    job.is_in_table = false;
+    evaluate(ctx, job);
+    if job.verdict.action == Verdict::ALLOW {
+        cache::add(job);
+    } else if !job.is_dry {
+        report::denial(job);
+    }
+}
+
+#[inline(always)]
+fn evaluate(ctx: &TcContext, job: &mut Job) {
+    let key = PortKey {
+        bank: job.bank(),
+        ifindex: job.packet.flow.ifindex,
+    };
+    // SAFETY: the controller does not change the bank in use. A plain copy would become a loop over single bytes.
+    match POLICY_PORTS
+        .get_ptr(key)
+        .map(|port| unsafe { port.read_volatile() })
+    {
+        Some(port) if port.rule_sets != [PortRules::OPEN; 2] => job.port = port,
+        None if job.settings.flags & Settings::CLOSE_UNKNOWN != 0 => return job.verdict = Verdict::CLOSED,
+        _ => return,
+    }
+    rules::judge_as_request(job);
+    if job.is_dry || job.packet.kind == Kind::Unreadable {
+        return;
+    }
+    if job.verdict.action != Verdict::ALLOW && flows::belongs_to_connection(ctx, job) {
+        job.verdict = Verdict::OPEN;
+    } else if job.verdict.action != Verdict::DENY {
+        flows::expect_replies(ctx, job);
+    }
+    if job.verdict.action != Verdict::DENY && job.packet.has_more_fragments {
+        flows::expect_fragments(job);
+    }
+}

@@ -1,0 +1,68 @@
+//! Counters and samples of denied packets.
+
+use aya_ebpf::bindings::BPF_NOEXIST;
+use weave_common::policy::{TCP, UDP, Verdict, protocol_port};
+
+use super::maps::{Job, POLICY_BLOCKED, POLICY_DENIED, POLICY_EVENTS, now_s};
+use super::parse::Kind;
+
+/// Maximum number of samples per second and CPU.
+const SAMPLES: u32 = 20;
+
+/// Counts a packet that a rule denies. Rules without a counter of their own share number 0.
+#[inline(always)]
+pub fn count(rule: u32) {
+    increment(
+        POLICY_DENIED
+            .get_ptr_mut(rule)
+            .or_else(|| POLICY_DENIED.get_ptr_mut(0)),
+    );
+}
+
+#[inline(always)]
+fn increment(counter: Option<*mut u64>) {
+    if let Some(counter) = counter {
+        // SAFETY: the value belongs to this CPU, on which programs do not interrupt each other.
+        unsafe { *counter += 1 };
+    }
+}
+
+/// Reports a packet that is denied, or would be without audit mode.
+#[inline(never)]
+pub fn denial(job: &mut Job) {
+    count(job.verdict.rule);
+    let packet = &job.packet;
+    // Only attempts to connect are of interest, not the remains of connections.
+    if packet.kind != Kind::Request && (packet.kind != Kind::Data || packet.is(TCP)) {
+        return;
+    }
+    if job.verdict.action == Verdict::DENY && (packet.is(TCP) || packet.is(UDP)) {
+        count_blocked(
+            packet.flow.protocol as u8,
+            u16::from_be(packet.port_towards(packet.direction)),
+        );
+    }
+    let now = now_s();
+    if job.sampled_s != now {
+        (job.sampled_s, job.samples) = (now, 0);
+    }
+    if job.samples < SAMPLES {
+        job.samples += 1;
+        job.denial.flow = packet.flow;
+        job.denial.verdict = job.verdict;
+        job.denial.direction = packet.direction as u64;
+        // The ring is full only while no controller runs.
+        let _ = POLICY_EVENTS.output(&job.denial, 0);
+    }
+}
+
+/// Counts by destination port. Once a port scan has filled the map, further ports count as port 0.
+#[inline(always)]
+fn count_blocked(protocol: u8, port: u16) {
+    let key = protocol_port(protocol, port);
+    increment(POLICY_BLOCKED.get_ptr_mut(key).or_else(|| {
+        let _ = POLICY_BLOCKED.insert(key, 0, BPF_NOEXIST.into());
+        let added = POLICY_BLOCKED.get_ptr_mut(key);
+        added.or_else(|| POLICY_BLOCKED.get_ptr_mut(protocol_port(protocol, 0)))
+    }));
+}
