@@ -13,7 +13,7 @@ use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
 use weave_net::firewall::Traffic;
 use weave_overlay::fastdp::xdp::XdpPolicy;
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::paths::Paths;
@@ -131,6 +131,14 @@ pub struct IpamOptions {
     pub init: InitMode,
     /// Absence after which a majority reclaims a peer's addresses; `None` for never.
     pub reclaim_after: Option<Duration>,
+}
+
+impl IpamOptions {
+    /// Returns the address range, followed by the IPv6 prefix if there is one.
+    pub fn ranges(&self) -> impl Iterator<Item = IpNetwork> {
+        let prefix = self.ipv6.map(|range| range.prefix().into());
+        std::iter::once(self.range.into()).chain(prefix)
+    }
 }
 
 /// MTU inside containers.

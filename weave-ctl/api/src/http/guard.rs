@@ -1,6 +1,7 @@
 //! Access control of the HTTP API: refuses containers, web pages, and connections from other hosts to loopback
 //! addresses (control.md 3.1).
 
+use std::mem::offset_of;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 
@@ -14,7 +15,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::if_indextoname;
 use nix::sys::socket::SockaddrStorage;
 use tokio::net::TcpStream;
-use weave_types::address::{Address, Cidr};
+use weave_types::address::IpNetwork;
 
 use super::reply;
 use super::serve::{CONTROL_SOCKET, GROUP};
@@ -27,8 +28,8 @@ const CONTAINER_BRIDGES: [&str; 5] = ["docker0", "docker_gwbridge", "cni0", "cbr
 pub struct Guard {
     /// Name of the weave bridge.
     pub bridge: String,
-    /// Address range of the containers.
-    pub range: Option<Cidr>,
+    /// Address ranges of the containers, IPv4 and IPv6.
+    pub ranges: Vec<IpNetwork>,
 }
 
 impl Guard {
@@ -38,14 +39,11 @@ impl Guard {
         if from.is_loopback() || through == Some("lo") {
             return false;
         }
-        let inside = |ip: IpAddr| match ip {
-            IpAddr::V4(ip) => self.range.is_some_and(|r| r.range().contains(Address::from(ip))),
-            IpAddr::V6(_) => false,
-        };
+        let inside = self.ranges.iter().any(|range| range.contains(from));
         // Another host may have an address of the container range on a network that this host is connected to. Packets
         // to that address reach the host, not a container.
         let neighbour = || through.is_some_and(|name| on_link(from, name));
-        through.is_some_and(|name| self.is_bridge(name)) || (inside(from) && !neighbour())
+        through.is_some_and(|name| self.is_bridge(name)) || (inside && !neighbour())
     }
 
     fn is_bridge(&self, name: &str) -> bool {
@@ -77,36 +75,36 @@ impl Guard {
     }
 }
 
+fn ip(storage: SockaddrStorage) -> Option<IpAddr> {
+    let v4 = storage.as_sockaddr_in().map(|v4| v4.ip().into());
+    v4.or_else(|| storage.as_sockaddr_in6().map(|v6| v6.ip().into()))
+}
+
 /// True for an address of this host.
 fn is_own(address: IpAddr) -> bool {
-    let ip = |storage: SockaddrStorage| -> Option<IpAddr> {
-        let v4 = storage.as_sockaddr_in().map(|v4| v4.ip().into());
-        v4.or_else(|| storage.as_sockaddr_in6().map(|v6| v6.ip().into()))
-    };
     let is_it = |found: InterfaceAddress| found.address.and_then(ip) == Some(address);
     address.is_loopback() || getifaddrs().is_ok_and(|mut found| found.any(is_it))
 }
 
 /// True if the address is in a subnet of this interface.
 fn on_link(address: IpAddr, interface: &str) -> bool {
-    let IpAddr::V4(address) = address else {
-        return false;
-    };
-    let number = |storage: Option<SockaddrStorage>| Some(storage?.as_sockaddr_in()?.ip().to_bits());
     let within = |found: InterfaceAddress| -> Option<bool> {
-        let (ours, mask) = (number(found.address)?, number(found.netmask)?);
-        Some(found.interface_name == interface && mask != 0 && (ours ^ address.to_bits()) & mask == 0)
+        let subnet = IpNetwork::with_netmask(ip(found.address?)?, ip(found.netmask?)?).ok()?;
+        Some(found.interface_name == interface && subnet.prefix() != 0 && subnet.contains(address))
     };
     getifaddrs().is_ok_and(|mut found| found.any(|address| within(address) == Some(true)))
 }
 
 /// Returns the index of the interface on which the connection's first packet arrived.
 fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
-    if let SocketAddr::V6(v6) = remote
-        && v6.ip().to_ipv4_mapped().is_none()
-    {
-        return Some(v6.scope_id()).filter(|index| *index > 0);
-    }
+    let (level, enable, read) = match remote.ip().to_canonical() {
+        IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_PKTINFO, libc::IP_PKTOPTIONS),
+        IpAddr::V6(_) => (
+            libc::IPPROTO_IPV6,
+            libc::IPV6_RECVPKTINFO,
+            libc::IPV6_2292PKTOPTIONS,
+        ),
+    };
     let (fd, on) = (stream.as_raw_fd(), 1_i32);
     let mut control = [0_u8; 256];
     let mut length = control.len() as libc::socklen_t;
@@ -114,24 +112,19 @@ fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
     let found = unsafe {
         libc::setsockopt(
             fd,
-            libc::IPPROTO_IP,
-            libc::IP_PKTINFO,
+            level,
+            enable,
             (&raw const on).cast(),
             size_of::<i32>() as libc::socklen_t,
         ) == 0
-            && libc::getsockopt(
-                fd,
-                libc::IPPROTO_IP,
-                libc::IP_PKTOPTIONS,
-                control.as_mut_ptr().cast(),
-                &raw mut length,
-            ) == 0
+            && libc::getsockopt(fd, level, read, control.as_mut_ptr().cast(), &raw mut length) == 0
     };
     let control = control.get(..length as usize).filter(|_| found)?;
     parse_interface(control)
 }
 
-/// Finds the interface index of IP_PKTINFO in a list of control messages (`struct cmsghdr`, aligned to words).
+/// Finds the interface index of IP_PKTINFO or IPV6_PKTINFO in a list of control messages (`struct cmsghdr`, aligned
+/// to words).
 fn parse_interface(mut control: &[u8]) -> Option<u32> {
     const HEADER: usize = size_of::<libc::cmsghdr>();
     const WORD: usize = size_of::<usize>();
@@ -142,8 +135,13 @@ fn parse_interface(mut control: &[u8]) -> Option<u32> {
         let length = usize::from_ne_bytes(*control.first_chunk()?);
         let (level, kind) = (number(control, WORD)?, number(control, WORD + 4)?);
         let data = control.get(HEADER..length)?;
-        if (level, kind) == (libc::IPPROTO_IP, libc::IP_PKTINFO) {
-            let index = u32::from_ne_bytes(*data.first_chunk()?);
+        let offset = match (level, kind) {
+            (libc::IPPROTO_IP, libc::IP_PKTINFO) => Some(offset_of!(libc::in_pktinfo, ipi_ifindex)),
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => Some(offset_of!(libc::in6_pktinfo, ipi6_ifindex)),
+            _ => None,
+        };
+        if let Some(offset) = offset {
+            let index = u32::from_ne_bytes(*data.get(offset..)?.first_chunk()?);
             return Some(index).filter(|index| *index > 0);
         }
         control = control.get(length.next_multiple_of(WORD)..)?;
@@ -215,7 +213,7 @@ mod tests {
     fn containers_are_recognised_by_address_and_bridge() {
         let guard = Guard {
             bridge: "weave".to_owned(),
-            range: Some("10.32.0.0/12".parse().unwrap()),
+            ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd77::/64".parse().unwrap()],
         };
         for (from, through, container) in [
             ("127.0.0.1", Some("lo"), false),
@@ -230,6 +228,8 @@ mod tests {
             ("172.17.0.2", Some("docker0"), true),
             ("172.18.0.2", Some("br-0123456789ab"), true),
             ("fe80::1", Some("weave"), true),
+            ("fd77::5", Some("eth0"), true),
+            ("fd78::5", Some("eth0"), false),
         ] {
             let found = guard.is_container(from.parse().unwrap(), through);
             assert_eq!(found, container, "{from} {through:?}");
@@ -254,7 +254,7 @@ mod tests {
             ("127.7.7.7", "lo", true),
             ("127.7.7.7", "nosuch0", false),
             ("10.40.1.2", "lo", false),
-            ("::1", "lo", false),
+            ("fd77::1", "lo", false),
         ] {
             let found = on_link(address.parse().unwrap(), interface);
             assert_eq!(found, neighbour, "{address} {interface}");

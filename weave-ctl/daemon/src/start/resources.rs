@@ -157,7 +157,7 @@ async fn listen(options: &LaunchOptions) -> anyhow::Result<Listeners> {
     })?;
     let guard = Guard {
         bridge: options.bridge.clone(),
-        range: options.ipam.as_ref().map(|ipam| ipam.range),
+        ranges: options.ipam.iter().flat_map(|ipam| ipam.ranges()).collect(),
     };
     let guarded = |listeners: Vec<Listener>| -> Vec<Listener> {
         let guarded = listeners
