@@ -98,11 +98,11 @@ impl Owner {
                             .check_given(address)
                             .map_err(|e| Failure::new(1, e.to_string()))?;
                     }
+                    if let Err(e) = overlap::check_address(nl, address, &[bridge]).await {
+                        note(&e.to_string());
+                    }
                     // The allocator knows no IPv6 addresses.
                     for cidr in ipv4(&[address]) {
-                        if let Err(e) = overlap::check_address(nl, cidr, &[bridge]).await {
-                            note(&e.to_string());
-                        }
                         self.claim(cidr).await?;
                     }
                     addrs.push(address);

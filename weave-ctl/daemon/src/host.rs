@@ -2,17 +2,20 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
 
 use weave_mesh::ConnId;
 use weave_mesh::core::Input;
+use weave_mesh::targets::Families;
 use weave_net::bridge::{HOST_END, is_port};
 use weave_net::expose::OWNER as EXPOSE;
 use weave_net::identity::Identity;
-use weave_net::link::Link;
+use weave_net::link::{Link, container_bridges};
 use weave_net::watch::Change;
 use weave_net::{NetError, Netlink, bridge, ps, underlay};
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_types::Now;
+use weave_types::socket_address::is_link_local;
 
 use super::core::Daemon;
 use super::event::Event;
@@ -125,13 +128,12 @@ impl Daemon {
     /// address, without waiting for a TCP timeout.
     pub(super) async fn close_stale_connections(&mut self) {
         let current = match underlay::addresses(&self.host.nl).await {
-            Ok(current) => current
-                .into_iter()
-                .map(|(_, address)| address)
-                .collect::<BTreeSet<_>>(),
+            Ok(current) => current,
             // The next address change triggers another check, and TCP detects the loss by itself.
             Err(error) => return tracing::warn!("cannot list the addresses of this host: {error}"),
         };
+        self.update_families(&current).await;
+        let current: BTreeSet<IpAddr> = current.into_iter().map(|(_, address)| address).collect();
         // A new address may make further peers reachable.
         if !current.is_subset(&self.host.addresses) {
             self.mesh_input(Input::NetworkChanged);
@@ -139,12 +141,32 @@ impl Daemon {
         self.host.addresses.clone_from(&current);
         self.policy.touch();
         for (conn, local) in self.neighbours.local_addresses() {
-            if !current.contains(&local) {
+            if !current.contains(&local) && !is_link_local(local) {
                 self.transport.connections.close(conn);
                 let error = format!("this host no longer has the address {local}");
                 self.mesh_input(Input::Closed { conn, error });
             }
         }
+    }
+
+    /// Tells the mesh whether this host has IPv4 and IPv6 towards other hosts. `addresses` are all addresses of the
+    /// host, with the index of their interface.
+    async fn update_families(&mut self, addresses: &BTreeSet<(u32, IpAddr)>) {
+        let links = self.host.nl.links().await.unwrap_or_default();
+        let bridges = container_bridges(&links, &self.options.docker_bridge).map(|bridge| bridge.index);
+        let internal: BTreeSet<u32> = bridges.chain(self.host.bridge).collect();
+        let external = addresses
+            .iter()
+            .filter(|(index, ip)| !internal.contains(index) && !ip.is_loopback());
+        // `--host ::` includes IPv4.
+        let sources: Vec<IpAddr> = match self.options.host.filter(|host| *host != Ipv6Addr::UNSPECIFIED) {
+            Some(host) => vec![host],
+            None => external.map(|(_, ip)| *ip).collect(),
+        };
+        self.mesh_input(Input::Families(Families {
+            ipv4: sources.iter().any(IpAddr::is_ipv4),
+            ipv6: sources.iter().any(IpAddr::is_ipv6),
+        }));
     }
 
     /// Attaches the BPF programs to existing container interfaces and forgets deleted ones.

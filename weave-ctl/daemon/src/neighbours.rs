@@ -19,6 +19,7 @@ use weave_overlay::sleeve::{Limits, PathEvent, PathState, SLEEVE};
 use weave_overlay::switch::{Action, CONTROL_MTU, FASTDP, Switch, SwitchConfig};
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
+use weave_types::socket_address::{is_link_local, zone};
 
 /// Feature key: overlay MTU in bytes.
 pub(crate) const FEATURE_MTU: &str = "MTU";
@@ -58,6 +59,8 @@ pub(crate) struct Neighbour {
     pub(crate) port: u16,
     /// Local and remote address of the TCP connection.
     pub(crate) addrs: (IpAddr, IpAddr),
+    /// Index of the interface, if the remote address is link-local.
+    zone: Option<u32>,
     /// Overlay MTU that the neighbour announced last, in bytes.
     pub(crate) remote_mtu: Option<u32>,
     /// Prefix of the IPv6 addresses of the neighbour's containers.
@@ -245,6 +248,11 @@ impl Neighbours {
         });
         // The accepting side learns the address from the first heartbeat (wire.md 6.5).
         let sleeve = refused(new.no_sleeve).map(|()| new.outbound.then_some(remote));
+        // A tunnel key has no field for the interface.
+        let fastdp = match is_link_local(local.ip()) || is_link_local(remote.ip()) {
+            true => Err("fastdp cannot use link-local addresses".to_owned()),
+            false => fastdp,
+        };
         let extra = &new.features.extra;
         let offered = [(FASTDP, new.no_fastdp), (SLEEVE, new.no_sleeve)];
         let ours: Vec<&str> = offered
@@ -278,6 +286,7 @@ impl Neighbours {
             switch,
             port: tcp_port.wrapping_add(1),
             addrs: (local.ip(), remote.ip()),
+            zone: zone(remote),
             remote_mtu: extra
                 .get(FEATURE_MTU)
                 .and_then(|mtu| mtu.parse().ok())
@@ -463,7 +472,7 @@ impl Neighbours {
                 .switch
                 .fastdp()
                 .map_or(neighbour.addrs.1, heartbeat::Path::remote);
-            let route = match find_route(nl, remote).await {
+            let route = match find_route(nl, remote, neighbour.zone).await {
                 Ok(route) => Some(route),
                 Err(error) => {
                     neighbour.problem = Some(error.to_string());
@@ -607,8 +616,8 @@ pub(crate) fn underlay_text(mtu: u32, device: &str, headers: Headers) -> String 
     )
 }
 
-async fn find_route(nl: &Netlink, remote: IpAddr) -> Result<UnderlayRoute, NetError> {
-    let path = underlay::path_to(nl, remote).await?;
+async fn find_route(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Result<UnderlayRoute, NetError> {
+    let path = underlay::path_in_zone(nl, remote, zone).await?;
     let next_hop = path.next_hop(remote);
     let mut dst_mac = None;
     match underlay::neighbour(nl, path.oif, next_hop).await? {

@@ -1,11 +1,12 @@
 //! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weave_mesh::targets::ResolvedPeer;
 use weave_mesh::transport;
+use weave_types::socket_address::is_link_local;
 
 /// Time limit for a name that was resolved before.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,8 +34,8 @@ impl ParsedPeers {
         for text in peers {
             let sorted = split(text).and_then(|(host, port)| match address(host) {
                 None => Ok(None),
-                Some(ip) if !is_usable(&ip) => Err(format!(
-                    "cannot connect to peer \"{text}\": a link-local address is not unique; give another address of the host"
+                Some(ip) if is_link_local(ip) => Err(format!(
+                    "cannot connect to peer \"{text}\": a link-local address needs its interface, as in {ip}%eth0"
                 )),
                 Some(ip) => Ok(Some(resolved(text, ip, port, our_port))),
             });
@@ -48,9 +49,14 @@ impl ParsedPeers {
     }
 }
 
-/// Link-local IPv6 addresses mean something else at each interface.
-fn is_usable(ip: &IpAddr) -> bool {
-    !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+/// Splits a link-local address from the name or index of its interface: `fe80::1%eth0` (RFC 4007 section 11). Such a
+/// peer is resolved like a host name, because the interface may appear later.
+fn with_zone(host: &str) -> Option<(Ipv6Addr, &str)> {
+    let (ip, interface) = host.split_once('%')?;
+    Some((
+        ip.parse().ok().filter(Ipv6Addr::is_unicast_link_local)?,
+        interface,
+    ))
 }
 
 fn address(host: &str) -> Option<IpAddr> {
@@ -72,6 +78,16 @@ fn resolved(text: &str, ip: IpAddr, port: Option<u16>, our_port: u16) -> Resolve
 pub(crate) async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<ResolvedPeer, String> {
     let (host, port) = split(text)?;
     let failed = |why: String| format!("cannot resolve peer \"{host}\": {why}");
+    if let Some((ip, interface)) = with_zone(host) {
+        let zone = interface
+            .parse()
+            .or_else(|_| nix::net::if_::if_nametoindex(interface));
+        let zone = zone.map_err(|_| failed(format!("this host has no interface {interface}")))?;
+        return Ok(ResolvedPeer {
+            addr: SocketAddrV6::new(ip, port.unwrap_or(our_port), 0, zone).into(),
+            ..resolved(text, ip.into(), port, our_port)
+        });
+    }
     let found = tokio::time::timeout(FIRST_LOOKUP_TIMEOUT, lookup(host, from)).await;
     let found = found.map_err(|_| failed("the name servers do not answer".to_owned()))?;
     let found = found.map_err(|error| failed(error.to_string()))?;
@@ -96,6 +112,13 @@ pub(crate) async fn moved(
     if address(host).is_some() {
         return None;
     }
+    if with_zone(host).is_some() {
+        // An interface that is created again has another index.
+        return resolve(text, our_port, from)
+            .await
+            .ok()
+            .filter(|peer| peer.addr != known);
+    }
     let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup(host, from))
         .await
         .ok()?
@@ -111,7 +134,7 @@ pub(crate) async fn moved(
 /// Returns the addresses of a name that can be dialled from the address `from`, in the order in which the C library
 /// recommends them (RFC 6724).
 async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>> {
-    let fits = |ip: &IpAddr| is_usable(ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
+    let fits = |ip: &IpAddr| !is_link_local(*ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
     let found = tokio::net::lookup_host((host, 0)).await?;
     let mut addresses: Vec<IpAddr> = Vec::new();
     for ip in found.map(|address| address.ip().to_canonical()).filter(fits) {
@@ -154,7 +177,7 @@ fn split(text: &str) -> Result<(&str, Option<u16>), String> {
             let (host, rest) = rest.split_once(']').ok_or_else(invalid)?;
             (host, rest.strip_prefix(':'))
         }
-        None if address(text).is_some() => (text, None),
+        None if address(text).is_some() || with_zone(text).is_some() => (text, None),
         None if text.matches(':').count() > 1 => {
             return Err(format!("address {text}:0: too many colons in address"));
         }
@@ -229,6 +252,8 @@ mod tests {
         assert_eq!(split("10.0.0.1"), Ok(("10.0.0.1", None)));
         assert_eq!(split("host:7783"), Ok(("host", Some(7783))));
         assert_eq!(split("[fd00::1]:7783"), Ok(("fd00::1", Some(7783))));
+        assert_eq!(split("fe80::1%eth0"), Ok(("fe80::1%eth0", None)));
+        assert_eq!(split("[fe80::1%eth0]:7783"), Ok(("fe80::1%eth0", Some(7783))));
         for errors in ["", ":6783", "host:port", "host:70000", "a b", "[fd00::1"] {
             assert!(
                 split(errors).is_err_and(|e| e.contains("should be host[:port]")),

@@ -50,6 +50,8 @@ pub struct HostFacts {
     pub blocking_chains: Vec<BlockingChain>,
     /// Overlap of the allocation range with the host's routes.
     pub overlap: Option<String>,
+    /// Overlap of the containers' IPv6 prefix with the host's routes.
+    pub ipv6_overlap: Option<String>,
     /// Disk of the data directory.
     pub disk: Option<Disk>,
     /// Resolved addresses of the targets that are names.

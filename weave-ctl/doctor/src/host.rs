@@ -44,11 +44,17 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
             .temporary(),
         );
     }
-    if let Some(overlap) = &facts.overlap {
+    for (overlap, option) in [
+        (&facts.overlap, "--ipalloc-range"),
+        (&facts.ipv6_overlap, "--ipalloc-range6"),
+    ] {
+        let Some(overlap) = overlap else { continue };
         found.push(
             Finding::warning("route-overlap", overlap.clone())
                 .why("containers may have the same addresses as hosts outside the network")
-                .run("remove the route, or choose another --ipalloc-range on all hosts"),
+                .run(format!(
+                    "remove the route, or choose another {option} on all hosts"
+                )),
         );
     }
     if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {

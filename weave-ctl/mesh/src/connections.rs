@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use weave_types::Now;
 use weave_types::name::PeerName;
+use weave_types::socket_address::is_link_local;
 
 use super::ConnId;
 use super::channel::FEATURE_IMPLEMENTATION;
@@ -293,7 +294,8 @@ impl Mesh {
         self.peers.change_own(|own| {
             own.connections.push(ConnectionSummary {
                 name: remote,
-                remote_addr: remote_addr.to_string(),
+                // The zone of a link-local address means nothing on other hosts.
+                remote_addr: SocketAddr::new(remote_addr.ip(), remote_addr.port()).to_string(),
                 outbound,
                 established: false,
             });
@@ -455,6 +457,8 @@ impl Mesh {
             let mut away = self.address_book.away(|name| self.peers.get(name).is_some());
             // A connected peer may have had another name before.
             away.retain(|addr| !discovered.contains(addr) && links.iter().all(|l| l.addr.ip() != addr.ip()));
+            // Zones are not remembered, as interfaces have other indexes after a reboot.
+            away.retain(|addr| !is_link_local(addr.ip()));
             away
         } else {
             BTreeSet::new()

@@ -244,6 +244,10 @@ impl Mesh {
                 tracing::warn!("{error}; trying again from time to time");
                 self.targets.unresolved.failed(call.now, &name, error);
             }
+            Input::Families(families) => {
+                self.targets.families = families;
+                self.timers.dial = Some(call.now);
+            }
             Input::NetworkChanged => {
                 self.targets.retry_soon(call.now);
                 self.timers.dial = Some(call.now);

@@ -8,7 +8,7 @@ use super::ConnId;
 use super::handshake::Features;
 use super::message::Message;
 use super::passwords::Proof;
-use super::targets::ResolvedPeer;
+use super::targets::{Families, ResolvedPeer};
 
 /// Configuration of a mesh.
 #[derive(Debug, Clone)]
@@ -96,6 +96,8 @@ pub enum Input {
     },
     /// An address or a link of this host has changed: failed targets are retried soon.
     NetworkChanged,
+    /// Address families of this host. Discovered and remembered addresses of another family are not dialled.
+    Families(Families),
     /// Direct peers to forget (`weave forget`), as given by the user. Closes no connection.
     Forget {
         /// Unknown peers are ignored.

@@ -9,6 +9,8 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use weave_types::Now;
 use weave_types::name::PeerName;
+pub use weave_types::socket_address::canonical;
+use weave_types::socket_address::with_port;
 
 use super::name_resolution::PendingLookups;
 use super::token_bucket::{Rate, TokenBucket};
@@ -46,6 +48,20 @@ const DIALS: Rate = Rate {
     burst: 2 * MAX_ATTEMPTS as u32,
     every: Duration::from_millis(500),
 };
+
+/// Address families in which a host can reach other hosts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Families {
+    pub ipv4: bool,
+    pub ipv6: bool,
+}
+
+impl Families {
+    /// Returns whether the host has only the other family. A host without any is still being configured.
+    fn excludes(self, addr: SocketAddr) -> bool {
+        self.ipv4 != self.ipv6 && self.ipv4 != addr.is_ipv4()
+    }
+}
 
 /// State of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,6 +150,8 @@ pub(crate) struct Targets {
     /// Former addresses of peers that are out of sight.
     remembered: BTreeSet<SocketAddr>,
     retried_at: Option<Now>,
+    /// Address families of this host. Direct peers are dialled in any case, so that the user sees the error.
+    pub(super) families: Families,
 }
 
 impl Targets {
@@ -149,6 +167,7 @@ impl Targets {
             dials: TokenBucket::new(Now::ZERO),
             remembered: BTreeSet::new(),
             retried_at: None,
+            families: Families::default(),
         }
     }
 
@@ -345,6 +364,8 @@ impl Targets {
         if room > 0 {
             valid.extend(&self.remembered);
         }
+        let is_in_use = |addr: &SocketAddr| links.iter().any(|link| link.addr.is_ipv4() == addr.is_ipv4());
+        valid.retain(|addr| !self.families.excludes(*addr) || is_in_use(addr));
         let mut direct = BTreeSet::new();
         for peer in &self.direct {
             let addr = self.address(peer);
@@ -432,7 +453,7 @@ impl Targets {
         } else {
             self.port
         };
-        SocketAddr::new(peer.addr.ip(), port)
+        with_port(peer.addr, port)
     }
 
     fn needs_dialling(&self, peer: &ResolvedPeer, addr: SocketAddr, links: &[OpenConnection]) -> bool {
@@ -462,12 +483,6 @@ impl Targets {
 #[must_use]
 pub(crate) fn limit_reached(limit: usize) -> String {
     format!("Connection limit reached ({limit})")
-}
-
-/// Converts an IPv4-mapped IPv6 address to IPv4.
-#[must_use]
-pub fn canonical(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
 /// Address at which a peer connected to another peer can be dialled (wire.md 5.1). Only plausible addresses

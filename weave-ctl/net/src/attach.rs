@@ -9,7 +9,7 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute};
 use netlink_packet_route::route::{RouteProtocol, RouteScope};
 use rtnetlink::{LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
-use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::address::IpNetwork;
 
 use super::bridge::{self, HOST_END, MAX_MTU};
 use super::container::Container;
@@ -281,8 +281,7 @@ async fn configure<F: Future<Output = Result<(), String>>>(
     .map_err(NetError::NotAdmitted)?;
     let filters_multicast = request.pod.as_ref().is_none_or(|pod| pod.multicast_filter);
     if filters_multicast && (created || !added.is_empty()) {
-        let subnets: Vec<Cidr> = ipv4(&current).collect();
-        multicast::accept_only_from(guest.ns(), &link.name, &subnets).await;
+        multicast::accept_only_from(guest.ns(), &link.name, &current).await;
     }
     if created {
         nl.set_up(host).await?;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use netlink_packet_route::link::InfoKind;
-use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
+use weave_types::address::{Address, IpNetwork};
 
 use super::bridge::HOST_END;
 use super::container::Container;
@@ -163,7 +163,6 @@ async fn unplug(
     for addr in taken {
         guest.remove_address(&inside, addr).await?;
     }
-    let remaining: Vec<Cidr> = ipv4(&remaining).collect();
     multicast::accept_only_from(&request.ns, &inside.name, &remaining).await;
     Ok(())
 }

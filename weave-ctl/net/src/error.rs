@@ -120,17 +120,17 @@ pub enum NetError {
     #[error("Network {network} overlaps with existing route {route} on host")]
     NetworkOverlap {
         /// Network of weave.
-        network: weave_types::address::Cidr,
+        network: weave_types::address::IpNetwork,
         /// Route of the host.
-        route: weave_types::address::Cidr,
+        route: weave_types::address::IpNetwork,
     },
     /// An address lies inside a route of the host (control.md 7.5).
     #[error("Address {address} overlaps with existing route {route} on host")]
     AddressOverlap {
         /// Address of weave.
-        address: std::net::Ipv4Addr,
+        address: std::net::IpAddr,
         /// Route of the host.
-        route: weave_types::address::Cidr,
+        route: weave_types::address::IpNetwork,
     },
     /// A required program is not installed.
     #[error(

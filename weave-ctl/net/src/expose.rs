@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::firewall::nft;
+use super::firewall::nft::{self, FAMILIES};
 use super::link::Link;
 use super::netlink::RequestKind;
 use super::{NetError, Netlink, Netns, arp, ipv6, underlay};
@@ -24,8 +24,6 @@ use super::{NetError, Netlink, Netns, arp, ipv6, underlay};
 pub const OWNER: &str = "weave:expose";
 /// Name of the nftables tables.
 const TABLE: &str = "weave";
-/// Families of nftables, with their multicast addresses.
-const FAMILIES: [(&str, &str); 2] = [("ip", "224.0.0.0/4"), ("ip6", "ff00::/8")];
 /// Metric of the routes that the kernel creates for IPv6 addresses (`IP6_RT_PRIO_ADDRCONF`).
 const IPV6_METRIC: u32 = 256;
 

@@ -6,14 +6,28 @@
 use std::fmt::Write as _;
 
 use tracing::debug;
-use weave_types::address::Cidr;
+use weave_types::address::IpNetwork;
 
 use super::Netns;
+use super::expose::network_of;
 use super::firewall::nft;
 
-/// Accepts multicast on `ifname` only from the given subnets.
-pub(super) async fn accept_only_from(ns: &Netns, ifname: &str, subnets: &[Cidr]) {
-    if let Some(script) = script(ifname, subnets) {
+/// IPv6 multicast that is accepted from any source. Routers and switches send it from link-local addresses, and
+/// duplicate address detection from `::`.
+const ESSENTIAL: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, mld-listener-query }";
+
+/// Accepts multicast on `ifname` only from the subnets of the given addresses.
+pub(super) async fn accept_only_from(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
+    if let Some(table) = table(ifname) {
+        apply(ns, ifname, deletion(&table) + &rules(&table, ifname, addresses)).await;
+    }
+}
+
+/// Changes the subnets of an existing filter. An interface without a filter does not get one.
+pub(super) async fn update(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
+    if let Some(table) = table(ifname) {
+        // Without the table, the first command fails, and with it the transaction.
+        let script = format!("delete table inet {table}\n{}", rules(&table, ifname, addresses));
         apply(ns, ifname, script).await;
     }
 }
@@ -21,8 +35,13 @@ pub(super) async fn accept_only_from(ns: &Netns, ifname: &str, subnets: &[Cidr])
 /// Removes the filter of an interface.
 pub(super) async fn clear(ns: &Netns, ifname: &str) {
     if let Some(table) = table(ifname) {
-        apply(ns, ifname, nft::delete_table("ip", &table)).await;
+        apply(ns, ifname, deletion(&table)).await;
     }
+}
+
+/// Returns the script that deletes the table, also that of releases which filtered only IPv4.
+fn deletion(table: &str) -> String {
+    nft::delete_table("ip", table) + &nft::delete_table("inet", table)
 }
 
 /// Returns the table name; `None` for interface names that are not safe in a script.
@@ -30,19 +49,29 @@ fn table(ifname: &str) -> Option<String> {
     nft::is_safe_name(ifname).then(|| format!("weave-{ifname}"))
 }
 
-fn script(ifname: &str, subnets: &[Cidr]) -> Option<String> {
-    let table = table(ifname)?;
-    let mut text = format!(
-        "{}table ip {table} {{\n\
-         chain input {{\ntype filter hook input priority 0; policy accept;\n",
-        nft::delete_table("ip", &table)
-    );
-    let from = format!("iifname \"{ifname}\" ip daddr 224.0.0.0/4");
-    for subnet in subnets.iter().map(|c| c.network()) {
-        let _ = writeln!(text, "{from} ip saddr {subnet} accept");
+/// Returns the script that creates the table.
+fn rules(table: &str, ifname: &str, addresses: &[IpNetwork]) -> String {
+    let mut text =
+        format!("table inet {table} {{\nchain input {{\ntype filter hook input priority 0; policy accept;\n");
+    for (family, multicast) in nft::FAMILIES {
+        let from = format!("iifname \"{ifname}\" {family} daddr {multicast}");
+        let own = addresses
+            .iter()
+            .filter(|address| nft::family(address.is_ipv6()) == family);
+        let subnets: Vec<String> = own.copied().map(network_of).collect();
+        if family == "ip6" {
+            // A container without IPv6 addresses from weave may configure its own.
+            if subnets.is_empty() {
+                continue;
+            }
+            let _ = writeln!(text, "{from} {ESSENTIAL} accept");
+        }
+        for subnet in subnets {
+            let _ = writeln!(text, "{from} {family} saddr {subnet} accept");
+        }
+        let _ = writeln!(text, "{from} drop");
     }
-    let _ = writeln!(text, "{from} drop\n}}\n}}");
-    Some(text)
+    text + "}\n}\n"
 }
 
 async fn apply(ns: &Netns, ifname: &str, script: String) {
@@ -61,9 +90,9 @@ mod tests {
     use crate::testing::new_netns;
 
     #[test]
-    fn unsafe_names_give_no_script() {
-        assert!(script("e\" drop", &[]).is_none());
-        assert!(script("eth0.1", &[]).is_some());
+    fn unsafe_names_give_no_table() {
+        assert!(table("e\" drop").is_none());
+        assert!(table("eth0.1").is_some());
     }
 
     #[tokio::test]
@@ -92,7 +121,10 @@ mod tests {
         );
         accept_only_from(&ns, "ethwe", &[one]).await;
         assert!(!list().await.contains("10.33.0.0/24"));
+        update(&ns, "ethwe", &[one, "fd00::5/64".parse().unwrap()]).await;
+        assert!(list().await.contains("ip6 saddr fd00::/64 accept"));
         clear(&ns, "ethwe").await;
+        update(&ns, "ethwe", &[one]).await;
         assert_eq!(list().await, "");
     }
 }

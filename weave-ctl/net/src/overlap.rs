@@ -1,23 +1,21 @@
 //! Detects overlaps between weave networks and the routes of the host (control.md 7.5).
 
-use std::net::Ipv4Addr;
-
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
-use weave_types::address::Cidr;
+use weave_types::address::IpNetwork;
 
 use super::netlink::RequestKind;
-use super::{NetError, Netlink};
+use super::{NetError, Netlink, underlay};
 
-/// Returns the destinations of the IPv4 routes in the main table, without the default route and without routes through
-/// the devices in `ignore`.
-pub(crate) async fn host_routes(nl: &Netlink, ignore: &[&str]) -> Result<Vec<Cidr>, NetError> {
+/// Returns the destinations of the routes in the main table that have the family of `like`, without the default route
+/// and without routes through the devices in `ignore`.
+async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<Vec<IpNetwork>, NetError> {
     let mut ignored = Vec::new();
     for name in ignore {
         ignored.extend(nl.find_link(name).await?.map(|link| link.index));
     }
     let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::Inet;
+    message.header.address_family = underlay::family(like.ip());
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     let answers = nl
         .request("list routes", RequestKind::Dump, Message::GetRoute(message))
@@ -33,62 +31,42 @@ pub(crate) async fn host_routes(nl: &Netlink, ignore: &[&str]) -> Result<Vec<Cid
         .collect())
 }
 
-fn destination(route: &RouteMessage, ignored: &[u32]) -> Option<Cidr> {
+fn destination(route: &RouteMessage, ignored: &[u32]) -> Option<IpNetwork> {
     let through_ours = |a: &RouteAttribute| matches!(a, RouteAttribute::Oif(oif) if ignored.contains(oif));
-    if route.attributes.iter().any(through_ours) {
+    // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3), which hides nobody.
+    let leads_nowhere =
+        route.header.address_family == AddressFamily::Inet6 && route.header.kind != RouteType::Unicast;
+    if leads_nowhere || route.attributes.iter().any(through_ours) {
         return None;
     }
     route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(Cidr {
-            addr: (*address).into(),
-            prefix_len: route.header.destination_prefix_length,
-        }),
+        RouteAttribute::Destination(address) => {
+            IpNetwork::new(underlay::ip(address)?, route.header.destination_prefix_length).ok()
+        }
         _ => None,
     })
 }
 
 /// Returns an error if an allocation range overlaps a route of the host. Routes through the devices in `ignore` are
 /// allowed.
-pub async fn check_network(nl: &Netlink, network: Cidr, ignore: &[&str]) -> Result<(), NetError> {
-    network_free(network, &host_routes(nl, ignore).await?)
-}
-
-/// Returns an error if an address given by the user is within a route of the host. An address without host bits is
-/// checked as a network, as in [`check_network`].
-pub async fn check_address(nl: &Netlink, address: Cidr, ignore: &[&str]) -> Result<(), NetError> {
-    let routes = host_routes(nl, ignore).await?;
-    if address.network() == address {
-        network_free(address, &routes)
-    } else {
-        address_free(address, &routes)
-    }
-}
-
-fn contains(network: Cidr, address: u32) -> bool {
-    let masked = Cidr {
-        addr: address,
-        ..network
-    };
-    masked.network() == network.network()
-}
-
-fn network_free(network: Cidr, routes: &[Cidr]) -> Result<(), NetError> {
-    let hit = |r: &&Cidr| contains(network, r.addr) || contains(**r, network.network().addr);
-    match routes.iter().find(hit) {
-        Some(route) => Err(NetError::NetworkOverlap {
-            network,
-            route: *route,
-        }),
+pub async fn check_network(nl: &Netlink, network: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
+    let mut routes = host_routes(nl, network, ignore).await?.into_iter();
+    match routes.find(|route| network.contains(route.ip()) || route.contains(network.network())) {
+        Some(route) => Err(NetError::NetworkOverlap { network, route }),
         None => Ok(()),
     }
 }
 
-fn address_free(address: Cidr, routes: &[Cidr]) -> Result<(), NetError> {
-    match routes.iter().find(|r| contains(**r, address.addr)) {
-        Some(route) => Err(NetError::AddressOverlap {
-            address: Ipv4Addr::from(address.addr),
-            route: *route,
-        }),
+/// Returns an error if an address given by the user is within a route of the host. An address without host bits is
+/// checked as a network, as in [`check_network`].
+pub async fn check_address(nl: &Netlink, given: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
+    let address = given.ip();
+    if given.network() == address {
+        return check_network(nl, given, ignore).await;
+    }
+    let mut routes = host_routes(nl, given, ignore).await?.into_iter();
+    match routes.find(|route| route.contains(address)) {
+        Some(route) => Err(NetError::AddressOverlap { address, route }),
         None => Ok(()),
     }
 }
@@ -112,6 +90,10 @@ mod tests {
             "addr add 10.32.0.1/12 dev weave",
             "route add 10.50.0.0/16 via 192.168.7.1",
             "route add default via 192.168.7.1",
+            "addr add fd07::2/64 dev eth0 nodad",
+            "addr add fd77::1/64 dev weave nodad",
+            "route add default via fd07::1",
+            "route add unreachable fc00::/7",
         ] {
             ip(nl.ns(), command).await;
         }
@@ -133,6 +115,9 @@ mod tests {
             network("192.168.7.128/25").await,
             text("192.168.7.128/25", "192.168.7.0/24")
         );
+        assert_eq!(network("fd77::/64").await, Ok(()));
+        assert_eq!(network("fd07::/48").await, text("fd07::/48", "fd07::/64"));
+        assert_eq!(network("fd07::1:0/112").await, text("fd07::1:0/112", "fd07::/64"));
         let address = |text: &'static str| {
             let nl = nl.clone();
             async move {
@@ -144,6 +129,7 @@ mod tests {
             address("10.50.3.4/24").await,
             Err("Address 10.50.3.4 overlaps with existing route 10.50.0.0/16 on host".to_owned())
         );
+        assert!(address("fd07::9/120").await.is_err());
         assert_eq!(address("10.48.0.1/12").await, Ok(()), "not inside the route");
         assert_eq!(
             address("10.50.3.0/24").await,

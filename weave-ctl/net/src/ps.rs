@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use netlink_packet_route::link::InfoKind;
 use weave_types::address::{Address, Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
-use weave_types::ipv6_range::Ipv6Range;
 
 use super::identity::Identity;
 use super::link::Link;
 use super::netns::NetnsId;
+use super::range_change::RangeChange;
 use super::{Mac, NetError, Netlink, Netns, bridge, ipv6, namespaces};
 
 /// Container interface whose host end is a port of the bridge.
@@ -134,31 +134,32 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     if ports.is_empty() {
         return Ok(0);
     }
-    let range = ipv6::range(nl, bridge).await;
     let known = namespaces::by_nsid(nl).await?;
-    let (mut changed, mut errors) = (0, Vec::new());
+    let (mut old_mtus, mut errors) = (Vec::new(), Vec::new());
     for (nsid, peer, _) in ports {
         // A namespace without a process and a name sends no packets.
         let Some(owner) = known.get(&nsid) else { continue };
-        match set_mtu_in(&owner.ns, peer, mtu, range).await {
-            Ok(done) => changed += usize::from(done),
+        match set_mtu_in(&owner.ns, peer, mtu).await {
+            Ok(old) => old_mtus.extend(old),
             Err(e) => errors.push(e),
         }
     }
-    NetError::all(errors).map(|()| changed)
+    if mtu >= ipv6::MIN_MTU && old_mtus.iter().any(|old| *old < ipv6::MIN_MTU) {
+        // The kernel had removed or refused the IPv6 addresses.
+        let new = ipv6::range(nl, bridge).await;
+        errors.extend(RangeChange { old: None, new }.apply(nl, bridge).await.err());
+    }
+    NetError::all(errors).map(|()| old_mtus.len())
 }
 
-async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32, range: Option<Ipv6Range>) -> Result<bool, NetError> {
+/// Sets the MTU of an interface. Returns the previous MTU if it was different.
+async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, NetError> {
     let guest = Netlink::open(ns).await?;
     let Some(link) = guest.link_by_index(index).await?.filter(|link| link.mtu != mtu) else {
-        return Ok(false);
+        return Ok(None);
     };
     guest.set_mtu(&link, mtu).await?;
-    if link.mtu < ipv6::MIN_MTU && mtu >= ipv6::MIN_MTU {
-        // The kernel had removed the IPv6 addresses.
-        ipv6::add_implied(&guest, &guest.link(&link.name).await?, range).await?;
-    }
-    Ok(true)
+    Ok(Some(link.mtu))
 }
 
 /// Returns the namespace ID and interface index of the container end of each container port, and the identity stored at

@@ -10,7 +10,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use super::bridge::is_port;
 use super::identity::Identity;
 use super::link::Link;
-use super::{NetError, Netlink, Netns, arp, ipv6, namespaces};
+use super::{NetError, Netlink, Netns, arp, ipv6, multicast, namespaces};
 
 /// Old and new range; `None` without IPv6 addresses.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +61,7 @@ impl RangeChange {
         let (old, kept): (Vec<IpNetwork>, Vec<IpNetwork>) = present
             .filter(ours)
             .partition(|address| self.is_old(address.ip()));
-        let all = ipv6::complete(self.new, &kept);
+        let all = ipv6::complete(self.new.filter(|_| link.mtu >= ipv6::MIN_MTU), &kept);
         if let Some(identity) = identity {
             let others = identity.addrs.iter().flatten().copied();
             let others = others.filter(|address| !self.is_old(*address));
@@ -74,6 +74,7 @@ impl RangeChange {
         for address in old.iter().filter(|old| !all.contains(old)) {
             guest.remove_address(&link, *address).await?;
         }
+        multicast::update(ns, &link.name, &all).await;
         let new = all.get(kept.len()..).unwrap_or_default();
         if new.is_empty() {
             return Ok(());

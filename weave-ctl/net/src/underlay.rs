@@ -12,6 +12,7 @@ use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+use weave_types::socket_address::is_link_local;
 
 use super::netlink::RequestKind;
 use super::{Mac, NetError, Netlink};
@@ -55,7 +56,11 @@ pub struct Neighbour {
 
 /// Looks up the route to a remote address.
 pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, NetError> {
-    let remote = remote.into();
+    path_in_zone(nl, remote.into(), None).await
+}
+
+/// Looks up the route to a remote address. `zone` is the index of the interface of a link-local address.
+pub async fn path_in_zone(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Result<Path, NetError> {
     let action = format!("find a route to {remote}");
     let mut message = RouteMessage::default();
     message.header.address_family = family(remote);
@@ -63,6 +68,7 @@ pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, Ne
     message
         .attributes
         .push(RouteAttribute::Destination(RouteAddress::from(remote)));
+    message.attributes.extend(zone.map(RouteAttribute::Oif));
     let answers = nl
         .request(&action, RequestKind::Get, Message::GetRoute(message))
         .await?;
@@ -162,12 +168,7 @@ pub(super) fn address(message: &AddressMessage) -> Option<IpAddr> {
     find(true).or_else(|| find(false))
 }
 
-/// Returns whether an address is an IPv6 one for a single network segment. Each interface has one.
-pub(super) fn is_link_local(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
-}
-
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn ip(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
         RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
@@ -175,7 +176,7 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-fn family(address: IpAddr) -> AddressFamily {
+pub(super) fn family(address: IpAddr) -> AddressFamily {
     match address {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,

@@ -175,9 +175,9 @@ fn change(message: &Message) -> Option<Change> {
             })
         }
         // Each new interface gets a link-local address of IPv6, and routes for it.
-        Message::NewAddress(address) | Message::DelAddress(address) => {
-            (!underlay::address(address).is_some_and(underlay::is_link_local)).then_some(Change::Address)
-        }
+        Message::NewAddress(address) | Message::DelAddress(address) => (!underlay::address(address)
+            .is_some_and(weave_types::socket_address::is_link_local))
+        .then_some(Change::Address),
         Message::NewRoute(route) | Message::DelRoute(route) => {
             (!is_automatic(route)).then_some(Change::Route)
         }

@@ -101,10 +101,13 @@ pub(super) async fn collect(context: &Context) -> Observations {
             facts.stale_pins = stale_pins(&env.paths.bpf_dir, &links);
             facts.port_users = port_users(context);
         }
-        let range = report.as_ref().and_then(|report| report.ipam.as_ref());
-        if let Some(range) = range.and_then(|ipam| ipam.range.parse::<Cidr>().ok()) {
-            let checked = overlap::check_network(&nl, range, &[&env.bridge]).await;
-            facts.overlap = checked.err().map(|error| error.to_string());
+        if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
+            let overlap_of = async |range: Option<&str>| {
+                let checked = overlap::check_network(&nl, range?.parse().ok()?, &[&env.bridge]).await;
+                checked.err().map(|error| error.to_string())
+            };
+            facts.overlap = overlap_of(Some(&ipam.range)).await;
+            facts.ipv6_overlap = overlap_of(ipam.ipv6_prefix.as_deref()).await;
         }
     }
     Observations { report, facts }

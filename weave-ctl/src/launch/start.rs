@@ -161,7 +161,17 @@ async fn check_range(options: &LaunchOptions) -> Outcome {
     let Some(ipam) = &options.ipam else { return Ok(()) };
     let checked = async {
         let nl = Netlink::current().await?;
-        overlap::check_network(&nl, ipam.range, &[&options.bridge]).await
+        // Only a warning, also for the default: a host that needs no IPv6 must still start after an upgrade.
+        if let Some(range) = ipam.ipv6
+            && let Err(overlap @ NetError::NetworkOverlap { .. }) =
+                overlap::check_network(&nl, range.prefix().into(), &[&options.bridge]).await
+        {
+            note(&format!("WARNING: {overlap}."));
+            note(
+                "Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.",
+            );
+        }
+        overlap::check_network(&nl, ipam.range.into(), &[&options.bridge]).await
     };
     range_outcome(
         checked.await,

@@ -6,6 +6,7 @@ pub mod calendar;
 pub mod ipv6_range;
 pub mod name;
 pub mod paths;
+pub mod socket_address;
 pub mod sockopt;
 pub mod stream;
 pub mod trusted;

@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
+pub use weave_types::socket_address::canonical;
 use weave_types::sockopt;
 
 /// Timeout of a connection attempt. Weave Net waits for the kernel's timeout, some minutes (wire.md 12.6).
@@ -116,12 +117,6 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
         .with_interval(PROBE_EVERY);
     socket.set_tcp_keepalive(&probes)?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
-}
-
-/// Converts an IPv4-mapped IPv6 address, as reported by dual-stack sockets, to IPv4.
-#[must_use]
-pub fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Cause of an error in Go's wording, which is the C library's in lower case.

@@ -7,6 +7,8 @@ use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_types::ipv6_range::Ipv6Range;
 
+use weave_types::address::Cidr;
+
 use super::*;
 use crate::bridge::{BridgeConfig, ensure};
 use crate::container::resolve;

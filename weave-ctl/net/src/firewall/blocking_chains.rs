@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::Ipv4Addr;
-use std::path::Path;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use serde_json::Value;
 
 use super::{Traffic, mesh_ports, nft};
-use crate::{NetError, Netlink};
-use weave_types::address::{Cidr, Range};
+use crate::{NetError, Netlink, expose, ipv6};
+use weave_types::address::IpNetwork;
 
 /// Maximum depth of nested jumps.
 const MAX_DEPTH: usize = 16;
@@ -58,46 +58,55 @@ pub async fn find(nl: &Netlink, traffic: &Traffic) -> Vec<BlockingChain> {
 /// Networks between which this host forwards weave traffic.
 #[derive(Default)]
 struct Routes {
-    /// Exposed subnets.
-    subnets: BTreeSet<Cidr>,
-    /// Interfaces to other machines for which IP forwarding is enabled.
-    devices: BTreeSet<String>,
+    /// Interfaces to other machines, each with an exposed subnet of a family for which IP forwarding is enabled.
+    ways: Vec<(String, IpNetwork)>,
+    /// Whether containers have IPv6 addresses.
+    ipv6: bool,
 }
 
 impl Routes {
     async fn find(nl: &Netlink, traffic: &Traffic) -> Result<Self, NetError> {
         let links = nl.links().await?;
-        let mut subnets: BTreeSet<Cidr> = traffic
+        let mut subnets: BTreeSet<IpNetwork> = traffic
             .exposed
             .iter()
             .filter_map(|net| net.parse().ok())
             .collect();
-        if let Some(bridge) = links.iter().find(|link| link.name == traffic.bridge) {
-            subnets.extend(
-                nl.addresses(bridge.index)
-                    .await?
-                    .iter()
-                    .map(|cidr| cidr.network()),
-            );
+        let bridge = links.iter().find(|link| link.name == traffic.bridge);
+        if let Some(bridge) = bridge {
+            let addresses = expose::addresses(nl, bridge).await?.into_iter();
+            subnets.extend(addresses.filter_map(|one| IpNetwork::new(one.network(), one.prefix()).ok()));
         }
+        let ipv6 = bridge.and_then(ipv6::range_of).is_some();
         if subnets.is_empty() {
-            return Ok(Self::default());
+            return Ok(Self {
+                ways: Vec::new(),
+                ipv6,
+            });
         }
         let mut devices = mesh_ports::external_devices(nl, &links, &traffic.bridge).await;
         devices.remove("lo");
-        let settings = nl.ns().run(move || {
-            let forwards = |device: &String| {
-                let setting = Path::new("/proc/sys/net/ipv4/conf")
-                    .join(device)
-                    .join("forwarding");
-                std::fs::read_to_string(setting).is_ok_and(|value| value.trim() == "1")
-            };
-            devices.retain(forwards);
-            devices
+        let ways = nl.ns().run(move || {
+            let all = subnets
+                .iter()
+                .flat_map(|subnet| devices.iter().map(|device| (device.clone(), *subnet)));
+            all.filter(|(device, subnet)| is_forwarded(device, *subnet))
+                .collect()
         });
-        let devices = settings.await?;
-        Ok(Self { subnets, devices })
+        Ok(Self {
+            ways: ways.await?,
+            ipv6,
+        })
     }
+}
+
+/// Returns whether the kernel forwards packets from an interface to a subnet. IPv6 has one setting for all interfaces.
+fn is_forwarded(device: &str, subnet: IpNetwork) -> bool {
+    let setting = match subnet {
+        IpNetwork::V4(_) => format!("/proc/sys/net/ipv4/conf/{device}/forwarding"),
+        IpNetwork::V6(_) => "/proc/sys/net/ipv6/conf/all/forwarding".to_owned(),
+    };
+    std::fs::read_to_string(setting).is_ok_and(|value| value.trim() == "1")
 }
 
 /// Sample packet that opens a connection, with the properties that are known.
@@ -105,6 +114,8 @@ impl Routes {
 struct Packet<'a> {
     /// Netfilter hook that the packet passes.
     hook: &'static str,
+    /// Whether the packet is IPv6 instead of IPv4.
+    ipv6: bool,
     /// Incoming interface.
     from: &'a str,
     /// Outgoing interface; `None` for packets to this host.
@@ -112,9 +123,9 @@ struct Packet<'a> {
     /// UDP destination port.
     port: Option<u16>,
     /// Exposed subnet of the source address; `None` for any address.
-    source: Option<Cidr>,
+    source: Option<IpNetwork>,
     /// Exposed subnet of the destination address; `None` for any address.
-    destination: Option<Cidr>,
+    destination: Option<IpNetwork>,
     /// Description of the traffic that the packet represents.
     traffic: &'static str,
 }
@@ -254,6 +265,7 @@ impl<'a> Ruleset<'a> {
 fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
     let among = Packet {
         hook: "forward",
+        ipv6: false,
         from: &traffic.bridge,
         to: Some(&traffic.bridge),
         port: None,
@@ -261,22 +273,31 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
         destination: None,
         traffic: "packets between containers on the weave bridge",
     };
-    let ways = routes.subnets.iter().flat_map(|subnet| {
-        let devices = routes.devices.iter().map(String::as_str);
-        devices.map(move |device| (device, *subnet))
-    });
-    let routed = ways.flat_map(|(device, subnet)| {
+    let routed = routes.ways.iter().flat_map(|(device, subnet)| {
+        let ipv6 = subnet.is_ipv6();
+        let (inbound, outbound) = match ipv6 {
+            false => (
+                "packets from other machines to exposed subnets",
+                "packets from exposed subnets to other machines",
+            ),
+            true => (
+                "IPv6 packets from other machines to exposed subnets",
+                "IPv6 packets from exposed subnets to other machines",
+            ),
+        };
         [
             Packet {
+                ipv6,
                 from: device,
-                destination: Some(subnet),
-                traffic: "packets from other machines to exposed subnets",
+                destination: Some(*subnet),
+                traffic: inbound,
                 ..among.clone()
             },
             Packet {
+                ipv6,
                 to: Some(device),
-                source: Some(subnet),
-                traffic: "packets from exposed subnets to other machines",
+                source: Some(*subnet),
+                traffic: outbound,
                 ..among.clone()
             },
         ]
@@ -284,6 +305,7 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
     let routed: Vec<Packet<'_>> = routed.collect();
     let ask = |(port, bridge)| Packet {
         hook: "input",
+        ipv6: false,
         from: bridge,
         to: None,
         port: Some(port),
@@ -296,7 +318,16 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
         .dns
         .into_iter()
         .flat_map(|port| dns_bridges.clone().map(move |from| (port, from)));
-    [among].into_iter().chain(routed).chain(asked.map(ask)).collect()
+    let among_ipv6 = routes.ipv6.then(|| Packet {
+        ipv6: true,
+        ..among.clone()
+    });
+    [among]
+        .into_iter()
+        .chain(among_ipv6)
+        .chain(routed)
+        .chain(asked.map(ask))
+        .collect()
 }
 
 /// Returns the shell command that inserts a rule which accepts the packets.
@@ -315,11 +346,15 @@ fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
         "bridge" => ("ibrname", "obrname"),
         _ => ("iifname", "oifname"),
     };
+    // Packets with addresses are all of one family.
+    let ip = nft::family(packets.iter().any(|packet| packet.ipv6));
     let conditions = [
         all(from, &|packet| quoted(packet.from)),
         all(to, &|packet| packet.to.and_then(quoted)),
-        all("ip saddr", &|packet| Some(packet.source?.to_string())),
-        all("ip daddr", &|packet| Some(packet.destination?.to_string())),
+        all(&format!("{ip} saddr"), &|packet| Some(packet.source?.to_string())),
+        all(&format!("{ip} daddr"), &|packet| {
+            Some(packet.destination?.to_string())
+        }),
         all("meta l4proto { tcp, udp } th dport", &|packet| {
             Some(packet.port?.to_string())
         }),
@@ -335,7 +370,7 @@ impl Packet<'_> {
 
     /// Returns whether tables of this family see the packet.
     fn is_seen_by(&self, family: &str) -> bool {
-        family != "ip6" && !(family == "bridge" && self.is_routed())
+        family != nft::family(!self.ipv6) && !(family == "bridge" && self.is_routed())
     }
 
     /// Returns whether the packet certainly fulfils a condition.
@@ -343,20 +378,25 @@ impl Packet<'_> {
         let left = &condition["left"];
         let (meta, field) = (left["meta"]["key"].as_str(), left["payload"]["field"].as_str());
         let protocol = left["payload"]["protocol"].as_str();
+        if protocol == Some(nft::family(!self.ipv6)) {
+            return false;
+        }
         let end = match (protocol, field) {
-            (Some("ip"), Some("saddr")) => Some(self.source),
-            (Some("ip"), Some("daddr")) => Some(self.destination),
+            (Some("ip" | "ip6"), Some("saddr")) => Some(self.source),
+            (Some("ip" | "ip6"), Some("daddr")) => Some(self.destination),
             _ => None,
         };
         if let Some(end) = end {
-            let Some((end, wanted)) = end.map(Cidr::range).zip(ranges(&condition["right"])) else {
+            let Some((end, wanted)) = end.map(range_of).zip(ranges(&condition["right"])) else {
                 return false;
             };
             return match condition["op"].as_str() {
                 Some("==" | "in") => wanted
                     .iter()
-                    .any(|one| one.start <= end.start && end.end <= one.end),
-                Some("!=") => !wanted.iter().any(|one| one.overlaps(end)),
+                    .any(|one| one.start() <= end.start() && end.end() <= one.end()),
+                Some("!=") => !wanted
+                    .iter()
+                    .any(|one| one.start() <= end.end() && end.start() <= one.end()),
                 _ => false,
             };
         }
@@ -366,6 +406,7 @@ impl Packet<'_> {
                 Some(to) => Value::from(to),
                 None => return false,
             },
+            (Some("nfproto"), ..) => Value::from(if self.ipv6 { "ipv6" } else { "ipv4" }),
             (Some("l4proto"), ..) | (_, Some("ip"), Some("protocol")) if self.port.is_some() => {
                 Value::from("udp")
             }
@@ -386,24 +427,26 @@ impl Packet<'_> {
 }
 
 /// Converts an address, a subnet, a range or a set of these; `None` if anything else is included.
-fn ranges(wanted: &Value) -> Option<Vec<Range>> {
+fn ranges(wanted: &Value) -> Option<Vec<RangeInclusive<IpAddr>>> {
     if let Some(all) = wanted.as_array().or_else(|| wanted["set"].as_array()) {
-        let all: Option<Vec<Vec<Range>>> = all.iter().map(ranges).collect();
+        let all: Option<Vec<Vec<_>>> = all.iter().map(ranges).collect();
         return Some(all?.concat());
     }
-    let address = |value: &Value| value.as_str()?.parse::<Ipv4Addr>().ok().map(u32::from);
-    let subnet = |addr, prefix_len| Cidr { addr, prefix_len }.range();
+    let address = |value: &Value| value.as_str()?.parse::<IpAddr>().ok();
     if let Some([first, last]) = wanted["range"].as_array().map(Vec::as_slice) {
-        let (start, last) = (address(first)?, address(last)?);
-        let end = last.saturating_add(1);
-        return Some(vec![Range { start, end }]);
+        return Some(vec![address(first)?..=address(last)?]);
     }
     let prefix = &wanted["prefix"];
-    let found = match prefix["len"].as_u64() {
-        Some(length) => subnet(address(&prefix["addr"])?, u8::try_from(length).ok()?),
-        None => subnet(address(wanted)?, 32),
+    let subnet = match prefix["len"].as_u64() {
+        Some(length) => IpNetwork::new(address(&prefix["addr"])?, u8::try_from(length).ok()?).ok()?,
+        None => address(wanted)?.into(),
     };
-    Some(vec![found])
+    Some(vec![range_of(subnet)])
+}
+
+/// Returns the first and last address of a subnet.
+fn range_of(subnet: IpNetwork) -> RangeInclusive<IpAddr> {
+    subnet.network()..=subnet.broadcast()
 }
 
 /// Returns whether a value equals, or is contained in, a value, list, set, range or name pattern.
@@ -422,151 +465,4 @@ fn matches_value(wanted: &Value, value: &Value) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-    use crate::testing::{ip, new_host};
-
-    /// Rules of a forward chain with the policy "drop", and whether the chain drops traffic between containers.
-    const FORWARD: [(&str, bool); 9] = [
-        ("ct state established accept", true),
-        ("iifname \"weave\" accept", false),
-        (
-            "iifname { \"eth0\", \"weave\" } oifname \"we*\" counter accept",
-            false,
-        ),
-        ("iifname != \"eth0\" accept", false),
-        ("oifname \"eth0\" accept", true),
-        ("ip saddr 10.0.0.0/8 accept", true),
-        ("jump below", false),
-        (
-            "ip saddr 10.0.0.0/8 drop; ct state vmap { invalid : drop }; accept",
-            false,
-        ),
-        ("reject; accept", true),
-    ];
-    /// Rules of an input chain with the policy "drop", and whether the chain drops queries to WeaveDNS.
-    const INPUT: [(&str, bool); 5] = [
-        ("udp dport { 53, 6783 } accept", false),
-        ("udp dport 6783-6784 accept", true),
-        (
-            "iifname \"weave\" meta l4proto { tcp, udp } th dport 50-60 accept",
-            false,
-        ),
-        ("tcp dport 53 accept", true),
-        ("iif lo accept", true),
-    ];
-
-    #[tokio::test]
-    async fn blocking_chains_are_found_and_the_remedy_works() {
-        let Some(nl) = new_host().await else { return };
-        let ns = nl.ns();
-        let traffic = Traffic {
-            bridge: "weave".to_owned(),
-            dns: Some(53),
-            dns_bridges: ["weave".to_owned()].into(),
-            ..Traffic::default()
-        };
-        let forward = FORWARD.iter().map(|case| ("forward", case));
-        for (hook, (rules, drops)) in forward.chain(INPUT.iter().map(|case| ("input", case))) {
-            let script = format!(
-                "flush ruleset\ntable inet f {{\nchain below {{ meta mark 1 drop; iifname \"weave\" accept; }}\n\
-                 chain c {{ type filter hook {hook} priority 0; policy drop; {rules}; }}\n}}\n"
-            );
-            match nft::run_script(ns, script).await {
-                Err(NetError::NoProgram(_)) => return,
-                made => made.unwrap(),
-            }
-            let found = find(&nl, &traffic).await;
-            assert_eq!(found.len(), usize::from(*drops), "{rules}: {found:?}");
-            for obstacle in found {
-                assert_eq!(obstacle.chain, "inet f c");
-                // Removes the quotes, as a shell does.
-                let args = obstacle
-                    .remedy
-                    .strip_prefix("nft '")
-                    .unwrap()
-                    .strip_suffix('\'')
-                    .unwrap();
-                nft::run_program(ns, "nft", &[args], String::new()).await.unwrap();
-                assert_eq!(find(&nl, &traffic).await, [], "{rules}");
-            }
-        }
-    }
-
-    /// Rules of a forward chain with the policy "drop", and the directions in which the chain drops traffic between an
-    /// exposed subnet and another machine.
-    const ROUTED: [(&str, &[&str]); 9] = [
-        ("iifname \"weave\" accept", &["to"]),
-        ("oifname \"weave\" accept", &["from"]),
-        ("iifname \"weave\" accept; ct state established accept", &["to"]),
-        ("iifname \"weave\" oifname \"weave\" accept", &["from", "to"]),
-        (
-            "iifname \"weave\" accept; iifname \"eth0\" ip daddr { 10.32.0.0/11, 192.0.2.1 } accept",
-            &["to"],
-        ),
-        ("iifname \"weave\" accept; ip daddr 10.32.0.0/11 accept", &[]),
-        ("iifname \"weave\" accept; ip daddr 10.32.0.0/13 accept", &["to"]),
-        ("iifname \"weave\" accept; ip daddr != 192.168.0.0/16 accept", &[]),
-        (
-            "iifname \"weave\" accept; ip saddr 10.0.0.0-10.255.255.255 accept",
-            &["to"],
-        ),
-    ];
-
-    #[tokio::test]
-    async fn blocked_traffic_of_exposed_subnets_is_found_and_the_remedy_works() {
-        let Some(nl) = new_host().await else { return };
-        let ns = nl.ns();
-        for args in [
-            "link add weave type bridge",
-            "address add 10.32.0.1/12 dev weave",
-            "link add eth0 type veth peer name p0",
-            "link add eth1 type veth peer name p1",
-        ] {
-            ip(ns, args).await;
-        }
-        let traffic = Traffic {
-            bridge: "weave".to_owned(),
-            ..Traffic::default()
-        };
-        let forward = async |value: &'static str| {
-            ns.run(move || std::fs::write("/proc/sys/net/ipv4/ip_forward", value).unwrap())
-                .await
-                .unwrap();
-        };
-        for (rules, dropped) in ROUTED {
-            let script = format!(
-                "flush ruleset\ntable inet f {{\nchain c {{ type filter hook forward priority 0; policy drop; \
-                 {rules}; }}\n}}\n"
-            );
-            match nft::run_script(ns, script).await {
-                Err(NetError::NoProgram(_)) => return,
-                made => made.unwrap(),
-            }
-            forward("0").await;
-            let found = find(&nl, &traffic).await;
-            assert!(
-                found.iter().all(|obstacle| !obstacle.routed),
-                "{rules}: {found:?}"
-            );
-            forward("1").await;
-            let found = find(&nl, &traffic).await;
-            let routed: Vec<&BlockingChain> = found.iter().filter(|obstacle| obstacle.routed).collect();
-            let directions: Vec<&str> = routed
-                .iter()
-                .map(|obstacle| match obstacle.remedy.contains("ip daddr") {
-                    true => "to",
-                    false => "from",
-                })
-                .collect();
-            assert_eq!(directions, dropped, "{rules}: {found:?}");
-            for obstacle in found {
-                let args = obstacle.remedy.strip_prefix("nft '").unwrap();
-                let args = args.strip_suffix('\'').unwrap();
-                nft::run_program(ns, "nft", &[args], String::new()).await.unwrap();
-            }
-            assert_eq!(find(&nl, &traffic).await, [], "{rules}");
-        }
-    }
-}
+mod tests;

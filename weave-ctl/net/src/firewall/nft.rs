@@ -5,6 +5,14 @@ use std::process::{Command, Stdio};
 
 use crate::{NetError, Netns};
 
+/// Families of nftables, with their multicast addresses.
+pub(crate) const FAMILIES: [(&str, &str); 2] = [("ip", "224.0.0.0/4"), ("ip6", "ff00::/8")];
+
+/// Returns the name of IPv4 or IPv6 in nftables.
+pub(crate) fn family(ipv6: bool) -> &'static str {
+    if ipv6 { "ip6" } else { "ip" }
+}
+
 /// Runs an `nft` script in the namespace.
 pub(crate) async fn run_script(ns: &Netns, script: String) -> Result<(), NetError> {
     run_program(ns, "nft", &["-f", "-"], script).await.map(drop)
@@ -36,7 +44,7 @@ pub(crate) async fn remove_table(ns: &Netns, family: &str, table: &str) -> Resul
     }
 }
 
-/// Returns a script that deletes a table, whether or not it exists. `family`: `ip` or `ip6`.
+/// Returns a script that deletes a table, whether or not it exists. `family`: `ip`, `ip6` or `inet`.
 pub(crate) fn delete_table(family: &str, table: &str) -> String {
     format!("add table {family} {table}\ndelete table {family} {table}\n")
 }

@@ -322,7 +322,10 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
 pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     let socket = RawSocket::new(Domain::for_address(remote), Type::DGRAM, Some(Protocol::UDP))?;
     sockopt::set_df(&socket, remote.ip(), true)?;
-    socket.bind(&SocketAddr::new(local, 0).into())?;
+    // A link-local address needs the zone of the remote one.
+    let mut from = weave_types::socket_address::with_port(remote, 0);
+    from.set_ip(local);
+    socket.bind(&from.into())?;
     socket.connect(&remote.into())?;
     let (level, option) = match remote {
         SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU),
