@@ -1,6 +1,6 @@
 //! Containers on the hosts of a lab, and checks of the network between them.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,6 +11,23 @@ use crate::traffic::bulk_tcp;
 
 /// Attached container and its address.
 pub type End = (Container, Ipv4Addr);
+
+/// Returns the IPv6 address that an address of the default range implies.
+pub fn implied(address: Ipv4Addr) -> Ipv6Addr {
+    let offset = u128::from(address.to_bits() & 0x000f_ffff);
+    Ipv6Addr::from(0xfd77_6561_7665_0000_0000_0000_0000_0000 | offset)
+}
+
+/// Returns an address of the default range, and the IPv6 address that it implies.
+pub fn both_families(address: Ipv4Addr) -> [IpAddr; 2] {
+    [address.into(), implied(address).into()]
+}
+
+/// Returns the one of [`both_families`] that has the family of `model`.
+pub fn in_family_of(model: IpAddr, address: Ipv4Addr) -> IpAddr {
+    let [ipv4, ipv6] = both_families(address);
+    if model.is_ipv4() { ipv4 } else { ipv6 }
+}
 
 /// Attaches a new container on each host, with an allocated address.
 ///
@@ -59,8 +76,10 @@ pub fn bulk_tcp_both_ways(one: &End, two: &End, bytes: usize) -> Result<()> {
 ///
 /// # Errors
 /// If ping cannot be run. A missing response is no error.
-pub fn ping_size(from: &Container, to: Ipv4Addr, size: u32, df: &str) -> Result<Output> {
-    let (payload, to) = ((size - 28).to_string(), to.to_string());
+pub fn ping_size(from: &Container, to: impl Into<IpAddr>, size: u32, df: &str) -> Result<Output> {
+    let to = to.into();
+    let headers = if to.is_ipv4() { 28 } else { 48 };
+    let (payload, to) = ((size - headers).to_string(), to.to_string());
     #[rustfmt::skip]
     let words = ["ping", "-n", "-c", "3", "-i", "0.2", "-W", "2", "-M", df, "-s", &payload, &to];
     from.exec(&words)
@@ -70,7 +89,8 @@ pub fn ping_size(from: &Container, to: Ipv4Addr, size: u32, df: &str) -> Result<
 ///
 /// # Errors
 /// If there is no response within the time limit.
-pub fn wait_large_ping(from: &Container, to: Ipv4Addr) -> Result<()> {
+pub fn wait_large_ping(from: &Container, to: impl Into<IpAddr>) -> Result<()> {
+    let to = to.into();
     process::wait_for(
         &format!("a ping response of 10,000 bytes from {to}"),
         LIMIT,

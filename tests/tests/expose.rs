@@ -5,18 +5,40 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::lab::{Container, Host, Lab, Plan, netns};
+use weave_tests::ends::{both_families, in_family_of};
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// nftables table as an administrator would add it: one rule forwards a port of the host to a container, the other a
-/// port of the exposed address to another host.
-const FOREIGN: &str = "table ip foreign {
-    chain prerouting {
-        type nat hook prerouting priority -100; policy accept;
-        ip daddr 172.30.0.1 tcp dport 2211 dnat to INSIDE:4422
-        ip daddr EXPOSED tcp dport 3322 dnat to 172.30.0.2:2211
-    }
-}";
+/// Returns two hosts that have IPv4 and IPv6.
+fn dual_stack() -> Plan {
+    Plan::mesh(2).underlay(Underlay::Both)
+}
+
+/// Forwards connections to `from` to another address, in an nftables table as an administrator would add it.
+fn forward_port(host: &Host, from: SocketAddr, to: SocketAddr) -> Result<()> {
+    let (ip, address, port) = (if from.is_ipv4() { "ip" } else { "ip6" }, from.ip(), from.port());
+    let table = format!(
+        "table {ip} foreign {{ chain prerouting {{ type nat hook prerouting priority -100; policy accept;
+            {ip} daddr {address} tcp dport {port} dnat to {to}; }}; }}"
+    );
+    load(host, &table)
+}
+
+/// Forwards a port of `host` to a container, and connects to it from `client`, over IPv4 and over IPv6. Returns the
+/// client's addresses as the container sees them.
+fn connect_through(
+    host: &Host,
+    client: &Host,
+    container: &Container,
+    address: Ipv4Addr,
+) -> Result<Vec<IpAddr>> {
+    let connect = |outside: IpAddr| {
+        let target = (outside, 2211).into();
+        forward_port(host, target, (in_family_of(outside, address), 4422).into())?;
+        client_address(client.netns(), target, container.netns(), 4422)
+    };
+    host.both_families()?.into_iter().map(connect).collect()
+}
 
 fn expose(host: &Host, args: &[&str]) -> Result<Vec<Ipv4Addr>> {
     run_command(host, "expose", args)
@@ -86,7 +108,7 @@ fn load(host: &Host, rules: &str) -> Result<()> {
 /// Connects from the network namespace `client` to `target`, which firewall rules forward to `port` in the namespace
 /// `service`. Returns the client's address as the service sees it.
 fn client_address(client: &str, target: SocketAddr, service: &str, port: u16) -> Result<IpAddr> {
-    let listener = netns::inside(service, || Ok(TcpListener::bind(("0.0.0.0", port))?))?;
+    let listener = netns::inside(service, || Ok(TcpListener::bind(("::", port))?))?;
     listener.set_nonblocking(true)?;
     let mut stream = netns::inside(client, || {
         TcpStream::connect_timeout(&target, LIMIT).with_context(|| format!("cannot connect to {target}"))
@@ -99,12 +121,12 @@ fn client_address(client: &str, target: SocketAddr, service: &str, port: u16) ->
     // A normal end of the stream shows that packets from the service reach the client, too.
     stream.set_read_timeout(Some(LIMIT))?;
     ensure!(stream.read(&mut [0])? == 0);
-    Ok(from.ip())
+    Ok(from.ip().to_canonical())
 }
 
 #[test]
 fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
-    Plan::mesh(2).test("expose", |lab: &Lab| {
+    dual_stack().test("expose", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (red, blue) = ("net:10.32.1.0/24", "net:10.32.2.0/24");
@@ -139,17 +161,16 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         docker_bridge_cannot_reach(first, red1_at)?;
 
         // The host forwards connections to a container, and from a container to another host.
-        first.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?.ok()?;
-        let foreign = FOREIGN.replace("INSIDE", &red1_at.to_string());
-        let foreign = foreign.replace("EXPOSED", &exposed.to_string());
-        load(first, &foreign)?;
-        let target = (first.address(), 2211).into();
-        let seen = client_address(second.netns(), target, red1.netns(), 4422)?;
-        ensure!(seen == exposed, "the service sees the address {seen}");
+        first.enable_forwarding()?;
+        let seen = connect_through(first, second, &red1, red1_at)?;
+        ensure!(seen == both_families(exposed), "the service sees {seen:?}");
         second.open_port("tcp", 2211)?;
-        let target = (exposed, 3322).into();
-        let seen = client_address(red1.netns(), target, second.netns(), 2211)?;
-        ensure!(seen == first.address(), "the service sees the address {seen}");
+        for (own, service) in first.both_families()?.into_iter().zip(second.both_families()?) {
+            let target = (in_family_of(own, exposed), 3322).into();
+            forward_port(first, target, (service, 2211).into())?;
+            let seen = client_address(red1.netns(), target, second.netns(), 2211)?;
+            ensure!(seen == own, "the service sees the address {seen}");
+        }
 
         // `hide` removes only the given subnet, and may be repeated.
         let before = ruleset(first)?;
@@ -199,7 +220,7 @@ fn docker_bridge_cannot_reach(host: &Host, target: Ipv4Addr) -> Result<()> {
         all.extend(args.split(' '));
         netns::ip(&all)?;
     }
-    host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?.ok()?;
+    host.enable_forwarding()?;
     docker.wait_ping(Ipv4Addr::new(172, 17, 0, 1))?;
     docker.no_ping(target)
 }
@@ -282,21 +303,18 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
 
 #[test]
 fn expose_works_with_a_firewall_that_drops_forwarded_packets() {
-    Plan::mesh(2).test("firewall", |lab: &Lab| {
+    dual_stack().test("firewall", |lab: &Lab| {
         let (host, client) = (lab.host(1)?, lab.host(2)?);
         weave_tests::engine::need("iptables")?;
         // Docker sets the same policy.
         host.exec(&["iptables", "-P", "FORWARD", "DROP"])?.ok()?;
-        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?.ok()?;
+        host.enable_forwarding()?;
         host.launch(&[])?;
         let (container, address) = host.attached("c")?;
         let exposed = single_address(&expose(host, &[])?)?;
         wait_ping(host, address)?;
-        let foreign = FOREIGN.replace("INSIDE", &address.to_string());
-        load(host, &foreign.replace("EXPOSED", &exposed.to_string()))?;
-        let target = (host.address(), 2211).into();
-        let seen = client_address(client.netns(), target, container.netns(), 4422)?;
-        ensure!(seen == exposed, "the service sees the address {seen}");
+        let seen = connect_through(host, client, &container, address)?;
+        ensure!(seen == both_families(exposed), "the service sees {seen:?}");
         host.weave(&["reset"])?.ok()?;
         let left = host.exec(&["iptables", "-S"])?.ok()?;
         ensure!(
@@ -332,20 +350,20 @@ fn expose_names_a_missing_program() {
 
 #[test]
 fn containers_see_client_addresses_with_no_masq_local() {
-    Plan::mesh(2).test("nomasq", |lab: &Lab| {
+    dual_stack().test("nomasq", |lab: &Lab| {
         let (host, client) = (lab.host(1)?, lab.host(2)?);
-        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?.ok()?;
+        host.enable_forwarding()?;
         host.launch(&["--no-masq-local"])?;
         let (container, address) = host.attached("c")?;
         let exposed = single_address(&expose(host, &[])?)?;
-        let default_route = ["route", "add", "default", "via", &exposed.to_string()];
-        netns::ip(&[&["-n", container.netns()][..], &default_route].concat())?;
-        let foreign = FOREIGN.replace("INSIDE", &address.to_string());
-        load(host, &foreign.replace("EXPOSED", &exposed.to_string()))?;
-        let target = (host.address(), 2211).into();
+        for gateway in both_families(exposed) {
+            container
+                .exec(&["ip", "route", "add", "default", "via", &gateway.to_string()])?
+                .ok()?;
+        }
         wait_for("the service to see the client's address", LIMIT, || {
-            let seen = client_address(client.netns(), target, container.netns(), 4422)?;
-            ensure!(seen == client.address(), "the service sees the address {seen}");
+            let seen = connect_through(host, client, &container, address)?;
+            ensure!(seen == client.both_families()?, "the service sees {seen:?}");
             Ok(Some(()))
         })
     });

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::lab::{Container, Host, Lab, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, run, wait_for};
 
 /// Ports for peers: mesh and VXLAN.
@@ -18,8 +18,6 @@ const BLOCKED_LIMIT: Duration = Duration::from_millis(500);
 /// Firewall rules of a host that translates the source addresses of all networks behind it to its own.
 const NAT: &str = "table inet foreign { chain c { type nat hook postrouting priority 100; policy accept;
     oifname \"eth0\" masquerade; }; }";
-/// IPv6 addresses of both hosts on the underlay, where the second is not a peer.
-const IPV6_ADDRESSES: [&str; 2] = ["fd99::1", "fd99::2"];
 
 /// Servers on another host that show which packets and connections arrive there.
 struct Receiver {
@@ -117,20 +115,17 @@ fn container_behind(host: &Host, device: &str, bridge: Option<&str>, subnet: &st
 #[test]
 fn containers_and_users_cannot_use_the_ports_for_peers() {
     // The host has no other firewall that could block the packets.
-    Plan::mesh(2).without_firewall().test("fence", |lab: &Lab| {
+    let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
+    plan.test("fence", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         host.launch(&[])?;
         let witness = Receiver::new(other)?;
-        let forward = ["net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1"];
-        host.exec(&[&["sysctl", "-qw"][..], &forward].concat())?.ok()?;
+        host.enable_forwarding()?;
         host.exec(&["nft", NAT])?.ok()?;
         // These interfaces are created while the daemon runs.
         let bridged = container_behind(host, "vethx", Some("anyname"), "172.17.0")?;
         let routed = container_behind(host, "cali1", None, "172.18.0")?;
         let network = container_behind(host, "eth9", None, "172.19.0")?;
-        for (host, address) in [host, other].iter().zip(IPV6_ADDRESSES) {
-            ip(host.netns(), &format!("address add {address}/64 dev eth0 nodad"))?;
-        }
         ip(host.netns(), "address add fd17::1/64 dev anyname nodad")?;
         ip(bridged.netns(), "address add fd17::2/64 dev eth0 nodad")?;
         ip(bridged.netns(), "route add default via fd17::1")?;
@@ -155,7 +150,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
             }
         }
         let shell = |script: &str| Ok(bridged.exec(&["bash", "-c", script])?.success());
-        witness.check_blocked("a container by IPv6", IPV6_ADDRESSES[1], &shell)?;
+        witness.check_blocked("a container by IPv6", &other.ipv6()?.to_string(), &shell)?;
         let nobody = [
             "setpriv",
             "--reuid=65534",
@@ -166,6 +161,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ];
         let shell = |script: &str| Ok(host.exec(&[&nobody[..], &[script]].concat())?.success());
         witness.check_blocked("a user", &target, &shell)?;
+        witness.check_blocked("a user by IPv6", &other.ipv6()?.to_string(), &shell)?;
         ensure!(
             !shell(&connect("127.0.0.1", PORTS[0], BLOCKED_LIMIT))?,
             "a user connects to the daemon"
@@ -185,7 +181,13 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
 
 #[test]
 fn peers_behind_allows_a_peer_in_a_virtual_machine() {
-    Plan::mesh(2).test("behind", |lab: &Lab| {
+    check_peers_behind(Underlay::Ipv4, 32);
+    check_peers_behind(Underlay::Ipv6, 128);
+}
+
+/// `bits` is the length of the underlay's addresses.
+fn check_peers_behind(underlay: Underlay, bits: u8) {
+    Plan::mesh(2).underlay(underlay).test("behind", |lab: &Lab| {
         let (host, machine) = (lab.host(1)?, lab.host(2)?);
         // The second host is connected like a virtual machine that runs on the first.
         for args in [
@@ -194,7 +196,7 @@ fn peers_behind_allows_a_peer_in_a_virtual_machine() {
             "address flush dev eth0".to_owned(),
             "link set eth0 name vnet0 master virbr0".to_owned(),
             "link set vnet0 up".to_owned(),
-            format!("address add {}/24 dev virbr0", host.address()),
+            format!("address add {}/{} dev virbr0 nodad", host.address(), bits - 8),
             "link set virbr0 up".to_owned(),
         ] {
             ip(host.netns(), &args)?;
@@ -212,8 +214,8 @@ fn peers_behind_allows_a_peer_in_a_virtual_machine() {
             "the virtual machine connects without --peers-behind"
         );
         host.weave(&["stop"])?.ok()?;
-        let allowed = format!("{}/32", machine.address());
-        host.launch(&["--peers-behind", &allowed])?;
+        let allowed = format!("{}/{bits}", machine.address());
+        host.launch(&["--peers-behind", &allowed, "--ipalloc-init=consensus=2"])?;
         machine.weave(&["connect", &host.address().to_string()])?.ok()?;
         machine.wait_connection_to(host, &["established"])?;
         let ((one, _), (_, two)) = (host.attached("c1")?, machine.attached("c2")?);
@@ -265,7 +267,9 @@ fn status(host: &Host) -> Result<String> {
 
 #[test]
 fn services_on_127_0_0_1_are_protected_against_other_hosts() {
-    Plan::mesh(2).without_firewall().test("localnet", |lab: &Lab| {
+    // IPv6 has no setting like `route_localnet`.
+    let plan = Plan::mesh(2).underlay(Underlay::Ipv4).without_firewall();
+    plan.test("localnet", |lab: &Lab| {
         let (host, stranger) = (lab.host(1)?, lab.host(2)?);
         accept_remote_loopback(host)?;
         route_loopback_to(stranger, host.ipv4()?)?;

@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weave_tests::ends::{both_families, implied};
 use weave_tests::engine::{Engine, GATEWAY, need};
 use weave_tests::lab::firewalld::Firewalld;
-use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns, usual};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns, usual};
 use weave_tests::process::{LIMIT, Output, wait_for};
 
 const PORT: u16 = 5997;
@@ -119,6 +120,7 @@ impl Containers {
                 // Without a neighbour entry, the first packet passes the bridge instead of the fast path.
                 netns::ip(&["-n", one.container.netns(), "neighbour", "flush", "dev", "ethwe"])?;
                 one.container.wait_ping(guest.address)?;
+                one.container.wait_ping(implied(guest.address))?;
                 one.wait_received(guest.address, &[guest], when)?;
             }
             one.wait_received(GROUP, &[near, far], when)?;
@@ -141,13 +143,18 @@ impl Containers {
 
     /// Makes the host the router between the containers and a machine without weave.
     fn route_through(&self, host: &Host, machine: &Host) -> Result<()> {
-        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?.ok()?;
-        let through = host.address().to_string();
-        let subnet = ["route", "add", "10.32.0.0/12", "via", &through];
-        netns::ip(&[&["-n", machine.netns()][..], &subnet].concat())?;
+        host.enable_forwarding()?;
+        for (subnet, router) in ["10.32.0.0/12", "fd77:6561:7665::/64"]
+            .iter()
+            .zip(host.both_families()?)
+        {
+            sh(machine, &format!("ip route add {subnet} via {router}"))?.ok()?;
+        }
         for guest in &self.guests {
-            let rest = ["route", "add", "default", "via", &self.exposed];
-            netns::ip(&[&["-n", guest.container.netns()][..], &rest].concat())?;
+            for gateway in both_families(self.exposed.parse()?) {
+                let route = ["ip", "route", "add", "default", "via", &gateway.to_string()];
+                guest.container.exec(&route)?.ok()?;
+            }
         }
         Ok(())
     }
@@ -155,10 +162,9 @@ impl Containers {
     /// Checks that the machine and the containers of both hosts reach each other.
     fn check_routed(&self, machine: &Host, when: &str) -> Result<()> {
         for guest in &self.guests {
-            for (from, to) in [
-                (machine.netns(), guest.address),
-                (guest.container.netns(), machine.ipv4()?),
-            ] {
+            let inbound = both_families(guest.address).map(|to| (machine.netns(), to));
+            let outbound = machine.both_families()?.map(|to| (guest.container.netns(), to));
+            for (from, to) in inbound.into_iter().chain(outbound) {
                 wait_for(&format!("a ping response from {to}, {when}"), LIMIT, || {
                     let ping = ["ping", "-n", "-c", "1", "-W", "1", &to.to_string()];
                     netns::run_in(from, &ping)?.ok().map(Some)
@@ -235,11 +241,12 @@ fn firewall_with_legacy_iptables() {
 fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
     const TABLE: &str = "table inet f {
         chain i { type filter hook input priority 0; policy drop; iif lo accept; ct state established,related accept;
-            tcp dport { 22, 6783 } accept; udp dport { 6783, 6784 } accept; icmp type echo-request accept; }
+            tcp dport { 22, 6783 } accept; udp dport { 6783, 6784 } accept; meta l4proto { icmp, ipv6-icmp } accept; }
         chain f { type filter hook forward priority 0; ct state established accept; jump others; reject; }
         chain others { oifname \"eth1\" accept; }
     }";
-    Plan::mesh(3).without_firewall().test("wallnative", |lab: &Lab| {
+    let plan = Plan::mesh(3).underlay(Underlay::Both).without_firewall();
+    plan.test("wallnative", |lab: &Lab| {
         let (host, machine) = (lab.host(1)?, lab.host(3)?);
         host.exec(&["nft", TABLE])?.ok()?;
         let before = rules(host)?;
@@ -252,8 +259,9 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         let remedies: Vec<String> = drops
             .filter_map(|finding| Some(finding["run"][0].as_str()?.to_owned()))
             .collect();
-        // One finding each: between containers, to WeaveDNS, and both directions between containers and other machines.
-        ensure!(remedies.len() == 4, "{told}");
+        // One finding each: between containers, to WeaveDNS, and both directions between containers and other machines
+        // in both families.
+        ensure!(remedies.len() == 6, "{told}");
         // `launch` prints the same suggestions.
         host.weave(&["stop"])?.ok()?;
         let said = host
@@ -293,7 +301,8 @@ fn open(firewalld: &Firewalld<'_>, options: &[&str]) -> Result<()> {
 
 #[test]
 fn firewall_with_firewalld() {
-    Plan::mesh(3).without_firewall().test("walld", |lab: &Lab| {
+    let plan = Plan::mesh(3).underlay(Underlay::Both).without_firewall();
+    plan.test("walld", |lab: &Lab| {
         let (host, other, machine) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let (first, second) = (Firewalld::start(host)?, Firewalld::start(other)?);
         open(&first, &["--permanent"])?;

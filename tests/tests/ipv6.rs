@@ -3,8 +3,9 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result, ensure};
+use weave_tests::ends::implied;
 use weave_tests::engine::{Engine, need};
-use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
 use weave_tests::traffic::{Stream, bulk_tcp};
@@ -14,13 +15,6 @@ const DNS: &str = "--dns-listen-address=127.0.0.1:53";
 
 fn plan() -> Plan {
     Plan::mesh(2).options(Options::new().arg(DNS))
-}
-
-/// The IPv6 address that an address of the default range implies.
-fn implied(address: Ipv4Addr) -> Ipv6Addr {
-    let [_, b, c, d] = address.octets();
-    let offset = u128::from(u32::from_be_bytes([0, b & 0x0f, c, d]));
-    Ipv6Addr::from(0xfd77_6561_7665_0000_0000_0000_0000_0000 | offset)
 }
 
 fn weave(host: &Host, args: &str) -> Result<String> {
@@ -98,23 +92,32 @@ fn containers_have_both_families() {
 }
 
 #[test]
-fn subnets_are_separate_in_both_families() {
-    plan().test("sixnets", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        let attach = |number, name: &str, subnet: &str| -> Result<(Container, Ipv6Addr)> {
-            let host = lab.host(number)?;
-            let container = host.container(name)?;
-            let address = host.attach(&container, &[subnet])?;
-            Ok((container, implied(*address.first().context("no address")?)))
-        };
-        let (red1, _) = attach(1, "red", "net:10.32.1.0/24")?;
-        let (_red2, red) = attach(2, "red", "net:10.32.1.0/24")?;
-        let (blue1, near) = attach(1, "blue", "net:10.32.2.0/24")?;
-        let (_blue2, blue) = attach(2, "blue", "net:10.32.2.0/24")?;
-        red1.wait_ping(red)?;
-        blue1.wait_ping(blue)?;
-        red1.no_ping(blue)?;
-        red1.no_ping(near)
+fn a_prefix_that_overlaps_a_route_is_reported() {
+    Plan::mesh(1).test("sixroute", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.exec(&["ip", "route", "add", "fd77::/16", "dev", "eth0"])?
+            .ok()?;
+        let launched = host.weave(&["launch", "--no-restart"])?;
+        ensure!(launched.success(), "{launched}");
+        for text in [launched.stderr, host.weave(&["doctor"])?.stdout] {
+            ensure!(
+                text.contains("fd77::/16") && text.contains("--ipalloc-range6"),
+                "{text}"
+            );
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn containers_get_ipv6_when_the_mtu_allows_it() {
+    Plan::mesh(1).test("sixmtu", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--mtu=1200"])?;
+        let ((a, _), (_, b4)) = (host.attached("a")?, host.attached("b")?);
+        weave(host, "stop")?;
+        host.launch(&["--mtu=1400"])?;
+        a.wait_ping(implied(b4))
     });
 }
 
@@ -261,9 +264,9 @@ fn containers_of_docker_have_both_families() {
 
 #[test]
 fn networks_of_docker_have_both_families() {
-    plan().test("sixplugin", |lab: &Lab| {
+    plan().underlay(Underlay::Both).test("sixplugin", |lab: &Lab| {
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
-        one.launch(&[])?;
+        one.launch(&["--no-discovery"])?;
         two.launch(&[&lab.host(1)?.address().to_string()])?;
         let address = |engine: &Engine, name: &str, network: &str| -> Result<Ipv6Addr> {
             let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").GlobalIPv6Address}}}}");
@@ -274,7 +277,7 @@ fn networks_of_docker_have_both_families() {
         };
         let ping = |engine: &Engine, name: &str, target: Ipv6Addr| {
             wait_for(&format!("an answer from {target}"), LIMIT, || {
-                let target = target.to_string();
+                let target = target.to_canonical().to_string();
                 let pinged = engine.docker(&["exec", name, "ping", "-c", "1", "-W", "1", &target])?;
                 pinged.ok().map(Some)
             })
@@ -295,6 +298,16 @@ fn networks_of_docker_have_both_families() {
         ensure!(d == "fd00:2::77".parse::<Ipv6Addr>()?, "{d}");
         ensure!(c.segments()[..2] == [0xfd00, 2], "{c}");
         ping(&one, "third", d)?;
-        ping(&two, "fourth", c).map(drop)
+        ping(&two, "fourth", c)?;
+
+        // The same containers, with IPv6 between the hosts.
+        two.weave(&["stop"])?.ok()?;
+        two.launch(&["--no-discovery", &lab.host(1)?.ipv6()?.to_string()])?;
+        lab.host(1)?
+            .wait_connection_to(lab.host(2)?, &["[2001:db8::2]", "established"])?;
+        ping(&one, "third", d)?;
+        let format = "{{.NetworkSettings.Networks.weave.IPAddress}}";
+        let ipv4 = two.docker(&["inspect", "--format", format, "second"])?.ok()?;
+        ping(&one, "first", ipv4.trim().parse::<Ipv4Addr>()?.to_ipv6_mapped()).map(drop)
     });
 }

@@ -6,7 +6,8 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::lab::{Container, Host, Plan, netns};
+use weave_tests::ends::implied;
+use weave_tests::lab::{Container, Host, Plan, Underlay, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
 /// Lowest allocated address in the state file. It belongs to a container.
@@ -80,7 +81,17 @@ fn add_outdated_entries(host: &Host, old: &Container, far: &Container, there: &s
 
 #[test]
 fn launch_takes_over_from_weave_net() {
-    Plan::mesh(2).test("migrate", |lab| {
+    check_takeover(Underlay::Ipv4);
+}
+
+#[test]
+fn launch_takes_over_from_weave_net_and_connects_over_ipv6() {
+    check_takeover(Underlay::Ipv6);
+}
+
+fn check_takeover(underlay: Underlay) {
+    let name = format!("migrate-{underlay:?}");
+    Plan::mesh(2).underlay(underlay).test(&name, |lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
@@ -140,6 +151,9 @@ fn launch_takes_over_from_weave_net() {
         ] {
             from.wait_ping(to)?;
         }
+        // The old container also gets an IPv6 address.
+        fresh.wait_ping(implied(old_address))?;
+        second.attached("six")?.0.wait_ping(implied(old_address))?;
         let mtu = |link: &str| {
             let words: Vec<&str> = link.split_whitespace().collect();
             let at = words.iter().position(|word| *word == "mtu")?;

@@ -108,9 +108,14 @@ fn a_path_mtu_that_falls_below_the_mtu_of_both_hosts() {
             host.wait_connection_to(other, &[FAST, "mtu=1416"])?;
         }
 
+        let mtu = if first.address().is_ipv4() {
+            "mtu=1350"
+        } else {
+            "mtu=1330"
+        };
         let block = lab.drop_longer_than(1400)?;
         for (host, other) in [(first, second), (second, first)] {
-            host.wait_connection_to(other, &[FAST, "mtu=1350", "narrow=\"the path's MTU is 1400\""])?;
+            host.wait_connection_to(other, &[FAST, mtu, "narrow=\"the path's MTU is 1400\""])?;
             no_firewall_finding(host)?;
         }
         ensure!(block.dropped()? > 0, "the firewall dropped nothing");

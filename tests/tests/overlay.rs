@@ -189,15 +189,27 @@ fn traffic_resumes_after_an_underlay_address_changed() {
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         let host = lab.host(2)?;
-        netns::ip(&["-n", host.netns(), "addr", "flush", "dev", "eth0"])?;
-        let new = "172.30.0.102/24";
-        netns::ip(&["-n", host.netns(), "addr", "add", new, "dev", "eth0"])?;
+        netns::ip(&[
+            "-n",
+            host.netns(),
+            "addr",
+            "flush",
+            "dev",
+            "eth0",
+            "scope",
+            "global",
+        ])?;
+        let (new, shown) = match host.address().is_ipv4() {
+            true => ("172.30.0.102/24", "172.30.0.102:"),
+            false => ("2001:db8::102/64", "[2001:db8::102]:"),
+        };
+        netns::ip(&["-n", host.netns(), "addr", "add", new, "dev", "eth0", "nodad"])?;
         wait_for("a connection from the new address", LIMIT, || {
             let status = lab.host(1)?.weave(&["status", "connections"])?;
             let found = status
                 .stdout
                 .lines()
-                .any(|line| line.contains("172.30.0.102:") && line.contains("established fastdp"));
+                .any(|line| line.contains(shown) && line.contains("established fastdp"));
             Ok(found.then_some(()))
         })?;
         wait_all_pings(&ends)

@@ -118,7 +118,7 @@ fn traffic_moves_to_sleeve_and_back() {
 fn traffic_moves_to_sleeve_and_back_in_trusted_subnets() {
     let options = Options::new()
         .password("correct horse battery staple")
-        .trusted_subnets("172.30.0.0/16");
+        .trusted_subnets("172.30.0.0/16,2001:db8::/32");
     Plan::mesh(2)
         .options(options)
         .test("blocked-trusted", |lab: &Lab| {
@@ -140,7 +140,7 @@ fn traffic_moves_to_sleeve_if_one_direction_is_blocked() {
 fn connections_are_encrypted_unless_both_peers_trust_the_subnet() {
     let sealed = Options::new().password("correct horse battery staple");
     let plan = Plan::mesh(2)
-        .host_options(1, sealed.clone().trusted_subnets("172.30.0.0/16"))
+        .host_options(1, sealed.clone().trusted_subnets("172.30.0.0/16,2001:db8::/32"))
         .host_options(2, sealed);
     plan.test("one-trusts", |lab: &Lab| {
         lab.launch_all(&[])?;

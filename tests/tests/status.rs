@@ -1,13 +1,13 @@
 //! Status pages, JSON output, metrics, and access to the daemon's HTTP ports.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use weave_tests::lab::{Container, Host, Lab, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{run, wait_for};
 use weave_tests::proxied::response;
 use weave_tests::traffic::bulk_tcp;
@@ -19,9 +19,9 @@ const STATUS: u16 = 6782;
 const METRICS: u16 = 6781;
 
 /// Sends an HTTP request from a network namespace and returns status code and body.
-fn get(netns: &str, address: Ipv4Addr, port: u16, path: &str) -> Result<(u16, String)> {
+fn get(netns: &str, address: impl Into<IpAddr>, port: u16, path: &str) -> Result<(u16, String)> {
+    let to = SocketAddr::new(address.into(), port);
     netns::inside(netns, || {
-        let to = SocketAddr::from((address, port));
         let mut stream = TcpStream::connect_timeout(&to, LIMIT).with_context(|| format!("{to}"))?;
         stream.set_read_timeout(Some(LIMIT))?;
         write!(
@@ -234,7 +234,7 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     ensure!(page("dns")?.starts_with("db "), "{}", page("dns")?);
     let connections = second.weave(&["status", "connections"])?.ok()?;
     let remote = connections.split_whitespace().nth(1);
-    let expected = format!("{}:6783", first.address());
+    let expected = SocketAddr::new(first.address(), 6783).to_string();
     ensure!(remote == Some(expected.as_str()), "{connections}");
     // No address ring exists before the first request for an address.
     ensure!(page("ipam")?.is_empty(), "{}", page("ipam")?);
@@ -243,13 +243,42 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
 
 #[test]
 fn containers_cannot_use_the_http_api() {
+    let addresses = ["10.32.7.7/12", "198.51.100.7", "10.33.0.1/24", "10.33.0.2/24"];
+    check_guard(Underlay::Ipv4, "0.0.0.0", addresses);
+    check_guard(Underlay::Ipv4, "[::]", addresses);
+}
+
+#[test]
+fn containers_cannot_use_the_http_api_over_ipv6() {
+    let addresses = [
+        "fd77:6561:7665::707/64",
+        "2001:db8:9::7",
+        "fd77:6561:7665::1:1/120",
+        "fd77:6561:7665::1:2/120",
+    ];
+    check_guard(Underlay::Ipv6, "[::]", addresses);
+}
+
+/// Checks who may use the HTTP API if it listens on all addresses (`any`). The other addresses are one for the bridge,
+/// one outside the range of containers, and two within that range for the hosts.
+fn check_guard(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: [&str; 4]) {
+    let ip = |netns: &str, args: String| {
+        netns::ip(
+            &["-n", netns]
+                .into_iter()
+                .chain(args.split(' '))
+                .collect::<Vec<_>>(),
+        )
+    };
+    let address_of = |cidr: &str| weave_types::address::parse(cidr).map(|cidr| cidr.ip());
     Plan::mesh(2)
+        .underlay(underlay)
         .without_firewall()
-        .test("status-guard", |lab: &Lab| {
+        .test(&format!("guard-{underlay:?}"), |lab: &Lab| {
             let [first, second] = lab.hosts() else {
                 anyhow::bail!("the lab does not have two hosts")
             };
-            let all = |port: u16| format!("0.0.0.0:{port}");
+            let all = |port: u16| format!("{any}:{port}");
             let (control, status, metrics) = (all(CONTROL), all(STATUS), all(METRICS));
             first.launch(&[
                 "--http-addr",
@@ -263,37 +292,21 @@ fn containers_cannot_use_the_http_api() {
             ])?;
             let (container, _) = first.attached("inside")?;
             // The host has an address on the bridge, as after `expose`, and is the container's default gateway.
-            let bridge = Ipv4Addr::new(10, 32, 7, 7);
-            first
-                .exec(&["ip", "address", "add", "10.32.7.7/12", "dev", "weave"])?
-                .ok()?;
-            let gateway = bridge.to_string();
-            container
-                .exec(&["ip", "route", "replace", "default", "via", &gateway])?
-                .ok()?;
+            let (bridge, host) = (address_of(exposed)?, first.address());
+            ip(first.netns(), format!("address add {exposed} dev weave nodad"))?;
+            ip(container.netns(), format!("route replace default via {bridge}"))?;
             // The container also uses an address outside the range, to which the host has a route.
-            container
-                .exec(&["ip", "address", "add", "198.51.100.7/32", "dev", "ethwe"])?
-                .ok()?;
-            first
-                .exec(&["ip", "route", "add", "198.51.100.7/32", "dev", "weave"])?
-                .ok()?;
-            let host = first.address().to_string();
-            let underlay = format!("{host}/32");
-            container
-                .exec(&[
-                    "ip",
-                    "route",
-                    "add",
-                    &underlay,
-                    "via",
-                    &gateway,
-                    "src",
-                    "198.51.100.7",
-                ])?
-                .ok()?;
+            ip(
+                container.netns(),
+                format!("address add {foreign} dev ethwe nodad"),
+            )?;
+            ip(first.netns(), format!("route add {foreign} dev weave"))?;
+            ip(
+                container.netns(),
+                format!("route add {host} via {bridge} src {foreign}"),
+            )?;
 
-            for (address, target) in [(bridge, "the bridge"), (first.ipv4()?, "the host's own address")] {
+            for (address, target) in [(bridge, "the bridge"), (host, "the host's own address")] {
                 for port in [CONTROL, STATUS] {
                     let (status, body) = get(container.netns(), address, port, "/status")?;
                     ensure!(
@@ -311,14 +324,14 @@ fn containers_cannot_use_the_http_api() {
                     );
                 }
             }
-            let (status, body) = get(second.netns(), first.ipv4()?, STATUS, "/status")?;
+            let (status, body) = get(second.netns(), host, STATUS, "/status")?;
             ensure!(status == 200, "request of another host: {status} {body}");
             // Hosts may have underlay addresses within the range of containers.
-            for (host, address) in [(first, "10.33.0.1/24"), (second, "10.33.0.2/24")] {
-                host.exec(&["ip", "address", "add", address, "dev", "eth0"])?
-                    .ok()?;
+            for (host, address) in [(first, near1), (second, near2)] {
+                ip(host.netns(), format!("address add {address} dev eth0 nodad"))?;
             }
-            let neighbour = Ipv4Addr::new(10, 33, 0, 1);
+            let neighbour = address_of(near1)?;
+            ip(container.netns(), format!("route add {neighbour} via {bridge}"))?;
             let (status, body) = get(second.netns(), neighbour, STATUS, "/status")?;
             ensure!(
                 status == 200,
@@ -346,7 +359,7 @@ fn the_http_api_answers_only_the_host_by_default() {
             for port in [CONTROL, STATUS] {
                 let (status, _) = get(first.netns(), Ipv4Addr::LOCALHOST, port, "/status")?;
                 ensure!(status == 200, "{status}");
-                let asked = get(second.netns(), first.ipv4()?, port, "/status");
+                let asked = get(second.netns(), first.address(), port, "/status");
                 ensure!(asked.is_err(), "{asked:?}");
             }
             // Messages and exit status for misspelt commands (cli.md 1.3).

@@ -4,74 +4,43 @@ use std::fs;
 
 use anyhow::ensure;
 use weave_tests::ends::{
-    attach_all, bulk_tcp_both_ways, first_and_last, wait_all_pings, wait_broadcast_answers, wait_large_ping,
+    attach_all, bulk_tcp_both_ways, first_and_last, implied, wait_all_pings, wait_broadcast_answers,
+    wait_large_ping,
 };
 use weave_tests::lab::{Lab, Plan, Underlay, netns};
-use weave_tests::traffic::bulk_tcp;
 
-const BULK: usize = 64 << 20;
+const BULK: usize = 8 << 20;
 const FAST: &str = "established fastdp";
 const SLEEVE: &str = "established sleeve";
 
+/// The second host has two interfaces, so that only the zone tells where a link-local address is.
 #[test]
-fn two_hosts_with_ipv6() {
-    for (name, args, state) in [
-        ("ipv6-fast", &[][..], FAST),
-        ("ipv6-sleeve", &["--no-fastdp"], SLEEVE),
-    ] {
-        Plan::mesh(2).underlay(Underlay::Ipv6).test(name, |lab: &Lab| {
-            lab.launch_all(args)?;
-            let ends = attach_all(lab)?;
-            wait_all_pings(&ends)?;
-            for host in lab.hosts() {
-                host.wait_connections(1, state)?;
-                let page = host.weave(&["status", "connections"])?.ok()?;
-                ensure!(page.contains("[2001:db8::"), "addresses are in brackets:\n{page}");
-            }
-            let (one, two) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(one, two, BULK)?;
-            wait_large_ping(&one.0, two.1)?;
-
-            lab.host(2)?.kill_daemon()?;
-            if state == FAST {
-                one.0.wait_ping(two.1)?;
-                bulk_tcp(one.0.netns(), two.0.netns(), two.1, 1 << 20)?;
-            }
-            lab.host(2)?
-                .launch(&[args, &[&lab.host(1)?.address().to_string()]].concat())?;
-            wait_all_pings(&ends)?;
-            lab.host(1)?.wait_connections(1, state)
-        });
-    }
-}
-
-#[test]
-fn packets_are_encrypted_over_ipv6() {
-    let plan = Plan::mesh(2).underlay(Underlay::Ipv6);
-    plan.test("ipv6-password", |lab: &Lab| {
-        lab.launch_all(&["--password", "wfvAwt7sj"])?;
-        let ends = attach_all(lab)?;
-        wait_all_pings(&ends)?;
-        lab.host(1)?.wait_connections(1, "established encrypted sleeve")?;
-        let (one, two) = first_and_last(&ends)?;
-        bulk_tcp_both_ways(one, two, 8 << 20)?;
-        wait_large_ping(&one.0, two.1)
-    });
-}
-
-#[test]
-fn three_in_a_line_are_relayed_over_ipv6() {
+fn hosts_connect_by_link_local_addresses() {
     Plan::line(3)
-        .underlay(Underlay::Ipv6)
-        .test("ipv6-line", |lab: &Lab| {
-            lab.launch_all(&[])?;
+        .underlay(Underlay::Ipv4)
+        .test("link-local", |lab: &Lab| {
+            let (first, middle, last) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+            for (host, device, address) in [
+                (first, "eth0", "fe80::1/64"),
+                (middle, "eth0", "fe80::2/64"),
+                (middle, "eth1", "fe80::2/64"),
+                (last, "eth0", "fe80::1/64"),
+            ] {
+                host.exec(&["ip", "address", "flush", "dev", device])?.ok()?;
+                host.exec(&["ip", "address", "add", address, "dev", device, "nodad"])?
+                    .ok()?;
+            }
+            let init = "--ipalloc-init=consensus=3";
+            first.launch(&[init])?;
+            last.launch(&[init])?;
+            middle.launch(&[init, "fe80::1%eth0", "[fe80::1%eth1]:6783"])?;
+            middle.wait_connections(2, SLEEVE)?;
+            last.wait_connection_to(middle, &[SLEEVE, "link-local"])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
-            lab.host(2)?.wait_connections(2, FAST)?;
-            let (first, last) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(first, last, BULK)?;
-            wait_large_ping(&first.0, last.1)?;
-            wait_broadcast_answers(&ends, 0)
+            let (one, three) = first_and_last(&ends)?;
+            bulk_tcp_both_ways(one, three, 1 << 20)?;
+            wait_large_ping(&one.0, three.1)
         });
 }
 
@@ -92,7 +61,19 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
         bulk_tcp_both_ways(last, first, BULK)?;
         wait_large_ping(&first.0, last.1)?;
         wait_large_ping(&last.0, first.1)?;
-        wait_broadcast_answers(&ends, 0)
+        wait_broadcast_answers(&ends, 0)?;
+        wait_large_ping(&first.0, implied(last.1))?;
+
+        // No host dials addresses of a family that it lacks, until it gets one. Addresses of the bridge do not count.
+        for host in [lab.host(1)?, lab.host(3)?] {
+            host.weave(&["expose"])?.ok()?;
+            wait_all_pings(&ends)?;
+            let page = host.weave(&["status", "connections"])?.ok()?;
+            ensure!(page.lines().count() == 1, "{page}");
+        }
+        let add = ["ip", "address", "add", "172.30.0.3/24", "dev", "eth0"];
+        lab.host(3)?.exec(&add)?.ok()?;
+        lab.host(3)?.wait_connections(2, FAST)
     });
 }
 

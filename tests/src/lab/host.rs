@@ -121,6 +121,28 @@ impl Host {
         ipv6.with_context(|| format!("{} has no IPv6", self.name()))
     }
 
+    /// Returns the host's IPv4 and IPv6 address on the first segment it is connected to.
+    ///
+    /// # Errors
+    /// If it has only one of them.
+    pub fn both_families(&self) -> Result<[IpAddr; 2]> {
+        Ok([self.ipv4()?.into(), self.ipv6()?])
+    }
+
+    /// Makes the host a router for IPv4 and IPv6.
+    ///
+    /// # Errors
+    /// If `sysctl` fails.
+    pub fn enable_forwarding(&self) -> Result<()> {
+        let sysctl = [
+            "sysctl",
+            "-qw",
+            "net.ipv4.ip_forward=1",
+            "net.ipv6.conf.all.forwarding=1",
+        ];
+        self.exec(&sysctl)?.ok().map(drop)
+    }
+
     fn addresses(&self, segment: u8) -> Vec<IpAddr> {
         self.underlay.addresses(segment, self.number)
     }

@@ -50,8 +50,12 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     let plain = Plan::mesh(2).without_firewall().build("bench-plain")?;
     let ours = paths::released(Plan::mesh(2)).build("bench-ours")?;
     let line = paths::released(Plan::line(3)).build("bench-line")?;
-    let ipv6 = paths::released(Plan::mesh(2).underlay(Underlay::Ipv6)).build("bench-ipv6")?;
     let no_fastdp = Options::new().no_fastdp();
+    let ipv6 = |plan: Plan, name| paths::released(plan.underlay(Underlay::Ipv6)).build(name);
+    let plain6 = ipv6(Plan::mesh(2), "bench-plain6")?;
+    let ours6 = ipv6(Plan::mesh(2), "bench-ours6")?;
+    let line6 = ipv6(Plan::line(3), "bench-line6")?;
+    let sleeve6 = ipv6(Plan::mesh(2).options(no_fastdp.clone()), "bench-sleeve6")?;
     let sealed = no_fastdp.clone().password("correct horse battery staple");
     let sleeve = paths::released(Plan::mesh(2).options(no_fastdp)).build("bench-sleeve")?;
     let sealed = paths::released(Plan::mesh(2).options(sealed)).build("bench-sealed")?;
@@ -60,8 +64,6 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
         paths::kernel_vxlan(&plain)?,
         paths::weave(DIRECT, &ours, "established fastdp")?,
         paths::weave(RELAYED, &line, "established fastdp")?,
-        paths::native("native, IPv6", &ipv6)?,
-        paths::weave("weave over IPv6", &ipv6, "established fastdp")?,
         paths::weave("sleeve", &sleeve, "established sleeve")?,
         paths::weave("sleeve, password", &sealed, "established encrypted sleeve")?,
     ];
@@ -69,6 +71,13 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     if let Some(tunnel) = &tunnel {
         paths.push(tunnel.path()?);
     }
+    let ipv4_paths = paths.len();
+    paths.extend([
+        paths::native("native, IPv6", &plain6)?,
+        paths::weave("weave, IPv6", &ours6, "established fastdp")?,
+        paths::weave("relayed, IPv6", &line6, "established fastdp")?,
+        paths::weave("sleeve, IPv6", &sleeve6, "established sleeve")?,
+    ]);
     let mut memory = vec![
         Memory::of(DIRECT, daemons(&ours))?,
         Memory::of("sleeve", daemons(&sleeve))?,
@@ -125,7 +134,8 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     println!(
         "Medians of {rounds} rounds; after = the median and [lowest, highest] of the ratios to native.\n"
     );
-    println!("{}\n", report::table(&series));
+    let (series, series6) = series.split_at(ipv4_paths);
+    println!("{}\n\n{}\n", report::table(series), report::table(series6));
     println!("- {machine}");
     println!(
         "- relayed to direct, TCP 1 stream: {:.2} [{:.2}, {:.2}]",
@@ -138,11 +148,11 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     for memory in &memory {
         println!("- {memory}");
     }
-    write(&machine, &series, launch, relayed, &memory)?;
+    write(&machine, [series, series6], launch, relayed, &memory)?;
 
     drop(paths);
     drop(tunnel);
-    for lab in [plain, ours, line, ipv6, sleeve, sealed] {
+    for lab in [plain, ours, line, sleeve, sealed, plain6, ours6, line6, sleeve6] {
         lab.remove()?;
     }
     Ok(())
@@ -155,10 +165,17 @@ fn daemons(lab: &Lab) -> Vec<i32> {
     lab.hosts().iter().flat_map(Host::daemon_pids).collect()
 }
 
-fn write(machine: &str, series: &[Series], launch: Spread, relayed: Spread, memory: &[Memory]) -> Result<()> {
+fn write(
+    machine: &str,
+    [ipv4, ipv6]: [&[Series]; 2],
+    launch: Spread,
+    relayed: Spread,
+    memory: &[Memory],
+) -> Result<()> {
     let all = json!({
         "machine": machine,
-        "throughput": report::json(series),
+        "throughput": report::json(ipv4),
+        "throughput_ipv6": report::json(ipv6),
         "launch_to_first_ping_seconds": launch,
         "relayed_to_direct_tcp": relayed,
         "memory": memory,

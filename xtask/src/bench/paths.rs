@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::Result;
+use weave_tests::ends::in_family_of;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 
 use super::measure::{Path, warm_up};
@@ -38,6 +39,8 @@ pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
     lab.launch_all(&[])?;
     let (one, _) = first.attached("c1")?;
     let (two, address) = last.attached("c2")?;
+    // Containers use the family of their hosts, like the native path that they are compared with.
+    let address = in_family_of(first.address(), address);
     one.wait_ping(address)?;
     for host in [first, last] {
         host.wait_connections(1, state)?;

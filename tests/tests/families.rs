@@ -1,0 +1,180 @@
+//! The basic functions in every combination: IPv4 and IPv6 in containers, over IPv4 and IPv6 between the hosts, on the
+//! fast path, on sleeve, and with a password. Migration and Docker are in `migrate.rs` and `ipv6.rs`.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use weave_tests::ends::{End, both_families, wait_large_ping};
+use weave_tests::engine::need;
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns};
+use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::traffic::bulk_tcp;
+
+const RED: &str = "net:10.32.1.0/24";
+const BLUE: &str = "net:10.32.2.0/24";
+const FAST: &str = "established fastdp";
+const SLEEVE: &str = "established sleeve";
+const ENCRYPTED: &str = "established encrypted";
+const PASSWORD: &str = "a long and random one";
+
+#[test]
+fn fast_path_over_ipv4() {
+    check("fast4", Underlay::Ipv4, Options::new(), FAST);
+}
+
+#[test]
+fn fast_path_over_ipv6() {
+    check("fast6", Underlay::Ipv6, Options::new(), FAST);
+}
+
+#[test]
+fn sleeve_over_ipv4() {
+    check("sleeve4", Underlay::Ipv4, Options::new().no_fastdp(), SLEEVE);
+}
+
+#[test]
+fn sleeve_over_ipv6() {
+    check("sleeve6", Underlay::Ipv6, Options::new().no_fastdp(), SLEEVE);
+}
+
+#[test]
+fn password_over_ipv4() {
+    check(
+        "password4",
+        Underlay::Ipv4,
+        Options::new().password(PASSWORD),
+        ENCRYPTED,
+    );
+}
+
+#[test]
+fn password_over_ipv6() {
+    check(
+        "password6",
+        Underlay::Ipv6,
+        Options::new().password(PASSWORD),
+        ENCRYPTED,
+    );
+}
+
+/// Runs all checks on three hosts in a line, so that the second one relays. `state` is expected in
+/// `status connections`.
+fn check(name: &str, underlay: Underlay, options: Options, state: &str) {
+    let options = options
+        .arg("--dns-listen-address=127.0.0.1:53")
+        .arg("--resolv-conf=/dev/null");
+    let plan = Plan::line(3).underlay(underlay).options(options);
+    plan.test(name, |lab: &Lab| {
+        need("dig")?;
+        lab.launch_all(&[])?;
+        let (first, middle, last) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        let dialled = SocketAddr::new(first.address(), 6783).to_string();
+        middle.wait_connection_to(first, &[&dialled])?;
+        middle.wait_connections(2, state)?;
+        let (here, _) = attach(first, "red", RED)?;
+        let (near, far) = (attach(middle, "red", RED)?, attach(last, "red", RED)?);
+        check_traffic(&here, &near).context("to the neighbour")?;
+        check_traffic(&here, &far).context("through the relay")?;
+        for address in both_families(far.1) {
+            wait_large_ping(&here, address)?;
+        }
+
+        last.weave(&["dns-add", &far.0.id(), "-h", "far.weave.local"])?
+            .ok()?;
+        check_name(first, "far.weave.local.", far.1)?;
+        check_isolation(&here, &far.0, &attach(last, "blue", BLUE)?)?;
+
+        let exposed = first.weave(&["expose", RED])?.ok()?.trim().parse()?;
+        for address in both_families(exposed) {
+            far.0.wait_ping(address)?;
+        }
+
+        // The fast path needs no daemon.
+        first.wait_connections(1, state)?;
+        middle.wait_connections(2, state)?;
+        middle.kill_daemon()?;
+        if state == FAST {
+            check_traffic(&here, &near).context("without a daemon")?;
+        }
+        middle.launch(&["--resume"])?;
+        middle.wait_connections(2, state)?;
+        check_traffic(&here, &far).context("after the restart")
+    });
+}
+
+fn attach(host: &Host, name: &str, subnet: &str) -> Result<End> {
+    let container = host.container(name)?;
+    let addresses = host.attach(&container, &[subnet])?;
+    Ok((
+        container,
+        *addresses.first().context("attach printed no address")?,
+    ))
+}
+
+/// Checks ping and TCP in both families.
+fn check_traffic(from: &Container, (to, address): &End) -> Result<()> {
+    for address in both_families(*address) {
+        from.wait_ping(address)?;
+        bulk_tcp(from.netns(), to.netns(), address, 1 << 20)?;
+    }
+    Ok(())
+}
+
+/// Checks that a name leads to the addresses of both families, and each address back to the name.
+fn check_name(host: &Host, name: &str, address: Ipv4Addr) -> Result<()> {
+    let [ipv4, ipv6] = both_families(address).map(|address| address.to_string());
+    wait_for("the name and its addresses", LIMIT, || {
+        let dig = [
+            "dig",
+            "@127.0.0.1",
+            "+short",
+            name,
+            "A",
+            name,
+            "AAAA",
+            "-x",
+            &ipv4,
+            "-x",
+            &ipv6,
+        ];
+        let answers = host.exec(&dig)?.ok()?;
+        ensure!(answers.lines().eq([&ipv4, &ipv6, name, name]), "{answers}");
+        Ok(Some(()))
+    })
+}
+
+/// Checks that multicast of `sender` reaches `member`, which is in the same subnet, and that neither multicast nor
+/// unicast reaches `stranger`, which is on the host of `member` in another subnet.
+fn check_isolation(sender: &Container, member: &Container, (stranger, address): &End) -> Result<()> {
+    const PORT: u16 = 5997;
+    for address in both_families(*address) {
+        // Every interface is a member of these groups.
+        let (any, all_nodes) = match address {
+            IpAddr::V4(_) => ("0.0.0.0", "224.0.0.1"),
+            IpAddr::V6(_) => ("::", "ff02::1"),
+        };
+        let open = |container: &Container| {
+            netns::inside(container.netns(), || {
+                let socket = UdpSocket::bind((any, PORT + u16::from(address.is_ipv6())))?;
+                socket.set_read_timeout(Some(Duration::from_millis(100)))?;
+                Ok(socket)
+            })
+        };
+        let (sender, member, stranger) = (open(sender)?, open(member)?, open(stranger)?);
+        let port = sender.local_addr()?.port();
+        ensure!(
+            sender.send_to(b"unicast", (address, port)).is_err(),
+            "there is a route to {address}"
+        );
+        wait_for(&format!("multicast to {all_nodes}"), LIMIT, || {
+            sender.send_to(b"multicast", (all_nodes, port))?;
+            Ok(member.recv(&mut [0; 16]).ok())
+        })?;
+        ensure!(
+            stranger.recv(&mut [0; 16]).is_err(),
+            "multicast to {all_nodes} reaches another subnet"
+        );
+    }
+    Ok(())
+}
