@@ -46,10 +46,10 @@ enum Action {
             long = "filename",
             alias = "file",
             value_name = "FILE",
-            required = true
+            num_args = 1.., required = true
         )]
         files: Vec<String>,
-        /// Only report what the documents would deny: see 'weave policy watch'
+        /// Only report what the documents would deny ('weave policy watch'); this also replaces enforced ones of the same name
         #[arg(long)]
         audit: bool,
     },
@@ -65,7 +65,7 @@ enum Action {
         #[arg(short, long)]
         namespace: Option<String>,
         /// Withdraw the documents that are in this file; may be repeated
-        #[arg(short, long = "filename", alias = "file", value_name = "FILE")]
+        #[arg(short, long = "filename", alias = "file", value_name = "FILE", num_args = 1..)]
         files: Vec<String>,
     },
     /// List all documents
@@ -93,6 +93,7 @@ enum Action {
 fn destination(text: &str) -> Result<(String, Port), String> {
     let (to, port) = text
         .rsplit_once(':')
+        .filter(|(to, _)| !matches!(*to, "netns" | "pid"))
         .ok_or("the port is missing: write it like db:5432 or dns:53/udp")?;
     Ok((to.to_owned(), port.parse()?))
 }
@@ -180,6 +181,10 @@ fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
                 1,
                 format!("{name} is larger than {} MiB: divide it", MAX_FILE >> 20),
             )),
+            Err(error) if error.kind() == io::ErrorKind::IsADirectory => Err(Failure::new(
+                1,
+                format!("{name} is a folder: name its files, as in -f {name}/*.yaml"),
+            )),
             Err(error) => Err(Failure::new(1, format!("cannot read {name}: {error}"))),
         }
     };
@@ -188,7 +193,7 @@ fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
 
 async fn watch(context: &Context) -> Outcome {
     let mut cursor = call(context, &Request::Watch { cursor: None }).await?.cursor;
-    note("Watching the denials on this host; Ctrl-C ends.");
+    note("Watching the denials on this host (ingress is denied on the receiver's host); Ctrl-C ends.");
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
         let reply = call(context, &Request::Watch { cursor: Some(cursor) }).await?;

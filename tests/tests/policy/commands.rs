@@ -121,6 +121,18 @@ fn denials_are_explained_counted_and_logged() {
                 .contains("no attached container")
         );
 
+        let weakened = with_file(one, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
+        ensure!(
+            weakened.contains("NO LONGER ENFORCED") && weakened.contains("there are none yet"),
+            "{weakened}"
+        );
+        with_file(one, &["apply"], ALLOW_WEB)?.ok()?;
+        let moved = one.weave(&["attach", "--namespace=shop", &client.container.id()])?;
+        ensure!(
+            moved.success() && moved.stderr.contains("no longer has app=client"),
+            "{moved}"
+        );
+
         two.weave(&["policy", "delete", "allow-web"])?.ok()?;
         stranger.connect(&listener)?;
         ensure!(
@@ -160,6 +172,10 @@ fn a_folder_publishes_and_withdraws_its_documents() {
         )?;
         wait_text("default/second", || list(two))?;
         policy::apply(two, &[network_policy("allow-web", "server", json!({}))])?;
+        wait_text(
+            "overridden NetworkPolicy default/allow-web in web.yaml on h1",
+            || list(one),
+        )?;
         one.weave(&["stop"])?.ok()?;
         std::fs::remove_file(&file)?;
         one.launch(&[&option, &two.address().to_string()])?;

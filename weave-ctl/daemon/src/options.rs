@@ -86,6 +86,9 @@ pub struct LaunchOptions {
     pub paths: Paths,
 }
 
+/// Default of [`PolicyOptions::dir`], which need not exist.
+pub const POLICY_DIR: &str = "/etc/weave/policy";
+
 /// Options of network policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyOptions {

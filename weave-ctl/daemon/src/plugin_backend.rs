@@ -25,6 +25,7 @@ impl AddressBackend for Handle {
     async fn admit(&self, port: &str) -> Result<(), String> {
         self.admit_port(port, Description::Unknown)
             .await
+            .map(drop)
             .map_err(|e| e.to_string())
     }
 

@@ -95,6 +95,27 @@ pub fn find_document<'a>(
     }
 }
 
+/// Returns the line of `policy apply` about a document, with a remark if it may protect less than its author thinks.
+#[must_use]
+pub fn applied(before: &World, document: &Document) -> String {
+    let earlier = before
+        .documents
+        .binary_search_by(|known| known.id.cmp(&document.id));
+    let was_enforced = earlier.is_ok_and(|at| !before.documents[at].is_audit);
+    let mode = match (document.is_audit, was_enforced) {
+        (true, true) => " (audit only: NO LONGER ENFORCED)",
+        (true, false) => " (audit only)",
+        (false, _) => "",
+    };
+    let is_used = before
+        .holders
+        .values()
+        .any(|holder| before.is_subject(document, &holder.workload));
+    let unused = document.policy.as_ref().filter(|_| !is_used);
+    let remark = unused.map(|policy| format!("; it selects {}, and there are none yet", policy.subject));
+    format!("{} applied{mode}{}\n", document.id, remark.unwrap_or_default())
+}
+
 /// Returns the table of all documents. `facts` returns a document's source and its denied packets, or `None` to hide it.
 pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -> String {
     let containers: BTreeMap<_, _> = world
@@ -112,14 +133,14 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
             .filter(|workload| world.is_subject(document, workload))
             .count();
         let mode = if document.is_audit { "audit" } else { "enforce" };
-        let [mode, selected, denied] =
-            [mode.to_owned(), selected.to_string(), denied.to_string()].map(|text| {
-                if document.is_policy() {
-                    text
-                } else {
-                    "-".to_owned()
-                }
-            });
+        let denied = format!("{denied}{}", if document.is_audit { " (passed)" } else { "" });
+        let [mode, selected, denied] = [mode.to_owned(), selected.to_string(), denied].map(|text| {
+            if document.is_policy() {
+                text
+            } else {
+                "-".to_owned()
+            }
+        });
         rows.push([
             format!("{:?}", document.id.kind),
             document.id.path(),

@@ -191,6 +191,14 @@ impl Entry {
         }
     }
 
+    fn published(&self) -> Option<Published<'_>> {
+        Some(Published {
+            document: self.document.as_ref()?,
+            origin: self.record.origin,
+            file: self.file(),
+        })
+    }
+
     fn file(&self) -> Option<&str> {
         match &self.record.content {
             Content::Document { file, .. } => file.as_deref(),
@@ -199,7 +207,7 @@ impl Entry {
     }
 }
 
-/// Document in force.
+/// Document with its source.
 pub struct Published<'a> {
     pub document: &'a Arc<Document>,
     /// Host on which it was published.
@@ -451,12 +459,22 @@ impl Records {
             // A deleted file withdraws only its own publication.
             let entries = keys.iter().filter_map(|key| self.entries.get(key));
             let entries = entries.filter(|entry| entry.document.is_some() || entry.file().is_none());
-            let latest = entries.reduce(|a, b| if b.is_newer_than(a) { b } else { a })?;
-            Some(Published {
-                document: latest.document.as_ref()?,
-                origin: latest.record.origin,
-                file: latest.file(),
-            })
+            entries
+                .reduce(|a, b| if b.is_newer_than(a) { b } else { a })?
+                .published()
+        })
+    }
+
+    /// Returns the documents in folders that a later `policy apply` or `policy delete` has put out of force.
+    pub fn overridden_files(&self) -> impl Iterator<Item = Published<'_>> {
+        self.by_document.values().flat_map(|keys| {
+            let entries = || keys.iter().filter_map(|key| self.entries.get(key));
+            let command = entries().find(|entry| entry.file().is_none());
+            let is_overridden = move |file: &&Entry| {
+                command
+                    .is_some_and(|command| command.is_newer_than(file) && command.document != file.document)
+            };
+            entries().filter(is_overridden).filter_map(Entry::published)
         })
     }
 

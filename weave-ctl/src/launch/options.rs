@@ -92,7 +92,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
             dir: args
                 .policy_dir
                 .as_deref()
-                .map_or_else(|| "/etc/weave/policy".into(), absolute),
+                .map_or_else(|| weave_daemon::options::POLICY_DIR.into(), absolute),
             allow_multicast: args.allow_mcast.unwrap_or(true),
             kubernetes: false,
         },

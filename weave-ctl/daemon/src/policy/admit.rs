@@ -12,6 +12,7 @@ use weave_policy::workload::{Labels, Workload, check_name};
 use super::{Description, unix_ms};
 use crate::core::Daemon;
 use crate::event::{Events, When};
+use crate::requests::send;
 
 impl Description {
     /// Describes a container by its labels; without any, it keeps those that it has.
@@ -56,16 +57,26 @@ pub(crate) async fn attach(
     attach_admitted(nl, request, |port| async {
         admit(events, port, description)
             .await
+            .map(drop)
             .map_err(|why| why.to_string())
     })
     .await
 }
 
-/// Waits until source validation and network policy apply to a port, and other hosts know its container.
+/// Waits until source validation and network policy apply to a port, and other hosts know its container. Returns warnings.
 ///
 /// # Errors
 /// Fails if the container must not be attached, because its rules cannot be enforced.
-pub(super) async fn admit(events: &Events, port: Link, description: Description) -> Result<(), BackendError> {
+pub(super) async fn admit(
+    events: &Events,
+    port: Link,
+    description: Description,
+) -> Result<Vec<String>, BackendError> {
+    let new = description.clone();
+    let lost = events.ask(When::AtOnce, move |daemon, answer| {
+        send(answer, Ok(daemon.policy.ports.lost_labels(port.index, &new)))
+    });
+    let lost = if port.up { lost.await? } else { None };
     let admitted = events.ask(When::Started, move |daemon, answer| {
         daemon.add_port(&port.name, port.index, port.alias.as_deref());
         daemon
@@ -75,7 +86,7 @@ pub(super) async fn admit(events: &Events, port: Link, description: Description)
         daemon.describe_port(port.index, description);
         daemon.answer_when_enforced(Some(port.index), answer);
     });
-    admitted.await.map(drop)
+    Ok(admitted.await?.into_iter().chain(lost).collect())
 }
 
 impl Daemon {

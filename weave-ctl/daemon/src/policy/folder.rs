@@ -13,6 +13,7 @@ use weave_policy::yaml;
 use super::unix_ms;
 use crate::core::Daemon;
 use crate::event::{Event, Events, When};
+use crate::options::POLICY_DIR;
 
 /// Interval at which the folder is listed. Notifications would miss links, mounts, and a folder that appears later.
 const POLL: Duration = Duration::from_secs(1);
@@ -32,6 +33,9 @@ struct Contents {
 
 /// Follows the folder until the task is aborted.
 pub(crate) async fn watch(dir: PathBuf, events: Events) {
+    if dir != Path::new(POLICY_DIR) && !dir.exists() {
+        tracing::warn!("the policy folder {} does not exist yet", dir.display());
+    }
     let mut published: Option<Listing> = None;
     loop {
         let (dir, before) = (dir.clone(), published.clone());

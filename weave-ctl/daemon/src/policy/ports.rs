@@ -111,6 +111,22 @@ impl Ports {
         }
     }
 
+    /// Returns a warning if a new description lacks labels that the port has, as that may take it out of policies.
+    pub(super) fn lost_labels(&self, ifindex: u32, description: &Description) -> Option<String> {
+        let Description::Known(new) = description else {
+            return None;
+        };
+        let old = self.get(ifindex)?.endpoint.as_ref()?.workload.labels.iter();
+        let lost = old.filter(|(key, _)| !new.workload.labels.contains_key(*key));
+        let lost: Vec<String> = lost.map(|(key, value)| format!("{key}={value}")).collect();
+        (!lost.is_empty()).then(|| {
+            format!(
+                "the container no longer has {}: --namespace and --label replace all earlier ones",
+                lost.join(", ")
+            )
+        })
+    }
+
     /// Sets the container of a port. `since`: Unix milliseconds.
     pub(super) fn describe(&mut self, ifindex: u32, description: Description, since: u64) {
         let Some(mut port) = self.get(ifindex).cloned() else {

@@ -8,7 +8,7 @@ use weave_api::backend::BackendError::{self, BadRequest};
 use weave_net::bridge::is_port;
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::kubernetes::{Change, Kind, Update};
-use weave_policy::records::Records;
+use weave_policy::records::{Published, Records};
 use weave_policy::request::{File, Reply, Request};
 use weave_policy::workload::Labels;
 use weave_policy::{explain, yaml};
@@ -64,14 +64,13 @@ impl Handle {
             .into_values()
             .map(|document| if audit { document.audited() } else { document });
         let documents: Vec<Document> = documents.collect();
-        let line = |document: &Document| {
-            format!(
-                "{} applied{}\n",
-                document.id,
-                if document.is_audit { " (audit only)" } else { "" }
-            )
-        };
-        let text = documents.iter().map(line).collect();
+        let before = self.with_daemon(|daemon| daemon.world()).await?;
+        let text = block_in_place(|| {
+            documents
+                .iter()
+                .map(|document| explain::applied(&before, document))
+                .collect()
+        });
         self.change(text, |records| records.apply(unix_ms(), documents))
             .await
     }
@@ -112,7 +111,7 @@ impl Handle {
     /// Changes documents, and waits until the change is enforced and saved.
     async fn change(
         &self,
-        text: String,
+        mut text: String,
         change: impl FnOnce(&mut Records) -> Result<(), String> + Send + 'static,
     ) -> Result<Reply, BackendError> {
         let enforced = self.events.ask(When::Started, |daemon, answer| {
@@ -123,6 +122,7 @@ impl Handle {
         });
         let mut warnings = enforced.await?;
         warnings.extend(self.save_policy().await);
+        text += &self.with_daemon(|daemon| daemon.overridden_files()).await?;
         Ok(Reply {
             warnings,
             ..text.into()
@@ -143,19 +143,16 @@ impl Handle {
 
     async fn list(&self) -> Result<Reply, BackendError> {
         let state = self.with_daemon(|daemon| {
-            let sources = daemon.channels.policy.records.documents().map(|published| {
-                let host = daemon
-                    .mesh
-                    .peer(published.origin)
-                    .map_or_else(|| published.origin.to_string(), |peer| peer.nickname.clone());
-                (
-                    published.document.id.clone(),
-                    format!("{} on {host}", published.file.unwrap_or("applied")),
-                )
-            });
-            (daemon.world(), sources.collect::<BTreeMap<_, _>>())
+            let published = daemon.channels.policy.records.documents();
+            let sources =
+                published.map(|published| (published.document.id.clone(), daemon.source(&published)));
+            (
+                daemon.world(),
+                sources.collect::<BTreeMap<_, _>>(),
+                daemon.overridden_files(),
+            )
         });
-        let (world, sources) = state.await?;
+        let (world, sources, overridden) = state.await?;
         let report = self.policy_report().await?.unwrap_or_default();
         let mut denied: BTreeMap<&str, u64> = BTreeMap::new();
         for rule in &report.usage.denied {
@@ -171,7 +168,7 @@ impl Handle {
                 denied.get(document.id.to_string().as_str()).copied().unwrap_or(0),
             ))
         };
-        let text = block_in_place(|| explain::list(&world, facts));
+        let text = block_in_place(|| explain::list(&world, facts)) + &overridden;
         let trouble = report
             .trouble
             .map(|why| format!("this host cannot enforce network policy: {why}"));
@@ -189,22 +186,24 @@ impl Handle {
         labels: Option<Labels>,
     ) -> Result<Reply, BackendError> {
         let has_labels = labels.as_ref().is_some_and(|labels| !labels.is_empty());
-        self.admit_port(port, Description::of_container(name, labels).map_err(BadRequest)?)
-            .await?;
-        // Labels from the command line cannot be discovered again.
-        let warning = if has_labels {
-            self.save_policy().await
-        } else {
-            None
-        };
+        let description = Description::of_container(name, labels).map_err(BadRequest)?;
+        let mut warnings = self.admit_port(port, description).await?;
+        if has_labels {
+            // Labels from the command line cannot be discovered again.
+            warnings.extend(self.save_policy().await);
+        }
         Ok(Reply {
-            warnings: warning.into_iter().collect(),
+            warnings,
             ..Reply::default()
         })
     }
 
     /// Calls [`admit`] for the port with a name.
-    pub(crate) async fn admit_port(&self, port: &str, description: Description) -> Result<(), BackendError> {
+    pub(crate) async fn admit_port(
+        &self,
+        port: &str,
+        description: Description,
+    ) -> Result<Vec<String>, BackendError> {
         if !is_port(port) {
             return Err(BadRequest(format!("{port:?} is not the port of a container")));
         }
@@ -248,6 +247,31 @@ impl Handle {
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+    }
+}
+
+impl Daemon {
+    /// Returns `FILE on HOST` or `applied on HOST`.
+    fn source(&self, published: &Published<'_>) -> String {
+        let host = self.mesh.peer(published.origin);
+        let host = host.map_or_else(|| published.origin.to_string(), |peer| peer.nickname.clone());
+        format!("{} on {host}", published.file.unwrap_or("applied"))
+    }
+
+    /// Returns a line for each document in a folder that is not in force.
+    fn overridden_files(&self) -> String {
+        let line = |file: Published<'_>| {
+            let (id, source) = (&file.document.id, self.source(&file));
+            format!(
+                "Note: a command has overridden {id} in {source}; change or apply that file to put it back in force.\n"
+            )
+        };
+        self.channels
+            .policy
+            .records
+            .overridden_files()
+            .map(line)
+            .collect()
     }
 }
 
