@@ -1,10 +1,11 @@
 //! Policy while things change: documents, containers, the daemon, and the kernel's state.
 
 use std::io::{ErrorKind, Read};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use socket2::{Domain, Socket, Type};
 use weave_tests::lab::{Host, Options, Plan};
 use weave_tests::policy::{self, App, apply, network_policy, only_between};
 use weave_tests::process::{LIMIT, wait_for};
@@ -39,18 +40,29 @@ fn port(host: &Host) -> Result<String> {
 fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
     Plan::mesh(2).test("pol-reset", |lab| {
         let ([client, stranger, server], host) = (App::trio(lab)?, lab.host(1)?);
-        let listener = server.listen(80)?;
+        let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, stranger.listen(40000)?);
         let (allowed, forbidden) = (client.connect(&listener)?, stranger.connect(&listener)?);
         // These listeners close once they have their connection.
         let (outgoing, other_port) = (
             server.connect(&stranger.listen(90)?)?,
             client.connect(&server.listen(81)?)?,
         );
+        // The ports of these two suggest the wrong direction.
+        let high_port = client.connect(&high)?;
+        drop(high);
+        let low_port = server.inside(|| {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            socket.bind(&SocketAddr::new(server.ip, 900).into())?;
+            socket.connect_timeout(&far.local_addr()?.into(), LIMIT)?;
+            Ok([socket.into(), far.accept()?.0])
+        })?;
         let [_, mut ingress] = only_between("client", "server", 80);
         ingress["spec"]["policyTypes"] = json!(["Ingress"]);
         apply(host, &[ingress])?;
         is_reset(forbidden)?;
         is_reset(other_port)?;
+        is_reset(high_port)?;
+        policy::exchange(&low_port)?;
         policy::exchange(&outgoing)?;
 
         apply(host, &only_between("client", "server", 80))?;

@@ -333,3 +333,19 @@ fn flows_without_a_socket_get_replies_while_the_rules_and_the_other_end_stay() {
         Ok(())
     });
 }
+
+#[test]
+fn a_link_local_source_does_not_escape_a_denial_by_labels() {
+    with_kernel("pol-local", |kernel| {
+        let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [{"action": "Deny", "from": [{"namespaces": {}}]}]});
+        let denial = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "a"}, "spec": spec});
+        kernel.enforce(&State {
+            documents: [(String::new(), denial)].into(),
+            ..pair()
+        })?;
+        let passes = ["[fd00::1]:1", "[fe80::1]:1", "[fd00::9]:1"]
+            .map(|from| kernel.passes(SERVER, Ingress, packet(UDP, from, "[fd00::2]:80")));
+        ensure!(passes == [false, false, true]);
+        Ok(())
+    });
+}

@@ -87,6 +87,11 @@ fn replies(lab: &Lab) -> Result<()> {
     );
     is_dropped(lab, &echo, || far.send_to(b"x", to))?;
 
+    // The firewall of an exposed host reassembles fragments, which must not make them the host's own.
+    let bind = |app: &App| app.inside(|| Ok(UdpSocket::bind("[::]:6000")?));
+    let (all_nodes, caller) = (bind(&server)?, bind(&stranger)?);
+    is_dropped(lab, &all_nodes, || caller.send_to(&[0; 3000], "[ff02::1]:6000"))?;
+
     // Nobody gets a container's rights by sending from its address.
     stranger
         .container
@@ -122,4 +127,23 @@ fn replies_pass_without_the_fast_path() {
 fn tcp_does_not_need_the_table_of_flows() {
     let plan = Plan::mesh(2).options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
     plan.test("pol-many", |lab| policy::many_connections(lab, 3000));
+}
+
+#[test]
+fn replies_to_a_connected_udp_socket_are_not_taken_for_requests() {
+    Plan::mesh(1).test("pol-udp", |lab| {
+        let ([client, _, server], host) = (App::trio(lab)?, lab.host(1)?);
+        let (socket, echo) = (client.udp(4000)?, server.udp(80)?);
+        socket.connect((server.ip, 80))?;
+        let [mut egress, _] = only_between("client", "server", 80);
+        for types in [json!(["Egress"]), json!(["Egress", "Ingress"])] {
+            egress["spec"]["policyTypes"] = types;
+            apply(host, std::slice::from_ref(&egress))?;
+            socket.send(b"x")?;
+            echo.send_to(b"x", policy::sender(&echo)?)?;
+            policy::sender(&socket)?;
+            ensure!(policy::report(host)?.usage.flows == 0);
+        }
+        Ok(())
+    });
 }

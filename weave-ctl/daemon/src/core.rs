@@ -241,6 +241,7 @@ impl Daemon {
         self.restore_names(names);
         self.reconcile().await;
         self.close_stale_connections().await;
+        self.adopt_policy().await;
         self.remember_peers();
         self.find_attached();
         self.find_vanished(true);

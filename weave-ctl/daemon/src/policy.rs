@@ -138,6 +138,13 @@ impl PolicyState {
 }
 
 impl Daemon {
+    /// Takes the stored state as the one in force, so that a restart alone resets no connection.
+    pub(super) async fn adopt_policy(&mut self) {
+        if self.policy.done.outcome.is_enabled {
+            self.policy.kernel.clone().adopt(self.world()).await;
+        }
+    }
+
     /// Passes all changes of this turn on: to other hosts, the disk and the kernel.
     pub(super) fn update_policy(&mut self) {
         let now = self.now();

@@ -12,7 +12,12 @@ use super::{NetError, Netlink, Netns, namespaces};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
+/// Attribute with a `struct tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
+const TCP_ESTABLISHED: u8 = 1;
+const TCP_SYN_SENT: u8 = 2;
 const TCP_TIME_WAIT: u8 = 6;
+const TCP_CLOSE_WAIT: u8 = 8;
 /// Size of `struct nlmsghdr`, in bytes.
 const HEADER: usize = 16;
 
@@ -26,8 +31,8 @@ pub struct Connection {
     pub protocol: u8,
     pub local: SocketAddr,
     pub remote: SocketAddr,
-    /// Whether the other end began the connection. The kernel does not record this. It is assumed if the local port has a
-    /// listener, or if only the remote port is one that clients get.
+    /// Whether the other end began the connection. Where the counters of TCP do not tell, this is assumed if the local port
+    /// has a listener, or if only the remote port is one that clients get.
     pub is_accepted: bool,
 }
 
@@ -61,13 +66,17 @@ pub fn abort(is_unwanted: impl Fn(&Connection) -> bool) -> io::Result<usize> {
                 [family, protocol],
                 &[0; _],
             )?;
-            sockets.extend(ids.into_iter().map(|id| (ends(family, &id), family, id)));
+            sockets.extend(
+                ids.into_iter()
+                    .map(|(id, is_accepted)| (ends(family, &id), family, id, is_accepted)),
+            );
         }
         let listeners = sockets.extract_if(.., |([_, remote], ..)| remote.port() == 0);
         let listeners: BTreeSet<u16> = listeners.map(|([local, _], ..)| local.port()).collect();
-        for ([local, remote], family, id) in sockets {
-            let is_accepted =
+        for ([local, remote], family, id, is_accepted) in sockets {
+            let looks_accepted =
                 listeners.contains(&local.port()) || !is_client(local) && remote.port() >= FIRST_CLIENT_PORT;
+            let is_accepted = is_accepted.unwrap_or(looks_accepted);
             if is_unwanted(&Connection {
                 protocol,
                 local,
@@ -93,15 +102,44 @@ fn ends(family: u8, id: &SocketId) -> [SocketAddr; 2] {
     })
 }
 
-/// Sends a `struct inet_diag_req_v2`, and returns the sockets in the response.
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+/// Reads from a `struct inet_diag_msg` whether the other end began a TCP connection. The kernel has no flag for this, but
+/// only the end that connected counts its SYN among the acknowledged bytes. `None` if the numbers do not add up.
+fn is_accepted(message: &[u8]) -> Option<bool> {
+    let mut attributes = message.get(72..)?;
+    while field(attributes, 2).map(u16::from_ne_bytes)? != INET_DIAG_INFO {
+        let len = usize::from(u16::from_ne_bytes(field(attributes, 0)?));
+        attributes = attributes.get(len.max(4).next_multiple_of(4)..)?;
+    }
+    let info = attributes.get(4..)?;
+    let word = |bytes, at| field(bytes, at).map(u32::from_ne_bytes).map(i128::from);
+    let long = |at| field(info, at).map(u64::from_ne_bytes).map(i128::from);
+    let (queued, unacked_packets, not_sent) = (word(message, 60)?, word(info, 24)?, word(info, 144)?);
+    let (acked, sent, resent) = (long(120)?, long(200)?, long(208)?);
+    let in_flight = if unacked_packets == 0 {
+        0
+    } else {
+        queued - not_sent
+    };
+    match (*info.first()?, acked + in_flight - (sent - resent)) {
+        (TCP_SYN_SENT, _) | (TCP_ESTABLISHED | TCP_CLOSE_WAIT, 1) => Some(false),
+        (TCP_ESTABLISHED | TCP_CLOSE_WAIT, 0) => Some(true),
+        _ => None,
+    }
+}
+
+/// Sends a `struct inet_diag_req_v2`, and returns the sockets in the response, each with [`is_accepted`].
 fn ask(
     socket: &netlink_sys::Socket,
     (kind, flags): (u16, u16),
     [family, protocol]: [u8; 2],
     id: &SocketId,
-) -> io::Result<Vec<SocketId>> {
+) -> io::Result<Vec<(SocketId, Option<bool>)>> {
     let body = [
-        &[family, protocol, 0, 0][..],
+        &[family, protocol, 1 << (INET_DIAG_INFO - 1), 0][..],
         &(!(1u32 << TCP_TIME_WAIT)).to_ne_bytes(),
         id,
     ]
@@ -127,9 +165,10 @@ fn ask(
                     errno => Err(io::Error::from_raw_os_error(errno)),
                 };
             }
-            // A `struct inet_diag_msg` has the socket's ID behind four bytes.
-            ids.extend(body.get(4..).and_then(<[u8]>::first_chunk::<48>));
             let len = u32::from_ne_bytes([*a, *b, *c, *d]) as usize;
+            let message = rest.get(HEADER..len).unwrap_or_default();
+            // A `struct inet_diag_msg` has the socket's ID behind four bytes.
+            ids.extend(field(message, 4).map(|id| (id, is_accepted(message))));
             rest = rest
                 .get(len.max(HEADER).next_multiple_of(4)..)
                 .unwrap_or_default();

@@ -23,6 +23,12 @@ impl Block {
     /// All IPv6 addresses.
     pub(crate) const IPV6: Self = Self { start: 0, len: 0 };
 
+    /// Link-local IPv6 addresses.
+    pub(crate) const LINK_LOCAL: Self = Self {
+        start: 0xfe80 << 112,
+        len: 10,
+    };
+
     /// Parses `ADDRESS/LENGTH`. Bits behind the prefix are ignored, as Kubernetes does.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (ip, len) = text.split_once('/')?;

@@ -111,6 +111,11 @@ impl Compiler {
             tables.add_rule_set(*number, set, &mut identities)?;
         }
         tables.addresses = identities.addresses;
+        // Any container may use its link-local address, and would escape a rule that denies it by its labels.
+        tables.addresses.entry(Block::LINK_LOCAL).or_insert(Party {
+            identity: Party::UNREADABLE,
+            owner: 0,
+        });
         if tables.addresses.len() > MAX_ADDRESSES as usize {
             return Err(TooLarge);
         }

@@ -122,7 +122,7 @@ impl World {
             earlier
                 .holders
                 .get(address)
-                .is_some_and(|old| old.instance == holder.instance && old.workload != holder.workload)
+                .is_some_and(|old| old.workload != holder.workload)
         };
         self.documents.len() != earlier.documents.len()
             || !self.documents.iter().zip(&earlier.documents).all(is_same)

@@ -130,7 +130,10 @@ pub fn expect_replies(ctx: &TcContext, job: &mut Job) {
     let has_socket = match socket::find(ctx, packet, job.port.netns_id, &mut job.tuple) {
         Socket::Missing => false,
         Socket::Listening => packet.kind == Kind::Request && packet.direction == Direction::Ingress,
-        Socket::Connecting | Socket::Connected => packet.is(TCP) || packet.direction == Direction::Egress,
+        // A packet to a connected UDP socket is a reply, unless the container could not have asked for it.
+        Socket::Connecting | Socket::Connected => {
+            packet.is(TCP) || packet.direction == Direction::Egress || rules::allow_reverse(job)
+        }
     };
     if has_socket {
         return;

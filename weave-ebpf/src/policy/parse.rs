@@ -15,6 +15,8 @@ const MAX_HEADERS: usize = 4;
 const QUOTED_LEN: u32 = 8;
 /// Length of a TCP header up to its flags and window, in bytes.
 const TCP_FLAGS_LEN: u32 = 16;
+/// Length of an ARP frame with the padding of Ethernet, in bytes.
+const MAX_ARP: u32 = 64;
 const IGMP: u8 = IpProto::Igmp as u8;
 
 /// Role of a packet in its connection.
@@ -129,7 +131,7 @@ pub fn frame(ctx: &TcContext, packet: &mut Packet) {
             packet.at = ETH_LEN as u32;
             ip(ctx, packet);
         }
-        ETH_P_ARP => packet.kind = Kind::Exempt,
+        ETH_P_ARP if ctx.len() <= MAX_ARP => packet.kind = Kind::Exempt,
         _ => packet.kind = Kind::Unreadable,
     }
 }

@@ -11,7 +11,10 @@ use super::parse::{Kind, Packet, is_multicast};
 #[inline(never)]
 pub fn judge_as_request(job: &mut Job) {
     if job.packet.kind == Kind::Unreadable {
-        job.party.identity = Party::UNREADABLE;
+        job.party = Party {
+            identity: Party::UNREADABLE,
+            owner: 0,
+        };
     } else {
         let key = AddressKey {
             bank: job.bank(),
@@ -22,7 +25,10 @@ pub fn judge_as_request(job: &mut Job) {
             return;
         }
     }
-    job.verdict = if job.is_trusted {
+    // IPv6 fragments forget where they arrived when the host's firewall reassembles and divides them again.
+    let is_whole =
+        !job.packet.has_more_fragments && !matches!(job.packet.kind, Kind::Fragment | Kind::Unreadable);
+    job.verdict = if job.is_trusted && (is_whole || job.party.owner == Party::HOST) {
         Verdict::HOST
     } else {
         verdict(job, job.packet.direction)

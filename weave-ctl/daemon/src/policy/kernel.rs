@@ -2,25 +2,23 @@
 //! forbid, and repairs what other programs change.
 
 mod denials;
+mod resets;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
-use weave_common::policy::{PortRules, Settings, TCP, Verdict};
+use weave_common::policy::{PortRules, Settings, Verdict};
 use weave_net::Netlink;
-use weave_net::connections;
-use weave_overlay::policy::{Enforcer, FilteredPort, HOOKS, permit_reset, pins};
-use weave_policy::Direction;
+use weave_overlay::policy::{Enforcer, FilteredPort, HOOKS, pins};
 use weave_policy::compile::{Compiler, Tables};
 use weave_policy::explain::{self, Probe};
 use weave_policy::request::Reply;
-use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
-use weave_policy::world::{LocalPort, World};
+use weave_policy::world::World;
 
 use crate::event::{Event, Events, When};
 use crate::options::LaunchOptions;
@@ -82,6 +80,11 @@ impl Kernel {
         })))
     }
 
+    /// Sets the world that an earlier daemon has left in the kernel.
+    pub(super) async fn adopt(self, world: World) {
+        self.0.lock().await.world = Arc::new(world);
+    }
+
     /// Makes the kernel enforce a world on these ports.
     pub(super) async fn enforce(
         &self,
@@ -94,7 +97,13 @@ impl Kernel {
             Ok(failed_ports) => {
                 let earlier = std::mem::replace(&mut state.world, Arc::clone(&world));
                 if world.may_forbid_more_than(&earlier) {
-                    end_forbidden_connections(nl, &state.bpf_dir, &world, state.restricted().collect()).await;
+                    resets::end_forbidden(
+                        nl,
+                        &state.bpf_dir,
+                        [earlier, Arc::clone(&world)],
+                        state.restricted().collect(),
+                    )
+                    .await;
                 }
                 Outcome {
                     is_enabled: world.policies().next().is_some(),
@@ -197,62 +206,5 @@ impl State {
         ports
             .filter(|(_, port)| port.rule_sets != [PortRules::OPEN; 2])
             .map(|(ifindex, _)| *ifindex)
-    }
-}
-
-/// Ends the connections at these ports that the rules would not let begin now.
-async fn end_forbidden_connections(nl: &Netlink, bpf_dir: &Path, world: &Arc<World>, ports: Vec<u32>) {
-    if ports.is_empty() {
-        return;
-    }
-    let namespaces = connections::namespaces_by_id(nl).await.unwrap_or_default();
-    for (&ifindex, port) in ports
-        .iter()
-        .filter_map(|ifindex| world.ports.get_key_value(ifindex))
-    {
-        let LocalPort {
-            workload: Some(workload),
-            netns_id: Some(netns_id),
-            addresses,
-        } = port.clone()
-        else {
-            continue;
-        };
-        let Some(ns) = namespaces.get(&netns_id) else {
-            continue;
-        };
-        let (world, name, bpf_dir) = (Arc::clone(world), workload.to_string(), bpf_dir.to_owned());
-        let ended = ns.run(move || {
-            let [ingress, egress] =
-                Direction::BOTH.map(|direction| RuleSet::new(&world, &workload, direction));
-            connections::abort(|connection| {
-                let (protocol, local, remote) = (connection.protocol, connection.local, connection.remote);
-                let (rules, number) = match connection.is_accepted {
-                    true => (&ingress, local.port()),
-                    false => (&egress, remote.port()),
-                };
-                let is_forbidden = addresses.contains(&local.ip())
-                    && !addresses.contains(&remote.ip())
-                    && !remote.ip().is_multicast()
-                    && matches!(
-                        rules.decide(remote.ip(), Port { protocol, number }),
-                        Decision::Denied(_)
-                    );
-                if is_forbidden && protocol == TCP {
-                    // If this fails, the other end notices by a timeout.
-                    let _ = permit_reset(&bpf_dir, ifindex, local, remote);
-                }
-                is_forbidden
-            })
-        });
-        match ended.await.map_err(std::io::Error::other).flatten() {
-            Ok(0) => {}
-            Ok(count) => {
-                tracing::info!("Reset {count} connections of {name} that network policy forbids now")
-            }
-            Err(error) => tracing::warn!(
-                "cannot reset the connections of {name} that network policy forbids now (the kernel needs CONFIG_INET_DIAG_DESTROY); restart the container to end them: {error}"
-            ),
-        }
     }
 }

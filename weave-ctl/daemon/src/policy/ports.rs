@@ -39,7 +39,8 @@ pub(super) struct Port {
 }
 
 impl Port {
-    fn listed_addresses(&self) -> Option<&Vec<IpAddr>> {
+    /// Returns the addresses that the container may send from; `None` for all.
+    pub(super) fn listed_addresses(&self) -> Option<&Vec<IpAddr>> {
         self.identity.as_ref()?.addrs.as_ref()
     }
 

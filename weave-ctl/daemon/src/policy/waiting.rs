@@ -114,6 +114,14 @@ impl Daemon {
                 }
                 _ => {}
             }
+            let is_unchecked = self
+                .policy
+                .ports
+                .get(ifindex)
+                .is_some_and(|port| port.listed_addresses().is_none());
+            if is_unchecked && done.outcome.is_enabled {
+                warnings.push("the container's source addresses are not checked, so it can pose as others: give it fewer addresses".to_owned());
+            }
         } else if let Some(why) = done.outcome.trouble() {
             warnings.push(format!("this host cannot enforce network policy: {why}"));
         }
