@@ -130,6 +130,7 @@ fn replace(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let new = folder.join(format!(".{name}.new"));
     let written = fs::write(&new, content)
         .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(mode)))
+        .and_then(|()| fs::File::open(&new)?.sync_all())
         .and_then(|()| fs::rename(&new, file));
     written.map_err(|error| failed("write", file, &error))?;
     out(&format!("{}\n", file.display()));

@@ -77,7 +77,7 @@ impl Call {
             variables.extend(given);
             command
         } else {
-            let Some(command) = args.get(1) else {
+            let Some(command) = args.get(1).filter(|arg| !lossless(arg).starts_with(b"-")) else {
                 return Ok(None);
             };
             variables.push(("NETAVARK_COMMAND", command.clone()));
@@ -102,22 +102,35 @@ impl Call {
         }))
     }
 
+    fn is_detach(&self) -> bool {
+        matches!(self.command.as_str(), "DEL" | "teardown")
+    }
+
+    /// Asks the daemon. A daemon that is starting or stopping counts as absent: podman never repeats a failed DEL.
+    fn ask(&self) -> io::Result<Response> {
+        let response = daemon::ask(&self.body)?;
+        let is_postponed = self.is_detach() && response.body.contains(&format!("\"code\": {TRY_AGAIN}"));
+        if response.status == 503 || is_postponed {
+            return Err(io::Error::other(response.body));
+        }
+        Ok(response)
+    }
+
     fn run(&self) -> (String, ExitCode) {
-        let error = match daemon::ask(&self.body) {
+        let error = match self.ask() {
             Ok(response) => return self.finish(response),
             Err(error) => error,
         };
         let away = format!("weave is not running on this host, or does not answer: {error}");
-        if matches!(self.command.as_str(), "DEL" | "teardown") && error.kind() != io::ErrorKind::WouldBlock {
+        if self.is_detach() {
             return match pending::save(&self.body) {
-                Ok(file) => match daemon::ask(&self.body) {
-                    // The daemon has started meanwhile, and may have missed the file.
-                    Ok(response) => {
-                        pending::remove(&file);
-                        self.finish(response)
+                Ok(()) => {
+                    // A daemon that has started meanwhile may have missed the file. Any call makes it look again.
+                    if error.kind() != io::ErrorKind::WouldBlock {
+                        let _ = self.ask();
                     }
-                    Err(_) => (String::new(), ExitCode::SUCCESS),
-                },
+                    (String::new(), ExitCode::SUCCESS)
+                }
                 Err(unsaved) => self.fail(TRY_AGAIN, &format!("{away}; cannot save the request: {unsaved}")),
             };
         }

@@ -1,15 +1,14 @@
 //! Requests to detach containers while the daemon does not run. The daemon executes them when it starts.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
 
 use super::daemon::directory;
 
-/// Saves a request and returns its file. The same request has the same file, so that repetitions take no space.
-pub(crate) fn save(body: &[u8]) -> io::Result<PathBuf> {
+/// Saves a request durably. The same request has the same file, so that repetitions take no space.
+pub(crate) fn save(body: &[u8]) -> io::Result<()> {
     let folder = directory("WEAVE_DATA_DIR", "/var/lib/weave").join("cni");
     DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     let mut hasher = DefaultHasher::new();
@@ -17,11 +16,8 @@ pub(crate) fn save(body: &[u8]) -> io::Result<PathBuf> {
     let file = folder.join(format!("{:016x}.detach", hasher.finish()));
     let new = file.with_extension(format!("{}.new", std::process::id()));
     fs::write(&new, body)?;
+    // Containers often end because the host shuts down.
+    File::open(&new)?.sync_all()?;
     fs::rename(&new, &file)?;
-    Ok(file)
-}
-
-/// Removes a file, which the daemon may have removed already.
-pub(crate) fn remove(file: &Path) {
-    let _ = fs::remove_file(file);
+    File::open(&folder)?.sync_all()
 }

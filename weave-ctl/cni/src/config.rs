@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
 /// Configuration of one plugin, with the fields that runtimes add to it.
@@ -25,11 +25,27 @@ pub struct Config {
     pub dns: Option<Map<String, Value>>,
     pub(crate) runtime_config: Option<RuntimeConfig>,
     pub(crate) args: Option<Args>,
-    /// Result of ADD, for CHECK and DEL.
+    /// Result of ADD, for CHECK and DEL. For ADD, the result of the plugins before this one.
     pub prev_result: Option<Value>,
-    /// Attachments that exist, for GC.
-    #[serde(rename = "cni.dev/valid-attachments", alias = "cni.dev/attachments")]
-    pub valid_attachments: Option<Vec<ValidAttachment>>,
+    /// Attachments that exist, for GC; `None` if the runtime has sent no list.
+    #[serde(rename = "cni.dev/valid-attachments", default, deserialize_with = "list")]
+    pub(crate) valid_attachments: Option<Vec<ValidAttachment>>,
+    /// The same list under the name that the specification had at first. libcni 1.2.3 and later send both.
+    #[serde(rename = "cni.dev/attachments", default, deserialize_with = "list")]
+    pub(crate) attachments: Option<Vec<ValidAttachment>>,
+}
+
+impl Config {
+    /// Returns the attachments that GC must keep; `None` if the runtime has sent no list.
+    #[must_use]
+    pub fn valid_attachments(&self) -> Option<&[ValidAttachment]> {
+        self.valid_attachments.as_deref().or(self.attachments.as_deref())
+    }
+}
+
+/// Reads a list. Go writes an empty one as `null`.
+fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
+    Ok(Some(Option::deserialize(from)?.unwrap_or_default()))
 }
 
 impl Config {

@@ -79,29 +79,34 @@ fn invalid(error: &serde_json::Error) -> CniError {
 
 /// Checks the configuration of a new network. Podman stores the answer.
 fn create(input: &[u8]) -> Result<String, CniError> {
-    let network: Value = serde_json::from_slice(input).map_err(|e| invalid(&e))?;
+    let mut network: Map<String, Value> = serde_json::from_slice(input).map_err(|e| invalid(&e))?;
     let subnets = network
         .get("subnets")
         .and_then(Value::as_array)
-        .map_or(0, Vec::len);
-    if subnets > 1 {
-        return Err(CniError::new(
-            Code::Config,
-            "a network of weave has one subnet at most",
-        ));
+        .map_or(&[][..], Vec::as_slice);
+    let is_ipv6 = |subnet: &Value| subnet["subnet"].as_str().is_some_and(|text| text.contains(':'));
+    if subnets.len() > 1 || subnets.iter().any(is_ipv6) {
+        let text =
+            "a network of weave has one subnet at most, of IPv4; containers get IPv6 addresses with it";
+        return Err(CniError::new(Code::Config, text));
     }
-    Ok(pretty(&network))
+    // Otherwise podman chooses the addresses, and the same ones on every host.
+    network.insert("ipam_options".to_owned(), json!({"driver": "none"}));
+    // Podman's name server does not serve networks of plugins.
+    network.insert("dns_enabled".to_owned(), false.into());
+    Ok(pretty(&network.into()))
 }
 
 fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     let input: Input = serde_json::from_slice(call.input).map_err(|e| invalid(&e))?;
-    if command == Command::Add && input.port_mappings.is_some_and(|ports| !ports.is_empty()) {
-        let text = "ports of containers in networks of weave cannot be published; connect the container to a \
-                    network of podman as well, or use the container's address";
+    let is_internal = input.network.internal == Some(true);
+    // Netavark passes the ports to all networks of a container. Internal ones ignore them.
+    if command == Command::Add && !is_internal && input.port_mappings.is_some_and(|ports| !ports.is_empty()) {
+        let text = "ports of containers in networks of weave cannot be published; create the network with \
+                    --internal, and connect the container to a network of podman as well";
         return Err(CniError::new(Code::Unsupported, text));
     }
     let subnet = input.network.subnets.into_iter().flatten().next();
-    let is_internal = input.network.internal == Some(true);
     let ipam = Ipam {
         subnet: subnet.map(|subnet| subnet.subnet),
         // An internal network has no default route.
@@ -148,10 +153,10 @@ pub fn status_block(outcome: &Outcome) -> String {
     pretty(&json!({"dns_search_domains": [], "dns_server_ips": [], "interfaces": interfaces}))
 }
 
-/// Formats an error.
+/// Formats an error. Netavark ignores the code; the plugin program reads it.
 #[must_use]
 pub fn error(error: &CniError) -> String {
-    pretty(&json!({"error": error.msg}))
+    pretty(&json!({"error": error.msg, "code": error.code as u32}))
 }
 
 #[cfg(test)]

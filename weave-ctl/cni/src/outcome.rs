@@ -39,6 +39,8 @@ pub struct Outcome {
     pub routes: Vec<Route>,
     /// Copied from the configuration.
     pub dns: Map<String, Value>,
+    /// Result of the plugins before this one in the chain, which this result extends; `Null` if there are none.
+    pub previous: Value,
 }
 
 impl Outcome {
@@ -52,7 +54,8 @@ impl Outcome {
         } else {
             self.add_lists(&mut object, version);
         }
-        object.insert("dns".to_owned(), self.dns.clone().into());
+        let dns = self.previous["dns"].as_object().filter(|_| self.dns.is_empty());
+        object.insert("dns".to_owned(), dns.unwrap_or(&self.dns).clone().into());
         pretty(&Value::Object(object))
     }
 
@@ -77,12 +80,13 @@ impl Outcome {
     fn add_lists(&self, object: &mut Map<String, Value>, version: Version) {
         // Weave Net reported no interfaces, and some runtimes expect none from 0.3.0.
         let interface = self.interface.as_ref().filter(|_| version > Version::V0_3_0);
+        let [mut interfaces, mut ips, mut routes] =
+            ["interfaces", "ips", "routes"].map(|key| list(&self.previous, key));
         if let Some(interface) = interface {
-            let interfaces = json!([
-                {"name": interface.host_end},
-                {"name": interface.name, "mac": interface.mac, "sandbox": interface.netns},
+            interfaces.extend([
+                json!({"name": interface.host_end}),
+                json!({"name": interface.name, "mac": interface.mac, "sandbox": interface.netns}),
             ]);
-            object.insert("interfaces".to_owned(), interfaces);
         }
         let ip = |found: &Address| {
             let mut ip = address(found);
@@ -93,15 +97,23 @@ impl Outcome {
             }
             if interface.is_some() {
                 // Position of the container's interface in `interfaces`.
-                ip.insert("interface".to_owned(), 1.into());
+                ip.insert("interface".to_owned(), (interfaces.len() - 1).into());
             }
             Value::Object(ip)
         };
-        object.insert("ips".to_owned(), self.addresses.iter().map(ip).collect());
-        if !self.routes.is_empty() {
-            object.insert("routes".to_owned(), self.routes.iter().map(route).collect());
+        ips.extend(self.addresses.iter().map(ip));
+        routes.extend(self.routes.iter().map(route));
+        for (key, list) in [("interfaces", interfaces), ("ips", ips), ("routes", routes)] {
+            if !list.is_empty() {
+                object.insert(key.to_owned(), list.into());
+            }
         }
     }
+}
+
+/// Returns a list in a result; an empty one if it is missing.
+fn list(result: &Value, key: &str) -> Vec<Value> {
+    result[key].as_array().cloned().unwrap_or_default()
 }
 
 fn address(found: &Address) -> Map<String, Value> {
@@ -132,6 +144,8 @@ pub(crate) fn pretty(value: &Value) -> String {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Expected {
     pub addresses: Vec<IpNetwork>,
+    /// Destinations of routes.
+    pub routes: Vec<IpNetwork>,
     /// Ethernet address.
     pub mac: Option<String>,
 }
@@ -140,14 +154,7 @@ impl Expected {
     /// Reads what concerns the interface `ifname` from a result of version 0.3.0 or later.
     #[must_use]
     pub fn from_result(result: &Value, ifname: &str) -> Self {
-        let list = |key: &str| {
-            result
-                .get(key)
-                .and_then(Value::as_array)
-                .cloned()
-                .unwrap_or_default()
-        };
-        let interfaces = list("interfaces");
+        let interfaces = list(result, "interfaces");
         let is_own = |interface: &Value| {
             let sandbox = interface.get("sandbox").and_then(Value::as_str);
             interface.get("name").and_then(Value::as_str) == Some(ifname)
@@ -158,11 +165,15 @@ impl Expected {
             let interface = ip.get("interface").and_then(Value::as_u64);
             interface.is_some_and(|index| usize::try_from(index).ok() != own)
         };
-        let ips = list("ips").into_iter().filter(|ip| !of_other(ip));
+        let ips = list(result, "ips").into_iter().filter(|ip| !of_other(ip));
         let mac = own.and_then(|own| interfaces.get(own)?.get("mac")?.as_str().map(str::to_owned));
         Self {
             addresses: ips
                 .filter_map(|ip| ip.get("address")?.as_str()?.parse().ok())
+                .collect(),
+            routes: list(result, "routes")
+                .iter()
+                .filter_map(|route| route["dst"].as_str()?.parse().ok())
                 .collect(),
             mac,
         }
@@ -192,7 +203,7 @@ mod tests {
                 dst: "0.0.0.0/0".parse().unwrap(),
                 gw: gateway,
             }],
-            dns: Map::new(),
+            ..Outcome::default()
         }
     }
 

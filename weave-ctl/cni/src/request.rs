@@ -56,7 +56,7 @@ impl Request {
     /// The error for the runtime, with the version in which to format it.
     pub fn parse(call: &Call<'_>) -> Result<Self, (CniError, Version)> {
         let command = command(call).map_err(|error| (error, Version::default()))?;
-        let config: Config = serde_json::from_slice(call.input).map_err(|error| {
+        let config = read_config(command, call.input).map_err(|error| {
             let text = format!("failed to load netconf: {error}");
             (CniError::new(Code::Decode, text), Version::default())
         })?;
@@ -68,7 +68,11 @@ impl Request {
     }
 
     fn new(call: &Call<'_>, command: Command, config: Config, version: Version) -> Result<Self, CniError> {
-        check_options(&config)?;
+        let only_address = call.variable("WEAVE_PROGRAM").ends_with("weave-ipam");
+        // `weave-ipam` receives the options of the plugin that calls it.
+        if !only_address {
+            check_options(&config)?;
+        }
         let network = config.name.clone().unwrap_or_default();
         if network.contains([':', '/']) {
             let text = format!("invalid network name {network:?}: ':' and '/' are not allowed");
@@ -83,12 +87,16 @@ impl Request {
             let text = "CNI_CONTAINERID and CNI_IFNAME must not contain ':' or '/'";
             return Err(CniError::new(Code::Environment, text));
         }
-        let args = call.variable("CNI_ARGS");
+        let args = if command == Command::Del {
+            ""
+        } else {
+            call.variable("CNI_ARGS")
+        };
         Ok(Self {
             command,
             attachment,
             netns: call.variable("CNI_NETNS").to_owned(),
-            only_address: call.variable("WEAVE_PROGRAM").ends_with("weave-ipam"),
+            only_address,
             addresses: chosen_addresses(&config, args)?,
             mac: chosen_mac(&config, args),
             pod: ["K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_UID"]
@@ -97,6 +105,17 @@ impl Request {
             config,
         })
     }
+}
+
+/// Parses the configuration. DEL reads only the name and the version: runtimes send it after a refused ADD, with the same
+/// invalid options, and cannot remove the pod until it succeeds.
+fn read_config(command: Command, input: &[u8]) -> serde_json::Result<Config> {
+    if command != Command::Del {
+        return serde_json::from_slice(input);
+    }
+    let mut fields: serde_json::Map<_, _> = serde_json::from_slice(input)?;
+    fields.retain(|key, _| key == "name" || key == "cniVersion");
+    serde_json::from_value(fields.into())
 }
 
 /// Returns the command of a call, after a check that all its variables are set.

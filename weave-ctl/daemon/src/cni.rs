@@ -1,17 +1,21 @@
 //! Attaches containers for runtimes that call weave's plugin: CNI and netavark (control.md 5).
 
+mod check;
+mod saved;
+mod turns;
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::sync::{Mutex, OnceCell, oneshot};
+use tokio::sync::{Mutex, oneshot};
 use weave_api::backend::{Backend as _, BackendError};
 use weave_cni::attachment::Attachment;
 use weave_cni::call::Call;
 use weave_cni::config::{Ipam, Route};
 use weave_cni::error::{CniError, Code};
 use weave_cni::netavark::{self, NetavarkCall};
-use weave_cni::outcome::{Address, Expected, Interface, Outcome};
+use weave_cni::outcome::{Address, Interface, Outcome};
 use weave_cni::request::{ChosenAddress, Command, Request};
 use weave_cni::routes;
 use weave_cni::version::Version;
@@ -30,8 +34,6 @@ const ALLOCATION_TIME: Duration = Duration::from_secs(20);
 const IPV6_PREFIX: u8 = 64;
 /// Time limit for the check whether addresses can be allocated.
 const STATUS_TIME: Duration = Duration::from_secs(1);
-/// Extension of the requests that the plugin saved while the daemon was not running.
-const PENDING_EXTENSION: &str = "detach";
 
 /// State of the plugin, shared by all requests.
 pub(crate) struct Cni {
@@ -42,8 +44,9 @@ pub(crate) struct Cni {
     is_kubernetes: bool,
     /// Folder with saved requests.
     pending: PathBuf,
-    /// Set once the saved requests are executed.
-    caught_up: OnceCell<()>,
+    /// Held while saved requests are executed.
+    catching_up: Mutex<()>,
+    turns: turns::Turns,
     /// Held while the bridge gets its first address.
     exposing: Mutex<()>,
 }
@@ -56,7 +59,8 @@ impl Cni {
             bridge: options.bridge.clone(),
             is_kubernetes: options.policy.kubernetes,
             pending: options.paths.saved_requests(),
-            caught_up: OnceCell::new(),
+            catching_up: Mutex::default(),
+            turns: turns::Turns::default(),
             exposing: Mutex::default(),
         }
     }
@@ -69,44 +73,6 @@ impl Handle {
         // The runtime may be in a container, where paths lead elsewhere.
         let root = process.map_or_else(|| "/".into(), |pid| PathBuf::from(format!("/proc/{pid}/root")));
         self.execute(body, &root).await
-    }
-
-    /// Executes the requests to detach containers that the plugin saved while the daemon was not running. All other
-    /// requests wait for them, as the same container may be attached again.
-    pub(super) async fn detach_pending(&self) {
-        let all = || async {
-            if self.started().await.is_err() {
-                return;
-            }
-            for entry in std::fs::read_dir(&self.cni.pending)
-                .into_iter()
-                .flatten()
-                .flatten()
-            {
-                let file = entry.path();
-                if file
-                    .extension()
-                    .is_some_and(|extension| extension == PENDING_EXTENSION)
-                {
-                    self.execute_saved(&file).await;
-                }
-            }
-        };
-        self.cni.caught_up.get_or_init(all).await;
-    }
-
-    async fn execute_saved(&self, file: &Path) {
-        let Ok(body) = std::fs::read(file) else { return };
-        match self.execute(&body, Path::new("/")).await {
-            Ok(_) => {
-                let _ = std::fs::remove_file(file);
-            }
-            Err(error) => tracing::warn!(
-                "cannot release a container that ended while weave was not running ({}): {}",
-                file.display(),
-                error.split_whitespace().collect::<Vec<_>>().join(" ")
-            ),
-        }
     }
 
     /// `root`: root directory of the plugin's process.
@@ -148,7 +114,7 @@ impl Handle {
         match request.command {
             Command::Add => return self.add(request, root).await.map(Some),
             Command::Del => self.del(request, root).await,
-            Command::Check => self.check(request).await,
+            Command::Check => self.check(request, root).await,
             Command::Gc => self.collect_garbage(request).await,
             Command::Status => self.can_attach().await,
         }
@@ -162,6 +128,7 @@ impl Handle {
                 "address allocation is disabled (launch --ipalloc-range=\"\")",
             ));
         }
+        let turn = self.cni.turns.wait(&request.attachment).await;
         let port = pod::host_end(&request.attachment.port_id());
         let ns = if request.only_address {
             None
@@ -202,6 +169,7 @@ impl Handle {
             if attached.is_err() {
                 handle.undo(&request.attachment).await;
             }
+            drop(turn);
             attached
         });
         attaching.await.unwrap_or_else(|error| Err(other(error)))
@@ -215,7 +183,9 @@ impl Handle {
         gateways: Vec<IpAddr>,
         ns: Option<Netns>,
     ) -> Result<Outcome, CniError> {
-        let addresses = ipv6::complete(self.ipv6, &taken.addresses);
+        let range = ipv6::range(&self.cni.nl, &self.cni.bridge).await;
+        let range = range.filter(|_| ipv6::fits(request.config.mtu.unwrap_or(0)));
+        let addresses = ipv6::complete(range, &taken.addresses);
         let plan = Plan::new(request, addresses, gateways)?;
         let interface = match ns {
             Some(ns) => Some(self.attach(request, &plan, ns).await?),
@@ -226,7 +196,7 @@ impl Handle {
     }
 
     fn open_namespace(&self, root: &Path, path: &str) -> Result<Netns, CniError> {
-        let ns = open_below(root, path);
+        let ns = Netns::open_below(root, path);
         let ns = ns.map_err(|error| other(format!("error accessing namespace {path:?}: {error}")))?;
         if ns.id() == self.cni.nl.ns().id() {
             let text = "can not specify host network namespace as network namespace to which container should be added";
@@ -360,6 +330,7 @@ impl Handle {
 
     /// Detaches a container and releases its addresses. Succeeds if there is nothing to do.
     async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
+        let _turn = self.cni.turns.wait(&request.attachment).await;
         if !request.only_address
             && let Err(error) = self.delete_interface(request, root).await
         {
@@ -373,7 +344,7 @@ impl Handle {
         if self.cni.deleter.delete(&port).await? || request.netns.is_empty() {
             return Ok(());
         }
-        match open_below(root, &request.netns) {
+        match Netns::open_below(root, &request.netns) {
             Ok(ns) if ns.id() != self.cni.nl.ns().id() => {
                 self.cni
                     .deleter
@@ -386,8 +357,13 @@ impl Handle {
     }
 
     async fn release(&self, attachment: &Attachment) -> Result<(), CniError> {
-        // Weave Net 2 recorded the container's ID alone.
+        // Weave Net 2 recorded the container's ID alone, and named the interface after it. While that interface exists,
+        // the request concerns another one of the same container.
+        let old_port = pod::host_end(attachment.container.get(..7).unwrap_or(&attachment.container));
         for owner in [attachment.to_string(), attachment.container.clone()] {
+            if owner == attachment.container && pod::exists(&self.cni.nl, &old_port).await.unwrap_or(false) {
+                break;
+            }
             let nothing = IpamError::NothingOwned(owner.clone()).to_string();
             match self.free_all(owner).await {
                 Err(BackendError::BadRequest(text)) if text == nothing => {}
@@ -404,78 +380,39 @@ impl Handle {
         Ok(())
     }
 
-    /// Checks that a container still has its interface and addresses.
-    async fn check(&self, request: &Request) -> Result<(), CniError> {
-        if request.version < Version::V0_4_0 {
-            let text = format!("unknown CNI_COMMAND in version {}: CHECK", request.version);
-            return Err(CniError::new(Code::Environment, text));
-        }
-        let Attachment {
-            container, ifname, ..
-        } = &request.attachment;
-        let Some(result) = &request.config.prev_result else {
-            return Err(CniError::new(Code::Config, "CHECK needs prevResult"));
-        };
-        let expected = Expected::from_result(result, ifname);
-        let owned = self.lookup(request.attachment.to_string(), None).await;
-        let owned = owned.map_err(|error| failed("unable to look up IP addresses", &error))?;
-        let released = expected.addresses.iter().filter(|network| network.is_ipv4());
-        let released = released
-            .copied()
-            .find(|network| !owned.iter().any(|cidr| IpNetwork::from(*cidr) == *network));
-        if let Some(released) = released {
-            return Err(other(format!(
-                "{released} does not belong to container {container} any more"
-            )));
-        }
-        if request.only_address {
-            return Ok(());
-        }
-        let found = pod::find(&self.cni.nl, &pod::host_end(&request.attachment.port_id())).await;
-        let Some(found) = found.map_err(other)?.filter(|found| found.ifname == *ifname) else {
-            return Err(other(format!(
-                "container {container} has lost its interface {ifname}"
-            )));
-        };
-        if expected
-            .mac
-            .as_ref()
-            .is_some_and(|mac| parse_mac(mac) != Some(found.mac))
-        {
-            return Err(other(format!(
-                "{ifname} of container {container} has another MAC address"
-            )));
-        }
-        let present = found.addresses();
-        let lost = expected
-            .addresses
-            .iter()
-            .find(|address| !present.contains(address));
-        match lost {
-            Some(lost) => Err(other(format!(
-                "{ifname} of container {container} has lost its address {lost}"
-            ))),
-            None => Ok(()),
-        }
-    }
-
     /// Releases everything in a network that the runtime does not know any more.
     async fn collect_garbage(&self, request: &Request) -> Result<(), CniError> {
-        let Some(valid) = &request.config.valid_attachments else {
-            return Err(CniError::new(Code::Config, "GC needs cni.dev/valid-attachments"));
-        };
+        let valid = request.config.valid_attachments();
         let owned = self.owned().await;
         let owned = owned.map_err(|error| failed("unable to list IP addresses", &error))?;
         let attachments = owned
             .iter()
             .filter_map(|(owner, _)| Attachment::from_owner(owner));
-        for left_over in attachments.filter(|found| found.is_left_over(&request.attachment.network, valid)) {
-            tracing::info!("releasing {left_over}, which its container runtime does not know any more");
-            let port = pod::host_end(&left_over.port_id());
-            self.cni.deleter.delete(&port).await.map_err(other)?;
-            self.release(&left_over).await?;
+        let network = &request.attachment.network;
+        let left_over = attachments.filter(|found| found.is_left_over(network, valid.unwrap_or_default()));
+        let collections: Vec<_> = left_over
+            .map(|attachment| self.collect(attachment, request))
+            .collect();
+        // An error does not stop the others.
+        futures_util::future::join_all(collections)
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    /// Releases an attachment that a GC request does not list.
+    async fn collect(&self, attachment: Attachment, request: &Request) -> Result<(), CniError> {
+        let _turn = self.cni.turns.wait(&attachment).await;
+        let port = pod::host_end(&attachment.port_id());
+        // `cnitool gc` sends no list at all. Only a vanished interface then shows that a container has ended.
+        if request.config.valid_attachments().is_none()
+            && (request.only_address || pod::exists(&self.cni.nl, &port).await.map_err(other)?)
+        {
+            return Ok(());
         }
-        Ok(())
+        tracing::info!("releasing {attachment}, which its container runtime does not know any more");
+        self.cni.deleter.delete(&port).await.map_err(other)?;
+        self.release(&attachment).await
     }
 
     /// Checks that containers can be attached.
@@ -562,17 +499,16 @@ impl Plan {
             } else {
                 Vec::new()
             },
+            previous: request
+                .config
+                .prev_result
+                .clone()
+                .filter(|_| !request.only_address)
+                .unwrap_or_default(),
             interface,
             dns: request.config.dns.clone().unwrap_or_default(),
         }
     }
-}
-
-/// Opens a network namespace by a path that is valid below `root`.
-fn open_below(root: &Path, path: &str) -> Result<Netns, NetError> {
-    let inside = root.join(path.trim_start_matches('/'));
-    // Without access to the process, the path can still be the same here.
-    Netns::open(&inside).or_else(|_| Netns::open(Path::new(path)))
 }
 
 /// Returns the gateway of the same family as an address.

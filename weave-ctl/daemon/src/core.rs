@@ -254,6 +254,8 @@ impl Daemon {
             tokio::select! {
                 ending = &mut stop => break ending,
                 Some(event) = inbox.recv() => {
+                    // A request may depend on a change of an interface that its sender has just made.
+                    self.on_waiting_changes(&mut watcher).await?;
                     self.resume_allocator();
                     self.on_event(event);
                     for _ in 1..BATCH {
@@ -261,7 +263,10 @@ impl Daemon {
                         self.on_event(event);
                     }
                 }
-                change = watcher.next() => self.on_change(change?).await,
+                change = watcher.next() => {
+                    self.on_change(change?).await;
+                    self.on_waiting_changes(&mut watcher).await?;
+                }
                 guard = readable(&mut ring) => {
                     let mut guard = guard.context("cannot wait for heartbeats")?;
                     if self.on_bpf_events(&mut guard.get_inner_mut().0) {

@@ -4,6 +4,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
+use futures_util::FutureExt as _;
 use weave_mesh::ConnId;
 use weave_mesh::core::Input;
 use weave_mesh::targets::Families;
@@ -11,7 +12,7 @@ use weave_net::bridge::{HOST_END, is_port};
 use weave_net::expose::OWNER as EXPOSE;
 use weave_net::identity::Identity;
 use weave_net::link::{Link, container_bridges};
-use weave_net::watch::Change;
+use weave_net::watch::{Change, Watcher};
 use weave_net::{NetError, Netlink, bridge, ps, underlay};
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_types::Now;
@@ -23,7 +24,21 @@ use super::mtu::Mtu;
 use super::neighbours::FEATURE_MTU;
 use super::overlays::receive_vxlan;
 
+/// Maximum number of changes that are handled in one turn of the main loop.
+const CHANGES_PER_TURN: usize = 64;
+
 impl Daemon {
+    /// Handles the changes that the kernel has already reported.
+    pub(super) async fn on_waiting_changes(&mut self, watcher: &mut Watcher) -> Result<(), NetError> {
+        for _ in 0..CHANGES_PER_TURN {
+            let Some(change) = watcher.next().now_or_never() else {
+                break;
+            };
+            self.on_change(change?).await;
+        }
+        Ok(())
+    }
+
     pub(super) async fn on_change(&mut self, change: Change) {
         match change {
             Change::Link {

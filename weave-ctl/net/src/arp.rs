@@ -87,25 +87,26 @@ pub(crate) async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) ->
     let Some(mac) = link.mac else { return Ok(()) };
     let (index, action) = (link.index, format!("announce addresses on {}", link.name));
     let sent = ns.run(move || {
-        let sockets = addresses.into_iter().map(|a| send(index, mac, a));
-        sockets.collect::<io::Result<Vec<Socket>>>()
+        // Protocol 0: the socket receives nothing.
+        let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
+        addresses
+            .into_iter()
+            .try_for_each(|address| send(&socket, index, mac, address))
+            .map(|()| socket)
     });
-    let sockets = sent.await?.map_err(|e| NetError::kernel(action, e))?;
+    let socket = sent.await?.map_err(|e| NetError::kernel(action, e))?;
     // The kernel takes several milliseconds to close a packet socket.
-    tokio::task::spawn_blocking(move || drop(sockets));
+    tokio::task::spawn_blocking(move || drop(socket));
     Ok(())
 }
 
-/// Sends a frame, and returns the socket.
-fn send(index: u32, mac: Mac, address: IpAddr) -> io::Result<Socket> {
+/// Sends the announcement of one address.
+fn send(socket: &Socket, index: u32, mac: Mac, address: IpAddr) -> io::Result<()> {
     let frame = match address {
         IpAddr::V4(address) => gratuitous(mac, address).to_vec(),
         IpAddr::V6(address) => advertisement(mac, address),
     };
-    // Protocol 0: the socket receives nothing.
-    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
-    socket.send_to(&frame, &packet_address(index, &frame)?)?;
-    Ok(socket)
+    socket.send_to(&frame, &packet_address(index, &frame)?).map(drop)
 }
 
 /// Returns the socket address for a frame, with the frame's destination and protocol.

@@ -17,7 +17,7 @@ use super::identity::Identity;
 use super::link::{Link, check_name, ignore_errno};
 use super::netlink::RequestKind;
 use super::routes::{self, Route};
-use super::{Mac, NetError, Netlink, Netns, arp, ipv6, multicast};
+use super::{Mac, NetError, Netlink, Netns, arp, ipv6, multicast, underlay};
 
 /// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain that name.
 const GUEST_END: &str = "vethwepg";
@@ -25,7 +25,7 @@ const GUEST_END: &str = "vethwepg";
 /// rounded down to a multiple of 64.
 pub(super) const GUEST_GSO_MAX: u32 = 65_408;
 const MULTICAST: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 0);
-/// Maximum time to wait until a new bridge port forwards frames.
+/// Maximum time to wait until a new interface carries traffic.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Parameters of [`attach`].
@@ -146,7 +146,8 @@ pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
                 guest: guest.link(&request.ifname).await?,
             },
         };
-        let addrs = ipv6::complete(ipv6::range_of(&bridge), &request.addrs);
+        let range = ipv6::range_of(&bridge).filter(|_| ipv6::fits(request.mtu));
+        let addrs = ipv6::complete(range, &request.addrs);
         configure(nl, &guest, request, &addrs, &pair, created, admit).await
     };
     let result = configured.await;
@@ -207,8 +208,12 @@ async fn create_pair(
 ) -> Result<(), NetError> {
     check_name(host_end)?;
     let mtu = if request.mtu == 0 { bridge.mtu } else { request.mtu };
+    // Without a number of queues, the kernel creates one for each CPU, and waits for an RCU grace period at each end when
+    // it removes all but one.
     let mut guest = LinkUnspec::new_with_name(&request.ifname)
         .mtu(mtu)
+        .append_extra_attribute(LinkAttribute::NumTxQueues(1))
+        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
     if let Some(mac) = request.pod.as_ref().and_then(|pod| pod.mac) {
         guest = guest.address(mac.to_vec());
@@ -216,6 +221,8 @@ async fn create_pair(
     let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(host_end)
         .mtu(MAX_MTU)
+        .append_extra_attribute(LinkAttribute::NumTxQueues(1))
+        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
         .controller(bridge.index)
         .set_info_data(InfoData::Veth(InfoVeth::Peer(guest.build())))
         .build();
@@ -238,11 +245,16 @@ async fn configure<F: Future<Output = Result<(), String>>>(
     admit: impl FnOnce(Link) -> F,
 ) -> Result<Attached, NetError> {
     if created {
+        // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
+        let off = |(name, value)| (format!("net/ipv6/conf/{}/{name}", host.name), value);
         nl.ns()
-            .sysctl(vec![(format!("net/ipv6/conf/{}/accept_ra", host.name), "0")])
+            .sysctl([("accept_ra", "0"), ("disable_ipv6", "1")].map(off).into())
             .await?;
-        bridge::apply_sysctls(guest, &link.name).await?;
-        guest.ns().sysctl(ipv6::settings(&link.name)).await?;
+        let mut settings = [bridge::sysctls(&link.name), ipv6::settings(&link.name)].concat();
+        if addrs.iter().any(IpNetwork::is_ipv6) {
+            settings.push(ipv6::enabling(&link.name));
+        }
+        guest.ns().sysctl(settings).await?;
         let gso = LinkUnspec::new_with_index(link.index)
             .append_extra_attribute(LinkAttribute::GsoMaxSize(GUEST_GSO_MAX))
             .build();
@@ -254,7 +266,10 @@ async fn configure<F: Future<Output = Result<(), String>>>(
             .await?;
     }
     let known = host.alias.as_deref().and_then(Identity::from_alias);
-    let mut current = guest.all_addresses_in(None, link.index).await?;
+    let mut current = match created {
+        true => Vec::new(),
+        false => guest.all_addresses_in(None, link.index).await?,
+    };
     let mut added = Vec::new();
     for address in addrs {
         if !current.iter().any(|known| known.ip() == address.ip()) {
@@ -285,18 +300,31 @@ async fn configure<F: Future<Output = Result<(), String>>>(
     }
     if created {
         nl.set_up(host).await?;
+        for address in &added {
+            guest.add_address(link, *address).await?;
+        }
+    } else {
+        ipv6::add(guest, link, &added).await?;
     }
-    ipv6::add(guest, link, &added).await?;
     guest.set_up(link).await?;
     if !added.is_empty() {
         if created {
-            wait_forwarding(nl, &host.name).await?;
+            // Until then the bridge would drop the announcement.
+            wait_until(|| async { Ok(nl.link(&host.name).await?.port.is_none_or(|port| port.forwarding)) })
+                .await?;
         }
         let addresses = added.iter().map(IpNetwork::ip).collect();
         arp::announce(guest.ns(), link, addresses).await?;
     }
-    for route in request.pod.iter().flat_map(|pod| &pod.routes) {
-        routes::add(guest, link, *route).await?;
+    if let Some(pod) = &request.pod {
+        for route in &pod.routes {
+            routes::add(guest, link, *route).await?;
+        }
+        routes::add_by_source(guest, link, &added, &pod.routes).await?;
+        // The kernel activates IPv6 addresses in the background, and drops packets to them until then.
+        for address in added.iter().filter(|address| address.is_ipv6()) {
+            wait_until(|| async { Ok(underlay::is_local(guest, address.ip()).await) }).await?;
+        }
     }
     if request.multicast_route {
         // Added last, because programs that wait for the network wait for this route.
@@ -309,11 +337,13 @@ async fn configure<F: Future<Output = Result<(), String>>>(
     })
 }
 
-/// Waits until a bridge port forwards frames: before that the bridge would drop the ARP announcement.
-async fn wait_forwarding(nl: &Netlink, host_end: &str) -> Result<(), NetError> {
+/// Waits until the kernel has completed a change of a new interface, or for [`PORT_TIMEOUT`].
+async fn wait_until<F: Future<Output = Result<bool, NetError>>>(
+    is_done: impl Fn() -> F,
+) -> Result<(), NetError> {
     let waiting = async {
         loop {
-            if nl.link(host_end).await?.port.is_none_or(|p| p.forwarding) {
+            if is_done().await? {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -107,19 +107,22 @@ pub(crate) fn check_kind(bridge: &Link) -> Result<(), NetError> {
 /// Applies the sysctl settings of the bridge or of a container interface (wire.md 9.4).
 pub async fn apply_sysctls(nl: &Netlink, name: &str) -> Result<(), NetError> {
     check_name(name)?;
-    nl.ns()
-        .sysctl(vec![
-            (format!("net/ipv6/conf/{name}/accept_ra"), "0"),
-            (format!("net/ipv4/neigh/{name}/base_reachable_time_ms"), "5000"),
-            (format!("net/ipv4/neigh/{name}/delay_first_probe_time"), "2"),
-            (format!("net/ipv4/neigh/{name}/ucast_solicit"), "1"),
-            (format!("net/ipv6/neigh/{name}/base_reachable_time_ms"), "5000"),
-            (format!("net/ipv6/neigh/{name}/delay_first_probe_time"), "2"),
-            (format!("net/ipv6/neigh/{name}/ucast_solicit"), "1"),
-            // Without this setting, removing the first address of a subnet removes all of them.
-            (format!("net/ipv4/conf/{name}/promote_secondaries"), "1"),
-        ])
-        .await
+    nl.ns().sysctl(sysctls(name)).await
+}
+
+/// Returns the settings of [`apply_sysctls`].
+pub(crate) fn sysctls(name: &str) -> Vec<(String, &'static str)> {
+    vec![
+        (format!("net/ipv6/conf/{name}/accept_ra"), "0"),
+        (format!("net/ipv4/neigh/{name}/base_reachable_time_ms"), "5000"),
+        (format!("net/ipv4/neigh/{name}/delay_first_probe_time"), "2"),
+        (format!("net/ipv4/neigh/{name}/ucast_solicit"), "1"),
+        (format!("net/ipv6/neigh/{name}/base_reachable_time_ms"), "5000"),
+        (format!("net/ipv6/neigh/{name}/delay_first_probe_time"), "2"),
+        (format!("net/ipv6/neigh/{name}/ucast_solicit"), "1"),
+        // Without this setting, removing the first address of a subnet removes all of them.
+        (format!("net/ipv4/conf/{name}/promote_secondaries"), "1"),
+    ]
 }
 
 /// Bridge port options of an overlay port.

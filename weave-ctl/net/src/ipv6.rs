@@ -24,6 +24,12 @@ const MARK: &str = "weave ipv6 ";
 /// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel refuses addresses below it.
 pub const MIN_MTU: u32 = 1280;
 
+/// Returns whether a requested MTU, in bytes, allows IPv6. 0 stands for the MTU of the bridge.
+#[must_use]
+pub fn fits(mtu: u32) -> bool {
+    mtu == 0 || mtu >= MIN_MTU
+}
+
 /// Returns the range that is stored at the bridge.
 #[must_use]
 pub fn stored_range(bridge: &Link) -> Option<Ipv6Range> {
@@ -112,10 +118,16 @@ pub(crate) async fn add(guest: &Netlink, link: &Link, addresses: &[IpNetwork]) -
     Ok(())
 }
 
-/// Turns IPv6 on at a container's interface: Docker turns it off in containers whose Docker networks have none.
+/// Returns the setting that turns IPv6 on at a container's interface: Docker turns it off in containers whose Docker
+/// networks have none.
+pub(crate) fn enabling(ifname: &str) -> (String, &'static str) {
+    (format!("net/ipv6/conf/{ifname}/disable_ipv6"), "0")
+}
+
+/// Turns IPv6 on at an existing interface, without a link-local address.
 async fn enable(guest: &Netlink, link: &Link) -> Result<(), NetError> {
     let mut settings = settings(&link.name);
-    settings.push((format!("net/ipv6/conf/{}/disable_ipv6", link.name), "0"));
+    settings.push(enabling(&link.name));
     guest.ns().sysctl(settings).await?;
     for address in guest.link_local_addresses(link.index).await? {
         guest.remove_address(link, IpNetwork::V6(address)).await?;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use nix::fcntl::{Flock, FlockArg};
+use nix::fcntl::{Flock, FlockArg, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sched::{CloneFlags, setns};
 use tokio::sync::oneshot;
 
@@ -58,6 +58,24 @@ impl Netns {
             return Err(missing(io::Error::other("the file is not a network namespace")));
         }
         Self::from_file(file).map_err(missing)
+    }
+
+    /// Opens a namespace file by its path in another process, whose root directory is `root` (`/proc/PID/root`).
+    pub fn open_below(root: &Path, path: &str) -> Result<Self, NetError> {
+        // Absolute links, such as /var/run, must lead to that root as well.
+        let how = OpenHow::new()
+            .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+            .resolve(ResolveFlag::RESOLVE_IN_ROOT);
+        let found = File::open(root)
+            .ok()
+            .and_then(|root| openat2(root, path, how).ok());
+        let inside = match &found {
+            Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
+            // `openat2` refuses the links in /proc/PID/ns.
+            None => root.join(path.trim_start_matches('/')),
+        };
+        // Without access to the process, the path can still be the same here.
+        Self::open(&inside).or_else(|_| Self::open(Path::new(path)))
     }
 
     fn from_file(file: File) -> io::Result<Self> {

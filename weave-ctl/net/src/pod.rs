@@ -1,6 +1,8 @@
 //! Interfaces of CNI after they were created: state and removal. They are found by the name of their host end, because
 //! the container's namespace may no longer exist.
 
+use std::time::Duration;
+
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
 use rtnetlink::LinkUnspec;
@@ -15,6 +17,8 @@ use super::{NetError, Netlink, Netns};
 
 /// Interface group of interfaces that are about to be deleted.
 const GROUP: u32 = 0x7765_6176;
+/// Interval at which a deletion is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Returns the name of the host end for an identifier of seven characters.
 #[must_use]
@@ -45,7 +49,7 @@ pub async fn exists(nl: &Netlink, host_end: &str) -> Result<bool, NetError> {
     Ok(nl.find_link(host_end).await?.is_some())
 }
 
-/// Deletes interfaces. The kernel waits about 20 ms for each deletion, so those requested at the same time are deleted
+/// Deletes interfaces. Each deletion waits for RCU grace periods, so those requested at the same time are deleted
 /// together: they get an interface group, which is then deleted.
 #[derive(Debug)]
 pub struct Deleter {
@@ -88,7 +92,9 @@ impl Deleter {
         };
         let host = self.nl.link_by_index(index).await?;
         let is_ours = |host: &Link| {
-            host.peer == Some(inside) && host.name.starts_with(HOST_END) && host.is(&InfoKind::Veth)
+            // A port with an identity belongs to another attachment.
+            let is_old = host.alias.as_deref().and_then(Identity::from_alias).is_none();
+            is_old && host.peer == Some(inside) && host.name.starts_with(HOST_END) && host.is(&InfoKind::Veth)
         };
         match host.filter(is_ours) {
             Some(host) => self.delete_link(&host).await,
@@ -112,10 +118,25 @@ impl Deleter {
         }
         let mut group = LinkMessage::default();
         group.attributes.push(LinkAttribute::Group(GROUP));
-        let deleted = self
-            .nl
-            .request(&action, RequestKind::Change, Message::DelLink(group));
-        ignore_errno(deleted.await, libc::ENODEV)
+        // The kernel removes the interfaces at once, but answers only when it has freed their memory, about 20 ms later
+        // (`rcu_barrier`). That blocks a thread and a socket, so the request has its own, and nobody waits for its end.
+        let deletion = self.nl.ns().run_future(async move || {
+            let nl = Netlink::current().await?;
+            nl.request(&action, RequestKind::Change, Message::DelLink(group))
+                .await
+        });
+        let removal = async {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if self.nl.link_by_index(host.index).await?.is_none() {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::select! {
+            deleted = deletion => ignore_errno(deleted?, libc::ENODEV),
+            removed = removal => removed,
+        }
     }
 }
 

@@ -3,12 +3,19 @@
 use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::route::{RouteProtocol, RouteScope};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::RouteMessageBuilder;
+use weave_types::address::IpNetwork;
 
 use super::link::{Link, ignore_errno};
 use super::netlink::RequestKind;
-use super::{NetError, Netlink};
+use super::{NetError, Netlink, Netns, underlay};
+
+/// Number of an interface's own routing table, less the index of the interface.
+const FIRST_TABLE: u32 = 0x7765_0000;
+/// Priority of the rules that select these tables: before the main table, which has 32766.
+const RULE_PRIORITY: u32 = 0x7765;
 
 /// Route through an interface of weave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +28,80 @@ pub struct Route {
 
 /// Adds a route through an interface. An existing route is no error.
 pub(crate) async fn add(nl: &Netlink, link: &Link, route: Route) -> Result<(), NetError> {
+    add_to_table(nl, link, route, RouteHeader::RT_TABLE_MAIN.into()).await
+}
+
+/// Makes packets from the addresses of `link` leave through it, where another interface is in the same subnet. The kernel
+/// would send them through the older interface, whose source validation drops them.
+pub(crate) async fn add_by_source(
+    nl: &Netlink,
+    link: &Link,
+    addresses: &[IpNetwork],
+    routes: &[Route],
+) -> Result<(), NetError> {
+    let all = underlay::addresses(nl).await?;
+    let is_shared = |own: &&IpNetwork| {
+        all.iter()
+            .any(|(index, ip)| *index != link.index && own.contains(*ip))
+    };
+    let table = FIRST_TABLE.wrapping_add(link.index);
+    for own in addresses.iter().filter(is_shared) {
+        let subnet = Route {
+            destination: (own.network(), own.prefix()),
+            gateway: None,
+        };
+        for route in [&subnet].into_iter().chain(routes) {
+            if route.destination.0.is_ipv4() == own.is_ipv4() {
+                add_to_table(nl, link, *route, table).await?;
+            }
+        }
+        let mut rule = RuleMessage::default();
+        rule.header.family = underlay::family(own.ip());
+        rule.header.src_len = IpNetwork::from(own.ip()).prefix();
+        rule.header.action = RuleAction::ToTable;
+        rule.attributes = vec![
+            RuleAttribute::Source(own.ip()),
+            RuleAttribute::Table(table),
+            RuleAttribute::Priority(RULE_PRIORITY),
+        ];
+        let action = format!("add a routing rule for {own}");
+        ignore_errno(
+            nl.request(&action, RequestKind::Create, Message::NewRule(rule))
+                .await,
+            libc::EEXIST,
+        )?;
+    }
+    Ok(())
+}
+
+/// Returns the first of the destinations that no routing table of a namespace contains.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn first_missing(ns: &Netns, destinations: &[IpNetwork]) -> Result<Option<IpNetwork>, NetError> {
+    let (nl, request) = (
+        Netlink::open(ns).await?,
+        Message::GetRoute(RouteMessage::default()),
+    );
+    let routes = nl.request("list routes", RequestKind::Dump, request).await?;
+    let leads_to = |route: &Message, wanted: &IpNetwork| {
+        let Message::NewRoute(route) = route else {
+            return false;
+        };
+        route.header.address_family == underlay::family(wanted.ip())
+            && route.header.destination_prefix_length == wanted.prefix()
+            && (wanted.prefix() == 0
+                || route
+                    .attributes
+                    .contains(&RouteAttribute::Destination(wanted.network().into())))
+    };
+    Ok(destinations
+        .iter()
+        .copied()
+        .find(|wanted| !routes.iter().any(|route| leads_to(route, wanted))))
+}
+
+async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Result<(), NetError> {
     let (network, length) = route.destination;
     let action = match route.gateway {
         Some(gateway) => format!("add route {network}/{length} via {gateway}"),
@@ -30,6 +111,7 @@ pub(crate) async fn add(nl: &Netlink, link: &Link, route: Route) -> Result<(), N
     let mut builder = RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(network, length)
         .map_err(invalid)?
+        .table_id(table)
         .output_interface(link.index)
         .protocol(RouteProtocol::Boot);
     builder = match route.gateway {

@@ -62,20 +62,7 @@ pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, Ne
 /// Looks up the route to a remote address. `zone` is the index of the interface of a link-local address.
 pub async fn path_in_zone(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Result<Path, NetError> {
     let action = format!("find a route to {remote}");
-    let mut message = RouteMessage::default();
-    message.header.address_family = family(remote);
-    message.header.destination_prefix_length = if remote.is_ipv4() { 32 } else { 128 };
-    message
-        .attributes
-        .push(RouteAttribute::Destination(RouteAddress::from(remote)));
-    message.attributes.extend(zone.map(RouteAttribute::Oif));
-    let answers = nl
-        .request(&action, RequestKind::Get, Message::GetRoute(message))
-        .await?;
-    let route = answers.into_iter().find_map(|answer| match answer {
-        Message::NewRoute(route) => Some(route),
-        _ => None,
-    });
+    let route = look_up(nl, &action, remote, zone).await?;
     let none = || NetError::kernel(action.clone(), io::Error::from_raw_os_error(libc::ENETUNREACH));
     let route = route.ok_or_else(none)?;
     let (mut oif, mut source, mut gateway, mut limit) = (None, None, None, None);
@@ -105,6 +92,35 @@ pub async fn path_in_zone(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Re
         mtu: limit.map_or(link.mtu, |limit| limit.min(link.mtu)),
         local: route.header.kind == RouteType::Local,
     })
+}
+
+/// Returns whether the kernel accepts packets to this address as its own.
+pub(crate) async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
+    let route = look_up(nl, "find a route", address, None).await;
+    matches!(route, Ok(Some(route)) if route.header.kind == RouteType::Local)
+}
+
+async fn look_up(
+    nl: &Netlink,
+    action: &str,
+    remote: IpAddr,
+    zone: Option<u32>,
+) -> Result<Option<RouteMessage>, NetError> {
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(remote);
+    message.header.destination_prefix_length = if remote.is_ipv4() { 32 } else { 128 };
+    message
+        .attributes
+        .push(RouteAttribute::Destination(RouteAddress::from(remote)));
+    message.attributes.extend(zone.map(RouteAttribute::Oif));
+    let answers = nl
+        .request(action, RequestKind::Get, Message::GetRoute(message))
+        .await?;
+    let route = answers.into_iter().find_map(|answer| match answer {
+        Message::NewRoute(route) => Some(route),
+        _ => None,
+    });
+    Ok(route)
 }
 
 /// Looks up a neighbour; `None` if the kernel has no entry.

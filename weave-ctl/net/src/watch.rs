@@ -141,7 +141,14 @@ fn subscribe() -> io::Result<Socket> {
 fn read(mut datagram: &[u8], into: &mut VecDeque<Change>) {
     while let Some(header) = datagram.first_chunk::<4>() {
         let length = usize::try_from(u32::from_ne_bytes(*header)).unwrap_or(usize::MAX);
-        if let Ok(message) = NetlinkMessage::<Message>::deserialize(datagram)
+        // Messages of the bridge family describe ports and their MAC addresses. Each new container causes several,
+        // which are not worth decoding. The family follows the header in all messages.
+        let family = datagram
+            .get(size_of::<libc::nlmsghdr>())
+            .copied()
+            .map(AddressFamily::from);
+        if family != Some(AddressFamily::Bridge)
+            && let Ok(message) = NetlinkMessage::<Message>::deserialize(datagram)
             && let NetlinkPayload::InnerMessage(message) = message.payload
         {
             into.extend(change(&message));
@@ -158,7 +165,6 @@ fn read(mut datagram: &[u8], into: &mut VecDeque<Change>) {
 fn change(message: &Message) -> Option<Change> {
     match message {
         Message::NewLink(link) | Message::DelLink(link) => {
-            // Messages of the bridge family describe ports: `DelLink` then means that a port has left its bridge.
             if link.header.interface_family != AddressFamily::Unspec {
                 return None;
             }

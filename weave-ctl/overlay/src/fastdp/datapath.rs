@@ -61,6 +61,8 @@ pub struct Datapath {
     ports: BTreeMap<u32, String>,
     /// Ports whose program is attached with a filter until [`Datapath::link_next_port`] creates a TCX link.
     unlinked: BTreeSet<u32>,
+    /// Whether ports were added since the last call of [`Datapath::link_next_port`].
+    has_new_ports: bool,
     underlays: BTreeMap<u32, Underlay>,
     vxlans: BTreeMap<u16, u32>,
     sleeve: Option<(String, u32)>,
@@ -87,6 +89,7 @@ impl Datapath {
             config,
             ports: BTreeMap::new(),
             unlinked: BTreeSet::new(),
+            has_new_ports: false,
             underlays: BTreeMap::new(),
             vxlans: BTreeMap::new(),
             sleeve: None,
@@ -138,6 +141,7 @@ impl Datapath {
         if self.mode == Mode::Tcx && !attach::link_pin(&self.bpf_dir, Hook::Port, ifindex).exists() {
             attach::attach_quickly(self.program(Hook::Port)?, Hook::Port, name)?;
             self.unlinked.insert(ifindex);
+            self.has_new_ports = true;
         } else {
             self.attach(Hook::Port, name, ifindex)?;
         }
@@ -146,7 +150,11 @@ impl Datapath {
     }
 
     /// Creates the TCX link of one new port, so that many containers can start at the same time without waiting for it.
+    /// Does nothing if ports were added since the last call: more are likely to follow.
     pub fn link_next_port(&mut self) -> Result<(), DatapathError> {
+        if std::mem::take(&mut self.has_new_ports) {
+            return Ok(());
+        }
         let next = self.unlinked.pop_first();
         let Some((ifindex, name)) = next.and_then(|index| Some((index, self.ports.get(&index)?.clone())))
         else {
@@ -188,10 +196,14 @@ impl Datapath {
 
     /// Removes a container's interface and the MAC addresses behind it.
     pub fn remove_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
+        // An interface that vanished before its program was attached has only a source, with its MAC address.
+        let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
         self.set_source(ifindex, None)?;
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);
+        }
+        if is_known {
             self.maps
                 .remove_macs(|_, entry| is_local(entry) && entry.ifindex == ifindex)?;
         }
