@@ -320,18 +320,23 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// If the daemon does not respond.
     pub fn owned(&self) -> Result<String> {
-        netns::inside(self.host.netns(), || {
-            let mut stream = TcpStream::connect("127.0.0.1:6784")?;
-            stream.write_all(b"GET /ip HTTP/1.0\r\n\r\n")?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer)?;
-            let (head, body) = answer
-                .split_once("\r\n\r\n")
-                .context("the response has no header")?;
-            ensure!(head.contains(" 200 "), "{answer}");
-            Ok(body.to_owned())
-        })
+        owned(self.host)
     }
+}
+
+/// Returns all allocated addresses of a host with their owners, as JSON from the daemon.
+pub(crate) fn owned(host: &Host) -> Result<String> {
+    netns::inside(host.netns(), || {
+        let mut stream = TcpStream::connect("127.0.0.1:6784")?;
+        stream.write_all(b"GET /ip HTTP/1.0\r\n\r\n")?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer)?;
+        let (head, body) = answer
+            .split_once("\r\n\r\n")
+            .context("the response has no header")?;
+        ensure!(head.contains(" 200 "), "{answer}");
+        Ok(body.to_owned())
+    })
 }
 
 /// Checks that a program is installed.

@@ -5,12 +5,13 @@ use std::fs;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::lab::{Container, Host};
+use crate::case::Unsupported;
+use crate::lab::{Container, Host, netns};
 
 /// Runtime on one host.
 pub struct Runtime<'a> {
@@ -68,6 +69,62 @@ impl<'a> Runtime<'a> {
         &self.bin
     }
 
+    /// Folder with the network configuration.
+    pub fn conf(&self) -> PathBuf {
+        self.bin.with_file_name("net.d")
+    }
+
+    /// Host on which the plugins run.
+    pub fn host(&self) -> &'a Host {
+        self.host
+    }
+
+    /// Adds plugins of the CNI project to the folder with the plugins.
+    ///
+    /// # Errors
+    /// With [`Unsupported`] if they are not installed.
+    pub fn add_reference_plugins(&self) -> Result<()> {
+        let folder = reference_plugins()?;
+        for name in ["bridge", "host-local", "loopback", "portmap"] {
+            std::os::unix::fs::symlink(folder.join(name), self.bin.join(name))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of container interfaces on the host.
+    ///
+    /// # Errors
+    /// If `ip` fails.
+    pub fn ports(&self) -> Result<usize> {
+        Ok(self
+            .host
+            .exec(&["ip", "-o", "link"])?
+            .ok()?
+            .matches("vethwepl")
+            .count())
+    }
+
+    /// Returns the number of attachments that own addresses.
+    ///
+    /// # Errors
+    /// If the daemon does not respond.
+    pub fn attachments(&self) -> Result<usize> {
+        Ok(crate::engine::owned(self.host)?.matches("\"cni:").count())
+    }
+
+    /// Checks that no container has an interface or an address.
+    ///
+    /// # Errors
+    /// If one has.
+    pub fn check_empty(&self) -> Result<()> {
+        let (ports, owners) = (self.ports()?, self.attachments()?);
+        ensure!(
+            ports + owners == 0,
+            "{ports} interfaces and {owners} owners of addresses are left"
+        );
+        Ok(())
+    }
+
     /// Runs a plugin with these variables.
     ///
     /// # Errors
@@ -92,7 +149,12 @@ impl<'a> Runtime<'a> {
         config: &Value,
     ) -> Result<Answer> {
         let program = self.bin.join(plugin);
-        let mut command = self.host.command(&program.display().to_string())?;
+        // The thread enters the host instead of the child, which then needs no `fork`. With many threads, copying this
+        // process takes longer than a plugin.
+        let mut command = Command::new(&program);
+        command
+            .env("WEAVE_RUN_DIR", self.host.run_dir())
+            .env("WEAVE_DATA_DIR", self.host.data_dir());
         command
             .args(args)
             .envs(variables.iter().copied())
@@ -101,7 +163,9 @@ impl<'a> Runtime<'a> {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut child = command.spawn().with_context(|| program.display().to_string())?;
+        let mut child = netns::inside(self.host.netns(), || {
+            command.spawn().with_context(|| program.display().to_string())
+        })?;
         if let Some(mut input) = child.stdin.take() {
             // A plugin need not read its input.
             let _ = input.write_all(config.to_string().as_bytes());
@@ -118,7 +182,7 @@ impl<'a> Runtime<'a> {
         })
     }
 
-    /// Calls `weave-net` for the interface `ifname` of a container.
+    /// Calls the plugin that the configuration names for the interface `ifname` of a container.
     ///
     /// # Errors
     /// As [`Runtime::run`].
@@ -130,7 +194,7 @@ impl<'a> Runtime<'a> {
             ("CNI_NETNS", &netns),
             ("CNI_IFNAME", ifname),
         ];
-        self.run("weave-net", &variables, config)
+        self.run(config["type"].as_str().context("no type")?, &variables, config)
     }
 
     /// Makes a container and attaches it; its address.
@@ -155,6 +219,40 @@ impl<'a> Runtime<'a> {
         let names = fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         names.collect()
     }
+}
+
+/// Returns the folder with the plugins of the CNI project.
+fn reference_plugins() -> Result<PathBuf> {
+    let path = std::env::var("CNI_PATH").unwrap_or_default();
+    let folders = path.split(':').chain(["/usr/lib/cni", "/opt/cni/bin"]);
+    let mut found = folders
+        .map(PathBuf::from)
+        .filter(|folder| folder.join("portmap").exists());
+    let missing = "has no plugin portmap: apt-get install containernetworking-plugins";
+    Ok(found.next().ok_or(Unsupported::new(missing))?)
+}
+
+/// Calls `work` for all items at the same moment, each on a thread of its own.
+///
+/// # Errors
+/// With the first error.
+pub fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+    let start = std::sync::Barrier::new(items.len());
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items
+            .iter()
+            .map(|item| {
+                scope.spawn(|| {
+                    start.wait();
+                    work(item)
+                })
+            })
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().ok().context("a thread has panicked")?)
+            .collect()
+    })
 }
 
 /// Smallest configuration of a network.

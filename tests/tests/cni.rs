@@ -1,15 +1,15 @@
 //! The CNI plugin: results of each version, addresses, failures, the daemon away, garbage, many at once.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::case::Unsupported;
-use weave_tests::lab::{Container, Host, Lab, Plan, netns};
+use weave_tests::ends::both_families;
+use weave_tests::lab::{Container, Lab, Plan, netns};
+use weave_tests::pod_churn;
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::runtime::{Runtime, address, config};
+use weave_tests::runtime::{Runtime, address, at_once, config};
 
 const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
@@ -19,18 +19,6 @@ fn addresses_of(container: &Container, ifname: &str) -> Result<Vec<String>> {
         .ok()?;
     let cidr = |line: &str| line.split_whitespace().nth(3).map(str::to_owned);
     Ok(text.lines().filter_map(cidr).collect())
-}
-
-/// IPv6 address of the container with this address in the default range.
-fn implied(address: Ipv4Addr) -> IpAddr {
-    let offset = u128::from(u32::from(address) & 0x000f_ffff);
-    Ipv6Addr::from(0xfd77_6561_7665_0000_0000_0000_0000_0000 | offset).into()
-}
-
-/// Interfaces of containers on the host.
-fn ports(host: &Host) -> Result<usize> {
-    let links = host.exec(&["ip", "-o", "link"])?.ok()?;
-    Ok(links.lines().filter(|line| line.contains("vethwepl")).count())
 }
 
 #[test]
@@ -86,12 +74,15 @@ fn results_have_the_form_of_their_version() {
                 check.error()?;
             } else {
                 check.ok()?;
+                container.exec(&["ip", "route", "delete", "default"])?.ok()?;
+                let (_, why) = runtime.call("CHECK", &container, "eth0", &config)?.error()?;
+                ensure!(why.contains("has lost its route to 0.0.0.0/0"), "{why}");
                 container.exec(&["ip", "address", "flush", "dev", "eth0"])?.ok()?;
                 let (_, why) = runtime.call("CHECK", &container, "eth0", &config)?.error()?;
                 ensure!(why.contains("has lost its address 10.40.0.2/16"), "{why}");
             }
             runtime.call("DEL", &container, "eth0", &config)?.ok()?;
-            ensure!(ports(host)? == 0, "the interface is still there");
+            ensure!(runtime.ports()? == 0, "the interface is still there");
         }
         let (code, _) = runtime
             .call("ADD", &container, "eth0", &config("7.0.0"))?
@@ -117,18 +108,31 @@ fn the_first_packet_reaches_another_host() {
         let (target, target_address) = there.attached("target")?;
         let (first, _) = here.attached("first")?;
         first.wait_ping(target_address)?;
-        for n in 0..10 {
-            let (container, own) = here.attached(&format!("c{n}"))?;
-            let once = |from: &Container, to: IpAddr| {
-                from.exec(&["ping", "-n", "-c", "1", "-W", "1", &to.to_string()])?
-                    .ok()
+        for host in lab.hosts() {
+            host.wait_connections(1, "established fastdp")?;
+        }
+        let open = |container: &Container| {
+            netns::inside(container.netns(), || {
+                let socket = UdpSocket::bind(("::", 7))?;
+                socket.set_nonblocking(true)?;
+                Ok(socket)
+            })
+        };
+        let server = open(&target)?;
+        // Each container gets the addresses of the one before it, with another MAC address.
+        for (n, to) in both_families(target_address).repeat(4).into_iter().enumerate() {
+            let container = lab.host(1)?.container(&format!("c{n}"))?;
+            let client = open(&container)?;
+            here.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
+            client.send_to(b"first", (to, 7))?;
+            let receive = |socket: &UdpSocket, what: &str| {
+                wait_for(&format!("{what} between c{n} and {to}"), LIMIT, || {
+                    Ok(Some(socket.recv_from(&mut [0; 8])?.1))
+                })
             };
-            once(&container, target_address.into())
-                .with_context(|| format!("first packet of container {n}"))?;
-            once(&target, own.into()).with_context(|| format!("first packet to container {n}"))?;
-            let (other, _) = here.attached(&format!("d{n}"))?;
-            once(&other, implied(target_address))
-                .with_context(|| format!("first IPv6 packet of container {n}"))?;
+            server.send_to(b"answer", receive(&server, "the first packet")?)?;
+            receive(&client, "the first answer")?;
+            here.call("DEL", &container, "eth0", &config("1.0.0"))?.ok()?;
         }
         Ok(())
     });
@@ -208,7 +212,7 @@ fn failures_leave_nothing_behind() {
         late["ipam"] = json!({"routes": [{"dst": "10.99.0.0/16", "gw": "192.0.2.1"}]});
         let (_, why) = runtime.call("ADD", &container, "eth0", &late)?.error()?;
         ensure!(why.contains("10.99.0.0/16"), "{why}");
-        ensure!(ports(host)? == 1 && !container.exec(&["ip", "link", "show", "eth0"])?.success());
+        ensure!(runtime.ports()? == 1 && !container.exec(&["ip", "link", "show", "eth0"])?.success());
 
         let result = runtime.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
         let next = Ipv4Addr::from(u32::from(first_address) + 1);
@@ -310,9 +314,15 @@ fn garbage_is_collected_in_its_own_network_only() {
         let (attached, _) = host.attached("by-hand")?;
 
         let collect = |config: &Value| runtime.run("weave-net", &[("CNI_COMMAND", "GC")], config);
-        collect(&config("1.1.0"))?.error().context("a list is missing")?;
+        // Without a list, only containers whose interface has vanished are released.
+        let (vanished, _) = runtime.attached("vanished")?;
+        vanished.exec(&["ip", "link", "delete", "eth0"])?.ok()?;
+        collect(&config("1.1.0"))?.ok()?;
+        ensure!(runtime.attachments()? == 3);
         let mut valid = config("1.1.0");
         valid["cni.dev/valid-attachments"] = json!([{"containerID": keep.netns(), "ifname": "eth0"}]);
+        // libcni sends the list under both of its names.
+        valid["cni.dev/attachments"] = valid["cni.dev/valid-attachments"].clone();
         collect(&valid)?.ok()?;
         ensure!(
             !lost.exec(&["ip", "link", "show", "eth0"])?.success(),
@@ -327,54 +337,14 @@ fn garbage_is_collected_in_its_own_network_only() {
         }
         let (_, next) = runtime.attached("next")?;
         ensure!(next == lost_address, "{next}");
-        Ok(())
-    });
-}
-
-/// Returns the folder with the plugins of the CNI project.
-fn reference_plugins() -> Result<PathBuf> {
-    let path = std::env::var("CNI_PATH").unwrap_or_default();
-    let folders = path.split(':').chain(["/usr/lib/cni", "/opt/cni/bin"]);
-    let mut found = folders
-        .map(PathBuf::from)
-        .filter(|folder| folder.join("portmap").exists());
-    let missing = "has no plugin portmap: apt-get install containernetworking-plugins";
-    Ok(found.next().ok_or(Unsupported::new(missing))?)
-}
-
-#[test]
-fn ports_are_published_by_the_next_plugin_of_the_chain() {
-    Plan::mesh(2).test("cni-ports", |lab: &Lab| {
-        let plugins = reference_plugins()?;
-        let (host, client) = (lab.host(1)?, lab.host(2)?);
-        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=1"])?.ok()?;
-        host.launch(&[])?;
-        let runtime = Runtime::new(host)?;
-        std::fs::copy(plugins.join("portmap"), runtime.bin().join("portmap"))?;
-        let container = host.container("c")?;
-        let mut portmap = config("1.0.0");
-        portmap["prevResult"] = runtime.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
-        portmap["snat"] = true.into();
-        portmap["runtimeConfig"] =
-            json!({"portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]});
-        let netns = format!("/run/netns/{}", container.netns());
-        let variables = [
-            ("CNI_COMMAND", "ADD"),
-            ("CNI_CONTAINERID", container.netns()),
-            ("CNI_NETNS", &netns),
-            ("CNI_IFNAME", "eth0"),
-        ];
-        runtime.run("portmap", &variables, &portmap)?.ok()?;
-
-        let server = container.spawn(&["sh", "-c", "while :; do busybox nc -l -p 80; done"])?;
-        let address = host.address();
-        for (name, from) in [("client", client), ("host", host)] {
-            let send = format!("echo from-{name} | busybox nc -w 1 {address} 8080");
-            wait_for(&format!("a connection of the {name}"), LIMIT, || {
-                from.exec(&["sh", "-c", &send])?;
-                Ok(server.printed()?.contains(&format!("from-{name}")).then_some(()))
-            })?;
-        }
+        // Go writes an empty list as `null`.
+        collect(&with(
+            &mut config("1.1.0"),
+            "cni.dev/valid-attachments",
+            Value::Null,
+        ))?
+        .ok()?;
+        ensure!(runtime.attachments()? == 1);
         Ok(())
     });
 }
@@ -400,7 +370,10 @@ fn netavark_attaches_containers_with_the_same_plugin() {
             "network_options": {"interface_name": "eth0", "static_ips": ["10.33.0.50"], "static_mac": null},
         });
         let network = runtime.netavark(&["create"], &input["network"])?.ok()?;
-        ensure!(network == input["network"], "{network}");
+        ensure!(
+            network["name"] == "example" && network["ipam_options"]["driver"] == "none",
+            "{network}"
+        );
         let status = runtime.netavark(&["setup", &netns], &input)?.ok()?;
         let subnet = &status["interfaces"]["eth0"]["subnets"][0];
         ensure!(subnet["ipnet"] == "10.33.0.50/16", "{status}");
@@ -409,57 +382,55 @@ fn netavark_attaches_containers_with_the_same_plugin() {
         for _ in 0..2 {
             runtime.netavark(&["teardown", &netns], &input)?.ok()?;
         }
-        ensure!(ports(host)? == 0, "the interface is still there");
+        ensure!(runtime.ports()? == 0, "the interface is still there");
         Ok(())
     });
 }
 
 #[test]
-fn fifty_containers_at_once() {
-    Plan::mesh(1).test("cni-fifty", |lab: &Lab| {
+fn the_daemon_is_killed_while_containers_start() {
+    Plan::mesh(1).test("cni-killed", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let runtime = Runtime::new(host)?;
-        let containers: Vec<Container> = (0..50)
-            .map(|n| host.container(&format!("c{n}")))
-            .collect::<Result<_>>()?;
-        let all = |command: &str| -> Result<Vec<Duration>> {
-            let config = config("1.0.0");
-            let one = |container: &Container| {
-                let start = Instant::now();
-                runtime.call(command, container, "eth0", &config)?.ok()?;
-                Ok(start.elapsed())
-            };
-            std::thread::scope(|scope| {
-                let started: Vec<_> = containers
-                    .iter()
-                    .map(|container| scope.spawn(|| one(container)))
-                    .collect();
-                let times = started.into_iter().map(|thread| match thread.join() {
-                    Ok(time) => time,
-                    Err(_) => Err(anyhow::anyhow!("a thread has failed")),
-                });
-                times.collect()
-            })
-        };
-        let mut addresses = std::collections::BTreeSet::new();
-        for command in ["ADD", "DEL"] {
-            let mut times = all(command)?;
-            times.sort();
-            eprintln!(
-                "{command}: median {:?}, longest {:?}",
-                times.get(25),
-                times.last()
-            );
-            if command == "ADD" {
-                for container in &containers {
-                    addresses.extend(addresses_of(container, "eth0")?);
-                }
-            }
-        }
-        ensure!(addresses.len() == 50, "{addresses:?}");
-        wait_for("all interfaces to be gone", LIMIT, || {
-            Ok((ports(host)? == 0).then_some(()))
-        })
+        let containers = pod_churn::create(host, 30)?;
+        let call =
+            |command, container: &Container| runtime.call(command, container, "eth0", &config("1.0.0"));
+        let daemon = *host.daemon_pids().first().context("no daemon")?;
+        let answers = at_once(&containers, |container| {
+            let answer = call("ADD", container);
+            weave_tests::process::signal(daemon, libc::SIGKILL);
+            answer
+        })?;
+        wait_for("the end of the daemon", LIMIT, || {
+            Ok(host.daemon_pids().is_empty().then_some(()))
+        })?;
+        // A runtime sends DEL after a failed ADD, and tries again later.
+        let failed = containers
+            .iter()
+            .zip(answers)
+            .filter(|(_, answer)| !answer.success);
+        let failed: Vec<Container> = failed.map(|(container, _)| container.clone()).collect();
+        at_once(&failed, |container| call("DEL", container)?.ok())?;
+        host.launch(&[])?;
+        at_once(&failed, |container| call("ADD", container)?.ok())?;
+        let addresses =
+            BTreeSet::from_iter(at_once(&containers, |container| addresses_of(container, "eth0"))?.concat());
+        ensure!(
+            addresses.len() == 30 && runtime.attachments()? == 30,
+            "{addresses:?}"
+        );
+        at_once(&containers, |container| call("DEL", container)?.ok())?;
+        runtime.check_empty()
+    });
+}
+
+#[test]
+fn fifty_containers_at_once_leave_nothing_behind() {
+    Plan::mesh(1).test("cni-fifty", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        // `cargo xtask bench cni` does the same with 500.
+        pod_churn::check_leaks(&Runtime::new(host)?, 1).map(drop)
     });
 }

@@ -84,6 +84,8 @@ enum BenchInstead {
     Control(bench::control::Arguments),
     /// Measure network policy with 1 to 10,000 rules, beside nftables
     Policy(bench::policy::Arguments),
+    /// Measure the CNI plugin against bridge and host-local: ADD, DEL, pods a second; fails on leaks
+    Cni(bench::cni::Arguments),
     /// Measure scrapes of the metrics of a peer with many neighbours and DNS names
     Metrics(bench::metrics::Arguments),
     /// Measure the start of containers with and without the proxy, and of many at once
@@ -103,6 +105,10 @@ fn main() -> ExitCode {
             instead: Some(BenchInstead::Control(arguments)),
             ..
         } => bench::control::run(arguments),
+        Task::Bench {
+            instead: Some(BenchInstead::Cni(arguments)),
+            ..
+        } => bench::cni::run(&arguments),
         Task::Bench {
             instead: Some(BenchInstead::Metrics(arguments)),
             ..

@@ -45,7 +45,7 @@ const TESTS: [(&str, &str); 8] = [
     ("/lib/systemd/systemd", "systemd"),
     ("musl-gcc", "musl-tools"),
     ("docker-compose", "docker-compose"),
-    ("/usr/lib/cni/portmap", "containernetworking-plugins"),
+    ("podman", "podman"),
     (
         "/usr/lib/python3/dist-packages/docker/__init__.py",
         "python3-docker",
@@ -56,13 +56,32 @@ const TESTS: [(&str, &str); 8] = [
         "golang-github-weaveworks-mesh-dev",
     ),
 ];
+/// Plugins and library of the CNI project, and the client for containerd's CRI.
+pub const CNI: [(&str, &str); 3] = [
+    ("/usr/lib/cni/portmap", "containernetworking-plugins"),
+    (
+        "/usr/share/gocode/src/github.com/containernetworking/cni/libcni/api.go",
+        "golang-github-appc-cni-dev",
+    ),
+    ("curl", "curl"),
+];
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
 pub const BENCH: [(&str, &str); 2] = [("dnsperf", "dnsperf"), ("dnsmasq", "dnsmasq-base")];
 /// Services contained in these packages. They stay disabled, as the user has not asked for them.
-const SERVICES: [(&str, &[&str]); 3] = [
+const SERVICES: [(&str, &[&str]); 4] = [
     ("docker.io", &["docker.service", "docker.socket"]),
     ("containerd", &["containerd.service"]),
     ("firewalld", &["firewalld.service"]),
+    (
+        "podman",
+        &[
+            "podman.service",
+            "podman.socket",
+            "podman-restart.service",
+            "podman-auto-update.service",
+            "podman-auto-update.timer",
+        ],
+    ),
 ];
 
 /// Installs missing requirements.
@@ -159,7 +178,14 @@ fn rust_component(component: &str, subcommand: &str) -> Result<()> {
 
 /// Installs the programs for tests. Tests whose programs cannot be installed are skipped with a message.
 pub fn for_tests() {
-    let packages = missing(&[&DOCKER[..], &TESTS].concat());
+    install_test_packages();
+    if let Err(error) = crate::cnitool::build() {
+        println!("  left out: {error:#}");
+    }
+}
+
+fn install_test_packages() {
+    let packages = missing(&[&DOCKER[..], &CNI, &TESTS].concat());
     if packages.is_empty() || install_packages(&packages).is_ok() {
         return;
     }

@@ -1,0 +1,105 @@
+//! The CNI plugin with unusual calls: repeated, invalid, chained, and for several interfaces of one container.
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use weave_tests::ends::both_families;
+use weave_tests::lab::{Container, Lab, Plan};
+use weave_tests::runtime::{Runtime, address, at_once, config};
+
+/// Runs a test on one host, with a container that is not attached yet.
+fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Container) -> Result<()>) {
+    Plan::mesh(1).test(name, |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        body(&Runtime::new(host)?, &host.container("c")?)
+    });
+}
+
+fn config_with(key: &str, value: Value) -> Value {
+    let mut config = config("1.0.0");
+    config[key] = value;
+    config
+}
+
+#[test]
+fn refused_requests_can_be_deleted_and_harm_no_other() {
+    test("cni-refused", |runtime, container| {
+        for invalid in [
+            config_with(
+                "runtimeConfig",
+                json!({"io.kubernetes.cri.pod-annotations": {"weave.works/ip": "ten"}}),
+            ),
+            config_with("runtimeConfig", json!({"mac": "ff:ff:ff:ff:ff:ff"})),
+            config_with("ipMasq", json!(true)),
+            config_with("mtu", json!("large")),
+            config_with("mtu", json!(7)),
+            config_with("ipam", json!({"subnet": "192.0.2.0/24"})),
+        ] {
+            runtime.call("ADD", container, "eth0", &invalid)?.error()?;
+            runtime.check_empty()?;
+            runtime
+                .call("DEL", container, "eth0", &invalid)?
+                .ok()
+                .with_context(|| invalid.to_string())?;
+        }
+
+        let answers = at_once(&[(); 8], |()| {
+            runtime.call("ADD", container, "eth0", &config("1.0.0"))
+        })?;
+        let results: Vec<_> = answers.into_iter().filter(|answer| answer.success).collect();
+        ensure!(results.len() == 1, "{results:?}");
+        // Another network asks for the same interface name.
+        let other = config_with("name", json!("other"));
+        runtime.call("ADD", container, "eth0", &other)?.error()?;
+        runtime.call("DEL", container, "eth0", &other)?.ok()?;
+        let check = config_with("prevResult", results[0].json.clone());
+        runtime.call("CHECK", container, "eth0", &check)?.ok().map(drop)
+    });
+}
+
+#[test]
+fn further_interfaces_of_a_container_work() {
+    test("cni-further", |runtime, container| {
+        let (client, _) = runtime.attached("client")?;
+        let first = runtime.call("ADD", container, "eth0", &config("1.0.0"))?.ok()?;
+        let second = runtime.call("ADD", container, "net1", &config("1.0.0"))?.ok()?;
+        for target in [address(&first)?, address(&second)?].map(both_families).concat() {
+            client.wait_ping(target)?;
+        }
+
+        // The result extends that of earlier plugins. It has no IPv6 address, which needs an MTU of 1280 bytes.
+        let mut narrow = config_with("mtu", json!(1200));
+        narrow["prevResult"] = first.clone();
+        let third = runtime.call("ADD", container, "net2", &narrow)?.ok()?;
+        let ips = &third["ips"];
+        ensure!(
+            ips[0] == first["ips"][0] && ips[2]["interface"] == 3 && ips[3].is_null(),
+            "{third}"
+        );
+        ensure!(third["interfaces"][3]["name"] == "net2", "{third}");
+
+        // A chosen address is free as soon as DEL returns.
+        let chosen = config_with("runtimeConfig", json!({"ips": [address(&second)?]}));
+        for (old, new) in [("net1", "net3"), ("net3", "net1")] {
+            runtime.call("DEL", container, old, &chosen)?.ok()?;
+            runtime.call("ADD", container, new, &chosen)?.ok()?;
+            client.wait_ping(address(&second)?)?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn another_plugin_gets_addresses_from_weave_ipam() {
+    test("cni-ipam", |runtime, container| {
+        runtime.add_reference_plugins()?;
+        let config = json!({
+            "cniVersion": "1.0.0", "name": "other", "type": "bridge", "ipMasq": true,
+            "ipam": {"type": "weave-ipam", "subnet": "10.33.0.0/24"},
+        });
+        let result = runtime.call("ADD", container, "eth0", &config)?.ok()?;
+        ensure!(result["ips"][0]["address"] == "10.33.0.1/24", "{result}");
+        runtime.call("DEL", container, "eth0", &config)?.ok()?;
+        runtime.check_empty()
+    });
+}
