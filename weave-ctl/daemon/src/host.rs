@@ -50,7 +50,8 @@ impl Daemon {
             } => {
                 self.on_port_deleted(index);
                 self.policy.ports.remove(index, self.started.elapsed());
-                if self.host.ports.remove(&index).is_some() {
+                // A reconciliation may have noticed the deletion first, and has then forgotten the port.
+                if self.host.ports.remove(&index).is_some() || name.starts_with(HOST_END) {
                     self.update_claim();
                     self.host.lost.add(name, alias.as_deref());
                     self.reconcile_soon();
