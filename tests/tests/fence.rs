@@ -215,7 +215,7 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
         );
         host.weave(&["stop"])?.ok()?;
         let allowed = format!("{}/{bits}", machine.address());
-        host.launch(&["--peers-behind", &allowed, "--ipalloc-init=consensus=2"])?;
+        host.launch(&["--peers-behind", &allowed])?;
         machine.weave(&["connect", &host.address().to_string()])?.ok()?;
         machine.wait_connection_to(host, &["established"])?;
         let ((one, _), (_, two)) = (host.attached("c1")?, machine.attached("c2")?);

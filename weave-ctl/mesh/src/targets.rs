@@ -241,7 +241,10 @@ impl Targets {
             self.direct.retain(|d| d.text != peer.text);
             if let Some(target) = self.targets.get_mut(&self.address(&peer)) {
                 target.now(now);
-                target.answered = None;
+                // A connected peer will not answer again, and would count as unreached.
+                if target.state != State::Connected {
+                    target.answered = None;
+                }
             }
             self.direct.push(peer);
         }

@@ -309,3 +309,13 @@ fn dials_to_discovered_addresses_are_rate_limited() {
     }
     assert!((1000..=256 + 1200).contains(&dialled), "{dialled} in ten minutes");
 }
+
+#[test]
+fn a_connected_peer_that_is_given_again_is_not_missing() {
+    let mut world = World::new(0);
+    world.connect(0, &["10.0.0.1"]);
+    assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
+    world.targets.answered(addr("10.0.0.1:6783"), peer(1), true);
+    world.connect(1, &["10.0.0.1"]);
+    assert!(!world.targets.unreached() && !world.targets.first_attempts());
+}
