@@ -7,7 +7,7 @@ use weave_common::{Config, Ipv6, MacEntry, Sender};
 use crate::maps::{self, count, is_enabled, mac};
 use crate::outer::TTL;
 use crate::packet::{DROP, OK, Size, is_group, redirect_peer};
-use crate::{flood, learn, resolve};
+use crate::{flood, host_nat, learn, resolve};
 
 /// May this host receive frames of peer `src`? A refusal is counted.
 #[inline(always)]
@@ -61,7 +61,7 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
         && let Some(to) = mac(eth.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
     {
-        if to.ifindex != 0 {
+        if to.ifindex != 0 && host_nat::may_skip_bridge(ctx, config, 0, to.ifindex) {
             match transport {
                 Transport::Vxlan { .. } => count!(decap_device),
                 Transport::Sleeve { .. } => count!(from_sleeve),

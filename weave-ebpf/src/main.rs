@@ -22,6 +22,7 @@ mod departure;
 mod encap;
 mod flood;
 mod heartbeat;
+mod host_nat;
 mod learn;
 #[cfg(feature = "log")]
 mod log;

@@ -34,6 +34,10 @@ pub static SENDERS: HashMap<Ipv6, Sender, { MAX_PEERS as usize }> = HashMap::new
 #[btf_map]
 pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }> = HashMap::new();
 
+/// ID of the network namespace behind each port, by interface index. Filled only with [`Config::HOST_NAT`].
+#[btf_map]
+pub static NAMESPACES: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();
+
 /// Owner of each IP address of the overlay, as far as it is known.
 #[btf_map]
 pub static OWNERS: LruHashMap<Ipv6, Owner, { MAX_OWNERS as usize }> = LruHashMap::new();

@@ -7,7 +7,7 @@ use weave_common::policy::Direction;
 use crate::departure::{Origin, to_peer};
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, OK, eth, ifindex, is_group, redirect, redirect_peer};
-use crate::{answer, learn, policy, resolve, spoof};
+use crate::{answer, host_nat, learn, policy, resolve, spoof};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -40,7 +40,11 @@ pub fn ingress(ctx: &TcContext) -> i32 {
             to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Port)
         }
         // For a frame to its own port the bridge's hairpin mode decides.
-        Some(to) if to.ifindex != 0 && to.ifindex != port => {
+        Some(to)
+            if to.ifindex != 0
+                && to.ifindex != port
+                && host_nat::may_skip_bridge(ctx, config, 0, to.ifindex) =>
+        {
             count!(local);
             redirect_peer(ctx, to.ifindex)
         }

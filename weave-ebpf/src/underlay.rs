@@ -13,7 +13,7 @@ use crate::outer::{Outer, OuterIp, reaches};
 use crate::packet::{
     DROP, ETH_P_IP, ETH_P_IPV6, NEXT, Size, at, is_group, is_heartbeat, protocol, store, vni_peers,
 };
-use crate::{arrival, decap, encap, heartbeat, learn, relay, resolve, too_big};
+use crate::{arrival, decap, encap, heartbeat, host_nat, learn, relay, resolve, too_big};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -98,7 +98,7 @@ fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 
         && !resolve::is_message(ctx, &inner, Outer::<I>::LEN as usize)
         && let Some(to) = mac(inner.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
-        && to.ifindex != 0
+        && to.ifindex != 0 && host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, to.ifindex)
     {
         return decap::deliver::<I>(ctx, &inner, sender, to.ifindex);
     }

@@ -81,6 +81,7 @@ impl Daemon {
                     }
                     // This notification may be older than the admission of the port, and must not undo it.
                     if up || alias.is_some() {
+                        self.set_namespace(index, peer_nsid);
                         self.add_port(&name, index, alias.as_deref());
                         self.policy.ports.seen(index, &name, alias.as_deref(), peer_nsid);
                     }
@@ -222,6 +223,7 @@ impl Daemon {
         datapath.remove_stale_pins(|index| alive.contains(&index));
         // Includes interfaces that an earlier daemon knew.
         let known = datapath.ports().keys().chain(datapath.sources().keys());
+        let known = known.chain(datapath.namespaces().keys());
         let deleted: Vec<u32> = known.filter(|i| !present.contains_key(i)).copied().collect();
         for index in deleted {
             if let Err(error) = datapath.remove_port(index) {
@@ -229,7 +231,17 @@ impl Daemon {
             }
         }
         for (index, link) in present {
+            self.set_namespace(index, link.peer_nsid);
             self.add_port(&link.name, index, link.alias.as_deref());
+        }
+    }
+
+    /// Tells the BPF programs the network namespace behind a container interface.
+    fn set_namespace(&mut self, index: u32, id: Option<i32>) {
+        if let Some(Err(error)) = self.datapath().map(|datapath| datapath.set_namespace(index, id)) {
+            tracing::warn!(
+                "cannot record the namespace of a container; its traffic takes the bridge: {error}"
+            );
         }
     }
 

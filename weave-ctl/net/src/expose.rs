@@ -223,8 +223,17 @@ fn script(
 ) -> Result<String, NetError> {
     let mut text = nft::delete_table(family, TABLE);
     text += &format!(
-        "table {family} {TABLE} {{\nchain forward {{\ntype filter hook forward priority 0; policy accept;\n"
+        "table {family} {TABLE} {{\nchain forward {{\ntype filter hook forward priority -1; policy accept;\n"
     );
+    if nft::is_safe_name(&bridges.weave) {
+        // Connection tracking misses the packets on the fast path, so it may take the others for invalid, which
+        // kube-proxy's rules would drop.
+        let _ = writeln!(
+            text,
+            "iifname \"{0}\" oifname \"{0}\" ct state invalid notrack",
+            bridges.weave
+        );
+    }
     if bridges.docker != bridges.weave && !bridges.docker.is_empty() {
         // Containers on Docker's bridge must not reach the weave network through the host.
         for name in [&bridges.docker, &bridges.weave] {

@@ -199,6 +199,7 @@ impl Datapath {
         // An interface that vanished before its program was attached has only a source, with its MAC address.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
         self.set_source(ifindex, None)?;
+        self.set_namespace(ifindex, None)?;
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);
@@ -386,6 +387,27 @@ impl Datapath {
     /// Enables or disables the exchange of frames with other peers. Local traffic is not affected.
     pub fn enable(&mut self, on: bool) -> Result<(), DatapathError> {
         self.set_flag(Config::ENABLED, on)
+    }
+
+    /// Makes possible replies to translated connections cross the bridge: see [`Config::HOST_NAT`].
+    pub fn set_host_nat(&mut self, on: bool) -> Result<(), DatapathError> {
+        self.set_flag(Config::HOST_NAT, on)
+    }
+
+    /// Sets the ID of the network namespace behind a port, in which the programs look for the container's sockets.
+    pub fn set_namespace(&mut self, ifindex: u32, id: Option<i32>) -> Result<(), DatapathError> {
+        let is_needed = self.config.flags & Config::HOST_NAT != 0;
+        let id = id.filter(|_| is_needed).and_then(|id| u32::try_from(id).ok());
+        if self.namespaces().get(&ifindex) != id.as_ref() {
+            self.maps.namespaces.set(ifindex, id)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the IDs of the network namespaces behind the ports, by interface index.
+    #[must_use]
+    pub fn namespaces(&self) -> &BTreeMap<u32, u32> {
+        self.maps.namespaces.written()
     }
 
     /// Sets the short ID of this host.

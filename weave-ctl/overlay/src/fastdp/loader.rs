@@ -64,7 +64,7 @@ struct MapLayout {
     max_entries: u32,
 }
 
-const MAPS: [MapLayout; 11] = [
+const MAPS: [MapLayout; 12] = [
     MapLayout {
         name: "CONFIG",
         key: 4,
@@ -99,6 +99,12 @@ const MAPS: [MapLayout; 11] = [
         name: "SOURCES",
         key: 4,
         value: size_of::<Source>(),
+        max_entries: MAX_SOURCES,
+    },
+    MapLayout {
+        name: "NAMESPACES",
+        key: 4,
+        value: 4,
         max_entries: MAX_SOURCES,
     },
     MapLayout {

@@ -26,6 +26,8 @@ pub struct Maps {
     floods: Table<u32, FloodHops>,
     senders: Table<Ipv6, Sender>,
     sources: Table<u32, Source>,
+    /// ID of the network namespace behind each port.
+    pub(super) namespaces: Table<u32, u32>,
     owners: Hash<Ipv6, Owner>,
     counters: PerCpuArray<MapData, Counters>,
     traffic: Array<MapData, u32>,
@@ -84,6 +86,7 @@ impl Maps {
             floods: Table::open(bpf_dir, "FLOODS")?,
             senders: Table::open(bpf_dir, "SENDERS")?,
             sources: Table::open(bpf_dir, "SOURCES")?,
+            namespaces: Table::open(bpf_dir, "NAMESPACES")?,
             owners: Hash::open(bpf_dir, "OWNERS")?,
             counters: open(bpf_dir, "COUNTERS")?,
             traffic: open(bpf_dir, "TRAFFIC")?,
@@ -170,7 +173,7 @@ impl Maps {
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 6], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 7], MapsError> {
         if let Some(config) = self.written_config
             && self.is_config_changed()?
         {
@@ -182,6 +185,7 @@ impl Maps {
             ("FLOODS", self.floods.take_repaired()?),
             ("SENDERS", self.senders.take_repaired()?),
             ("SOURCES", self.sources.take_repaired()?),
+            ("NAMESPACES", self.namespaces.take_repaired()?),
             ("MACS", self.repair_macs()?),
         ])
     }
