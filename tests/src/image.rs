@@ -16,10 +16,13 @@ use crate::process::{self, LIMIT};
 pub const PROGRAM: &str = "/usr/local/bin/weave-ctl";
 /// Files that `cargo xtask build-ebpf` creates and the daemon needs.
 const ARTIFACTS: [&str; 4] = ["weave.bpf.o", "weave-debug.bpf.o", "weave-wait", "weave-plugin"];
+/// Programs with which the daemon changes the packet filter.
+const TOOLS: [&str; 4] = ["nft", "xtables-nft-multi", "xtables-legacy-multi", "ipset"];
 /// Folders that the daemon or Docker expects.
-const FOLDERS: [&str; 9] = [
+const FOLDERS: [&str; 10] = [
     "dev",
     "etc",
+    "home/weave",
     "host",
     "proc",
     "run/docker/plugins",
@@ -54,17 +57,39 @@ pub fn rootfs(folder: &Path, program: &Path, artifacts: &Path) -> Result<()> {
             &Path::new("/usr/local/lib/weave").join(name),
         )?;
     }
-    let nft = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].map(PathBuf::from);
-    let nft = nft.into_iter().find(|path| path.is_file());
-    if let Some(nft) = &nft {
-        put(folder, nft, Path::new("/usr/sbin/nft"))?;
+    // Documentation and scripts for Weave Net's DaemonSet use this path.
+    symlink(PROGRAM, folder.join("home/weave/weave"))?;
+    symlink("../run", folder.join("var/run"))?;
+    let mut needed = libraries(program)?;
+    for tool in TOOLS {
+        needed.append(&mut put_tool(folder, tool)?);
     }
-    for program in [Some(program), nft.as_deref()].into_iter().flatten() {
-        for library in libraries(program)? {
-            put(folder, &library, &library)?;
+    for library in needed {
+        put(folder, &library, &library)?;
+    }
+    // iptables loads a library for each match and target that it lists.
+    let multiarch = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
+    for place in [&multiarch, "/usr/lib64/xtables", "/usr/lib/xtables"] {
+        for entry in fs::read_dir(place).into_iter().flatten().flatten() {
+            put(folder, &entry.path(), &entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Copies a program, if it is installed, with the links to it. Returns its libraries.
+fn put_tool(folder: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
+    let places = ["/usr/sbin", "/sbin", "/usr/bin"].map(Path::new);
+    let Some(place) = places.into_iter().find(|place| place.join(name).is_file()) else {
+        return Ok(BTreeSet::new());
+    };
+    put(folder, &place.join(name), &Path::new("/usr/sbin").join(name))?;
+    for entry in fs::read_dir(place)?.flatten() {
+        if fs::read_link(entry.path()).is_ok_and(|target| target == Path::new(name)) {
+            symlink(name, folder.join("usr/sbin").join(entry.file_name()))?;
+        }
+    }
+    libraries(&place.join(name))
 }
 
 /// Returns the libraries of a program, dynamic linker included; nothing for a static program.
@@ -96,6 +121,23 @@ fn put(folder: &Path, from: &Path, to: &Path) -> Result<()> {
 /// # Errors
 /// If a program is missing or fails.
 pub fn archive(rootfs: &Path, work: &Path, tag: &str, to: &Path) -> Result<()> {
+    let container = json!({
+        "Entrypoint": [PROGRAM],
+        "Cmd": ["launch"],
+        "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "WEAVE_FOREGROUND=1"],
+        "StopSignal": "SIGTERM",
+    });
+    archive_with(rootfs, work, tag, &container, to)
+}
+
+/// Writes any image like [`archive`]. `container`: command and environment, as `config` of the OCI image specification.
+pub(crate) fn archive_with(
+    rootfs: &Path,
+    work: &Path,
+    tag: &str,
+    container: &Value,
+    to: &Path,
+) -> Result<()> {
     fs::create_dir_all(work)?;
     let layer = work.join("layer.tar");
     // With these options, the same files always result in the same image.
@@ -128,12 +170,7 @@ pub fn archive(rootfs: &Path, work: &Path, tag: &str, to: &Path) -> Result<()> {
         "architecture": architecture,
         "os": "linux",
         "created": "1970-01-01T00:00:00Z",
-        "config": {
-            "Entrypoint": [PROGRAM],
-            "Cmd": ["launch"],
-            "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "WEAVE_FOREGROUND=1"],
-            "StopSignal": "SIGTERM",
-        },
+        "config": container,
         "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{sum}")]},
     });
     let manifest = json!([{"Config": "config.json", "RepoTags": [tag], "Layers": ["layer.tar"]}]);

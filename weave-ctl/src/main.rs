@@ -14,6 +14,7 @@ mod expose;
 mod failure;
 mod for_weave_net;
 mod generated;
+mod kube;
 pub mod launch;
 mod missing_container;
 mod names;
@@ -88,6 +89,7 @@ enum Command {
     Expose(expose::ExposeArgs),
     Forget(targets::ForgetArgs),
     Hide(expose::HideArgs),
+    Kube(kube::KubeArgs),
     Launch(Box<launch::LaunchArgs>),
     Man(generated::ManArgs),
     Password(password::PasswordArgs),
@@ -110,6 +112,7 @@ impl Command {
         match self {
             Self::Launch(args) => args.is_daemon(env),
             Self::Cni(_) | Self::Completion(_) | Self::Man(_) | Self::Setup(_) | Self::Version(_) => true,
+            Self::Kube(_) => true,
             Self::Env(args) => args.restore,
             _ => false,
         }
@@ -260,6 +263,7 @@ fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
         }
         Command::Version(_) => query::version(context),
         Command::Cni(args) => cni::cni(&args),
+        Command::Kube(args) => kube::kube(args, context),
         Command::Completion(args) => generated::completion(&args),
         Command::Man(args) => generated::man(&args),
         Command::Stop(args) => block_on(stop::stop(&args, context)),

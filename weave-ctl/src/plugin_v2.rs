@@ -92,7 +92,8 @@ fn writable_settings(root: &Path) {
     }
 }
 
-async fn check_range(range: &str) -> Outcome {
+/// Fails if the address range overlaps a route of the host.
+pub(super) async fn check_range(range: &str) -> Outcome {
     let range = Cidr::parse_subnet(range).map_err(|e| Failure::new(1, e.to_string()))?;
     let nl = Netlink::current().await?;
     Ok(overlap::check_network(&nl, range.into(), &["weave"]).await?)

@@ -69,7 +69,7 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
 
 /// Removes everything that a daemon leaves behind. A failed step does not prevent the next ones, so that an
 /// incomplete state can be cleared.
-async fn remove_all(paths: &Paths, bridge: &str) {
+pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
     let network = async {
         let nl = Netlink::current().await?;
         let withdrawn = withdraw(&nl, bridge).await;
@@ -129,7 +129,7 @@ pub(super) fn remove(path: &Path) -> std::io::Result<()> {
 }
 
 /// Returns whether data of a daemon exist, which may still own addresses.
-fn has_data(paths: &Paths) -> bool {
+pub(super) fn has_data(paths: &Paths) -> bool {
     !our_files(&paths.data_dir).is_empty()
 }
 

@@ -91,6 +91,8 @@ weave status        [targets | connections | peers | dns | ipam]
       ps            [<container> ...]
       doctor        [--fix] [--json]
 
+weave kube          [<option of launch> ...]
+
 weave stop          [--keep-traffic | --for-weave-net]
 
 weave reset         [--force]

@@ -15,6 +15,7 @@ const TAG: &str = "weave:latest";
 
 /// Builds the release. Returns the path of the program and the directory with its accompanying files.
 fn build() -> Result<(PathBuf, PathBuf)> {
+    crate::setup::need(&[("iptables", "iptables"), ("ipset", "ipset")])?;
     heading("Build");
     let artifacts = ebpf::build()?;
     run_command(cargo().args(["build", "--release", "--package", "weave-ctl"]))?;
@@ -47,7 +48,7 @@ pub fn image() -> Result<()> {
     image::archive(&rootfs, &folder.join("work"), TAG, &to)?;
     println!("  {}: {} bytes", to.display(), fs::metadata(&to)?.len());
     println!(
-        "  next: docker load -i {}   then as in docs/docker.md",
+        "  next: docker load -i {}   then as in docs/docker.md or docs/kubernetes.md",
         to.display()
     );
     Ok(())

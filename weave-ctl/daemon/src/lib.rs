@@ -25,6 +25,7 @@ mod identity;
 mod inherited;
 mod interrupted;
 mod known_addresses;
+mod kubernetes;
 pub mod legacy;
 pub mod lock;
 mod log_limit;

@@ -71,6 +71,8 @@ pub struct LaunchOptions {
     pub docker_api: String,
     /// Docker network plugins; `None` if disabled.
     pub plugin: Option<PluginOptions>,
+    /// Settings of the Kubernetes node; `None` on other hosts.
+    pub kubernetes: Option<weave_kube::settings::Settings>,
     /// Name of Docker's bridge.
     pub docker_bridge: String,
     /// Docker API proxy, and options for containers it attaches.

@@ -144,6 +144,7 @@ async fn fast_path(
     datapath.log_frames()?;
     receive_vxlan(&mut datapath, nl, bridge, options, options.port.wrapping_add(1)).await?;
     datapath.set_short_id(short_id.get())?;
+    datapath.set_host_nat(options.kubernetes.is_some())?;
     datapath.enable(true)?;
     Ok(datapath)
 }

@@ -60,7 +60,7 @@ pub fn run(options: LaunchOptions) -> anyhow::Result<()> {
         .build()
         .context("cannot start")?;
     let ended = runtime.block_on(async {
-        let mut signals = Signals::new()?;
+        let mut signals = Signals::new(&options)?;
         let mut options = options;
         let store = Arc::new(Store::open(options.paths.data_dir.join(store::FILE_NAME))?);
         // The password may change at run time, so it is kept in one place only.
@@ -93,21 +93,27 @@ struct Signals {
     hand_over: Signal,
     interrupt: Signal,
     terminate: Signal,
+    /// Meaning of SIGTERM. Kubernetes sends it for every update, during which the pods keep running.
+    terminated: Ending,
 }
 
 impl Signals {
-    fn new() -> anyhow::Result<Self> {
+    fn new(options: &LaunchOptions) -> anyhow::Result<Self> {
         Ok(Self {
             hand_over: signal(SignalKind::user_defined1())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
+            terminated: match options.kubernetes {
+                Some(_) => Ending::HandOver,
+                None => Ending::Stop,
+            },
         })
     }
 
     async fn next(&mut self) -> Ending {
         tokio::select! {
             _ = self.interrupt.recv() => Ending::Stop,
-            _ = self.terminate.recv() => Ending::Stop,
+            _ = self.terminate.recv() => self.terminated,
             _ = self.hand_over.recv() => Ending::HandOver,
         }
     }

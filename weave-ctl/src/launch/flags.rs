@@ -146,6 +146,9 @@ pub struct LaunchArgs {
     /// Do not restart the daemon after a crash or a reboot
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_restart: Option<bool>,
+    /// Follow the Kubernetes cluster; set by 'weave kube'
+    #[arg(long, hide = true)]
+    pub(super) kubernetes: bool,
     /// Run the daemon in the foreground
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) foreground: Option<bool>,

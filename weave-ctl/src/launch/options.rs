@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use weave_daemon::options::{IpamOptions, LaunchOptions, Mtu};
 use weave_ipam::mode::InitMode;
+use weave_kube::settings::Settings;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::{DEFAULT_PREFIX, Ipv6Range};
 use weave_types::paths::absolute;
@@ -104,6 +105,11 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         ipam: ipam(&args)?,
         dns: dns::checked(&args)?,
         plugin: plugin::checked(&args.plugin, &docker_api, env),
+        kubernetes: args
+            .kubernetes
+            .then(Settings::of_process)
+            .transpose()
+            .map_err(fatal)?,
         docker_api,
         proxy,
         docker_bridge: args

@@ -22,7 +22,7 @@ use crate::handle::Handle;
 use crate::known_addresses::KnownAddresses;
 use crate::options::LaunchOptions;
 use crate::state::{Host, LocalPeer};
-use crate::{connections, firewall, names, plugin, proxy};
+use crate::{connections, firewall, kubernetes, names, plugin, proxy};
 
 /// Parts of the daemon that the services use.
 #[derive(Clone, Copy)]
@@ -95,6 +95,10 @@ impl Services {
         let tracker = AttachTracker::default();
         let plugin = plugin::Service::new(options, &host.nl, handle, dns.as_ref().map(Server::handle));
         let following = follow_docker(context, &tracker, plugin.as_ref());
+        let node = options
+            .kubernetes
+            .clone()
+            .map(|settings| tokio::spawn(kubernetes::run(settings, handle.clone(), host.nl.clone())));
         let mut servers = serve_http(listeners.http, handle, &stopped);
         let launched = Launched {
             bridge: options.bridge.clone(),
@@ -118,7 +122,11 @@ impl Services {
                 None => Plugin::Disabled,
             },
             dns,
-            background: [accepting, folder, rules].into_iter().chain(following).collect(),
+            background: [accepting, folder, rules]
+                .into_iter()
+                .chain(following)
+                .chain(node)
+                .collect(),
         })
     }
 

@@ -16,7 +16,7 @@ const FORWARD: &str = "WEAVE-FORWARD";
 const EXPOSE: &str = "WEAVE-EXPOSE";
 const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
 /// Options that make iptables wait up to five seconds for its lock.
-const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
+pub(super) const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
 
 /// Address family and back end of a `filter` table, with the programs that access it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl Table {
         let chains = self.chains(&jumps, traffic)?;
         let missing = jumps.iter().filter(|jump| !jump.is_there);
         let missing: String = missing
-            .map(|jump| format!("-I {} -j {}\n", jump.from, jump.to))
+            .map(|jump| format!("-I {} {} -j {}\n", jump.from, rules.position(jump.from), jump.to))
             .collect();
         let known = previous.filter(|previous| previous.script == chains);
         if missing.is_empty()
@@ -300,6 +300,14 @@ impl Rules {
         JUMPS.into_iter().filter_map(jump).collect()
     }
 
+    /// Returns the rule number for a jump from a built-in chain: first, but behind the jumps of kube-proxy at the top,
+    /// which refuse connections to Services without pods.
+    fn position(&self, chain: &str) -> usize {
+        let start = format!("-A {chain} ");
+        let rules = self.0.lines().filter(|line| line.starts_with(&start));
+        1 + rules.take_while(|rule| rule.contains(" -j KUBE-")).count()
+    }
+
     /// Returns the rules in the chains of weave.
     fn weave_rules(&self) -> Vec<String> {
         let ours = |line: &&str| {
@@ -313,24 +321,27 @@ impl Rules {
     fn removal_script(&self) -> Option<String> {
         let there = |chain: &&str| self.0.lines().any(|line| line == format!("-N {chain}"));
         let chains: Vec<&str> = CHAINS.into_iter().filter(there).collect();
-        if chains.is_empty() {
-            return None;
-        }
-        let mut text = "*filter\n".to_owned();
-        for line in self.0.lines() {
-            let Some(rule) = line.strip_prefix("-A ") else {
-                continue;
-            };
-            // Includes jumps that Weave Net has created.
-            if chains.iter().any(|chain| rule.ends_with(&format!(" -j {chain}"))) {
-                let _ = writeln!(text, "-D {rule}");
-            }
-        }
-        for action in ["-F", "-X"] {
-            text.extend(chains.iter().map(|chain| format!("{action} {chain}\n")));
-        }
-        Some(text + "COMMIT\n")
+        removal_script("filter", &self.0, &chains, &[])
     }
+}
+
+/// Returns input for `iptables-restore` that removes `chains`, all jumps to them, and the rules `others` from a table
+/// with the rules `listed`; `None` if `chains` is empty.
+pub(super) fn removal_script(table: &str, listed: &str, chains: &[&str], others: &[&str]) -> Option<String> {
+    if chains.is_empty() {
+        return None;
+    }
+    let mut text = format!("*{table}\n");
+    for rule in listed.lines().filter_map(|line| line.strip_prefix("-A ")) {
+        let is_jump = chains.iter().any(|chain| rule.ends_with(&format!(" -j {chain}")));
+        if is_jump || others.contains(&rule) {
+            let _ = writeln!(text, "-D {rule}");
+        }
+    }
+    for action in ["-F", "-X"] {
+        text.extend(chains.iter().map(|chain| format!("{action} {chain}\n")));
+    }
+    Some(text + "COMMIT\n")
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ pub mod iptables;
 pub mod mesh_ports;
 pub(crate) mod nft;
 pub mod subscription;
+pub mod weave_net_rules;
 
 use std::collections::BTreeSet;
 

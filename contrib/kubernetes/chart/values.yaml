@@ -1,0 +1,19 @@
+# Image from `cargo xtask image`.
+image: weave:latest
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Variables of docs/kubernetes.md, for example {IPALLOC_RANGE: 10.244.0.0/16}.
+env: {}
+
+# Name of a Secret whose key `password` encrypts the traffic between nodes.
+passwordSecret: ""
+
+# Folders of the nodes in which the container runtime looks for plugins and for their configuration.
+cniBinDir: /opt/cni/bin
+cniConfDir: /etc/cni/net.d
+
+resources:
+  requests:
+    cpu: 50m
+    memory: 64Mi

@@ -1,0 +1,130 @@
+---
+# weave for Kubernetes: see docs/kubernetes.md. All names are those of Weave Net 2.8, which these objects replace.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: weave-net
+  namespace: kube-system
+  labels: {name: weave-net}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: weave-net
+  labels: {name: weave-net}
+rules:
+  # Peers, and the condition NetworkUnavailable.
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+  # Network policy.
+  - {apiGroups: [""], resources: [namespaces, pods, services], verbs: [list, watch]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
+  - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: weave-net
+  labels: {name: weave-net}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weave-net}
+subjects:
+  - kind: ServiceAccount
+    name: weave-net
+    namespace: kube-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: weave-net
+  namespace: kube-system
+  labels: {name: weave-net}
+rules:
+  # The list of peers. Kubernetes cannot limit `create` to one name.
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [weave-net], verbs: [get, list, watch, update]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: weave-net
+  namespace: kube-system
+  labels: {name: weave-net}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weave-net}
+subjects:
+  - kind: ServiceAccount
+    name: weave-net
+    namespace: kube-system
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: weave-net
+  namespace: kube-system
+  labels: {name: weave-net}
+spec:
+  selector:
+    matchLabels: {name: weave-net}
+  updateStrategy: {type: RollingUpdate}
+  minReadySeconds: 5
+  template:
+    metadata:
+      labels: {name: weave-net}
+    spec:
+      serviceAccountName: weave-net
+      priorityClassName: system-node-critical
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations: [{operator: Exists}]
+      hostNetwork: true
+      # The daemon finds the network namespaces of pods through the processes of the node.
+      hostPID: true
+      initContainers:
+        - name: weave-init
+          image: weave:latest
+          imagePullPolicy: IfNotPresent
+          command: [weave-ctl, cni, install, --bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
+          securityContext: {privileged: true}
+          volumeMounts:
+            - {name: cni-plugins, mountPath: /host/opt/cni/bin}
+            - {name: cni-networks, mountPath: /host/etc/cni/net.d}
+      containers:
+        - name: weave
+          image: weave:latest
+          imagePullPolicy: IfNotPresent
+          command: [weave-ctl, kube]
+          env:
+            - name: HOSTNAME
+              valueFrom:
+                fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}
+          readinessProbe:
+            httpGet: {host: 127.0.0.1, port: 6784, path: /status}
+            periodSeconds: 3
+            timeoutSeconds: 3
+          livenessProbe:
+            httpGet: {host: 127.0.0.1, port: 6784, path: /status}
+            periodSeconds: 30
+            timeoutSeconds: 10
+            failureThreshold: 6
+          resources:
+            requests:
+              cpu: 50m
+              memory: 64Mi
+          securityContext: {privileged: true}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: weavedb, mountPath: /var/lib/weave}
+            - {name: run, mountPath: /run/weave}
+            - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
+            - {name: bpf, mountPath: /sys/fs/bpf}
+            - {name: machine-id, mountPath: /etc/machine-id, readOnly: true}
+            - {name: xtables-lock, mountPath: /run/xtables.lock}
+      volumes:
+        - {name: cni-plugins, hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}}
+        - {name: cni-networks, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}
+        - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
+        - {name: run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
+        - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
+        # Programs and maps are pinned here, so that packets are forwarded while this pod is replaced.
+        - {name: bpf, hostPath: {path: /sys/fs/bpf, type: Directory}}
+        - {name: machine-id, hostPath: {path: /etc/machine-id, type: FileOrCreate}}
+        - {name: xtables-lock, hostPath: {path: /run/xtables.lock, type: FileOrCreate}}

@@ -1,0 +1,169 @@
+//! Task beside the daemon that keeps the network and the cluster in step: it connects to the nodes, lists this peer,
+//! reports the node's network as available, and takes over the addresses of deleted nodes (control.md 5.6).
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::StreamExt as _;
+use tokio::time::{Instant, sleep_until};
+use weave_api::backend::{Backend, Detail};
+
+use crate::api::{Api, CONFLICT, NODES, cause, status};
+use crate::nodes::Nodes;
+use crate::peer_list::{CONFIG_MAP, Entry, PeerList};
+use crate::settings::Settings;
+use crate::watch::{Change, Resource};
+
+/// Delay for which changes are collected.
+const BATCH: Duration = Duration::from_millis(100);
+/// Range of the delay before unfinished work continues, in seconds. It is random, so that few nodes compete.
+const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
+
+/// Reason why the daemon must start again: it waits for the address ring of other nodes, none of which is left.
+#[derive(Debug)]
+pub struct RingIsLost;
+
+/// Runs the agent; no error ends it. `host_ready` completes when the ring exists and pods can use the network.
+pub async fn run(
+    api: Api,
+    settings: &Settings,
+    daemon: impl Backend,
+    host_ready: impl Future<Output = ()>,
+) -> RingIsLost {
+    let mut node_changes = api.watch(Resource::at(NODES));
+    let mut list_changes = api.watch(Resource {
+        fields: format!("metadata.name={CONFIG_MAP}"),
+        ..Resource::at(&api.config_maps())
+    });
+    let mut agent = Agent {
+        api,
+        settings,
+        daemon,
+        nodes: Nodes::default(),
+        targets: None,
+        peer: None,
+        is_ready: false,
+        candidate: None,
+    };
+    let mut host_ready = std::pin::pin!(host_ready);
+    let (mut list, mut due) = (None, None);
+    loop {
+        tokio::select! {
+            Some(change) = node_changes.next() => agent.nodes.apply(change),
+            Some(change) = list_changes.next() => {
+                list = Some(PeerList::new(match change {
+                    Change::ReplaceAll(mut objects) => objects.pop(),
+                    Change::Upsert(object) => Some(object),
+                    Change::Delete(_) => None,
+                }));
+            }
+            () = &mut host_ready, if !agent.is_ready => agent.is_ready = true,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                let progress = agent.step(list.clone()).await.unwrap_or_else(|error| {
+                    if status(&error) != Some(CONFLICT) {
+                        tracing::warn!("cannot update the peers of the cluster, trying again: {}", cause(&error));
+                    }
+                    Progress::Unfinished
+                });
+                due = match progress {
+                    Progress::Done => None,
+                    Progress::Unfinished => Some(Instant::now() + Duration::from_secs_f64(rand::random_range(RETRY_S))),
+                    Progress::RingIsLost => return RingIsLost,
+                };
+                continue;
+            }
+        }
+        due.get_or_insert_with(|| Instant::now() + BATCH);
+    }
+}
+
+enum Progress {
+    Done,
+    Unfinished,
+    RingIsLost,
+}
+
+struct Agent<'a, B> {
+    api: Api,
+    settings: &'a Settings,
+    daemon: B,
+    nodes: Nodes,
+    /// Addresses that the daemon was last told to connect to.
+    targets: Option<Vec<String>>,
+    /// Name of this peer, once it has the address ring.
+    peer: Option<String>,
+    /// Whether pods can use the network.
+    is_ready: bool,
+    /// Peer whose addresses could be reclaimed in the previous step.
+    candidate: Option<Entry>,
+}
+
+impl<B: Backend> Agent<'_, B> {
+    /// Does the work that the current state needs. `list` is `None` until it has been received.
+    async fn step(&mut self, list: Option<PeerList>) -> Result<Progress> {
+        let node = &self.settings.node;
+        // A deleted node has no say in the cluster.
+        let Some(mut list) = list.filter(|_| self.nodes.contains(node)) else {
+            return Ok(Progress::Done);
+        };
+        let targets = self.nodes.peers_of(node);
+        if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
+            self.daemon.connect(targets.clone(), true).await?;
+            self.targets = Some(targets);
+        }
+        if self.peer.is_none() {
+            let report = self.daemon.report(Detail::Metrics).await?;
+            if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
+                let waits = self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
+                let is_lost = waits && list.members(&self.nodes).all(|entry| entry.node == *node);
+                return Ok(if is_lost {
+                    Progress::RingIsLost
+                } else {
+                    Progress::Unfinished
+                });
+            }
+            self.peer = Some(report.router.name);
+        }
+        let own = Entry {
+            peer: self.peer.clone().unwrap_or_default(),
+            node: node.clone(),
+        };
+        if list.register(&own) {
+            list = self.api.save(&list).await?;
+        }
+        if self.is_ready && !self.nodes.has_network(node) {
+            self.api.set_network_available(node).await?;
+        }
+        if list.orphans(&self.nodes).next().is_none() {
+            self.candidate = None;
+            return Ok(Progress::Done);
+        }
+        self.reclaim(list, &own.peer).await?;
+        Ok(Progress::Unfinished)
+    }
+
+    /// Takes over the addresses of one peer whose node was deleted, if that is safe.
+    async fn reclaim(&mut self, mut list: PeerList, own: &str) -> Result<()> {
+        let peers = self.daemon.report(Detail::Metrics).await?.router.peers;
+        let reachable = peers.into_iter().map(|peer| peer.name).collect();
+        let found = list.reclaimable(own, &self.nodes, &reachable);
+        // Waiting for one step lets the latest changes of the ring arrive, also over new connections.
+        let waited = std::mem::replace(&mut self.candidate, found.clone()).is_some();
+        let Some(Entry { peer, node }) = found.filter(|_| waited) else {
+            return Ok(());
+        };
+        // The watch of the nodes may lag behind that of the list.
+        if !node.is_empty() && self.api.get(NODES, &node).await?.is_some() {
+            return Ok(());
+        }
+        list.lock(&peer, own);
+        self.api.save(&list).await?;
+        let count = self.daemon.remove_peer(peer.clone(), false).await?.unwrap_or(0);
+        tracing::info!(
+            "reclaimed {count} addresses of peer {peer}({node}), whose node was deleted or reinstalled"
+        );
+        let mut list = self.api.peer_list().await?;
+        list.remove(&peer);
+        self.api.save(&list).await.map(drop)
+    }
+}

@@ -1,0 +1,151 @@
+//! Requests to the API server. Objects are plain JSON, so that one program works with all versions of Kubernetes.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams};
+use kube::core::Request;
+use serde_json::{Value, json};
+
+use crate::peer_list::{CONFIG_MAP, PeerList};
+
+/// Time limit for one request.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of objects in one response to a list request.
+const PAGE: u32 = 500;
+/// Path of all nodes.
+pub const NODES: &str = "/api/v1/nodes";
+/// HTTP status for an unknown object or kind.
+pub(crate) const NOT_FOUND: u16 = 404;
+/// HTTP status for an object that another client has created or changed first.
+pub(crate) const CONFLICT: u16 = 409;
+
+/// Connection to the API server. Cheap to clone.
+#[derive(Clone)]
+pub struct Api(pub(crate) kube::Client);
+
+impl Api {
+    /// Creates a client from the service account of this pod, or from `KUBECONFIG`. No request is sent yet.
+    ///
+    /// # Errors
+    /// If there is neither.
+    pub async fn new() -> Result<Self> {
+        let mut config = kube::Config::infer().await.ok().context(
+            "cannot find the API server of Kubernetes: run this command in a pod with a service account, as \
+             contrib/kubernetes/weave.yaml does, or set KUBECONFIG to a valid file",
+        )?;
+        // A connection that was opened before kube-proxy had installed its rules never succeeds.
+        config.connect_timeout = Some(Duration::from_secs(3));
+        Ok(Self(config.try_into()?))
+    }
+
+    /// Returns all objects at `path` that match a field selector, and the resource version of the list.
+    pub(crate) async fn list(&self, path: &str, fields: &str) -> Result<(Vec<Value>, String)> {
+        let mut params = ListParams::default().fields(fields).limit(PAGE);
+        let mut objects = Vec::new();
+        loop {
+            let mut page = limited(self.0.request(Request::new(path).list(&params)?)).await?;
+            if let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) {
+                objects.extend(items.into_iter().map(pruned));
+            }
+            match metadata(&page, "continue") {
+                "" => return Ok((objects, metadata(&page, "resourceVersion").to_owned())),
+                token => params = params.continue_token(token),
+            }
+        }
+    }
+
+    /// Returns an object; `None` if it does not exist.
+    pub(crate) async fn get(&self, path: &str, name: &str) -> Result<Option<Value>> {
+        let request = Request::new(path).get(name, &GetParams::default())?;
+        match limited(self.0.request(request)).await {
+            Err(error) if status(&error) == Some(NOT_FOUND) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Returns the path of the ConfigMaps in the namespace of this pod.
+    pub(crate) fn config_maps(&self) -> String {
+        format!("/api/v1/namespaces/{}/configmaps", self.0.default_namespace())
+    }
+
+    /// Reads the current peer list.
+    pub(crate) async fn peer_list(&self) -> Result<PeerList> {
+        Ok(PeerList::new(self.get(&self.config_maps(), CONFIG_MAP).await?))
+    }
+
+    /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it was read.
+    pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
+        let (object, params) = (list.config_map(), PostParams::default());
+        let (maps, body) = (Request::new(self.config_maps()), serde_json::to_vec(&object)?);
+        let request = match metadata(&object, "resourceVersion") {
+            "" => maps.create(&params, body),
+            _ => maps.replace(CONFIG_MAP, &params, body),
+        };
+        Ok(PeerList::new(Some(limited(self.0.request(request?)).await?)))
+    }
+
+    /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled there.
+    pub(crate) async fn set_network_available(&self, node: &str) -> Result<()> {
+        let now = Time(Timestamp::now());
+        let patch = Patch::Strategic(json!({"status": {"conditions": [{
+            "type": "NetworkUnavailable", "status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this",
+            "lastHeartbeatTime": now, "lastTransitionTime": now,
+        }]}}));
+        let request =
+            Request::new(NODES).patch_subresource("status", node, &PatchParams::default(), &patch)?;
+        limited(self.0.request(request)).await.map(drop)
+    }
+}
+
+async fn limited(response: impl Future<Output = kube::Result<Value>>) -> Result<Value> {
+    let response = tokio::time::timeout(TIMEOUT, response).await;
+    Ok(response.context("the API server does not respond")??)
+}
+
+/// Returns the HTTP status with which the API server has refused a request.
+pub(crate) fn status(error: &anyhow::Error) -> Option<u16> {
+    match error.downcast_ref()? {
+        kube::Error::Api(status) => Some(status.code),
+        _ => None,
+    }
+}
+
+/// Returns the cause of an error for the log. The library repeats the cause at each level.
+pub(crate) fn cause(error: &anyhow::Error) -> String {
+    match error.downcast_ref() {
+        Some(kube::Error::Api(status)) => status.message.clone(),
+        Some(_) => format!("no connection to the API server: {}", error.root_cause()),
+        None => format!("{error:#}"),
+    }
+}
+
+/// Returns a text field of an object's metadata; empty if it is missing.
+pub(crate) fn metadata<'a>(object: &'a Value, field: &str) -> &'a str {
+    object["metadata"][field].as_str().unwrap_or_default()
+}
+
+/// Removes large fields that do not concern the network. They make up most of the memory of a list of pods.
+pub(crate) fn pruned(mut object: Value) -> Value {
+    let unused: [(&str, &[&str]); 3] = [
+        ("metadata", &["managedFields"]),
+        ("spec", &["affinity", "tolerations", "volumes"]),
+        (
+            "status",
+            &["containerStatuses", "initContainerStatuses", "images"],
+        ),
+    ];
+    for (part, fields) in unused {
+        if let Some(Value::Object(part)) = object.get_mut(part) {
+            part.retain(|field, _| !fields.contains(&field.as_str()));
+        }
+    }
+    if let Some(Value::Array(containers)) = object.pointer_mut("/spec/containers") {
+        for container in containers.iter_mut().filter_map(Value::as_object_mut) {
+            container.retain(|field, _| field == "ports");
+        }
+    }
+    object
+}

@@ -1,0 +1,148 @@
+//! Decisions before the daemon of a node starts: its peers, whether its saved data are still valid, and whether it may
+//! create an address ring. They keep a cluster that is scaled to zero and back from getting two rings.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use tokio::time::Instant;
+
+use crate::api::{Api, NODES, cause};
+use crate::nodes::Nodes;
+use crate::peer_list::PeerList;
+use crate::settings::Settings;
+
+/// Time after which a node with running pods starts without the API server.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Delay between two attempts.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// State that an earlier daemon has left on this node.
+#[derive(Debug, Clone, Copy)]
+pub struct Local {
+    /// Whether the data directory has files of weave or Weave Net.
+    pub has_data: bool,
+    /// Whether containers are attached to the bridge.
+    pub has_pods: bool,
+}
+
+/// Way in which the daemon starts.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Start {
+    /// Whether the saved data must be removed first, because the cluster has reclaimed the addresses in them.
+    pub discard: bool,
+    /// Options of `weave launch`.
+    pub flags: Vec<String>,
+    /// Addresses of the first peers.
+    pub peers: Vec<String>,
+}
+
+/// Asks the API server how to start. A node without pods waits until the server responds. `warn` receives each error.
+pub async fn prepare(api: &Api, settings: &Settings, local: Local, warn: impl Fn(&str)) -> Start {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        match attempt(api, settings, local).await {
+            Ok(start) => return start,
+            Err(error) => warn(&format!("Waiting for Kubernetes: {}", cause(&error))),
+        }
+        if local.has_pods && Instant::now() >= until {
+            warn("Starting with the peers and addresses of the last run");
+            return Start {
+                discard: false,
+                flags: vec![
+                    init_flag(settings, true),
+                    format!("--resume={}", settings.peers.is_none()),
+                ],
+                peers: settings.peers.clone().unwrap_or_default(),
+            };
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+async fn attempt(api: &Api, settings: &Settings, local: Local) -> Result<Start> {
+    // In this order, the node of each listed peer is found unless it was deleted.
+    let before = api.peer_list().await?;
+    let nodes = Nodes::new(&api.list(NODES, "").await?.0);
+    let own = &settings.node;
+    ensure!(
+        nodes.contains(own),
+        "there is no node {own}; HOSTNAME must be the name of this node"
+    );
+    let mut list = before.clone();
+    let start = decide(&mut list, &nodes, settings, local);
+    if list != before {
+        api.save(&list).await?;
+    }
+    Ok(start)
+}
+
+fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: Local) -> Start {
+    let own = settings.node.as_str();
+    // Running pods keep their addresses in any case; the allocator claims them back if necessary.
+    let is_new = !(local.has_pods || local.has_data && list.has_node(own));
+    let ring_exists = list.members(nodes).any(|entry| entry.node != own);
+    if is_new {
+        // Before a new ring is created, the data of all deleted nodes become invalid: they may return with the old one.
+        list.disown(|node| node == own || !ring_exists);
+    }
+    Start {
+        discard: is_new && local.has_data,
+        flags: vec![init_flag(settings, ring_exists)],
+        peers: settings.peers.clone().unwrap_or_else(|| nodes.peers_of(own)),
+    }
+}
+
+/// Returns the option for the first division. The quorum of a vote follows the number of nodes.
+fn init_flag(settings: &Settings, ring_exists: bool) -> String {
+    let mode = if ring_exists { "observer" } else { "consensus" };
+    format!("--ipalloc-init={}", settings.init.as_deref().unwrap_or(mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nodes::tests::nodes;
+    use crate::peer_list::tests::list;
+    use crate::settings::tests::settings;
+
+    /// Returns whether `n1` discards its data, whether it may vote, and the nodes that remain listed.
+    fn start(listed: &[u8], existing: &[u8], has_data: bool, has_pods: bool) -> (bool, bool, Vec<u8>) {
+        let mut list = list(listed);
+        let start = decide(
+            &mut list,
+            &nodes(existing),
+            &settings(&[]),
+            Local { has_data, has_pods },
+        );
+        let remaining = (1..9).filter(|n| list.has_node(&format!("n{n}"))).collect();
+        (
+            start.discard,
+            start.flags == ["--ipalloc-init=consensus"],
+            remaining,
+        )
+    }
+
+    #[test]
+    fn new_nodes_cannot_outvote_a_node_with_the_ring() {
+        assert_eq!(start(&[], &[1, 2, 3], false, false), (false, true, vec![]));
+        assert_eq!(start(&[3], &[1, 2, 3], false, false), (false, false, vec![3]));
+    }
+
+    #[test]
+    fn a_new_ring_invalidates_the_data_of_deleted_nodes() {
+        assert_eq!(start(&[2, 3], &[1], false, false), (false, true, vec![]));
+        assert_eq!(start(&[2, 3], &[1], true, false), (true, true, vec![]));
+        assert_eq!(start(&[1, 2], &[1], true, false), (false, true, vec![1, 2]));
+    }
+
+    #[test]
+    fn reclaimed_data_are_discarded_unless_pods_run() {
+        assert_eq!(start(&[2], &[1, 2], true, false), (true, false, vec![2]));
+        assert_eq!(start(&[2], &[1, 2], true, true), (false, false, vec![2]));
+    }
+
+    #[test]
+    fn a_reinstalled_node_does_not_count_as_having_the_ring() {
+        assert_eq!(start(&[1, 2], &[1, 2], false, false), (false, false, vec![2]));
+    }
+}

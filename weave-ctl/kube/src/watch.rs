@@ -1,0 +1,173 @@
+//! Endless stream of the changes to objects of one kind. After any error the stream continues where it stopped, or
+//! with a new list (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use kube::api::{WatchEvent, WatchParams};
+use kube::core::Request;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::api::{Api, NOT_FOUND, cause, metadata, pruned, status};
+
+/// Time after which the server ends a watch, in seconds.
+const LIFETIME_S: u32 = 60;
+/// Silence after which the connection counts as dead, because the server would have ended the watch.
+const SILENCE: Duration = Duration::from_secs(LIFETIME_S as u64 + 15);
+/// Minimum interval between two watch requests, and first delay after an error.
+const MIN_DELAY: Duration = Duration::from_millis(500);
+/// Longest delay after an error, and interval between checks whether an optional kind has been defined.
+const MAX_DELAY: Duration = Duration::from_secs(8);
+/// HTTP status for a resource version that the server has forgotten.
+const GONE: u16 = 410;
+
+/// Change to the objects of one kind.
+#[derive(Debug)]
+pub enum Change {
+    /// Complete list, with which each stream begins.
+    ReplaceAll(Vec<Value>),
+    /// New or changed object.
+    Upsert(Value),
+    /// Last state of a deleted object.
+    Delete(Value),
+}
+
+/// Objects to watch.
+#[derive(Debug, Clone, Default)]
+pub struct Resource {
+    /// Paths of the collection in different API versions; the first one that the server knows is used.
+    pub paths: Vec<String>,
+    /// Field selector; empty for all objects.
+    pub fields: String,
+    /// Whether the server may lack the kind, which then has no objects.
+    pub optional: bool,
+}
+
+impl Resource {
+    /// Selects all objects at a path.
+    #[must_use]
+    pub fn at(path: &str) -> Self {
+        Self {
+            paths: vec![path.to_owned()],
+            ..Self::default()
+        }
+    }
+}
+
+impl Api {
+    /// Returns the changes to a resource. The stream never ends; errors are logged.
+    #[must_use]
+    pub fn watch(&self, resource: Resource) -> BoxStream<'static, Change> {
+        let watch = Watch {
+            api: self.clone(),
+            resource,
+            position: None,
+            events: None,
+            next_request: Instant::now(),
+            has_listed: false,
+        };
+        stream::unfold(watch, |mut watch| async { Some((watch.next().await, watch)) }).boxed()
+    }
+}
+
+struct Watch {
+    api: Api,
+    resource: Resource,
+    /// Path in use and last resource version seen; `None` if a list is needed.
+    position: Option<(String, String)>,
+    events: Option<BoxStream<'static, kube::Result<WatchEvent<Value>>>>,
+    next_request: Instant,
+    has_listed: bool,
+}
+
+impl Watch {
+    async fn next(&mut self) -> Change {
+        let mut delay = MIN_DELAY;
+        loop {
+            let error = match self.step().await {
+                Ok(Some(change)) => return change,
+                Ok(None) => {
+                    delay = MIN_DELAY;
+                    continue;
+                }
+                Err(error) => error,
+            };
+            self.events = None;
+            if status(&error).is_some() {
+                self.position = None;
+            }
+            if status(&error) != Some(GONE) {
+                let paths = self.resource.paths.join(" or ");
+                tracing::warn!("cannot watch {paths}, trying again: {}", cause(&error));
+            }
+            // The random part keeps all nodes from returning at the same moment.
+            sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
+            delay = MAX_DELAY.min(2 * delay);
+        }
+    }
+
+    async fn step(&mut self) -> Result<Option<Change>> {
+        let silent = "the API server does not respond";
+        let Some((path, version)) = &mut self.position else {
+            let objects = self.list().await?;
+            self.has_listed = true;
+            return Ok(Some(Change::ReplaceAll(objects)));
+        };
+        let events = match &mut self.events {
+            Some(events) => events,
+            None => {
+                sleep_until(self.next_request).await;
+                self.next_request = Instant::now() + MIN_DELAY;
+                let params = WatchParams::default()
+                    .fields(&self.resource.fields)
+                    .timeout(LIFETIME_S);
+                let request = Request::new(path.as_str()).watch(&params, version)?;
+                let events = timeout(SILENCE, self.api.0.request_events(request)).await;
+                self.events.insert(events.context(silent)??.boxed())
+            }
+        };
+        let Some(event) = timeout(SILENCE, events.next()).await.context(silent)? else {
+            self.events = None;
+            return Ok(None);
+        };
+        let mut seen = |object: Value| {
+            metadata(&object, "resourceVersion").clone_into(version);
+            pruned(object)
+        };
+        match event? {
+            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                Ok(Some(Change::Upsert(seen(object))))
+            }
+            WatchEvent::Deleted(object) => Ok(Some(Change::Delete(seen(object)))),
+            WatchEvent::Bookmark(bookmark) => {
+                *version = bookmark.metadata.resource_version;
+                Ok(None)
+            }
+            WatchEvent::Error(status) => Err(kube::Error::Api(status).into()),
+        }
+    }
+
+    async fn list(&mut self) -> Result<Vec<Value>> {
+        let mut is_confirmed = !self.has_listed;
+        loop {
+            for path in &self.resource.paths {
+                match self.api.list(path, &self.resource.fields).await {
+                    Err(error) if status(&error) == Some(NOT_FOUND) => {}
+                    listed => {
+                        let (objects, version) = listed?;
+                        self.position = Some((path.clone(), version));
+                        return Ok(objects);
+                    }
+                }
+            }
+            anyhow::ensure!(self.resource.optional, "the API server does not know this kind");
+            // A starting server denies custom kinds for a moment, which must not delete their objects.
+            if std::mem::replace(&mut is_confirmed, true) {
+                return Ok(Vec::new());
+            }
+            sleep(MAX_DELAY).await;
+        }
+    }
+}
