@@ -12,11 +12,14 @@ use crate::shell::{became_root, cargo, heading, run as run_command, target};
 use crate::{demo_docker, ebpf, setup};
 
 /// Builds weave and runs the demo. Fails if any step fails.
-pub fn run(docker: bool, built: bool) -> Result<()> {
+pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     if !built {
         setup::run(setup::Detail::Full)?;
         if docker {
             setup::need(&setup::DOCKER)?;
+        }
+        if kubernetes {
+            xtask::setup_kubernetes::run(None)?;
         }
         heading("Build");
         ebpf::build()?;
@@ -24,12 +27,13 @@ pub fn run(docker: bool, built: bool) -> Result<()> {
     }
     let mut args = vec!["demo".to_owned(), "--built".to_owned()];
     args.extend(docker.then(|| "--docker".to_owned()));
+    args.extend(kubernetes.then(|| "--kubernetes".to_owned()));
     if became_root(&args)? {
         return Ok(());
     }
 
-    heading("Two hosts");
-    let lab = Plan::mesh(2)
+    heading("Hosts");
+    let lab = Plan::mesh(if kubernetes { 3 } else { 2 })
         .binary(target().join("release/weave-ctl"))
         .build("demo")?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -39,6 +43,7 @@ pub fn run(docker: bool, built: bool) -> Result<()> {
 
     let result = match docker {
         true => demo_docker::show(&lab),
+        false if kubernetes => crate::kubernetes::demo::show(&lab),
         false => show(&lab, first, second),
     };
     if result.is_err() {

@@ -4,6 +4,7 @@ mod bench;
 mod demo;
 mod demo_docker;
 mod image;
+mod kubernetes;
 mod lab;
 mod released;
 mod sim;
@@ -33,6 +34,9 @@ enum Task {
         /// Show the three ways to connect Docker containers instead, on two real engines
         #[arg(long)]
         docker: bool,
+        /// Show pods and a Service instead, in a real Kubernetes cluster with three nodes
+        #[arg(long, conflicts_with = "docker")]
+        kubernetes: bool,
         #[arg(long, hide = true)]
         built: bool,
     },
@@ -47,6 +51,9 @@ enum Task {
     Plugin,
     /// Test sleeve on a bad network and clusters under faults; fails on leaks, errors and lost data
     Soak(soak::Args),
+    /// Run the NetworkPolicy tests of Kubernetes against weave
+    #[command(subcommand)]
+    Judge(kubernetes::judge::Judge),
     /// Simulate many peers on a bad virtual network; fails if they do not agree in the end
     Sim(sim::Args),
     /// Measure against the native path, the kernel's VXLAN and wireguard-go; table and target/bench.json
@@ -86,6 +93,8 @@ enum BenchInstead {
     Policy(bench::policy::Arguments),
     /// Measure the CNI plugin against bridge and host-local: ADD, DEL, pods a second; fails on leaks
     Cni(bench::cni::Arguments),
+    /// Measure the time until three Kubernetes nodes enforce a new NetworkPolicy
+    Kubernetes(kubernetes::bench::Arguments),
     /// Measure scrapes of the metrics of a peer with many neighbours and DNS names
     Metrics(bench::metrics::Arguments),
     /// Measure the start of containers with and without the proxy, and of many at once
@@ -96,8 +105,13 @@ enum BenchInstead {
 
 fn main() -> ExitCode {
     let result = match Cli::parse().task {
-        Task::Demo { docker, built } => demo::run(docker, built),
+        Task::Demo {
+            docker,
+            kubernetes,
+            built,
+        } => demo::run(docker, kubernetes, built),
         Task::Lab { task } => lab::run(task),
+        Task::Judge(judge) => kubernetes::judge::run(judge),
         Task::Image => image::image(),
         Task::Plugin => image::plugin(),
         Task::Soak(args) => soak::run(&args),
@@ -109,6 +123,10 @@ fn main() -> ExitCode {
             instead: Some(BenchInstead::Cni(arguments)),
             ..
         } => bench::cni::run(&arguments),
+        Task::Bench {
+            instead: Some(BenchInstead::Kubernetes(arguments)),
+            ..
+        } => kubernetes::bench::run(&arguments),
         Task::Bench {
             instead: Some(BenchInstead::Metrics(arguments)),
             ..

@@ -45,6 +45,9 @@ pub enum Task {
         #[arg(required = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
+    /// Create and use a Kubernetes cluster: `lab kubernetes up 3`
+    #[command(subcommand)]
+    Kubernetes(crate::kubernetes::lab::Task),
     /// Remove the hosts and everything that runs on them
     Down,
 }
@@ -58,6 +61,7 @@ pub fn run(task: Task) -> Result<()> {
             launch,
             built,
         } => up(hosts, line, launch, built),
+        Task::Kubernetes(task) => crate::kubernetes::lab::run(task),
         task => {
             let args: Vec<String> = std::env::args().skip(1).collect();
             if became_root(&args)? {
@@ -70,7 +74,7 @@ pub fn run(task: Task) -> Result<()> {
                     addresses,
                 } => attach(&host, &container, &addresses),
                 Task::Exec { place, command } => exec(&place, &command),
-                Task::Down | Task::Up { .. } => down(),
+                Task::Down | Task::Up { .. } | Task::Kubernetes(_) => down(),
             }
         }
     }
@@ -80,7 +84,8 @@ fn state_file() -> PathBuf {
     target().join("lab.json")
 }
 
-fn load() -> Result<Lab> {
+/// Returns the existing lab.
+pub fn load() -> Result<Lab> {
     let path = state_file();
     let text = fs::read_to_string(&path).context("there is no lab; make one: cargo xtask lab up 2")?;
     serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))
@@ -89,30 +94,14 @@ fn load() -> Result<Lab> {
 fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     ensure!((1..=250).contains(&hosts), "between 1 and 250 hosts");
     ensure!(!line || hosts >= 2, "a line has at least 2 hosts");
-    ensure!(
-        !state_file().exists(),
-        "there is a lab already; remove it first: cargo xtask lab down"
-    );
-    if !built {
-        setup::run(setup::Detail::Changes)?;
-        ebpf::build()?;
-        run_command(cargo().args(["build", "--quiet", "--package", "weave-ctl"]))?;
-    }
-    let mut args: Vec<String> = std::env::args().skip(1).collect();
-    args.push("--built".to_owned());
-    if became_root(&args)? {
-        return Ok(());
-    }
     let plan = if line {
         Plan::line(hosts)
     } else {
         Plan::mesh(hosts)
     };
-    let lab = plan.build_kept()?;
-    if let Err(error) = fs::write(state_file(), serde_json::to_string_pretty(&lab)?) {
-        lab.remove()?;
-        return Err(error).context("cannot keep the lab's state");
-    }
+    let Some(lab) = create(plan, built)? else {
+        return Ok(());
+    };
     heading(&format!("{hosts} hosts{}", if line { " in a line" } else { "" }));
     for host in lab.hosts() {
         println!(
@@ -130,6 +119,35 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     }
     println!("  cargo xtask lab attach h1 c1 | exec h1 weave-ctl status | exec h1/c1 ping ADDRESS | down");
     Ok(())
+}
+
+/// Builds weave for debugging.
+pub fn build() -> Result<()> {
+    setup::run(setup::Detail::Changes)?;
+    ebpf::build()?;
+    run_command(cargo().args(["build", "--quiet", "--package", "weave-ctl"]))
+}
+
+/// Builds weave and creates the hosts. Returns `None` if another process has run the whole command, as root.
+pub fn create(plan: Plan, built: bool) -> Result<Option<Lab>> {
+    ensure!(
+        !state_file().exists(),
+        "there is a lab already; remove it first: cargo xtask lab down"
+    );
+    if !built {
+        build()?;
+    }
+    let mut args: Vec<String> = std::env::args().skip(1).collect();
+    args.push("--built".to_owned());
+    if became_root(&args)? {
+        return Ok(None);
+    }
+    let lab = plan.build_kept()?;
+    if let Err(error) = fs::write(state_file(), serde_json::to_string_pretty(&lab)?) {
+        lab.remove()?;
+        return Err(error).context("cannot keep the lab's state");
+    }
+    Ok(Some(lab))
 }
 
 fn attach(host: &str, container: &str, addresses: &[String]) -> Result<()> {

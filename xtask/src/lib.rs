@@ -5,6 +5,7 @@ mod cnitool;
 pub mod ebpf;
 pub mod install;
 pub mod setup;
+pub mod setup_kubernetes;
 pub mod shell;
 mod static_programs;
 pub mod test;

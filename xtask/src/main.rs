@@ -8,7 +8,7 @@ use anyhow::Result;
 use clap::{Parser, Subcommand};
 use xtask::shell::cargo;
 use xtask::vm::{self, Arch, Kernel};
-use xtask::{ebpf, install, setup, test};
+use xtask::{ebpf, install, setup, setup_kubernetes, test};
 
 /// Commands of the other program, which defines their options.
 const IN_LAB: &str = "\
@@ -18,6 +18,7 @@ Commands that run weave; `cargo xtask COMMAND --help` has their options:
   image        Build the container image, into target/weave-image.tar, for `docker load`
   plugin       Build Docker's managed plugin, into target/plugin, for `docker plugin create`
   soak         Test sleeve on a bad network and clusters under faults
+  judge        Run the NetworkPolicy tests of Kubernetes against weave
   sim          Simulate many peers on a bad virtual network
   bench        Measure against the native path, the kernel's VXLAN and wireguard-go";
 
@@ -40,6 +41,9 @@ enum Task {
         /// Also install dnsperf and dnsmasq for `bench dns`
         #[arg(long)]
         bench: bool,
+        /// Also install Kubernetes for the lab, into ~/.cache/weave-kubernetes [default: conda-forge if possible]
+        #[arg(long, value_name = "SOURCE")]
+        kubernetes: Option<Option<setup_kubernetes::Source>>,
     },
     /// Build the BPF programs into target/bpf/weave.bpf.o
     BuildEbpf,
@@ -47,6 +51,12 @@ enum Task {
     Test {
         /// Run only this test, test file or crate: `a_crash_is_repaired`, `dns`, `weave-ctl`, `weave_mesh::gob`
         name: Option<String>,
+        /// Run only the tests with a Kubernetes cluster, which are skipped otherwise
+        #[arg(long, conflicts_with_all = ["name", "kernel"])]
+        kubernetes: bool,
+        /// Also run the tests with a Kubernetes cluster
+        #[arg(long, conflicts_with_all = ["name", "kernel", "kubernetes"])]
+        all: bool,
         /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the short group `smoke`
         #[arg(long, value_delimiter = ',')]
         kernel: Vec<Kernel>,
@@ -82,15 +92,21 @@ enum Task {
 
 fn main() -> ExitCode {
     let result = match Cli::parse().task {
-        Task::Setup { bench } => setup::run(setup::Detail::Full)
-            .and_then(|()| if bench { setup::need(&setup::BENCH) } else { Ok(()) }),
+        Task::Setup { bench, kubernetes } => setup::run(setup::Detail::Full)
+            .and_then(|()| if bench { setup::need(&setup::BENCH) } else { Ok(()) })
+            .and_then(|()| kubernetes.map_or(Ok(()), setup_kubernetes::run)),
         Task::BuildEbpf => ebpf::build().map(drop),
-        Task::Test { name, kernel, .. } if kernel.is_empty() => return test::run(name.as_deref()),
+        Task::Test { kubernetes: true, .. } => return test::run(test::Scope::Kubernetes),
+        Task::Test { all: true, .. } => return test::run(test::Scope::All),
+        Task::Test { name, kernel, .. } if kernel.is_empty() => {
+            return test::run(name.as_deref().map_or(test::Scope::Usual, test::Scope::Named));
+        }
         Task::Test {
             name,
             kernel,
             arch,
             table,
+            ..
         } => return test::kernels::run(&kernel, arch, name.as_deref(), table),
         Task::Vm {
             kernel,

@@ -306,7 +306,8 @@ fn install_linker(compiler: &Compiler) -> Result<std::path::PathBuf> {
     toolchain::linker(compiler.llvm).context("bpf-linker was built but is not where it should be")
 }
 
-fn link(to: &Path, at: &Path) -> Result<()> {
+/// Creates or replaces a symbolic link.
+pub(crate) fn link(to: &Path, at: &Path) -> Result<()> {
     if at.symlink_metadata().is_ok() {
         fs::remove_file(at)?;
     }

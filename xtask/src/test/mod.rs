@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use crate::shell::{cargo, heading, root, run as run_command, target};
-use crate::{ebpf, setup};
+use crate::{ebpf, setup, setup_kubernetes};
 use binaries::Test;
 use runner::{Done, Outcome};
 use selection::Selection;
@@ -21,24 +21,45 @@ use selection::Selection;
 /// Number of slow tests listed at the end.
 const SLOWEST: usize = 10;
 
+/// Name of the test binary whose tests need a Kubernetes cluster.
+const KUBERNETES: &str = "kubernetes";
+
+/// Checks and tests to run.
+#[derive(Debug, Clone, Copy)]
+pub enum Scope<'a> {
+    /// Everything but the tests with Kubernetes.
+    Usual,
+    /// Everything.
+    All,
+    /// Only the tests with Kubernetes.
+    Kubernetes,
+    /// Only the test, test file or crate with this name.
+    Named(&'a str),
+}
+
 /// Results of all checks and tests.
 #[derive(Default)]
 struct Results(Vec<Done>);
 
-/// Runs all checks and tests, or only the tests selected by `name`. A failure does not stop the run. The last line
-/// printed is the summary.
-pub fn run(name: Option<&str>) -> ExitCode {
+/// Runs checks and tests. A failure does not stop the run. The last line printed is the summary.
+pub fn run(scope: Scope) -> ExitCode {
     let start = Instant::now();
     let mut results = Results::default();
-    match name {
-        None => results.everything(),
-        Some(name) => results.selected(name),
+    match scope {
+        Scope::Usual => results.everything(false),
+        Scope::All => results.everything(true),
+        Scope::Kubernetes => {
+            if results.set_up_kubernetes() {
+                results.selected(KUBERNETES);
+            }
+        }
+        Scope::Named(name) => results.selected(name),
     }
     results.tell(start.elapsed())
 }
 
 impl Results {
-    fn everything(&mut self) {
+    fn everything(&mut self, with_kubernetes: bool) {
         self.check("Format", || {
             format_of(None)?;
             format_of(Some("weave-ebpf"))?;
@@ -75,7 +96,26 @@ impl Results {
             println!("{} tests", tests.len());
             Ok(())
         });
-        self.tests(tests);
+        // Clusters run after the other tests, which they would slow down.
+        let needs_cluster = |test: &Test| test.name().split("::").next() == Some(KUBERNETES);
+        let (kubernetes, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(needs_cluster);
+        self.tests(others);
+        if !with_kubernetes {
+            self.0.extend(kubernetes.iter().map(|test| Done {
+                name: test.name(),
+                outcome: Outcome::Skipped("needs Kubernetes: cargo xtask test --kubernetes".to_owned()),
+                time: Duration::ZERO,
+            }));
+        } else if self.set_up_kubernetes() {
+            self.tests(kubernetes);
+        }
+    }
+
+    fn set_up_kubernetes(&mut self) -> bool {
+        self.check("Setup: Kubernetes", || {
+            setup::run(setup::Detail::Changes)?;
+            setup_kubernetes::run(None)
+        })
     }
 
     fn selected(&mut self, name: &str) {

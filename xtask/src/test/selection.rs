@@ -122,7 +122,9 @@ impl Target {
     /// all files in the directory of their root file.
     fn contains(&self, text: &str) -> bool {
         match self.src_path.parent() {
-            Some(folder) if !self.is("test") => folder_contains(folder, text),
+            Some(folder) if !self.is("test") || self.src_path.ends_with("main.rs") => {
+                folder_contains(folder, text)
+            }
             _ => file_contains(&self.src_path, text),
         }
     }

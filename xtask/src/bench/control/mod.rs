@@ -4,7 +4,7 @@
 //! results.
 
 mod cluster;
-mod disk;
+pub mod disk;
 mod rates;
 mod simulated;
 mod table;

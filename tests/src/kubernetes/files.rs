@@ -1,0 +1,96 @@
+//! Files of a cluster: programs, credentials and images.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use serde_json::json;
+
+use crate::case::Unsupported;
+use crate::engine::{RUNTIME, need};
+use crate::image;
+use crate::lab::{Host, Lab};
+
+/// Image with busybox, whose containers sleep unless they have a command.
+pub const BOX: &str = "docker.io/library/busybox:1.29";
+/// Image that the end-to-end tests of Kubernetes 1.20 run.
+const AGNHOST: &str = "k8s.gcr.io/e2e-test-images/agnhost:2.21";
+
+/// Returns the folder with the programs that `cargo xtask setup --kubernetes` has selected.
+///
+/// # Errors
+/// With [`Unsupported`] if there is none.
+pub fn programs(lab: &Lab) -> Result<PathBuf> {
+    let link = lab.host(1)?.artifacts()?.with_file_name("kubernetes");
+    let missing = |_| Unsupported::new("needs Kubernetes: cargo xtask setup --kubernetes").into();
+    link.canonicalize().map_err(missing)
+}
+
+/// Returns the path of a file in `contrib/kubernetes`.
+pub fn contrib(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .with_file_name("contrib/kubernetes")
+        .join(name)
+}
+
+/// Creates the cluster's folder with everything but the images.
+pub(super) fn write(lab: &Lab, folder: &Path, programs: &Path) -> Result<()> {
+    for program in [
+        "containerd",
+        "runc",
+        "busybox",
+        "conntrack",
+        "ipset",
+        "/usr/lib/cni/portmap",
+    ] {
+        need(program)?;
+    }
+    fs::create_dir(folder)?;
+    symlink(programs, folder.join("bin"))?;
+    fs::write(folder.join("runtime"), RUNTIME)?;
+    fs::set_permissions(folder.join("runtime"), fs::Permissions::from_mode(0o755))?;
+    let server = format!("https://{}:6443", lab.host(1)?.ipv4()?);
+    let node = |host: &Host| {
+        (
+            host.name(),
+            format!("system:node:{}", host.name()),
+            "system:nodes",
+        )
+    };
+    let admin = ("admin".to_owned(), "admin".to_owned(), "system:masters");
+    let mut tokens = String::new();
+    // The token of a user is its name: only root can enter the lab's network.
+    for (name, user, group) in lab.hosts().iter().map(node).chain([admin]) {
+        tokens += &format!("{name},{user},{user},{group}\n");
+        let cluster = json!({"server": server, "certificate-authority": folder.join("pki/apiserver.crt")});
+        let config = json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "lab",
+            "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": name}}],
+            "clusters": [{"name": "lab", "cluster": cluster}],
+            "users": [{"name": name, "user": {"token": name}}],
+        });
+        fs::write(folder.join(format!("{name}.conf")), config.to_string())?;
+    }
+    Ok(fs::write(folder.join("tokens.csv"), tokens)?)
+}
+
+/// Writes the images that each node imports.
+pub(super) fn images(host: &Host, folder: &Path) -> Result<()> {
+    let [weave, busybox, work] = ["weave", "busybox", "work"].map(|name| folder.join("images").join(name));
+    image::rootfs(&weave, host.binary(), &host.artifacts()?)?;
+    image::archive(&weave, &work, "weave:latest", &folder.join("weave.tar"))?;
+    let script = r#"mkdir -p "$1/bin" "$1/tmp" && cp "$(command -v busybox)" "$1/bin" &&
+        chroot "$1" /bin/busybox --install -s /bin"#;
+    host.exec(&["sh", "-c", script, "sh", &busybox.display().to_string()])?
+        .ok()?;
+    let sleep = json!({"Env": ["PATH=/bin"], "Cmd": ["sleep", "2147483647"], "StopSignal": "SIGKILL"});
+    image::archive_with(&busybox, &work, BOX, &sleep, &folder.join("busybox.tar"))?;
+    let agnhost = folder.join("bin/agnhost");
+    if agnhost.exists() {
+        fs::copy(agnhost, busybox.join("agnhost"))?;
+        let pause = json!({"Env": ["PATH=/bin"], "Entrypoint": ["/agnhost"], "Cmd": ["pause"]});
+        image::archive_with(&busybox, &work, AGNHOST, &pause, &folder.join("agnhost.tar"))?;
+    }
+    Ok(fs::remove_dir_all(folder.join("images"))?)
+}

@@ -1,0 +1,271 @@
+//! A real Kubernetes cluster on the hosts of a lab. Each host is a node with its own containerd, kubelet and
+//! kube-proxy. The control plane runs in the network of the first host, but outside its node.
+//!
+//! All processes belong to the hosts' network namespaces or descend from such a process, so they end with the lab.
+
+mod files;
+mod pod;
+
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+pub use files::{BOX, contrib, programs};
+pub use pod::{PORT, Pod, Reply, ask_tcp, ask_udp, network_policy, pod_spec};
+use serde_json::{Value, json};
+
+use crate::lab::{Host, Lab, netns};
+use crate::process::{self, wait_for};
+
+/// Time limit for each step. Kubernetes repeats failed steps with growing delays.
+pub const PATIENCE: Duration = Duration::from_secs(300);
+/// Address of the nodes' router, from which clients outside the cluster connect: see [`Lab::underlay`].
+pub const OUTSIDE: &str = "172.30.0.254";
+/// Shell function that runs a program in the background and restarts it, like a service manager.
+const KEEP: &str = "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1 || :; sleep 1; done & }\n";
+
+/// Handle of the cluster on a lab. All its state is in files.
+pub struct Cluster<'a> {
+    lab: &'a Lab,
+    /// Folder with credentials, images, and the data and logs of the control plane.
+    folder: PathBuf,
+}
+
+impl<'a> Cluster<'a> {
+    /// Starts a cluster without a pod network, from the programs in the folder `programs`. Waits for all nodes.
+    ///
+    /// # Errors
+    /// With [`crate::case::Unsupported`] if a program is missing, otherwise if the cluster does not start.
+    pub fn start(lab: &'a Lab, programs: &Path) -> Result<Self> {
+        let (cluster, first) = (Self::of(lab)?, lab.host(1)?);
+        files::write(lab, &cluster.folder, programs)?;
+        netns::ip(&[
+            "-n",
+            &lab.underlay(),
+            "address",
+            "add",
+            &format!("{OUTSIDE}/24"),
+            "dev",
+            "s0",
+        ])?;
+        first.open_port("tcp", 6443)?;
+        for host in lab.hosts() {
+            host.open_port("tcp", 10250)?;
+            host.exec(&["ip", "route", "add", "default", "via", OUTSIDE])?
+                .ok()?;
+            // The kubelet would wait for the metadata service of a cloud.
+            host.exec(&["ip", "route", "add", "unreachable", "169.254.0.0/16"])?
+                .ok()?;
+        }
+        cluster.spawn(first, &cluster.folder, include_str!("control-plane.sh"))?;
+        files::images(first, &cluster.folder)?;
+        lab.hosts().iter().try_for_each(|host| cluster.boot(host))?;
+        let names: Vec<String> = lab
+            .hosts()
+            .iter()
+            .map(|host| format!("node/{}", host.name()))
+            .collect();
+        let all = format!("get serviceaccount/default {}", names.join(" "));
+        eventually("all nodes", || cluster.kubectl(&all)).with_context(|| cluster.diagnose())?;
+        Ok(cluster)
+    }
+
+    /// Returns the handle of a cluster that was started earlier.
+    ///
+    /// # Errors
+    /// If the lab has no hosts.
+    pub fn of(lab: &'a Lab) -> Result<Self> {
+        let folder = lab.host(1)?.run_dir().with_file_name("cluster");
+        Ok(Self { lab, folder })
+    }
+
+    /// Returns the lab, whose hosts have the names of the nodes.
+    pub fn lab(&self) -> &'a Lab {
+        self.lab
+    }
+
+    /// Returns the administrator's kubeconfig, which works in the network namespaces of the hosts.
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.folder.join("admin.conf")
+    }
+
+    /// Returns a command for a client of the cluster, such as `kubectl` or `helm`.
+    ///
+    /// # Errors
+    /// If the lab is gone.
+    pub fn client(&self, program: &str) -> Result<Command> {
+        let mut command = self.command(self.lab.host(1)?, program)?;
+        command.env("KUBECONFIG", self.kubeconfig());
+        Ok(command)
+    }
+
+    /// Returns a command with an empty environment: the variables of the lab would mislead the CNI plugin.
+    fn command(&self, host: &Host, program: &str) -> Result<Command> {
+        let mut command = Command::new(program);
+        let path = format!("{}/bin:/usr/sbin:/usr/bin:/sbin:/bin", self.folder.display());
+        command.env_clear().env("PATH", path).env("HOME", &self.folder);
+        netns::enter(&mut command, host.netns())?;
+        Ok(command)
+    }
+
+    /// Starts a script in a folder. The script outlives this process.
+    fn spawn(&self, host: &Host, folder: &Path, script: &str) -> Result<()> {
+        fs::create_dir_all(folder)?;
+        let log = File::create(folder.join("script.log"))?;
+        let mut command = self.command(host, "sh")?;
+        command
+            .args(["-ec", &[KEEP, script].concat()])
+            .current_dir(folder)
+            .process_group(0);
+        command.env("CLUSTER", &self.folder).envs([
+            ("NAME", host.name()),
+            ("ADDRESS", host.ipv4()?.to_string()),
+            ("GROUP", host.netns().to_owned()),
+            ("SANDBOX", BOX.to_owned()),
+            ("INIT", [KEEP, include_str!("node.sh")].concat()),
+        ]);
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()?;
+        std::thread::spawn(move || child.wait());
+        Ok(())
+    }
+
+    /// Starts the node on a host, with the disk of its last run.
+    ///
+    /// # Errors
+    /// If the script cannot be started.
+    pub fn boot(&self, host: &Host) -> Result<()> {
+        self.spawn(host, &disk(host), include_str!("boot.sh"))
+    }
+
+    /// Ends a node like a power failure: only its disk remains.
+    ///
+    /// # Errors
+    /// If the node does not run.
+    pub fn power_off(&self, host: &Host) -> Result<()> {
+        let pid = init_pid(host)?;
+        process::signal(pid, libc::SIGKILL);
+        eventually("the end of the node and its pods", || {
+            let status = fs::read_to_string(format!("/proc/{pid}/status"));
+            ensure!(
+                status.ok().is_none_or(|status| status.contains("zombie")),
+                "it runs"
+            );
+            for line in host.exec(&["ip", "-brief", "link"])?.ok()?.lines() {
+                let name = line.split([' ', '@']).next().unwrap_or_default();
+                if !["lo", "eth0"].contains(&name) {
+                    host.exec(&["ip", "link", "delete", name])?.ok()?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Runs `kubectl` with arguments that are separated by spaces, and returns its output.
+    ///
+    /// # Errors
+    /// If it fails.
+    pub fn kubectl(&self, line: &str) -> Result<String> {
+        process::run(self.client("kubectl")?.args(line.split_whitespace()), PATIENCE)?.ok()
+    }
+
+    /// Returns the output of `kubectl get SELECTION` as JSON.
+    ///
+    /// # Errors
+    /// If there is no such object.
+    pub fn get(&self, selection: &str) -> Result<Value> {
+        Ok(self.kubectl(&format!("get --output=json {selection}"))?.parse()?)
+    }
+
+    /// Creates or changes objects.
+    ///
+    /// # Errors
+    /// If the API server refuses one.
+    pub fn apply(&self, objects: &[Value]) -> Result<()> {
+        let file = tempfile::NamedTempFile::new_in(&self.folder)?;
+        fs::write(
+            &file,
+            json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string(),
+        )?;
+        self.apply_file(file.path())
+    }
+
+    /// Runs `kubectl apply -f FILE`.
+    ///
+    /// # Errors
+    /// If the API server refuses an object.
+    pub fn apply_file(&self, file: &Path) -> Result<()> {
+        process::run(self.client("kubectl")?.args(["apply", "-f"]).arg(file), PATIENCE)?
+            .ok()
+            .map(drop)
+    }
+
+    /// Applies weave's manifest and waits for the network.
+    ///
+    /// # Errors
+    /// As [`Cluster::wait_network`].
+    pub fn install_weave(&self) -> Result<()> {
+        self.apply_file(&contrib("weave.yaml"))?;
+        self.wait_network()
+    }
+
+    /// Waits until the DaemonSet is up to date, and all nodes are ready and connected to each other by the fast path.
+    ///
+    /// # Errors
+    /// After [`PATIENCE`].
+    pub fn wait_network(&self) -> Result<()> {
+        self.kubectl("--namespace=kube-system rollout status daemonset/weave-net")?;
+        for condition in ["Ready", "NetworkUnavailable=False"] {
+            self.kubectl(&format!(
+                "wait nodes --all --timeout=1h --for=condition={condition}"
+            ))?;
+        }
+        let hosts = self.lab.hosts();
+        hosts
+            .iter()
+            .try_for_each(|host| host.wait_connections(hosts.len() - 1, "established fastdp"))
+    }
+
+    /// Returns the state of the cluster and the ends of its logs, for the output of a failed test.
+    pub fn diagnose(&self) -> String {
+        let script = "kubectl get nodes,pods,services --all-namespaces --output=wide --request-timeout=20s
+            kubectl get events --all-namespaces --field-selector=type=Warning --request-timeout=20s | grep -v DNS | tail -n 20
+            for folder; do
+                tail -n 5 \"$folder\"/*.log
+                tail -v -n 30 \"$folder\"/disk/var/log/pods/*weave-net*/weave/*.log
+            done 2>/dev/null | cut -c -300";
+        let output = self.client("sh").and_then(|mut command| {
+            command.args(["-c", script, "sh"]).arg(&self.folder);
+            process::run(command.args(self.lab.hosts().iter().map(disk)), PATIENCE)
+        });
+        output.map_or_else(
+            |error| format!("{error:#}"),
+            |output| output.stdout + &output.stderr,
+        )
+    }
+}
+
+/// Returns the folder with all files of a node.
+pub fn disk(host: &Host) -> PathBuf {
+    host.run_dir().with_file_name("node")
+}
+
+/// Returns the ID of a node's first process.
+fn init_pid(host: &Host) -> Result<i32> {
+    Ok(fs::read_to_string(disk(host).join("pid"))?.trim().parse()?)
+}
+
+/// Repeats `attempt` until it succeeds, with pauses that leave the processors to the cluster.
+///
+/// # Errors
+/// With the last error, after [`PATIENCE`].
+pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let pause = |_: &anyhow::Error| std::thread::sleep(Duration::from_millis(500));
+    wait_for(what, PATIENCE, || attempt().inspect_err(pause).map(Some))
+}

@@ -1,0 +1,175 @@
+//! Pods, and servers and clients in their network namespaces. These run as threads of the test, which takes far less
+//! time than `kubectl exec`.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+
+use super::{BOX, Cluster, eventually, init_pid};
+use crate::lab::netns;
+use crate::process::LIMIT;
+
+/// TCP and UDP port of [`Pod::serve`].
+pub const PORT: u16 = 8080;
+
+/// Running pod.
+#[derive(Debug, Clone)]
+pub struct Pod {
+    /// Name in the namespace `default`.
+    pub name: String,
+    /// Address in the pod's status.
+    pub ip: IpAddr,
+    /// Path of the network namespace, for the functions of [`netns`].
+    pub netns: String,
+}
+
+/// Answer of [`Pod::serve`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct Reply {
+    /// Name of the answering pod.
+    pub server: String,
+    /// Source address that the pod has seen.
+    pub client: IpAddr,
+}
+
+/// Returns a sleeping pod on a node. Its label `name` is its name, and [`PORT`] is called `web`.
+pub fn pod_spec(name: &str, node: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"name": name}},
+        "spec": {
+            "nodeName": node, "automountServiceAccountToken": false, "dnsPolicy": "Default",
+            "containers": [{"name": "box", "image": BOX, "ports": [{"name": "web", "containerPort": PORT}]}],
+        },
+    })
+}
+
+/// Returns a NetworkPolicy for the namespace of the pods.
+pub fn network_policy(name: &str, spec: Value) -> Value {
+    json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name}, "spec": spec})
+}
+
+impl Cluster<'_> {
+    /// Creates pods and waits until they run.
+    ///
+    /// # Errors
+    /// If one does not start.
+    pub fn run_pods<const N: usize>(&self, specs: [Value; N]) -> Result<[Pod; N]> {
+        self.apply(&specs)?;
+        let names = specs.iter().filter_map(|spec| spec["metadata"]["name"].as_str());
+        let pods: Vec<Pod> = names.map(|name| self.pod(name)).collect::<Result<_>>()?;
+        pods.try_into().ok().context("a pod has no name")
+    }
+
+    /// Waits until a pod runs.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn pod(&self, name: &str) -> Result<Pod> {
+        eventually(&format!("the pod {name}"), || {
+            let pod = self.get(&format!("pod/{name}"))?;
+            ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
+            let ip = pod["status"]["podIP"].as_str().unwrap_or_default().parse()?;
+            let host = self
+                .lab
+                .host_named(pod["spec"]["nodeName"].as_str().unwrap_or_default())?;
+            let all = fs::read_dir(format!("/proc/{}/root/run/netns", init_pid(host)?))?.flatten();
+            let has_address = |path: &String| {
+                // A namespace without any address may allow each bind, but has no route.
+                netns::inside(path, || Ok(UdpSocket::bind((ip, 0))?.connect((ip, PORT))?)).is_ok()
+            };
+            let netns = all
+                .map(|entry| entry.path().display().to_string())
+                .find(has_address);
+            Ok(Pod {
+                name: name.to_owned(),
+                ip,
+                netns: netns.with_context(|| format!("no network namespace has {ip}"))?,
+            })
+        })
+    }
+}
+
+impl Pod {
+    /// Returns the address of [`Pod::serve`].
+    pub fn address(&self) -> SocketAddr {
+        (self.ip, PORT).into()
+    }
+
+    /// Returns a connected UDP socket of the pod, which waits up to [`LIMIT`] for a datagram.
+    ///
+    /// # Errors
+    /// If the pod is gone.
+    pub fn udp_to(&self, to: SocketAddr) -> Result<UdpSocket> {
+        let socket = netns::inside(&self.netns, || Ok(UdpSocket::bind((self.ip, 0))?))?;
+        socket.connect(to)?;
+        socket.set_read_timeout(Some(LIMIT))?;
+        Ok(socket)
+    }
+
+    /// Answers each connection and datagram with a line for [`Reply`], followed by an echo, until this process ends.
+    ///
+    /// # Errors
+    /// If the port is in use.
+    pub fn serve(&self) -> Result<()> {
+        let bind = || {
+            Ok((
+                TcpListener::bind(self.address())?,
+                UdpSocket::bind(self.address())?,
+            ))
+        };
+        let (tcp, udp) = netns::inside(&self.netns, bind)?;
+        let name = self.name.clone();
+        let line = move |client: SocketAddr| format!("{name} {}\n", client.ip());
+        let greeting = line.clone();
+        thread::spawn(move || {
+            while let Ok((mut stream, client)) = tcp.accept() {
+                let _client_may_be_gone = stream.write_all(greeting(client).as_bytes());
+                thread::spawn(move || io::copy(&mut &stream, &mut &stream));
+            }
+        });
+        thread::spawn(move || {
+            let mut data = [0; 1 << 16];
+            while let Ok((length, client)) = udp.recv_from(&mut data) {
+                let _may_be_lost = udp.send_to(&[line(client).as_bytes(), &data[..length]].concat(), client);
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Connects from a network namespace to [`Pod::serve`]. Returns the answer and the open connection.
+///
+/// # Errors
+/// If there is no answer within `limit`.
+pub fn ask_tcp(from: &str, to: SocketAddr, limit: Duration) -> Result<(Reply, TcpStream)> {
+    let stream = netns::inside(from, || Ok(TcpStream::connect_timeout(&to, limit)?))?;
+    stream.set_read_timeout(Some(limit))?;
+    Ok((reply(&stream)?, stream))
+}
+
+/// Sends `length` bytes from an unconnected socket in a network namespace to [`Pod::serve`].
+///
+/// # Errors
+/// If there is no answer within `limit`, or it has another source than `to`.
+pub fn ask_udp(from: &str, to: SocketAddr, length: usize, limit: Duration) -> Result<Reply> {
+    let socket = netns::inside(from, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    socket.set_read_timeout(Some(limit))?;
+    socket.send_to(&vec![0; length], to)?;
+    let mut data = [0; 256];
+    let (_, source) = socket.recv_from(&mut data)?;
+    ensure!(source == to, "{source} has answered instead of {to}");
+    reply(&data[..])
+}
+
+fn reply(data: impl io::Read) -> Result<Reply> {
+    let line = BufReader::new(data).lines().next().context("no answer")??;
+    let (server, client) = line.split_once(' ').context("the answer is incomplete")?;
+    Ok(Reply {
+        server: server.to_owned(),
+        client: client.parse()?,
+    })
+}

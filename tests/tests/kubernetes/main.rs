@@ -1,0 +1,107 @@
+//! weave as the network of a real Kubernetes cluster: `cargo xtask test --kubernetes`. A cluster takes long to start,
+//! so each test checks several things in turn.
+
+mod migration;
+mod nodes;
+mod policy;
+mod traffic;
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use weave_report::Ipam;
+use weave_tests::case::Unsupported;
+use weave_tests::kubernetes::{Cluster, PORT, Pod, Reply, ask_tcp, contrib, eventually, programs};
+use weave_tests::lab::{Host, Plan, Underlay, netns};
+
+/// Time limit for one of several attempts to get an answer.
+const ATTEMPT: Duration = Duration::from_secs(2);
+
+/// Runs a test on a new cluster without a pod network.
+fn with_cluster(name: &str, nodes: u8, body: impl FnOnce(&Cluster) -> Result<()>) {
+    Plan::mesh(nodes).underlay(Underlay::Ipv4).test(name, |lab| {
+        let cluster = step("start the cluster", || Cluster::start(lab, &programs(lab)?))?;
+        body(&cluster).inspect_err(|_| eprintln!("{}", cluster.diagnose()))
+    });
+}
+
+/// Runs one part of a test, and names it in the output.
+fn step<T>(name: &'static str, body: impl FnOnce() -> Result<T>) -> Result<T> {
+    let start = Instant::now();
+    let value = body().context(name)?;
+    eprintln!("{name}: ok after {} s", start.elapsed().as_secs());
+    Ok(value)
+}
+
+/// Creates a Service for TCP and UDP port 80 in front of the pod with the same name. Returns its cluster address.
+fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr> {
+    let port = |protocol: &str| json!({"name": protocol.to_lowercase(), "protocol": protocol, "port": 80, "targetPort": PORT});
+    spec["selector"] = json!({"name": name});
+    spec["ports"] = json!([port("TCP"), port("UDP")]);
+    cluster
+        .apply(&[json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})])?;
+    let ip: IpAddr = cluster
+        .kubectl(&format!(
+            "get service/{name} --output=jsonpath={{.spec.clusterIP}}"
+        ))?
+        .parse()?;
+    Ok((ip, 80).into())
+}
+
+/// Waits until `server` answers a connection from a network namespace. Returns the source address that it has seen.
+fn reach(from: &str, to: SocketAddr, server: &Pod) -> Result<IpAddr> {
+    let what = format!("{} to answer {from} at {to}", server.name);
+    let (Reply { server: name, client }, _) = eventually(&what, || ask_tcp(from, to, ATTEMPT))?;
+    ensure!(name == server.name, "{name} has answered at {to}");
+    Ok(client)
+}
+
+fn ping(from: &Pod, to: &Pod) -> Result<()> {
+    let once = || netns::run_in(&from.netns, &["ping", "-c1", "-W2", &to.ip.to_string()])?.ok();
+    eventually(&format!("{} to reach {}", from.name, to.name), once).map(drop)
+}
+
+fn report(host: &Host) -> Result<weave_report::Report> {
+    Ok(serde_json::from_str(&host.weave(&["report"])?.ok()?)?)
+}
+
+fn ipam(host: &Host) -> Result<Ipam> {
+    report(host)?.ipam.context("no address allocation")
+}
+
+#[test]
+fn the_chart_renders_to_the_manifest() {
+    Plan::mesh(1).test("chart", |lab| {
+        let (helm, chart) = (programs(lab)?.join("helm"), contrib("chart"));
+        ensure!(
+            helm.exists(),
+            Unsupported::new("needs Helm: cargo xtask setup --kubernetes=conda-forge")
+        );
+        let (helm, chart) = (helm.display().to_string(), chart.display().to_string());
+        let run = |args: &[&str]| {
+            lab.host(1)?
+                .exec(&[&[&helm, "--namespace=kube-system"], args, &[&chart]].concat())?
+                .ok()
+        };
+        run(&["lint", "--strict"])?;
+        let rendered = run(&["template"])?;
+        let lines = rendered
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with("# Source"));
+        let rendered: String = lines.flat_map(|line| [line, "\n"]).collect();
+        ensure!(
+            rendered == std::fs::read_to_string(contrib("weave.yaml"))?,
+            "weave.yaml should be:\n{rendered}"
+        );
+        let changed = run(&[
+            "template",
+            "--set=env.WEAVE_HTTP_ADDR=127.0.0.1:7000,env.CONN_LIMIT=9,passwordSecret=s",
+        ])?;
+        for part in ["port: 7000", "value: \"9\"", "{name: \"s\", key: password}"] {
+            ensure!(changed.contains(part), "no {part} in\n{changed}");
+        }
+        Ok(())
+    });
+}

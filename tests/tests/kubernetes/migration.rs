@@ -1,0 +1,135 @@
+//! `kubectl apply` over the DaemonSet of Weave Net 2.8. The programs of Weave Net are not available to tests, so weave
+//! runs in a DaemonSet with their containers and volumes, and the test creates the rules that they leave behind.
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use weave_tests::kubernetes::{BOX, Cluster, contrib, eventually, pod_spec};
+use weave_tests::process::{self, LIMIT};
+
+use super::{ping, reach, service, step, with_cluster};
+
+/// Script that creates rules and sets like those of Weave Net, which block all new pods, and a set of another program.
+const RULES: &str = r#"
+ipset create foreign hash:ip
+ipset create weaver-no-masq-local hash:net
+ipset create 'weave-k?Z;25^M}|1s7P3|H9i;*;MhG' hash:ip
+ipset create weave-namespaces list:set
+ipset add weave-namespaces 'weave-k?Z;25^M}|1s7P3|H9i;*;MhG'
+iptables-restore -w --noflush <<'END'
+*mangle
+:WEAVE-CANARY - [0:0]
+COMMIT
+*nat
+:WEAVE - [0:0]
+-A POSTROUTING -j WEAVE
+-A WEAVE -m set --match-set weaver-no-masq-local dst -j RETURN
+COMMIT
+*filter
+:WEAVE-NPC - [0:0]
+:WEAVE-NPC-DEFAULT - [0:0]
+:WEAVE-NPC-EGRESS - [0:0]
+-A INPUT -i weave -j WEAVE-NPC-EGRESS
+-I FORWARD -o weave -j DROP
+-I FORWARD -o weave -m state --state NEW -j NFLOG --nflog-group 86
+-I FORWARD -o weave -m comment --comment "NOTE: this must go before '-j KUBE-FORWARD'" -j WEAVE-NPC
+-A WEAVE-NPC -m state --state NEW -j WEAVE-NPC-DEFAULT
+-A WEAVE-NPC-DEFAULT -m set --match-set weave-k?Z;25^M}|1s7P3|H9i;*;MhG dst -j ACCEPT
+COMMIT
+END
+"#;
+
+#[test]
+fn the_manifest_replaces_the_daemon_set_of_weave_net() {
+    with_cluster("migration", 2, |cluster| {
+        step("install the old DaemonSet", || install_old(cluster))?;
+        let [old, web] = cluster.run_pods([pod_spec("old", "h1"), pod_spec("web", "h2")])?;
+        web.serve()?;
+        for host in cluster.lab().hosts() {
+            host.exec(&["sh", "-ec", RULES])?.ok()?;
+        }
+        step("apply the manifest", || cluster.install_weave())?;
+        let names = cluster
+            .kubectl("--namespace=kube-system get pods --output=jsonpath={..spec.containers[*].name}")?;
+        ensure!(names == "weave weave", "the containers are {names}");
+        for host in cluster.lab().hosts() {
+            eventually("the removal of the old rules", || {
+                let (rules, sets) = (
+                    host.exec(&["iptables-save"])?.ok()?,
+                    host.exec(&["ipset", "list", "-name"])?.ok()?,
+                );
+                let old = [
+                    "WEAVE-NPC",
+                    "WEAVE-CANARY",
+                    ":WEAVE ",
+                    "NFLOG",
+                    "-o weave -j DROP",
+                ];
+                ensure!(
+                    sets == "foreign\n" && !old.iter().any(|part| rules.contains(part)),
+                    "{sets}{rules}"
+                );
+                ensure!(
+                    rules.contains("-j KUBE-FORWARD") && rules.contains("-j DOCKER-USER"),
+                    "{rules}"
+                );
+                Ok(())
+            })?;
+        }
+        let [new] = cluster.run_pods([pod_spec("new", "h1")])?;
+        ensure!(
+            new.ip != old.ip && new.ip.to_string().starts_with("10.40.1."),
+            "the new pod has {}",
+            new.ip
+        );
+        ping(&old, &web)?;
+        reach(&new.netns, service(cluster, "web", json!({}))?, &web)?;
+        let status = cluster.kubectl(
+            "--namespace=kube-system exec daemonset/weave-net -c weave -- /home/weave/weave --local status",
+        )?;
+        ensure!(status.contains("Range: 10.40.1.0/24"), "{status}");
+        Ok(())
+    });
+}
+
+fn install_old(cluster: &Cluster) -> Result<()> {
+    let mut read = cluster.client("kubectl")?;
+    read.args(["create", "--dry-run=client", "--output=json", "-f"])
+        .arg(contrib("weave.yaml"));
+    let text = process::run(&mut read, LIMIT)?.ok()?;
+    let mut objects: Vec<Value> = serde_json::Deserializer::from_str(&text)
+        .into_iter()
+        .collect::<Result<_, _>>()?;
+    let mut daemons = objects.pop().context("the manifest is empty")?;
+    for (list, item) in [
+        ("containers", json!({"name": "weave-npc", "image": BOX})),
+        (
+            "containers/0/env",
+            json!({"name": "INIT_CONTAINER", "value": "true"}),
+        ),
+        (
+            "containers/0/volumeMounts",
+            json!({"name": "weavedb", "mountPath": "/weavedb"}),
+        ),
+        (
+            "volumes",
+            json!({"name": "cni-bin", "hostPath": {"path": "/opt"}}),
+        ),
+    ] {
+        let items = daemons.pointer_mut(&format!("/spec/template/spec/{list}"));
+        items.and_then(Value::as_array_mut).context(list)?.push(item);
+    }
+    // No pod starts before its service account exists, so that all of them have the variable.
+    cluster.apply(&[daemons])?;
+    cluster
+        .kubectl("--namespace=kube-system set env daemonset/weave-net -c weave IPALLOC_RANGE=10.40.1.0/24")?;
+    eventually("the controller to see the variable", || {
+        let daemons = cluster.get("--namespace=kube-system controllerrevisions")?;
+        ensure!(
+            daemons.to_string().contains("IPALLOC_RANGE"),
+            "no revision has it"
+        );
+        Ok(())
+    })?;
+    cluster.apply(&objects)?;
+    cluster.wait_network()
+}

@@ -1,0 +1,114 @@
+//! Nodes that leave and return, and their addresses.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use weave_tests::kubernetes::{Cluster, disk, eventually, pod_spec};
+use weave_tests::lab::{Host, netns};
+use weave_tests::process;
+
+use super::{ipam, ping, step, with_cluster};
+
+#[test]
+fn addresses_of_removed_nodes_are_given_out_again() {
+    with_cluster("nodes", 3, |cluster| {
+        let lab = cluster.lab();
+        let (h1, h2, h3) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        step("install weave", || cluster.install_weave())?;
+        let [stays, leaves] = cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h3")])?;
+        step("drain a node", || {
+            cluster.kubectl("drain h3 --force --ignore-daemonsets")
+        })?;
+        step(
+            "the watches survive the API server, and the peer list its deletion",
+            || {
+                restart_api_server(cluster, h1)?;
+                cluster.kubectl("--namespace=kube-system delete configmap/weave-net")?;
+                one_ring(cluster, &[h1, h2, h3])
+            },
+        )?;
+        step("remove the node", || {
+            remove(cluster, &[h3])?;
+            one_ring(cluster, &[h1, h2])?;
+            let mut heir = pod_spec("heir", "h2");
+            heir["metadata"]["annotations"] = json!({"weave.works/ip": leaves.ip});
+            let [heir] = cluster.run_pods([heir])?;
+            ensure!(
+                heir.ip == leaves.ip,
+                "the pod has {} instead of {}",
+                heir.ip,
+                leaves.ip
+            );
+            ping(&stays, &heir)
+        })?;
+        step("scale to zero, and start a node with an empty disk", || {
+            remove(cluster, &[h1, h2])?;
+            fs::remove_dir_all(disk(h1))?;
+            cluster.boot(h1)?;
+            one_ring(cluster, &[h1])
+        })?;
+        step("the other nodes return with the old ring on their disks", || {
+            cluster.boot(h2)?;
+            cluster.boot(h3)?;
+            one_ring(cluster, &[h1, h2, h3])?;
+            let [a, b, c] = cluster.run_pods(["h1", "h2", "h3"].map(|node| pod_spec(node, node)))?;
+            ensure!(
+                BTreeSet::from([a.ip, b.ip, c.ip]).len() == 3,
+                "an address is used twice"
+            );
+            ping(&a, &b).and_then(|()| ping(&b, &c))
+        })
+    });
+}
+
+fn restart_api_server(cluster: &Cluster, host: &Host) -> Result<()> {
+    let is_server = |pid: &i32| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "kube-apiserver\n")
+    };
+    let pid = netns::pids(host.netns()).into_iter().find(is_server);
+    process::signal(pid.context("no API server")?, libc::SIGKILL);
+    eventually("the API server", || cluster.kubectl("get --raw=/readyz")).map(drop)
+}
+
+/// Switches nodes off, and then deletes them.
+fn remove(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
+    hosts.iter().try_for_each(|host| cluster.power_off(host))?;
+    for name in hosts.iter().map(|host| host.name()) {
+        cluster.kubectl(&format!("delete node/{name}"))?;
+        // Kubernetes would wait a minute before it deletes them.
+        cluster.kubectl(&format!("delete pods --all-namespaces --force --grace-period=0 --ignore-not-found --field-selector=spec.nodeName={name}"))?;
+    }
+    Ok(())
+}
+
+/// Waits until exactly these nodes are in the peer list, and share one ring in which no other peer owns addresses.
+fn one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
+    let names: BTreeSet<String> = hosts.iter().map(|host| host.name()).collect();
+    eventually(&format!("one ring of {names:?}"), || {
+        let mut rings = BTreeSet::new();
+        for host in hosts {
+            let ipam = ipam(host)?;
+            let owners: BTreeSet<String> = ipam.entries.iter().map(|entry| entry.nickname.clone()).collect();
+            let are_reachable = ipam.entries.iter().all(|entry| entry.is_known_peer);
+            ensure!(
+                owners == names && are_reachable && ipam.conflicts.is_empty(),
+                "{ipam:?}"
+            );
+            rings.insert(
+                ipam.entries
+                    .into_iter()
+                    .map(|entry| (entry.token, entry.peer))
+                    .collect::<Vec<_>>(),
+            );
+        }
+        ensure!(rings.len() == 1, "{rings:?}");
+        let list = cluster.get("--namespace=kube-system configmap/weave-net")?["metadata"]["annotations"]
+            .to_string();
+        let is_exact =
+            list.matches("PeerName").count() == names.len() && names.iter().all(|name| list.contains(name));
+        ensure!(is_exact && list.matches("weave.works").count() == 1, "{list}");
+        Ok(())
+    })
+}

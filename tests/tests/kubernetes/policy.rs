@@ -1,0 +1,126 @@
+//! Network policies from the API server, for direct connections and for those through a Service.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use weave_tests::kubernetes::{
+    Cluster, Pod, ask_tcp, ask_udp, contrib, eventually, network_policy, pod_spec,
+};
+
+use super::{ATTEMPT, reach, service, step, with_cluster};
+
+/// Time without an answer after which a connection counts as blocked.
+const SILENCE: Duration = Duration::from_millis(300);
+
+/// Pod that answers at its own address and at that of a Service.
+struct Server {
+    pod: Pod,
+    addresses: [SocketAddr; 2],
+}
+
+impl Server {
+    fn start(cluster: &Cluster, pod: Pod) -> Result<Self> {
+        pod.serve()?;
+        let addresses = [pod.address(), service(cluster, &pod.name, json!({}))?];
+        Ok(Self { pod, addresses })
+    }
+
+    /// Waits until TCP and UDP of the clients in `blocked` get no answer, and those in `allowed` do.
+    fn expect(&self, allowed: &[&Pod], blocked: &[&Pod]) -> Result<()> {
+        for to in self.addresses {
+            for client in blocked {
+                eventually(&format!("the end of answers from {}", self.pod.name), || {
+                    is_blocked(client, to)
+                })?;
+            }
+            for client in allowed {
+                ensure!(reach(&client.netns, to, &self.pod)? == client.ip);
+                eventually(&format!("UDP from {} to {to}", client.name), || {
+                    ask_udp(&client.netns, to, 1, ATTEMPT)
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a client gets no answer.
+pub fn is_blocked(client: &Pod, to: SocketAddr) -> Result<()> {
+    ensure!(
+        ask_tcp(&client.netns, to, SILENCE).is_err(),
+        "{} reaches {to} by TCP",
+        client.name
+    );
+    ensure!(
+        ask_udp(&client.netns, to, 1, SILENCE).is_err(),
+        "{} reaches {to} by UDP",
+        client.name
+    );
+    Ok(())
+}
+
+/// Returns a selector of the pods with a label.
+pub fn pods(label: &str, value: &str) -> Value {
+    json!({"podSelector": {"matchLabels": {label: value}}})
+}
+
+#[test]
+fn policies_apply_to_pods_and_services() {
+    with_cluster("policy", 2, |cluster| {
+        step("install weave", || cluster.install_weave())?;
+        let specs = [("web", "h2"), ("db", "h2"), ("near", "h2"), ("far", "h1")];
+        let [web, db, near, far] = cluster.run_pods(specs.map(|(name, node)| pod_spec(name, node)))?;
+        let (web, db) = (Server::start(cluster, web)?, Server::start(cluster, db)?);
+        step("all is open without a policy", || db.expect(&[&near, &far], &[]))?;
+        step("ingress follows the labels of pods", || {
+            let mut spec = pods("name", "web");
+            let ports = json!([{"port": "web"}, {"protocol": "UDP"}]);
+            spec["ingress"] = json!([{"from": [pods("role", "client")], "ports": ports}]);
+            cluster.apply(&[network_policy("ingress", spec)])?;
+            web.expect(&[], &[&near, &far])?;
+            // Probes of the kubelet come from the pod's own node.
+            reach(cluster.lab().host(2)?.netns(), web.pod.address(), &web.pod)?;
+            cluster.kubectl("label pod/far role=client")?;
+            web.expect(&[&far], &[&near])?;
+            cluster.kubectl("label pod/near role=client")?;
+            web.expect(&[&near, &far], &[])
+        })?;
+        step("egress is judged by the pods behind a Service", || {
+            let mut spec = pods("role", "client");
+            spec["egress"] = json!([{"to": [pods("name", "web")]}]);
+            cluster.apply(&[network_policy("egress", spec)])?;
+            db.expect(&[], &[&near, &far])?;
+            web.expect(&[&near, &far], &[])
+        })?;
+        step("a new pod is restricted from its start", || {
+            let mut spec = pod_spec("new", "h1");
+            spec["metadata"]["labels"]["role"] = "client".into();
+            let [new] = cluster.run_pods([spec])?;
+            is_blocked(&new, db.pod.address())?;
+            web.expect(&[&new], &[])
+        })?;
+        step(
+            "ClusterNetworkPolicy is defined later, and takes precedence",
+            || {
+                cluster.apply_file(&contrib("cluster-network-policy.yaml"))?;
+                let mut from = pods("name", "far");
+                from["namespaceSelector"] = json!({});
+                let policy = [json!({
+                    "apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "admin"},
+                    "spec": {
+                        "tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
+                        "ingress": [{"action": "Deny", "from": [{"pods": from}]}],
+                    },
+                })];
+                eventually("the new kind", || cluster.apply(&policy))?;
+                web.expect(&[&near], &[&far])
+            },
+        )?;
+        step("deleted policies restrict nothing", || {
+            cluster.kubectl("delete networkpolicies,clusternetworkpolicies --all")?;
+            db.expect(&[&near, &far], &[])
+        })
+    });
+}

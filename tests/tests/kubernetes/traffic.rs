@@ -1,0 +1,246 @@
+//! Traffic of pods and Services, also while daemons are replaced or killed.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use weave_tests::kubernetes::{Cluster, OUTSIDE, Pod, ask_tcp, ask_udp, eventually, pod_spec};
+use weave_tests::process::{LIMIT, wait_for};
+
+use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
+
+/// Port of the second node that leads to its pod.
+const HOST_PORT: u16 = 8000;
+
+#[test]
+fn pods_and_services_work_through_updates_and_crashes() {
+    with_cluster("traffic", 3, |cluster| {
+        step("install weave", || cluster.install_weave())?;
+        let mut web = pod_spec("web", "h2");
+        web["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();
+        let [web, clients @ ..] = cluster.run_pods([
+            web,
+            pod_spec("c1", "h1"),
+            pod_spec("c2", "h2"),
+            pod_spec("c3", "h3"),
+        ])?;
+        web.serve()?;
+        step("pods reach each other", || {
+            clients
+                .iter()
+                .try_for_each(|from| clients.iter().try_for_each(|to| ping(from, to)))
+        })?;
+        step("direct connections take the fast path", || {
+            fast_path(cluster, &web, &clients)
+        })?;
+        let address = service(cluster, "web", json!({"type": "NodePort"}))?;
+        step("ClusterIP", || cluster_ip(cluster, address, &web, &clients))?;
+        step("NodePort and hostPort", || node_ports(cluster, &web, &clients))?;
+        step("update the DaemonSet", || {
+            update(cluster, address, &web, &clients)
+        })?;
+        step("kill a daemon while pods start", || crash(cluster, &web))
+    });
+}
+
+/// Sends 4 MB to the echo server and back.
+fn echo(mut stream: &TcpStream) -> Result<()> {
+    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_nodelay(true)?;
+    let mut block = [7; 1 << 16];
+    for _ in 0..64 {
+        stream.write_all(&block)?;
+        stream.read_exact(&mut block)?;
+    }
+    Ok(())
+}
+
+/// Checks that direct TCP connections work while the bridges drop their packets.
+fn fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
+    let rule = |action| {
+        let words = [
+            "iptables",
+            "-w",
+            "-t",
+            "raw",
+            action,
+            "PREROUTING",
+            "-i",
+            "weave",
+            "-p",
+            "tcp",
+            "-j",
+            "DROP",
+        ];
+        cluster
+            .lab()
+            .hosts()
+            .iter()
+            .try_for_each(|host| host.exec(&words)?.ok().map(drop))
+    };
+    rule("-I")?;
+    for client in clients {
+        echo(&ask_tcp(&client.netns, web.address(), LIMIT)?.1)?;
+    }
+    rule("-D")
+}
+
+fn cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
+    for client in clients {
+        ensure!(
+            reach(&client.netns, address, web)? == client.ip,
+            "{} is masqueraded",
+            client.name
+        );
+        echo(&ask_tcp(&client.netns, address, LIMIT)?.1)?;
+        // The longer datagram is fragmented.
+        for (to, length) in [
+            (address, 10),
+            (address, 4000),
+            (web.address(), 10),
+            (web.address(), 4000),
+        ] {
+            let what = format!("{to} to answer {length} bytes from {}", client.name);
+            ensure!(eventually(&what, || ask_udp(&client.netns, to, length, ATTEMPT))?.client == client.ip);
+        }
+        // The ICMP error crosses the bridge, although connection tracking has not seen the datagram.
+        refused("a closed UDP port", || {
+            let socket = client.udp_to((web.ip, 9).into())?;
+            socket.set_read_timeout(Some(ATTEMPT))?;
+            socket.send(b"?")?;
+            Ok(socket.recv(&mut [0])?)
+        })?;
+    }
+    for host in cluster.lab().hosts() {
+        reach(host.netns(), address, web)?;
+    }
+    reach(&web.netns, address, web).context("hairpin")?;
+    let empty = service(cluster, "empty", json!({}))?;
+    refused("a Service without pods", || {
+        ask_tcp(&clients[0].netns, empty, ATTEMPT)
+    })
+}
+
+fn refused<T>(what: &str, attempt: impl Fn() -> Result<T>) -> Result<()> {
+    eventually(&format!("a refusal from {what}"), || {
+        let error: io::Error = attempt().err().context("it has answered")?.downcast()?;
+        ensure!(error.kind() == ErrorKind::ConnectionRefused, error);
+        Ok(())
+    })
+}
+
+fn node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
+    let (lab, outside) = (cluster.lab(), cluster.lab().underlay());
+    let port: u16 = cluster
+        .kubectl("get service/web --output=jsonpath={.spec.ports[0].nodePort}")?
+        .parse()?;
+    let own = lab.host(2)?.address();
+    let addresses = lab.hosts().iter().map(|host| (host.address(), port));
+    for address in addresses.chain([(own, HOST_PORT)]) {
+        for from in clients
+            .iter()
+            .chain([web])
+            .map(|pod| &pod.netns)
+            .chain([&outside])
+        {
+            reach(from, address.into(), web)?;
+        }
+    }
+    cluster.kubectl(r#"patch service/web --patch={"spec":{"externalTrafficPolicy":"Local"}}"#)?;
+    eventually("the address of the outside client", || {
+        for port in [port, HOST_PORT] {
+            let seen = ask_tcp(&outside, (own, port).into(), ATTEMPT)?.0.client;
+            ensure!(seen.to_string() == OUTSIDE, "port {port} shows {seen}");
+        }
+        Ok(())
+    })
+}
+
+/// Replaces all daemons while each client exchanges datagrams with the pod and its Service. None may be lost.
+fn update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
+    let pairs = clients
+        .iter()
+        .flat_map(|client| [address, web.address()].map(|to| client.udp_to(to)));
+    let sockets: Vec<UdpSocket> = pairs.collect::<Result<_>>()?;
+    let (_, idle) = ask_tcp(&clients[0].netns, address, LIMIT)?;
+    let daemons = || -> BTreeSet<i32> {
+        cluster
+            .lab()
+            .hosts()
+            .iter()
+            .flat_map(|host| host.daemon_pids())
+            .collect()
+    };
+    let before = daemons();
+    thread::scope(|scope| {
+        let rollout = scope.spawn(|| {
+            cluster.kubectl("--namespace=kube-system rollout restart daemonset/weave-net")?;
+            cluster.wait_network()
+        });
+        while !rollout.is_finished() {
+            for socket in &sockets {
+                socket.send(b"?")?;
+                let lost = || {
+                    format!(
+                        "a datagram from {:?} to {:?} was lost",
+                        socket.local_addr(),
+                        socket.peer_addr()
+                    )
+                };
+                socket.recv(&mut [0]).with_context(lost)?;
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+        rollout.join().ok().context("the rollout has panicked")?
+    })?;
+    ensure!(
+        before.len() == 3 && before.is_disjoint(&daemons()),
+        "a daemon was not replaced"
+    );
+    echo(&idle)
+}
+
+/// Kills a daemon as soon as the first of several pods has its interface. All pods must start, and nothing may leak.
+fn crash(cluster: &Cluster, web: &Pod) -> Result<()> {
+    let host = cluster.lab().host(3)?;
+    let ports = || {
+        anyhow::Ok(
+            host.exec(&["ip", "-brief", "link"])?
+                .ok()?
+                .matches("vethwepl")
+                .count(),
+        )
+    };
+    let has_pods = |count: usize| {
+        eventually(&format!("the addresses and interfaces of {count} pods"), || {
+            let found = (ipam(host)?.active_ips, ports()?);
+            ensure!(
+                found == (count as u64 + 1, count),
+                "{found:?}, with the address of the bridge"
+            );
+            Ok(())
+        })
+    };
+    has_pods(1)?;
+    let names: Vec<String> = (0..8).map(|number| format!("new{number}")).collect();
+    cluster.apply(&names.iter().map(|name| pod_spec(name, "h3")).collect::<Vec<_>>())?;
+    wait_for("the first new interface", LIMIT, || {
+        Ok((ports()? > 1).then_some(()))
+    })?;
+    for pid in host.daemon_pids() {
+        weave_tests::process::signal(pid, libc::SIGKILL);
+    }
+    let mut addresses = BTreeSet::from([cluster.pod("c3")?.ip]);
+    for name in &names {
+        let pod = cluster.pod(name)?;
+        ensure!(addresses.insert(pod.ip), "{} is used twice", pod.ip);
+        ping(&pod, web)?;
+    }
+    has_pods(1 + names.len())?;
+    cluster.kubectl(&format!("delete pods --wait=false {}", names.join(" ")))?;
+    has_pods(1)
+}

@@ -1,0 +1,119 @@
+//! `cargo xtask setup --kubernetes`: puts the programs of Kubernetes into a cache outside the repository. The link
+//! `target/kubernetes` leads to those that the lab uses.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+use anyhow::{Context as _, Result};
+
+use crate::setup;
+use crate::shell::{find, run as run_command, target};
+
+/// Origin of the programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Source {
+    /// Kubernetes 1.34 and Helm, installed by micromamba within a minute
+    CondaForge,
+    /// Kubernetes 1.20 and its end-to-end tests, built from the source package of Debian 12 in about 15 minutes
+    Debian,
+}
+
+/// Programs that nodes need besides those for Docker, and their Debian packages.
+const NODES: [(&str, &str); 3] = [
+    ("conntrack", "conntrack"),
+    ("ipset", "ipset"),
+    ("/usr/lib/cni/portmap", "containernetworking-plugins"),
+];
+/// Programs that build Debian's source package.
+const BUILDERS: [(&str, &str); 4] = [
+    ("go", "golang-go"),
+    ("rsync", "rsync"),
+    ("make", "make"),
+    ("dpkg-source", "dpkg-dev"),
+];
+/// Packages of conda-forge. Later kubelets refuse the containerd of Debian 12 and cgroups of version 1.
+const PACKAGES: [&str; 5] = [
+    "kubernetes-server=1.34",
+    "kubernetes-node=1.34",
+    "kubernetes-client=1.34",
+    "kubernetes-helm",
+    "etcd",
+];
+
+/// Installs the programs and selects them for the lab. Without a source, an earlier selection remains; the first one is
+/// conda-forge if micromamba can install from there.
+pub fn run(source: Option<Source>) -> Result<()> {
+    need_node_programs()?;
+    let link = target().join("kubernetes");
+    let programs = match source {
+        Some(source) => install(source)?,
+        None if link.exists() => return Ok(()),
+        None => install(Source::CondaForge).or_else(|error| {
+            println!("  {error:#}: using Debian's source package instead");
+            install(Source::Debian)
+        })?,
+    };
+    println!("  {:<28} {}", "Kubernetes", programs.display());
+    fs::create_dir_all(target())?;
+    setup::link(&programs, &link)
+}
+
+/// Installs the Debian packages that nodes need.
+pub fn need_node_programs() -> Result<()> {
+    let runtime = setup::DOCKER
+        .into_iter()
+        .filter(|(program, _)| *program != "dockerd");
+    setup::need(&runtime.chain(NODES).collect::<Vec<_>>())
+}
+
+/// Fills the cache of a source unless it is complete. Returns the folder with the programs.
+pub fn install(source: Source) -> Result<PathBuf> {
+    let home = || Some(Path::new(&env::var_os("HOME")?).join(".cache"));
+    let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home);
+    let cache = cache
+        .context("set HOME or XDG_CACHE_HOME")?
+        .join("weave-kubernetes");
+    let folder = cache.join(match source {
+        Source::CondaForge => "conda-forge",
+        Source::Debian => "debian",
+    });
+    fs::create_dir_all(&cache)?;
+    // Other copies of the repository use the same cache.
+    let lock = fs::File::create(folder.with_extension("lock"))?;
+    lock.lock()?;
+    let complete = folder.join("complete");
+    if !complete.exists() {
+        match source {
+            Source::CondaForge => from_conda_forge(&folder)?,
+            Source::Debian => from_debian(&folder)?,
+        }
+        fs::write(complete, "")?;
+    }
+    Ok(folder.join("bin"))
+}
+
+fn from_conda_forge(folder: &Path) -> Result<()> {
+    let mut command = Command::new(find("micromamba").context("micromamba is not installed")?);
+    println!("  installing Kubernetes from conda-forge (about a minute)");
+    command.args([
+        "create",
+        "--quiet",
+        "--yes",
+        "--override-channels",
+        "--channel=conda-forge",
+        "--prefix",
+    ]);
+    run_command(command.arg(folder).args(PACKAGES))
+}
+
+fn from_debian(folder: &Path) -> Result<()> {
+    setup::need(&BUILDERS)?;
+    println!(
+        "  building Kubernetes in {} (once; 15 minutes on two cores, 4 GB)",
+        folder.display()
+    );
+    fs::create_dir_all(folder)?;
+    fs::write(folder.join("build.sh"), include_str!("build-kubernetes.sh"))?;
+    run_command(Command::new("sh").args(["-e", "build.sh"]).current_dir(folder))
+}
