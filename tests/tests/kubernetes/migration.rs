@@ -3,9 +3,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::kubernetes::{BOX, Cluster, contrib, eventually, pod_spec};
+use weave_tests::kubernetes::{BOX, Cluster, contrib, eventually, network_policy, pod_spec};
 use weave_tests::process::{self, LIMIT};
 
+use super::policy::{is_blocked, pods};
 use super::{ping, reach, service, step, with_cluster};
 
 /// Script that creates rules and sets like those of Weave Net, which block all new pods, and a set of another program.
@@ -47,6 +48,11 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
         for host in cluster.lab().hosts() {
             host.exec(&["sh", "-ec", RULES])?.ok()?;
         }
+        let mut only_new = pods("name", "web");
+        only_new["ingress"] = json!([{"from": [pods("name", "new")]}]);
+        cluster.apply(&[network_policy("only-new", only_new)])?;
+        // The old DaemonSet ignores policies, so the new one finds pods without any rules of weave.
+        ping(&old, &web)?;
         step("apply the manifest", || cluster.install_weave())?;
         let names = cluster
             .kubectl("--namespace=kube-system get pods --output=jsonpath={..spec.containers[*].name}")?;
@@ -81,7 +87,8 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
             "the new pod has {}",
             new.ip
         );
-        ping(&old, &web)?;
+        is_blocked(&old, web.address())?;
+        ping(&web, &old)?;
         reach(&new.netns, service(cluster, "web", json!({}))?, &web)?;
         let status = cluster.kubectl(
             "--namespace=kube-system exec daemonset/weave-net -c weave -- /home/weave/weave --local status",
@@ -102,10 +109,7 @@ fn install_old(cluster: &Cluster) -> Result<()> {
     let mut daemons = objects.pop().context("the manifest is empty")?;
     for (list, item) in [
         ("containers", json!({"name": "weave-npc", "image": BOX})),
-        (
-            "containers/0/env",
-            json!({"name": "INIT_CONTAINER", "value": "true"}),
-        ),
+        ("containers/0/env", json!({"name": "EXPECT_NPC", "value": "0"})),
         (
             "containers/0/volumeMounts",
             json!({"name": "weavedb", "mountPath": "/weavedb"}),

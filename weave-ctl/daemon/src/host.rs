@@ -237,7 +237,7 @@ impl Daemon {
     }
 
     /// Tells the BPF programs the network namespace behind a container interface.
-    fn set_namespace(&mut self, index: u32, id: Option<i32>) {
+    pub(super) fn set_namespace(&mut self, index: u32, id: Option<i32>) {
         if let Some(Err(error)) = self.datapath().map(|datapath| datapath.set_namespace(index, id)) {
             tracing::warn!(
                 "cannot record the namespace of a container; its traffic takes the bridge: {error}"

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use futures_util::StreamExt as _;
 use nix::sys::signal::{Signal, raise};
 use tokio::sync::oneshot;
 use weave_api::backend::Backend as _;
@@ -27,6 +28,10 @@ pub(super) async fn run(settings: Settings, handle: Handle, nl: Netlink) {
     let host = async {
         repeat("give the bridge an address", || expose(&settings, &handle)).await;
         let _ = set_ready.send(());
+        // The old rules stay until the new ones apply.
+        if settings.policies && handle.policy_enforced().await.is_err() {
+            return;
+        }
         repeat("remove the rules of Weave Net", || async {
             Ok(weave_net_rules::remove(nl.ns()).await?)
         })
@@ -42,7 +47,15 @@ pub(super) async fn run(settings: Settings, handle: Handle, nl: Netlink) {
         );
         let _ = raise(Signal::SIGTERM);
     };
-    tokio::join!(host, membership);
+    let policies = async {
+        let mut changes = weave_kube::policy::changes(&api);
+        while settings.policies
+            && let Some((kind, change)) = changes.next().await
+        {
+            handle.change_cluster(kind, change).await;
+        }
+    };
+    tokio::join!(host, membership, policies);
 }
 
 /// Gives the bridge its addresses. `WEAVE_EXPOSE_IP` contains arguments of `weave expose`, so that command is run.

@@ -7,12 +7,13 @@ use anyhow::Result;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, sleep_until};
 use weave_api::backend::{Backend, Detail};
+use weave_policy::kubernetes::Change;
 
 use crate::api::{Api, CONFLICT, NODES, cause, status};
 use crate::nodes::Nodes;
 use crate::peer_list::{CONFIG_MAP, Entry, PeerList};
 use crate::settings::Settings;
-use crate::watch::{Change, Resource};
+use crate::watch::Resource;
 
 /// Delay for which changes are collected.
 const BATCH: Duration = Duration::from_millis(100);

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of objects in one response to a list request.
 const PAGE: u32 = 500;
 /// Path of all nodes.
-pub const NODES: &str = "/api/v1/nodes";
+pub(crate) const NODES: &str = "/api/v1/nodes";
 /// HTTP status for an unknown object or kind.
 pub(crate) const NOT_FOUND: u16 = 404;
 /// HTTP status for an object that another client has created or changed first.

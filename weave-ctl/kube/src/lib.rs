@@ -1,12 +1,13 @@
 //! Kubernetes (control.md 5.6): access to the API server, and the membership of a node in the network.
 //!
 //! [`settings`] reads the variables of the DaemonSet. [`startup`] decides how the daemon of a node starts, and [`agent`]
-//! runs beside the daemon. [`watch`] follows objects of any kind through the connection of [`api`].
+//! runs beside the daemon. [`policy`] follows the objects that network policy needs. All use the connection of [`api`].
 
 pub mod agent;
 pub mod api;
 mod nodes;
 mod peer_list;
+pub mod policy;
 pub mod settings;
 pub mod startup;
-pub mod watch;
+mod watch;

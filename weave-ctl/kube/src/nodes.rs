@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::Value;
+use weave_policy::kubernetes::Change;
 
 use crate::api::metadata;
-use crate::watch::Change;
 
 /// Nodes by name.
 #[derive(Debug, Default)]

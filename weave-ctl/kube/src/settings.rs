@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result};
 
 /// Folder at which Weave Net's manifest mounts the data directory.
 const ORIGINAL_DATA_DIR: &str = "/weavedb";
-/// Address of the daemon's metrics.
-const METRICS: &str = "0.0.0.0:6782";
+/// Addresses of the metrics: those of Weave Net's daemon and of its policy controller.
+const METRICS: &str = "0.0.0.0:6782,0.0.0.0:6781";
 
 /// Settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use kube::api::{WatchEvent, WatchParams};
 use kube::core::Request;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use weave_policy::kubernetes::Change;
 
 use crate::api::{Api, NOT_FOUND, cause, metadata, pruned, status};
 
@@ -23,32 +24,20 @@ const MAX_DELAY: Duration = Duration::from_secs(8);
 /// HTTP status for a resource version that the server has forgotten.
 const GONE: u16 = 410;
 
-/// Change to the objects of one kind.
-#[derive(Debug)]
-pub enum Change {
-    /// Complete list, with which each stream begins.
-    ReplaceAll(Vec<Value>),
-    /// New or changed object.
-    Upsert(Value),
-    /// Last state of a deleted object.
-    Delete(Value),
-}
-
 /// Objects to watch.
 #[derive(Debug, Clone, Default)]
-pub struct Resource {
+pub(crate) struct Resource {
     /// Paths of the collection in different API versions; the first one that the server knows is used.
-    pub paths: Vec<String>,
+    pub(crate) paths: Vec<String>,
     /// Field selector; empty for all objects.
-    pub fields: String,
+    pub(crate) fields: String,
     /// Whether the server may lack the kind, which then has no objects.
-    pub optional: bool,
+    pub(crate) optional: bool,
 }
 
 impl Resource {
     /// Selects all objects at a path.
-    #[must_use]
-    pub fn at(path: &str) -> Self {
+    pub(crate) fn at(path: &str) -> Self {
         Self {
             paths: vec![path.to_owned()],
             ..Self::default()
@@ -58,8 +47,7 @@ impl Resource {
 
 impl Api {
     /// Returns the changes to a resource. The stream never ends; errors are logged.
-    #[must_use]
-    pub fn watch(&self, resource: Resource) -> BoxStream<'static, Change> {
+    pub(crate) fn watch(&self, resource: Resource) -> BoxStream<'static, Change> {
         let watch = Watch {
             api: self.clone(),
             resource,

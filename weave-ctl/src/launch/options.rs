@@ -68,6 +68,11 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
     if let Some(dir) = &args.data_dir {
         paths.data_dir = absolute(dir);
     }
+    let kubernetes = args
+        .kubernetes
+        .then(Settings::of_process)
+        .transpose()
+        .map_err(fatal)?;
     Ok(LaunchOptions {
         name,
         nickname: args.nickname.clone().unwrap_or_else(host_name),
@@ -95,7 +100,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
                 .as_deref()
                 .map_or_else(|| weave_daemon::options::POLICY_DIR.into(), absolute),
             allow_multicast: args.allow_mcast.unwrap_or(true),
-            kubernetes: false,
+            kubernetes: kubernetes.as_ref().is_some_and(|node| node.policies),
         },
         no_fastdp: args.no_fastdp.unwrap_or(env.no_fastdp),
         no_masq_local: args.no_masq_local.unwrap_or(false),
@@ -105,11 +110,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         ipam: ipam(&args)?,
         dns: dns::checked(&args)?,
         plugin: plugin::checked(&args.plugin, &docker_api, env),
-        kubernetes: args
-            .kubernetes
-            .then(Settings::of_process)
-            .transpose()
-            .map_err(fatal)?,
+        kubernetes,
         docker_api,
         proxy,
         docker_bridge: args

@@ -78,6 +78,7 @@ pub(super) async fn admit(
     });
     let lost = if port.up { lost.await? } else { None };
     let admitted = events.ask(When::Started, move |daemon, answer| {
+        daemon.set_namespace(port.index, port.peer_nsid);
         daemon.add_port(&port.name, port.index, port.alias.as_deref());
         daemon
             .policy

@@ -216,7 +216,6 @@ impl Handle {
     }
 
     /// Passes on an event of a watch of the API server.
-    #[allow(dead_code)]
     pub(crate) async fn change_cluster(&self, kind: Kind, change: Change) {
         let update = block_in_place(|| Update::new(kind, &change));
         let changed = self.with_daemon(|daemon| {
@@ -231,7 +230,6 @@ impl Handle {
     }
 
     /// Waits until the kernel enforces the policies that the API server has listed.
-    #[allow(dead_code)]
     pub(crate) async fn policy_enforced(&self) -> Result<(), BackendError> {
         loop {
             if self
