@@ -37,8 +37,8 @@ const PACKAGES: [&str; 5] = [
     "kubernetes-server=1.34",
     "kubernetes-node=1.34",
     "kubernetes-client=1.34",
-    "kubernetes-helm",
-    "etcd",
+    "kubernetes-helm=4",
+    "etcd=3.4",
 ];
 
 /// Installs the programs and selects them for the lab. Without a source, an earlier selection remains; the first one is

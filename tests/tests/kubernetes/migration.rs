@@ -54,9 +54,12 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
         // The old DaemonSet ignores policies, so the new one finds pods without any rules of weave.
         ping(&old, &web)?;
         step("apply the manifest", || cluster.install_weave())?;
-        let names = cluster
-            .kubectl("--namespace=kube-system get pods --output=jsonpath={..spec.containers[*].name}")?;
-        ensure!(names == "weave weave", "the containers are {names}");
+        eventually("the end of the old containers", || {
+            let names = cluster
+                .kubectl("--namespace=kube-system get pods --output=jsonpath={..spec.containers[*].name}")?;
+            ensure!(names == "weave weave", "the containers are {names}");
+            Ok(())
+        })?;
         for host in cluster.lab().hosts() {
             eventually("the removal of the old rules", || {
                 let (rules, sets) = (

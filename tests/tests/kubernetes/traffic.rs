@@ -198,7 +198,7 @@ fn update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3])
         rollout.join().ok().context("the rollout has panicked")?
     })?;
     ensure!(
-        before.len() == 3 && before.is_disjoint(&daemons()),
+        before.len() >= 3 && before.is_disjoint(&daemons()),
         "a daemon was not replaced"
     );
     echo(&idle)

@@ -1,24 +1,29 @@
 //! `cargo xtask judge netpol`: runs the NetworkPolicy tests of the Kubernetes project against weave.
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::Value;
+use weave_tests::kubernetes::{Cluster, PATIENCE};
 use weave_tests::lab::Plan;
+use weave_tests::process::{self, Output};
 use xtask::setup_kubernetes::{self, Source};
 
 use crate::lab;
 use crate::shell::{became_root, heading, target};
+
+/// Number of parallel tests. They spend most of their time waiting for blocked connections to time out.
+const AT_ONCE: usize = 8;
 
 /// Test suite of another project.
 #[derive(Debug, clap::Subcommand)]
 pub enum Judge {
     /// NetworkPolicy tests of Kubernetes 1.20 on three nodes; the first run builds Kubernetes
     Netpol {
-        /// Run only the tests whose names match this regular expression
+        /// Run only the tests whose names contain this text
         #[arg(long, default_value = "")]
         focus: String,
         /// Folder with Kubernetes, after everything was built
@@ -47,36 +52,69 @@ pub fn run(Judge::Netpol { focus, built }: Judge) -> Result<()> {
 fn netpol(programs: &Path, focus: &str) -> Result<()> {
     let lab = Plan::mesh(3).build("judge")?;
     let cluster = super::start(&lab, programs)?;
-    let path = target().join("judge-netpol.log");
-    heading(&format!(
-        "e2e.test (about 25 minutes); its output is in {}",
-        path.display()
-    ));
-    let mut command = cluster.client("e2e.test")?;
-    command.args(["--provider=skeleton", "--ginkgo.noColor"]);
-    command.arg(format!(r"--ginkgo.focus=({focus}).*Feature:NetworkPolicy\]"));
+    let logs = target().join("judge-netpol");
+    fs::create_dir_all(&logs)?;
+    let mut names = passed(&e2e(&cluster, r"Feature:NetworkPolicy\]", &["--ginkgo.dryRun"])?.ok()?);
     if !Path::new("/proc/net/sctp").exists() {
-        println!("The tests with SCTP are left out: the kernel module sctp is not loaded.");
-        command.arg("--ginkgo.skip=SCTPConnectivity");
+        println!("The tests with SCTP sockets are left out: the kernel module sctp is not loaded.");
+        names.retain(|name| !name.contains("SCTPConnectivity"));
     }
-    let mut log = File::create(&path)?;
-    let mut child = command.stdout(Stdio::piped()).stderr(log.try_clone()?).spawn()?;
-    let (mut passed, mut failed) = (0, 0);
-    for line in BufReader::new(child.stdout.take().context("no output")?).lines() {
-        let line = line?;
-        writeln!(log, "{line}")?;
-        let progress: Value = line.trim_start_matches(|c| c != '{').parse().unwrap_or_default();
-        let message = progress["msg"].as_str().unwrap_or_default();
-        let (result, count) = match message.split(' ').next() {
-            Some("PASSED") => ("ok    ", &mut passed),
-            Some("FAILED") => ("FAILED", &mut failed),
-            _ => continue,
-        };
-        *count += 1;
-        let name = message.split_once("should ").map_or(message, |(_, name)| name);
-        println!("{:>2}/{} {result} {name}", passed + failed, progress["total"]);
-    }
-    println!("{passed} passed, {failed} failed");
-    ensure!(child.wait()?.success() && passed > 0, "see {}", path.display());
+    names.retain(|name| name.contains(focus));
+    names.sort();
+    ensure!(!names.is_empty(), "no test has {focus:?} in its name");
+
+    heading(&format!(
+        "{} tests of a minute or two each, {AT_ONCE} at a time",
+        names.len()
+    ));
+    let (next, good) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let work = || loop {
+        let number = next.fetch_add(1, Relaxed);
+        let Some(name) = names.get(number) else { return };
+        let short = name
+            .split_once("should ")
+            .map_or(name.as_str(), |(_, short)| short);
+        match run_test(&cluster, name, &logs.join(format!("{number}.log"))) {
+            Ok(()) => println!("{:>2} ok   {short}", good.fetch_add(1, Relaxed) + 1),
+            Err(error) => println!("FAILED  {short}: {error:#}"),
+        }
+    };
+    std::thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(work))));
+    let good = good.into_inner();
+    println!("{good} passed, {} failed", names.len() - good);
+    ensure!(good == names.len(), "not all tests have passed");
     Ok(())
+}
+
+fn run_test(cluster: &Cluster, name: &str, log: &Path) -> Result<()> {
+    let pattern = name.replace(|c: char| !c.is_alphanumeric(), ".") + "$";
+    let output = e2e(cluster, &pattern, &[])?;
+    fs::write(log, [&*output.stdout, &output.stderr].concat())?;
+    ensure!(
+        output.success() && passed(&output.stdout) == [name],
+        "see {}",
+        log.display()
+    );
+    Ok(())
+}
+
+/// Runs the tests whose names match a regular expression.
+fn e2e(cluster: &Cluster, pattern: &str, options: &[&str]) -> Result<Output> {
+    let mut command = cluster.client("e2e.test")?;
+    command.args([
+        "--provider=skeleton",
+        "--ginkgo.noColor",
+        "--ginkgo.focus",
+        pattern,
+    ]);
+    process::run(command.args(options), 4 * PATIENCE)
+}
+
+/// Returns the names of the passed tests in the output of `e2e.test`, which has a line of JSON for each result.
+fn passed(output: &str) -> Vec<String> {
+    let name = |line: &str| {
+        let progress: Value = line.trim_start_matches(|c| c != '{').parse().ok()?;
+        Some(progress["msg"].as_str()?.strip_prefix("PASSED ")?.to_owned())
+    };
+    output.lines().filter_map(name).collect()
 }

@@ -15,8 +15,8 @@ use crate::shell::{as_root, run as run_command, target};
 
 /// Number of parallel tests per processor. Most tests spend most of their time waiting.
 const PER_PROCESSOR: usize = 4;
-/// Parts of the names of tests that measure speed. They run one by one after all others.
-const SEQUENTIAL: [&str; 1] = ["sleeve::engine_tests::"];
+/// Parts of the names of tests that measure speed or must lose no packet. They run one by one after all others.
+const SEQUENTIAL: [&str; 2] = ["sleeve::engine_tests::", "kubernetes::traffic::"];
 /// Time after which a test counts as hanging; all limits inside tests are shorter.
 pub const TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Time without a result after which the running tests are listed.

@@ -94,8 +94,8 @@ impl Selection {
     pub fn has(&self, test: &Test) -> bool {
         let (test, name) = (test.name(), &self.name);
         if name.is_empty() {
-            // The simulator does not depend on the kernel.
-            return !test.starts_with("sim");
+            // The simulator does not depend on the kernel, and Kubernetes is too slow in an emulated machine.
+            return !test.starts_with("sim") && !test.starts_with(super::KUBERNETES);
         }
         test == *name || test.starts_with(&format!("{name}::")) || test.ends_with(&format!("::{name}"))
     }
