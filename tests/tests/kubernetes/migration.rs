@@ -11,6 +11,8 @@ use super::{ping, reach, service, step, with_cluster};
 
 /// Script that creates rules and sets like those of Weave Net, which block all new pods, and a set of another program.
 const RULES: &str = r#"
+# Ports of Weave Net have no alias.
+for port in $(ip -brief link | grep -o '^vethwepl[^@]*'); do ip link set "$port" alias ''; done
 ipset create foreign hash:ip
 ipset create weaver-no-masq-local hash:net
 ipset create 'weave-k?Z;25^M}|1s7P3|H9i;*;MhG' hash:ip

@@ -107,7 +107,7 @@ impl PolicyState {
             ..Outcome::default()
         };
         Ok(Self {
-            ports: Ports::restore(store.by_name(PORT_PREFIX)?),
+            ports: Ports::restore(store.by_name(PORT_PREFIX)?, options.policy.kubernetes),
             cluster: Cluster::restore(objects.values().filter(|_| options.policy.kubernetes)),
             kernel: Kernel::new(options),
             discovery: Discovery::default(),

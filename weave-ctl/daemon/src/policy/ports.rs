@@ -75,7 +75,12 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    pub(super) fn restore(restored: BTreeMap<String, Saved>) -> Self {
+    pub(super) fn restore(mut restored: BTreeMap<String, Saved>, is_kubernetes: bool) -> Self {
+        // Pods that were attached while policies were ignored look like containers without labels: they are discovered again.
+        if is_kubernetes {
+            restored
+                .retain(|_, (.., endpoint)| endpoint.pod.is_some() || !endpoint.workload.labels.is_empty());
+        }
         Self {
             restored,
             ..Self::default()
