@@ -32,6 +32,7 @@ pub fn cargo_for(arch: Arch, subcommand: &str) -> Command {
         // Without `rustup target add`, the standard library is built from the source that the BPF programs need anyway.
         command.arg("-Zbuild-std").env("RUSTC_BOOTSTRAP", "1");
     }
+    command.env("CARGO_PROFILE_DEV_DEBUG", "0");
     command.arg("--target-dir").arg(target().join("cross"));
     command
 }

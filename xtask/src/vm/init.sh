@@ -27,6 +27,9 @@ add tmpfs /run
 add tmpfs /lab
 export TMPDIR=/lab HOME=/lab
 ln -s /proc/self/fd /new/dev/fd
+ln -s fd/0 /new/dev/stdin
+ln -s fd/1 /new/dev/stdout
+ln -s fd/2 /new/dev/stderr
 share "$KERNEL/usr/lib/modules" /usr/lib/modules
 if [ "$ROOT" != / ]; then
     share "$REPOSITORY" "$REPOSITORY"
