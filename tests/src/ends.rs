@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::lab::{Container, Host, Lab};
-use crate::process::{self, LIMIT, Output};
+use crate::process::{self, Background, LIMIT, Output};
 use crate::traffic::bulk_tcp;
 
 /// Attached container and its address.
@@ -151,6 +151,34 @@ pub fn answered(ping: &str) -> Vec<u32> {
         .filter(|line| line.contains(" time=") && !line.contains("(DUP!)"))
         .filter_map(number)
         .collect()
+}
+
+/// Waits until `count` more pings are answered.
+///
+/// # Errors
+/// If they are not answered within the time limit.
+pub fn wait_answers(ping: &Background, count: usize) -> Result<()> {
+    let before = answered(&ping.printed()?).len();
+    process::wait_for(&format!("{count} more ping responses"), LIMIT, || {
+        Ok((answered(&ping.printed()?).len() >= before + count).then_some(()))
+    })
+}
+
+/// Ends the ping and checks that no response is missing before the last one.
+///
+/// # Errors
+/// If a response is missing.
+pub fn check_no_loss(ping: Background) -> Result<()> {
+    let output = ping.interrupt(LIMIT)?;
+    let mut answers = answered(&output.stdout);
+    // Packets may overtake each other when the overlay changes.
+    answers.sort_unstable();
+    let expected: Vec<u32> = (1..=answers.last().copied().unwrap_or(0)).collect();
+    ensure!(
+        !answers.is_empty() && answers == expected,
+        "pings were lost: {output}"
+    );
+    Ok(())
 }
 
 /// Returns the maximum number of consecutive lost pings. Pings after the last response do not count.

@@ -97,8 +97,9 @@ pub fn tagged(tags: &[u16], ethertype: u16, packet: &[u8]) -> Vec<u8> {
 
 /// Returns an IPv4 packet that contains a UDP packet.
 #[must_use]
-pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, text: &str) -> Vec<u8> {
-    let [udp_len, len] = [8, 28].map(|headers| (text.len() + headers) as u16);
+pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u8]>) -> Vec<u8> {
+    let payload = payload.as_ref();
+    let [udp_len, len] = [8, 28].map(|headers| (payload.len() + headers) as u16);
     let mut packet = vec![0x45, 0];
     packet.extend(len.to_be_bytes());
     packet.extend([0, 0, 0, 0, 64, libc::IPPROTO_UDP as u8, 0, 0]);
@@ -109,7 +110,7 @@ pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, text: &str) -> Vec<u8>
     for word in [port, port, udp_len, 0] {
         packet.extend(word.to_be_bytes());
     }
-    packet.extend(text.as_bytes());
+    packet.extend(payload);
     packet
 }
 

@@ -77,7 +77,7 @@ const PAYLOAD: &str = "weave-in-clear";
 #[test]
 fn packets_are_encrypted_with_a_password() {
     // Without `--no-fastdp`, because a fast path that cannot encrypt must not be used.
-    let options = Options::new().password(PASSWORD);
+    let options = Options::new().password(PASSWORD).arg("--no-esp");
     Plan::mesh(2).options(options).test("overheard", |lab: &Lab| {
         let seen = capture_pings(lab, "established encrypted")?;
         ensure!(!seen.contains(PAYLOAD), "the payload is not encrypted");

@@ -40,7 +40,11 @@ fn sleeve_is_used_if_packets_over_700_bytes_are_dropped() {
     // The fast path is enabled, but cannot use a path with this MTU.
     for (name, options, state) in [
         ("narrow", Options::new(), PLAIN),
-        ("narrow-sealed", Options::new().password(PASSWORD), ENCRYPTED),
+        (
+            "narrow-sealed",
+            Options::new().password(PASSWORD).arg("--no-esp"),
+            ENCRYPTED,
+        ),
     ] {
         Plan::mesh(2).options(options).test(name, |lab: &Lab| {
             let block = lab.drop_longer_than(700)?;

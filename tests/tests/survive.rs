@@ -4,33 +4,13 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::answered;
+use weave_tests::ends::{check_no_loss, wait_answers};
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{Background, LIMIT, wait_for};
 use weave_tests::traffic::Stream;
 
 fn start_ping(from: &Container, to: Ipv4Addr) -> Result<Background> {
     from.spawn(&["ping", "-n", "-i", "0.05", &to.to_string()])
-}
-
-/// Waits until `count` more pings are answered.
-fn wait_answers(ping: &Background, count: usize) -> Result<()> {
-    let before = answered(&ping.printed()?).len();
-    wait_for(&format!("{count} more ping responses"), LIMIT, || {
-        Ok((answered(&ping.printed()?).len() >= before + count).then_some(()))
-    })
-}
-
-/// Ends the ping and checks that no response is missing before the last one.
-fn check_no_loss(ping: Background) -> Result<()> {
-    let output = ping.interrupt(LIMIT)?;
-    let answers = answered(&output.stdout);
-    let expected: Vec<u32> = (1..=answers.last().copied().unwrap_or(0)).collect();
-    ensure!(
-        !answers.is_empty() && answers == expected,
-        "pings were lost: {output}"
-    );
-    Ok(())
 }
 
 #[test]

@@ -35,7 +35,7 @@ counters! {
     local,
     /// Sent from a container to another peer in VXLAN, whose header the program wrote.
     encap,
-    /// Sent from a container to another peer through the VXLAN device: ARP, other frames that are not IP, fragments.
+    /// Sent from a container to another peer through the VXLAN device: ARP, other frames that are not IP, fragments, ESP.
     encap_device,
     /// Passed from a container to the bridge.
     to_bridge,
@@ -89,6 +89,8 @@ counters! {
     drop_unknown_sender,
     /// Dropped by the XDP program: the outer source address belongs to no neighbour.
     drop_xdp_unknown_sender,
+    /// Dropped: not encrypted, although the connection to the neighbour is.
+    drop_unencrypted,
     /// Dropped: the source peer is unknown.
     drop_unknown_source,
     /// Dropped: it came from outside, but with this host as its source peer.

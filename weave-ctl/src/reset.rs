@@ -7,8 +7,10 @@ use weave_daemon::lock::Lock;
 use weave_daemon::standby;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_folders::WaitFolders;
+use weave_net::xfrm::Xfrm;
 use weave_net::{NetError, Netlink, bridge, expose, firewall, interconnect};
 use weave_overlay::fastdp::attach;
+use weave_overlay::fastdp::datapath::vxlan_name;
 
 use super::{Context, Failure, Outcome, Paths, need_root, note, stop};
 
@@ -80,8 +82,23 @@ pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
     remove_files(paths);
 }
 
-/// Removes unpinned BPF programs from all interfaces, and weave's rules from the packet filter.
+/// Removes unpinned BPF programs from all interfaces, the VXLAN devices, and weave's rules from IPsec and the packet
+/// filter.
 pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
+    // The VXLAN devices go first: without IPsec policies and firewall rules they would send unencrypted packets.
+    if let Some(bridge) = nl.find_link(bridge).await? {
+        bridge::delete_vxlans(nl, &bridge).await?;
+    }
+    if let Ok(xfrm) = Xfrm::open(nl.ns()).await {
+        // The BPF programs still use a device that has lost its bridge.
+        for (policy, _) in xfrm.policies().unwrap_or_default() {
+            let device = nl.find_link(&vxlan_name(policy.remote.port())).await?;
+            if let Some(device) = device.filter(|device| device.master.is_none()) {
+                nl.delete(&device).await?;
+            }
+        }
+        report(xfrm.clear());
+    }
     for link in nl.links().await? {
         attach::remove_filter(&link.name);
         if bridge::is_port(&link.name) {

@@ -6,7 +6,7 @@ use weave_common::{Config, Ipv6, MacEntry, Sender};
 
 use crate::maps::{self, count, is_enabled, mac};
 use crate::outer::TTL;
-use crate::packet::{DROP, OK, Size, is_group, redirect_peer};
+use crate::packet::{DROP, OK, Size, is_group, mark, redirect_peer};
 use crate::{flood, host_nat, learn, resolve};
 
 /// May this host receive frames of peer `src`? A refusal is counted.
@@ -28,11 +28,21 @@ pub fn sender(ctx: &TcContext, config: &Config, ip: &Ipv6, src: u32) -> Option<&
     if !accepts(ctx, config, src) {
         return None;
     }
-    let sender = maps::sender(ip);
-    if sender.is_none() {
+    let Some(sender) = maps::sender(ip) else {
         count!(ctx, drop_unknown_sender);
+        return None;
+    };
+    is_protected(ctx, sender).then_some(sender)
+}
+
+/// Has IPsec decrypted the packet, if the connection to its sender demands that? A refusal is counted.
+#[inline(always)]
+pub fn is_protected(ctx: &TcContext, sender: &Sender) -> bool {
+    let protected = sender.mark & !mark(ctx) == 0;
+    if !protected {
+        count!(ctx, drop_unencrypted);
     }
-    sender
+    protected
 }
 
 /// Transport by which a frame arrived.

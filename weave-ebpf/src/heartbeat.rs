@@ -4,13 +4,17 @@ use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use weave_common::{HEARTBEAT_MIN, Heartbeat, Ipv6};
 
-use crate::maps::{EVENTS, count};
+use crate::arrival::is_protected;
+use crate::maps::{EVENTS, count, sender};
 use crate::packet::{DROP, ETH_LEN};
 
 /// Passes a heartbeat on to the controller. Its frame, which begins with `eth`, is behind `outer_len` bytes of outer
-/// headers. Its sender `outer_src` is not checked, as the address of a peer may change: the controller decides.
+/// headers. Its sender `outer_src` may be unknown, as the address of a peer may change: the controller decides.
 #[inline(always)]
 pub fn report(ctx: &TcContext, eth: &EthHdr, outer_len: u32, outer_src: Ipv6, (dst, src): (u32, u32)) -> i32 {
+    if sender(&outer_src).is_some_and(|sender| !is_protected(ctx, sender)) {
+        return DROP;
+    }
     let frame_len = ctx.len() - outer_len;
     if eth.ether_type != 0 || frame_len < HEARTBEAT_MIN {
         count!(ctx, drop_malformed);

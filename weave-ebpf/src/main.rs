@@ -6,6 +6,7 @@
 //! container's veth  --ingress--> weave_pod_out     network policy, for frames that weave_port has not judged
 //! container's veth  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others, heartbeats
+//! underlay device   --egress---> weave_guard       only with ESP: drops VXLAN packets that should be encrypted
 //! VXLAN device      --ingress--> weave_vxlan_in    frames that the host's stack has decapsulated: floods, ARP
 //! VXLAN device      --egress---> weave_vxlan_out   frames that the bridge floods or sends to the overlay
 //! TAP of sleeve     --ingress--> weave_sleeve_in   frames that userspace has received for this host
@@ -21,6 +22,7 @@ mod decap;
 mod departure;
 mod encap;
 mod flood;
+mod guard;
 mod heartbeat;
 mod host_nat;
 mod learn;
@@ -67,6 +69,12 @@ pub fn weave_pod_in(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn weave_underlay(ctx: TcContext) -> i32 {
     underlay::ingress(&ctx)
+}
+
+/// Egress of an underlay device that carries ESP.
+#[classifier]
+pub fn weave_guard(ctx: TcContext) -> i32 {
+    guard::egress(&ctx)
 }
 
 /// Ingress of a VXLAN device.

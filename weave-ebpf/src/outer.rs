@@ -160,10 +160,15 @@ impl OuterIp for Ipv6Hdr {
     }
 }
 
-/// Is the next hop reached with this outer header?
+/// May a program send a packet with this outer header directly to the next hop, past the host's stack and its IPsec?
 #[inline(always)]
 pub fn reaches<I: OuterIp>(hop: &NextHop) -> bool {
-    (hop.flags & NextHop::IPV6 != 0) == (I::ETHER_TYPE == ETH_P_IPV6)
+    let family = if I::ETHER_TYPE == ETH_P_IPV6 {
+        NextHop::IPV6
+    } else {
+        0
+    };
+    hop.flags & (NextHop::IPV6 | NextHop::ENCRYPTED) == family
 }
 
 /// Returns the outer Ethernet header for a next hop.

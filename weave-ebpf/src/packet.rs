@@ -181,6 +181,13 @@ pub fn set_priority(ctx: &TcContext, priority: u32) {
     unsafe { (*ctx.skb.skb).priority = priority };
 }
 
+/// Returns `skb->mark`.
+#[inline(always)]
+pub fn mark(ctx: &TcContext) -> u32 {
+    // SAFETY: reads a field of the context.
+    unsafe { (*ctx.skb.skb).mark }
+}
+
 /// Size of a frame, as `NEIGHBOURS` counts it.
 #[derive(Clone, Copy)]
 pub struct Size {

@@ -69,12 +69,18 @@ fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 
     let Some(sender) = arrival::sender(ctx, config, &ip, src) else {
         return DROP;
     };
+    // With ESP offload, decrypted packets arrive here once more. The host's stack checks them against the IPsec policy.
+    if sender.mark != 0 {
+        count!(to_stack);
+        return NEXT;
+    }
     if dst != config.short_id {
         let Some(hop) = relay::next_hop(ctx, sender, &ip, outer.ip.ttl(), dst) else {
             return DROP;
         };
         if !reaches::<I>(hop) || too_big::is_for_userspace(ctx, &outer.inner, Outer::<I>::LEN as usize, hop) {
-            // By way of the VXLAN device, which changes between IPv4 and IPv6, reassembles fragments and merges segments.
+            // By way of the VXLAN device, which changes between IPv4 and IPv6, reassembles fragments, merges segments,
+            // and leads to IPsec.
             count!(to_stack);
             return NEXT;
         }
@@ -108,7 +114,7 @@ fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 
 
 /// Has the header a VNI, and otherwise zeros (RFC 7348 section 5)?
 #[inline(always)]
-fn is_valid(vxlan: &VxlanHdr) -> bool {
+pub fn is_valid(vxlan: &VxlanHdr) -> bool {
     let [a, b, c] = vxlan._reserved1;
     // Comparing one integer takes fewer instructions than comparing four bytes.
     let start = u32::from_ne_bytes([vxlan.flags, a, b, c]);

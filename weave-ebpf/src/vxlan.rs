@@ -7,7 +7,7 @@ use weave_common::{Ipv6, ROUTED, ipv4_mapped};
 
 use crate::arrival::Transport;
 use crate::maps::{config, count, received};
-use crate::packet::{DROP, OK, Size, eth, is_heartbeat, set_tc_index, tc_index, vni, vni_peers};
+use crate::packet::{DROP, OK, Size, eth, is_heartbeat, mark, set_tc_index, tc_index, vni, vni_peers};
 use crate::{arrival, departure, encap, heartbeat, relay, sleeve, too_big};
 
 /// Handles a frame that the host's network stack has decapsulated: a flood, ARP, or one that only the device can
@@ -28,6 +28,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let Some(neighbour) = arrival::sender(ctx, config, &ip, src) else {
         return DROP;
     };
+    // The mark must not influence routes and firewall rules for the inner packet.
+    ctx.set_mark(mark(ctx) & !neighbour.mark);
     if dst != config.short_id {
         let Some(hop) = relay::next_hop(ctx, neighbour, &ip, key.tunnel_ttl, dst) else {
             return DROP;

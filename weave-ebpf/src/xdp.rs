@@ -45,8 +45,8 @@ fn packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
         return XDP_PASS;
     };
     let wanted = NextHop::USABLE | NextHop::HAS_MACS;
-    let unwanted = NextHop::ENCRYPTED | NextHop::SLEEVE;
-    if hop.flags & (wanted | unwanted) != wanted
+    if hop.flags & (wanted | NextHop::SLEEVE) != wanted
+        || neighbour.mark != 0
         || !reaches::<I>(hop)
         || relay::same(&hop.remote_ip, &ip)
         || outer.ip.ttl() <= 1

@@ -127,6 +127,14 @@ impl Lab {
         self.block_udp(a, b, SLEEVE_PORT)
     }
 
+    /// Drops all packets of the encrypted fast path.
+    ///
+    /// # Errors
+    /// If nft fails.
+    pub fn block_esp(&self) -> Result<Block> {
+        Block::new(self, &["meta l4proto 50".to_owned()])
+    }
+
     fn block_udp(&self, a: &Host, b: &Host, port: u16) -> Result<Block> {
         let rules = between(a, b)?.into_iter();
         Block::new(

@@ -352,6 +352,27 @@ impl Host {
         })
     }
 
+    /// Returns whether the kernel has ESP with AES-GCM.
+    ///
+    /// # Errors
+    /// If no shell can be run.
+    pub fn has_esp(&self) -> Result<bool> {
+        let (id, key) = ("src 192.0.2.1 dst 192.0.2.2 proto esp spi 256", "k".repeat(36));
+        let probe =
+            format!("ip xfrm state add {id} aead 'rfc4106(gcm(aes))' {key} 128 && ip xfrm state delete {id}");
+        Ok(self.exec(&["sh", "-c", &probe])?.success())
+    }
+
+    /// Returns the first IPv6 address of an attached container.
+    ///
+    /// # Errors
+    /// If it has none.
+    pub fn ipv6_of(&self, container: &Container) -> Result<std::net::Ipv6Addr> {
+        let listed = self.weave(&["ps", &container.id()])?.ok()?;
+        let address = listed.split([' ', '/']).find_map(|word| word.parse().ok());
+        address.with_context(|| format!("no IPv6 address: {listed}"))
+    }
+
     /// Returns the daemon's log.
     pub fn log(&self) -> String {
         let logs = self.log_files().into_iter();

@@ -108,6 +108,11 @@ impl Daemon {
             datapath.enable(false)?;
             datapath.apply(&forwarding::Tables::default())?;
         }
+        // The threads of sleeve send VXLAN as well, and so end before the tunnels.
+        drop(self.overlays.sleeve);
+        if let Ok(tunnels) = self.overlays.tunnels {
+            tunnels.clear()?;
+        }
         Ok(())
     }
 }

@@ -239,6 +239,7 @@ impl Daemon {
         };
         let names = std::mem::take(&mut self.dns.stored_names);
         self.restore_names(names);
+        self.drop_unprotected_next_hops().await;
         self.reconcile().await;
         self.close_stale_connections().await;
         self.adopt_policy().await;
@@ -492,6 +493,7 @@ impl Daemon {
                     tracing::info!("connection to {remote} has ended");
                     self.transport.connections.close(conn);
                     self.neighbours.remove(conn);
+                    self.end_esp(conn);
                     // The remaining neighbours may allow a larger MTU.
                     self.deadlines.resolve = Now::ZERO;
                     if let Ok(engine) = &self.overlays.sleeve {

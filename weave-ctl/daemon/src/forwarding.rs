@@ -10,13 +10,13 @@ use weave_mesh::core::Input;
 use weave_mesh::handshake::Features;
 use weave_overlay::fastdp::heartbeat::ReceivedHeartbeat;
 use weave_overlay::forwarding::{Overlay, View};
-use weave_overlay::sleeve::{FloodTree, NextHop, Session, SleeveConnection, Tables};
+use weave_overlay::sleeve::{FloodTree, NextHop, Session, SleeveConnection, Tables, has_aes_instructions};
 use weave_overlay::switch::Action;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
 use super::core::{BATCH, Daemon};
-use super::neighbours::{Actions, NewConnection};
+use super::neighbours::{Actions, CIPHER_AES, FEATURE_CIPHER, NewConnection};
 
 impl Daemon {
     /// Checks whether traffic on fast paths has stopped (`busy`) or started. BPF programs report the start of traffic
@@ -86,6 +86,7 @@ impl Daemon {
                         self.deadlines.resolve = Now::ZERO;
                     }
                 }
+                Action::Esp(message) => self.on_esp(conn, &message),
                 Action::Sleeve(special) => {
                     if let Ok(engine) = &self.overlays.sleeve
                         && let Err(error) = engine.send(conn, special)
@@ -171,19 +172,27 @@ impl Daemon {
             }
         };
         if let (Ok(engine), Some(state)) = (&self.overlays.sleeve, neighbour.sleeve_state(self.mtu.bytes)) {
+            let theirs = features.extra.get(FEATURE_CIPHER);
+            let aes_gcm = has_aes_instructions() && theirs.is_some_and(|cipher| cipher == CIPHER_AES);
             let link = SleeveConnection {
                 conn,
                 remote,
-                session: session.map(|key| Session { key, outbound }),
+                session: session.clone().map(|key| Session {
+                    key,
+                    outbound,
+                    aes_gcm,
+                }),
                 strict_source: !neighbour.is_weave_net,
             };
             engine.add(link, state);
         }
-        if neighbour.switch.fastdp().is_some() {
-            let port = neighbour.port;
-            if let Err(error) = self.ensure_vxlan(port).await {
-                tracing::warn!("{error}");
-            }
+        let protected = self.start_esp(conn, session).await;
+        self.record_failure(protected);
+        let with_fastdp = self.neighbours.get(conn).filter(|n| n.switch.fastdp().is_some());
+        if let Some(port) = with_fastdp.map(|n| n.port)
+            && let Err(error) = self.ensure_vxlan(port).await
+        {
+            tracing::warn!("{error}");
         }
         self.send_password_proof(conn);
         // The MTU may have changed since the handshake.

@@ -308,6 +308,7 @@ impl Daemon {
     /// MTU.
     pub(super) async fn resolve(&mut self, only: Option<ConnId>) -> anyhow::Result<()> {
         let changed = self.neighbours.resolve(&self.host.nl, only).await;
+        let has_tunnels = self.has_tunnels();
         for conn in changed {
             self.forwarding.is_stale = true;
             let Some(neighbour) = self.neighbours.get(conn) else {
@@ -318,7 +319,9 @@ impl Daemon {
             };
             if neighbour.switch.fastdp().is_some()
                 && let Some(datapath) = self.datapath()
-                && let Err(error) = datapath.add_underlay(&route.device, route.ifindex, route.mtu)
+                && let Err(error) = datapath
+                    .add_underlay(&route.device, route.ifindex, route.mtu)
+                    .and_then(|()| datapath.guard_underlay(route.ifindex, has_tunnels))
             {
                 tracing::warn!(
                     "cannot attach the fast path to interface {}; VXLAN packets take the kernel's path: {error}",

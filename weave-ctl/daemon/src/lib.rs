@@ -13,6 +13,7 @@ mod data_loss;
 mod disk_failure;
 mod dns;
 mod encryption;
+mod esp;
 mod event;
 pub mod exiting;
 mod exposure;
@@ -58,6 +59,7 @@ mod starting;
 mod state;
 pub mod store;
 mod traffic_rules;
+mod tunnels;
 mod vanished;
 
 pub use absent::{absent_addresses, absent_resolv_conf};

@@ -21,6 +21,8 @@ use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 use weave_types::socket_address::{is_link_local, zone};
 
+use super::esp::{ESP_LANES, FEATURE_ESP, cannot_encrypt};
+
 /// Feature key: overlay MTU in bytes.
 pub(crate) const FEATURE_MTU: &str = "MTU";
 /// Feature that contains the prefix of the IPv6 addresses of the peer's containers.
@@ -30,6 +32,10 @@ pub(crate) const FEATURE_IPV6: &str = "IPv6Prefix";
 pub(crate) const FEATURE_PACE: &str = "Pace";
 /// Value of [`FEATURE_PACE`] for fast heartbeats.
 pub(crate) const PACE_QUICK: &str = "quick";
+/// Feature key: cipher that sleeve uses if both peers announce it (wire.md 6.3).
+pub(crate) const FEATURE_CIPHER: &str = "SleeveCipher";
+/// Value of [`FEATURE_CIPHER`] on processors with instructions for AES.
+pub(crate) const CIPHER_AES: &str = "aes-gcm";
 
 /// Minimum MTU accepted from a neighbour, in bytes (RFC 791).
 const MIN_MTU: u32 = 576;
@@ -98,7 +104,7 @@ impl Neighbour {
         let path = self.switch.path_mtu().map(u32::from);
         Some(
             match path.filter(|mtu| self.route.as_ref().is_some_and(|route| *mtu < route.mtu)) {
-                Some(mtu) if self.is_weave_net && mtu < weave_net::bridge::ORIGINAL_MTU + OVERHEAD => {
+                Some(mtu) if self.is_weave_net && mtu < weave_net::bridge::ORIGINAL_MTU + self.overhead() => {
                     format!("{silent}; the path's MTU of {mtu} is less than Weave Net 2 needs")
                 }
                 // The neighbour may still be measuring.
@@ -114,22 +120,39 @@ impl Neighbour {
         Headers { ipv6, sealed }
     }
 
-    /// Returns the length of the headers that VXLAN adds to a packet, in bytes.
+    /// Returns whether the overlays are encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.sealed == Some(true)
+    }
+
+    /// Returns the neighbour's address in the TCP connection, with the port of VXLAN.
+    pub(crate) fn vxlan_address(&self) -> SocketAddr {
+        SocketAddr::new(self.addrs.1, self.port)
+    }
+
+    /// Returns the length of the headers that VXLAN and ESP add to a packet, in bytes.
     fn overhead(&self) -> u32 {
+        let esp = if self.is_encrypted() { ESP } else { 0 };
         match self.addrs.1 {
-            IpAddr::V4(_) => OVERHEAD,
-            IpAddr::V6(_) => OVERHEAD_IPV6,
+            IpAddr::V4(_) => OVERHEAD + esp,
+            IpAddr::V6(_) => OVERHEAD_IPV6 + esp,
         }
+    }
+
+    /// Returns the maximum inner packet size for an outer one, in bytes. ESP pads packets to a multiple of four.
+    fn inner_mtu(&self, outer: u32) -> u32 {
+        let inner = outer.saturating_sub(self.overhead());
+        if self.is_encrypted() { inner & !3 } else { inner }
     }
 
     /// Maximum inner packet size according to the kernel's path MTU, in bytes.
     fn known_mtu(&self) -> Option<u32> {
-        Some(self.route.as_ref()?.mtu.saturating_sub(self.overhead()))
+        Some(self.inner_mtu(self.route.as_ref()?.mtu))
     }
 
     /// Maximum inner packet size according to probes, in bytes; `None` if no probes were needed.
     fn path_mtu(&self) -> Option<u32> {
-        Some(u32::from(self.switch.path_mtu()?).saturating_sub(self.overhead()))
+        Some(self.inner_mtu(self.switch.path_mtu()?.into()))
     }
 
     /// Returns the maximum inner packet size on the fast path, in bytes. `local_mtu` is this host's overlay MTU.
@@ -173,7 +196,7 @@ impl Neighbour {
         let Some(announced) = announced.and_then(|mtu| u16::try_from(mtu).ok()) else {
             return Some(found);
         };
-        let headers = self.headers(self.sealed == Some(true));
+        let headers = self.headers(self.is_encrypted());
         let packet = announced.saturating_add(headers.mtu_overhead() - headers.ip_udp());
         Some(Limits {
             mtu: found.mtu.min(announced),
@@ -241,9 +264,15 @@ impl Neighbours {
                 "the peer runs Weave Net 2, which needs IPv4: connect to its IPv4 address".to_owned(),
             );
         }
+        let knows_esp = is_weave_net
+            || new
+                .features
+                .extra
+                .get(FEATURE_ESP)
+                .is_some_and(|esp| esp == ESP_LANES);
         let refused = |why: Option<&str>| why.map_or(Ok(()), |why| Err(why.to_owned()));
         let fastdp = refused(new.no_fastdp).and_then(|()| match new.sealed {
-            Some(true) => Err("fastdp cannot encrypt in this version".to_owned()),
+            Some(true) if !knows_esp => Err(cannot_encrypt("the version of the peer has no ESP")),
             _ => Ok(remote.ip()),
         });
         // The accepting side learns the address from the first heartbeat (wire.md 6.5).
@@ -375,10 +404,19 @@ impl Neighbours {
 
     /// Handles a control packet of sleeve.
     pub(crate) fn on_sleeve(&mut self, now: Now, conn: ConnId, arrived: PathEvent) -> Actions {
-        let Some(neighbour) = self.by_conn.get_mut(&conn) else {
-            return Vec::new();
-        };
-        of(conn, neighbour.switch.on_sleeve(now, arrived))
+        self.with_switch(conn, |switch| switch.on_sleeve(now, arrived))
+    }
+
+    /// Passes an event to the overlay switch of a connection, if that still exists.
+    pub(crate) fn with_switch(
+        &mut self,
+        conn: ConnId,
+        event: impl FnOnce(&mut Switch) -> Vec<Action>,
+    ) -> Actions {
+        let neighbour = self.by_conn.get_mut(&conn);
+        neighbour
+            .map(|n| of(conn, event(&mut n.switch)))
+            .unwrap_or_default()
     }
 
     /// Handles a control message of an overlay that arrived over TCP.
@@ -519,6 +557,7 @@ impl Neighbours {
                     mtu: n.mtu(local_mtu),
                     // The VXLAN device does not fragment IPv6 packets.
                     narrow: n.switch.sleeve().is_some() && (path.remote().is_ipv6() || !n.limit(local_mtu).1),
+                    encrypted: n.is_encrypted(),
                     macs: route.dst_mac.zip(route.src_mac),
                     // The switch may keep a path that has been silent for a moment.
                     usable: n.switch.overlay() == Some(Overlay::Fastdp),

@@ -12,6 +12,7 @@ use weave_docker::tls::TlsOptions;
 use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
 use weave_net::firewall::Traffic;
+use weave_overlay::fastdp::esp::KeyLifetime;
 use weave_overlay::fastdp::xdp::XdpPolicy;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
@@ -55,6 +56,10 @@ pub struct LaunchOptions {
     pub spoof_check: bool,
     /// Network policy.
     pub policy: PolicyOptions,
+    /// Whether encrypted connections use sleeve only.
+    pub no_esp: bool,
+    /// Limits after which the keys of ESP are replaced.
+    pub key_lifetime: KeyLifetime,
     /// Do not masquerade traffic from outside to containers of this host.
     pub no_masq_local: bool,
     /// Password that encrypts traffic between peers; never empty.

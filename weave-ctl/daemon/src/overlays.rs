@@ -7,7 +7,7 @@ use anyhow::bail;
 use weave_net::bridge::TAP;
 use weave_net::bridge::{self, BridgeConfig, PortFlags};
 use weave_net::link::Link;
-use weave_net::{Netlink, migration};
+use weave_net::{NetError, Netlink, migration};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
 use weave_overlay::sleeve::engine::{self, Engine};
@@ -16,6 +16,7 @@ use weave_overlay::switch::FASTDP;
 use weave_types::name::{PeerName, ShortId};
 
 use super::event::{Event, Events};
+use super::tunnels::Tunnels;
 use crate::options::LaunchOptions;
 
 /// Maximum number of sleeve threads. More gain nothing, as each flow stays on one thread.
@@ -27,6 +28,8 @@ pub(crate) struct Overlays {
     pub(crate) fastdp: Result<Datapath, String>,
     /// Threads between the TAP device and UDP.
     pub(crate) sleeve: Result<Engine, String>,
+    /// IPsec for the fast path.
+    pub(crate) tunnels: Result<Tunnels, NetError>,
 }
 
 impl Overlays {
@@ -84,7 +87,12 @@ impl Overlays {
             }
             _ => {}
         }
-        Ok(Self { fastdp, sleeve })
+        let tunnels = Tunnels::adopt(nl.ns()).await;
+        Ok(Self {
+            fastdp,
+            sleeve,
+            tunnels,
+        })
     }
 
     /// Returns a short reason why no connection has a fast path. Status and log have the details.

@@ -11,7 +11,7 @@ use super::core::Daemon;
 
 /// Interval of the allocator's periodic tasks (control.md 1.10).
 const IPAM_TICK: Duration = Duration::from_secs(5);
-/// Interval at which the BPF clock advances (MAC addresses age by it) and idle paths are checked for traffic.
+/// Interval at which the BPF clock advances (MAC addresses age by it), and idle paths and ESP tunnels are checked.
 const CLOCK_STEP: Duration = Duration::from_secs(5);
 /// Interval at which the BPF maps are compared with their expected content.
 const REPAIR: Duration = Duration::from_secs(1);
@@ -117,6 +117,9 @@ impl Daemon {
                 datapath.set_clock(clock)?;
             }
             self.check_traffic(true)?;
+            if self.has_tunnels() {
+                self.check_tunnels().await?;
+            }
         }
         if self.deadlines.repair <= now {
             // Aligned with the heartbeats, which wake the loop anyway.

@@ -1,9 +1,12 @@
 //! Firewall rules that keep containers and unprivileged users away from the mesh ports. Installed before the ports are
 //! opened, and updated when interfaces change or another program has changed the rules.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
+use weave_net::firewall::clear_vxlan::Encrypted;
 use weave_net::firewall::mesh_ports::{self, Ports};
 use weave_net::link::Link;
 use weave_net::{NetError, Netlink};
@@ -15,7 +18,7 @@ use crate::options::LaunchOptions;
 #[derive(Clone)]
 pub(crate) struct PortRules {
     nl: Netlink,
-    ports: Arc<Ports>,
+    ports: Arc<Mutex<Ports>>,
     installed: Arc<Mutex<Installed>>,
 }
 
@@ -31,26 +34,46 @@ struct Installed {
 
 impl PortRules {
     /// Installs the rules. Errors are only logged.
-    pub(crate) async fn install(nl: &Netlink, options: &LaunchOptions) -> Self {
+    pub(crate) async fn install(nl: &Netlink, options: &LaunchOptions, has_password: bool) -> Self {
         let rules = Self {
             nl: nl.clone(),
-            ports: Arc::new(Ports {
+            ports: Arc::new(Mutex::new(Ports {
                 mesh: options.port,
                 bridge: options.bridge.clone(),
                 behind: options.peers_behind.clone(),
-            }),
+                encrypted: Encrypted::outside(options.trusted_subnets.clone()).filter(|_| has_password),
+            })),
             installed: Arc::default(),
         };
-        match nl.links().await {
-            Ok(links) => rules.adapt(&links).await,
+        rules.update().await;
+        rules
+    }
+
+    async fn update(&self) {
+        match self.nl.links().await {
+            Ok(links) => self.adapt(&links).await,
             Err(error) => tracing::warn!("{error}"),
         }
-        rules
+    }
+
+    /// Sets the neighbours that use ESP. Returns whether the rules against unencrypted VXLAN are installed.
+    pub(crate) async fn demand_encryption(&self, neighbours: BTreeSet<SocketAddr>) -> bool {
+        let changed = match &mut self.ports.lock().await.encrypted {
+            Some(encrypted) => {
+                std::mem::replace(&mut encrypted.neighbours, neighbours) != encrypted.neighbours
+            }
+            None => return false,
+        };
+        if changed {
+            self.update().await;
+        }
+        self.installed.lock().await.script.is_some()
     }
 
     /// Reinstalls the rules if they do not match the interfaces or could not be installed before.
     pub(crate) async fn adapt(&self, links: &[Link]) {
-        let script = mesh_ports::script(&self.nl, links, &self.ports).await;
+        let ports = self.ports.lock().await;
+        let script = mesh_ports::script(&self.nl, links, &ports).await;
         let mut installed = self.installed.lock().await;
         if installed.script.as_ref() == Some(&script) {
             return;

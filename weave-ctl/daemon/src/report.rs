@@ -367,7 +367,7 @@ impl Daemon {
         {
             attrs.insert("narrow".to_owned(), json!(why));
         }
-        if overlay == SLEEVE && neighbour.sealed == Some(true) {
+        if [SLEEVE, FASTDP].contains(&overlay) && neighbour.is_encrypted() {
             attrs.insert("encrypted".to_owned(), json!(true));
         }
         if let Some(reason) = neighbour.reason().filter(|_| overlay != FASTDP) {

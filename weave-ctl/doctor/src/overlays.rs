@@ -72,7 +72,7 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
     let expected = reason.contains("cannot encrypt") || reason.contains("does not offer fastdp");
     if expected {
         return Finding::note("on-sleeve", what)
-            .why("the options of the two hosts allow no fast path between them");
+            .why("the options or kernels of the two hosts allow no fast path between them");
     }
     let finding = Finding::warning("stuck-on-sleeve", what)
         .why("traffic to them goes through userspace, which is much slower");
@@ -84,6 +84,9 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
     }
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
         true => finding.run("weave launch --mtu auto on all hosts, or a larger MTU on the path"),
+        false if reason.contains("ESP") => finding
+            .run("allow ESP (IP protocol 50) between the hosts, in both directions; behind NAT: weave launch --no-esp")
+            .run(udp(view.report.router.port)),
         false => finding.run(udp(view.report.router.port)),
     };
     finding.run("weave then returns to the fast path without a restart")

@@ -237,7 +237,7 @@ fn cases() -> Vec<Case> {
          &["in half a minute"]),
         ("stuck-on-sleeve", Warning, on_sleeve("heartbeats have ceased; the path carries packets of 1400 bytes only"),
          &["UDP 6783 and 6784"]),
-        ("on-sleeve", Note, on_sleeve("fastdp cannot encrypt in this version"), &["h2"]),
+        ("on-sleeve", Note, on_sleeve("fastdp cannot encrypt: --no-esp"), &["h2"]),
         ("fast-path-off", Note, vec![("/FastDatapath/Program", json!({"Loaded": false, "Version": "--no-fastdp"}))], &[]),
         ("no-fast-path", Warning, vec![("/FastDatapath/Program", json!({"Loaded": false, "Version": "no rights"}))],
          &["no rights"]),

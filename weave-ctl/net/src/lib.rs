@@ -39,6 +39,7 @@ pub mod routes;
 mod testing;
 pub mod underlay;
 pub mod watch;
+pub mod xfrm;
 
 pub use error::NetError;
 pub use netlink::Netlink;

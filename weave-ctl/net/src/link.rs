@@ -372,7 +372,7 @@ impl Netlink {
     }
 
     /// Deletes a device. Idempotent.
-    pub(crate) async fn delete(&self, link: &Link) -> Result<(), NetError> {
+    pub async fn delete(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).build();
         let action = format!("delete {}", link.name);
         ignore_errno(

@@ -8,7 +8,9 @@ use netlink_packet_route::link::InfoKind;
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkVeth};
 
 use super::bridge::{MIN_PORT_MTU, is_port, set_max_mtu};
+use super::firewall::nft;
 use super::link::Link;
+use super::xfrm::Xfrm;
 use super::{NetError, Netlink, bridge, driver, openvswitch};
 
 /// Name of Weave Net's Open vSwitch datapath.
@@ -31,6 +33,9 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
     let mut removed = Vec::new();
     if remove_datapath(nl).await? {
         removed.push(DATAPATH);
+        if let Err(error) = remove_ipsec(nl).await {
+            tracing::warn!("IPsec settings of Weave Net 2 remain: {error}");
+        }
     }
     let capture = nl.find_link(CAPTURE).await?;
     let is_weave_net =
@@ -51,6 +56,27 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
     let action = format!("clear the forwarding table of {}", bridge.name);
     nl.change_link(&action, flush).await?;
     Ok(removed)
+}
+
+/// Removes the IPsec settings that Weave Net 2 has left, which would block the encrypted fast path. Its datapath must be
+/// gone, or that would go on sending without encryption.
+async fn remove_ipsec(nl: &Netlink) -> Result<(), NetError> {
+    let mut programs = vec!["iptables-nft"];
+    // The legacy program would create its tables.
+    if super::firewall::iptables::has_legacy(nl.ns()).await {
+        programs.extend(["iptables-legacy", "iptables"]);
+    }
+    for program in programs {
+        for (table, chain) in [
+            ("filter", "WEAVE-IPSEC-IN"),
+            ("mangle", "WEAVE-IPSEC-IN"),
+            ("mangle", "WEAVE-IPSEC-OUT"),
+        ] {
+            let flush = ["-w", "5", "-t", table, "-F", chain];
+            let _usually_absent = nft::run_program(nl.ns(), program, &flush, String::new()).await;
+        }
+    }
+    Xfrm::open(nl.ns()).await?.clear_weave_net()
 }
 
 /// Removes the datapath unless it has ports of other programs. Returns whether it was removed.

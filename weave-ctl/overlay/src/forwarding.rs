@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_common::{FLOOD_SLEEVE, FloodHops, Ipv6, MAX_FLOOD_HOPS, NextHop, Sender, host_ip};
+use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, Ipv6, MAX_FLOOD_HOPS, NextHop, Sender, host_ip};
 use weave_mesh::routes::Tree;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
@@ -35,6 +35,8 @@ pub struct FastPath {
     /// The kernel's fragments would be lost ([`NextHop::NARROW`]). Packets longer than `mtu` are left to
     /// userspace, which fragments them.
     pub narrow: bool,
+    /// Packets in both directions must be protected by ESP.
+    pub encrypted: bool,
     /// Outer Ethernet destination and source addresses, if known.
     pub macs: Option<([u8; 6], [u8; 6])>,
     /// The path is established and healthy.
@@ -140,6 +142,12 @@ impl Forwarding {
             retained,
             ..Self::default()
         }
+    }
+
+    /// Forgets earlier next hops that must not be retained.
+    pub fn forget_next_hops(&mut self, unwanted: impl Fn(&NextHop) -> bool) {
+        self.usable.retain(|_, hop| !unwanted(hop));
+        self.retained.retain(|_, retained| !unwanted(&retained.hop));
     }
 
     /// Time at which the next retained next hop expires.
@@ -266,13 +274,23 @@ impl Forwarding {
     }
 
     fn senders(&self, view: &View) -> BTreeMap<Ipv6, Sender> {
-        let mut senders = BTreeMap::new();
+        let mut senders = BTreeMap::<_, Sender>::new();
+        // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
+        let mut add = |ip, short_id, encrypted: bool| {
+            let sender = senders.entry(ip).or_default();
+            sender.short_id = short_id;
+            sender.mark |= if encrypted { DECRYPTED_MARK } else { 0 };
+        };
         for (id, retained) in &self.retained {
-            senders.insert(retained.hop.remote_ip, Sender { short_id: *id });
+            add(
+                retained.hop.remote_ip,
+                *id,
+                retained.hop.flags & NextHop::ENCRYPTED != 0,
+            );
         }
         for (name, path) in &view.fast_paths {
             let short_id = view.peers.get(name).map_or(0, |id| id.get().into());
-            senders.insert(host_ip(path.remote), Sender { short_id });
+            add(host_ip(path.remote), short_id, path.encrypted);
         }
         senders
     }
@@ -309,6 +327,7 @@ fn fast_path_next_hop(path: &FastPath, via: ShortId) -> Option<NextHop> {
     Some(NextHop {
         flags: NextHop::USABLE
             | flag(path.macs.is_some(), NextHop::HAS_MACS)
+            | flag(path.encrypted, NextHop::ENCRYPTED)
             | flag(path.narrow, NextHop::NARROW)
             | flag(path.remote.is_ipv6(), NextHop::IPV6),
         via: via.get().into(),

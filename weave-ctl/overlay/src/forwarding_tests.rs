@@ -18,6 +18,7 @@ fn fast_path(n: u8) -> FastPath {
         vxlan_ifindex: 9,
         mtu: 1416,
         narrow: false,
+        encrypted: false,
         macs: Some(([n; 6], [1; 6])),
         usable: true,
     }

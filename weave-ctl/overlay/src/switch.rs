@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use super::fastdp::heartbeat::{self, CONTROL_ACK, CONTROL_IPSEC, Path, ReceivedHeartbeat};
+use super::fastdp::esp;
+use super::fastdp::heartbeat::{self, CONTROL_ACK, Path, ReceivedHeartbeat};
 use super::forwarding::Overlay;
 use super::heartbeat_timing::Intervals;
 use super::sleeve::forwarder::{self, Forwarder};
@@ -34,6 +35,8 @@ pub enum Action {
     FastdpHeartbeat,
     /// The remote's address on the fast path has changed.
     FastdpMoved,
+    /// Handle a message about the keys of the fast path.
+    Esp(esp::Message),
     /// Send a special frame on sleeve.
     Sleeve(SpecialFrame),
     /// Remote address or limits of sleeve have changed.
@@ -67,7 +70,7 @@ pub struct SwitchConfig<'a> {
     pub fastdp: Result<IpAddr, String>,
     /// The remote's UDP address on sleeve if known, or the reason why sleeve is not available.
     pub sleeve: Result<Option<SocketAddr>, String>,
-    /// Kind of the headers on sleeve.
+    /// Kind of the headers on sleeve. If sleeve is encrypted, so is the fast path.
     pub headers: Headers,
     /// The remote supports frequent heartbeats and [`CONTROL_HEARING`].
     pub quick: bool,
@@ -86,6 +89,10 @@ pub struct Switch {
     sleeve: Option<(u8, Forwarder)>,
     /// Reason why the fast path is not available.
     fastdp_unavailable: Option<String>,
+    /// The fast path is protected by ESP.
+    encrypted: bool,
+    /// The fast path waits for the keys of the remote, and sends nothing.
+    awaits_keys: bool,
     quick: bool,
     overlay: Option<Overlay>,
     established: bool,
@@ -149,6 +156,8 @@ impl Switch {
             fastdp,
             sleeve,
             fastdp_unavailable,
+            encrypted: new.headers.sealed,
+            awaits_keys: new.headers.sealed,
             quick: new.quick,
             overlay: None,
             established: false,
@@ -187,6 +196,11 @@ impl Switch {
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match &self.fastdp {
+            Some(_) if self.awaits_keys => Some("the peer has sent no keys for ESP".to_owned()),
+            Some((_, path)) if self.encrypted => Some(format!(
+                "{}; ESP (IP protocol 50) must pass, without NAT",
+                path.problem()?
+            )),
             Some((_, path)) => path.problem().map(str::to_owned),
             None => self.fastdp_unavailable.clone(),
         }
@@ -208,6 +222,28 @@ impl Switch {
             tag: CONTROL_MTU,
             data: mtu.to_be_bytes().into(),
         })
+    }
+
+    /// Returns the action that sends a message about ESP, if there is a fast path.
+    #[must_use]
+    pub fn send_esp(&self, message: &esp::Message) -> Vec<Action> {
+        let (tag, data) = message.encode();
+        Vec::from_iter(
+            self.fastdp
+                .as_ref()
+                .map(|&(index, _)| Action::Control { index, tag, data }),
+        )
+    }
+
+    /// Starts the heartbeats of an encrypted fast path, after the remote's keys were installed.
+    pub fn on_keys(&mut self) -> Vec<Action> {
+        Vec::from_iter(std::mem::take(&mut self.awaits_keys).then_some(Action::FastdpHeartbeat))
+    }
+
+    /// Gives up the fast path of this connection.
+    pub fn disable_fastdp(&mut self, now: Now, why: String) -> Vec<Action> {
+        (self.fastdp, self.fastdp_unavailable, self.overlay) = (None, Some(why), None);
+        self.apply(now, vec![heartbeat::Action::Changed], Vec::new())
     }
 
     /// Time at which [`Switch::tick`] is due.
@@ -244,6 +280,10 @@ impl Switch {
         let Some((_, path)) = &mut self.fastdp else {
             return Vec::new();
         };
+        // ESP protects packets from and to one address only, so that an encrypted path must never move.
+        if self.encrypted && received.from != path.remote() {
+            return Vec::new();
+        }
         if received.conn_uid == self.conn_uid {
             self.last_heartbeat = now;
         }
@@ -286,15 +326,13 @@ impl Switch {
                     path.on_peer_traffic(now, *traffic != 0);
                     Vec::new()
                 }
+                _ if self.encrypted => Vec::from_iter(esp::Message::decode(tag, data).map(Action::Esp)),
                 _ => Vec::new(),
             };
         }
         if let Some((_, forwarder)) = self.sleeve.as_mut().filter(|(at, _)| *at == index) {
             let actions = forwarder.on_control(now, tag, data);
             return self.apply(now, Vec::new(), actions);
-        }
-        if tag == CONTROL_IPSEC {
-            tracing::debug!("the peer offers IPsec, which this version does not support");
         }
         Vec::new()
     }
@@ -327,6 +365,7 @@ impl Switch {
         let control = |index, tag, data| Action::Control { index, tag, data };
         for action in fastdp {
             match action {
+                heartbeat::Action::SendHeartbeat if self.awaits_keys => {}
                 heartbeat::Action::SendHeartbeat => actions.push(Action::FastdpHeartbeat),
                 heartbeat::Action::SendAck => actions.push(control(fastdp_index, CONTROL_ACK, Vec::new())),
                 heartbeat::Action::ReportHearing(hears) => {

@@ -17,6 +17,10 @@ fn from() -> SocketAddr {
 }
 
 fn both(quick: bool) -> Switch {
+    with_headers(quick, Headers::default())
+}
+
+fn with_headers(quick: bool, headers: Headers) -> Switch {
     let theirs = ["fastdp".to_owned(), "sleeve".to_owned()];
     let new = SwitchConfig {
         conn_uid: UID,
@@ -24,7 +28,7 @@ fn both(quick: bool) -> Switch {
         theirs: &theirs,
         fastdp: Ok(PEER),
         sleeve: Ok(Some(from())),
-        headers: Headers::default(),
+        headers,
         quick,
     };
     Switch::new(at(0), new).unwrap()
@@ -247,4 +251,24 @@ fn invalid_control_messages_are_ignored() {
         switch.on_control(at(1), index, tag, data);
     }
     assert_eq!(switch.overlay(), None);
+}
+
+#[test]
+fn an_encrypted_fast_path_waits_for_keys_and_never_moves() {
+    let mut switch = with_headers(
+        true,
+        Headers {
+            ipv6: false,
+            sealed: true,
+        },
+    );
+    assert!(!switch.tick(at(0)).contains(&Action::FastdpHeartbeat));
+    assert_eq!(switch.on_keys(), [Action::FastdpHeartbeat]);
+    assert!(switch.tick(at(1000)).contains(&Action::FastdpHeartbeat));
+    let from = [192, 0, 2, 9].into();
+    assert_eq!(
+        switch.on_heartbeat(at(1001), ReceivedHeartbeat { from, ..beat() }),
+        []
+    );
+    assert_eq!(switch.fastdp().unwrap().remote(), PEER);
 }

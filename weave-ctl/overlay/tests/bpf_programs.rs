@@ -121,7 +121,7 @@ impl Bench {
         };
         maps.sync_peers(&[(THEIRS, hop(THEIR_IP)), (OTHER, hop(OTHER_IP))].into())
             .unwrap();
-        let sender = |short_id| Sender { short_id };
+        let sender = |short_id| Sender { short_id, mark: 0 };
         maps.sync_senders(
             &[
                 (ipv4_mapped(THEIR_IP), sender(THEIRS)),
@@ -629,6 +629,49 @@ fn vxlan_packets_for_another_peer_are_relayed() {
         assert_eq!(out[22], 63, "the TTL is decremented");
         assert_eq!(out[34..], packet[34..], "VNI and inner frame are unchanged");
     }
+}
+
+#[test]
+fn no_program_bypasses_ipsec() {
+    let Some(mut bench) = Bench::new("ipsec") else {
+        return;
+    };
+    let packet = vxlan(
+        THEIR_IP,
+        OUR_IP,
+        OTHER,
+        THEIRS,
+        64,
+        &ipv4_frame(HERE, THERE, 60, true),
+    );
+    let counted = |bench: &mut Bench| {
+        let before = bench.maps.counters().unwrap();
+        bench.xdp(&packet);
+        bench.tc("weave_underlay", &packet);
+        bench.counted(&before)
+    };
+    let clear = bench.maps.peers().unwrap();
+    let mut encrypted = clear.clone();
+    encrypted.get_mut(&OTHER).unwrap().flags |= NextHop::ENCRYPTED;
+    bench.maps.sync_peers(&encrypted).unwrap();
+    assert_eq!(counted(&mut bench), [("to_stack", 1)], "to an encrypted next hop");
+
+    bench.maps.sync_peers(&clear).unwrap();
+    let sender = |short_id| Sender {
+        short_id,
+        mark: weave_common::DECRYPTED_MARK,
+    };
+    let senders = [(ipv4_mapped(THEIR_IP), sender(THEIRS))];
+    bench.maps.sync_senders(&senders.into()).unwrap();
+    assert_eq!(
+        counted(&mut bench),
+        [("drop_unencrypted", 1)],
+        "from an encrypted neighbour"
+    );
+
+    let outgoing = |to| vxlan(OUR_IP, to, THEIRS, OURS, 64, &ipv4_frame(THERE, HERE, 60, true));
+    assert_eq!(bench.tc("weave_guard", &outgoing(THEIR_IP)).0, DROP);
+    assert_ne!(bench.tc("weave_guard", &outgoing(OTHER_IP)).0, DROP);
 }
 
 #[test]

@@ -135,8 +135,14 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
     }
     let short_id = NEIGHBOUR.into();
     tables.senders = [
-        (ipv4_mapped([127, 0, 0, 1]), Sender { short_id }),
-        (ipv4_mapped([127, 0, 0, 2]), Sender { short_id: 0xeee }),
+        (ipv4_mapped([127, 0, 0, 1]), Sender { short_id, mark: 0 }),
+        (
+            ipv4_mapped([127, 0, 0, 2]),
+            Sender {
+                short_id: 0xeee,
+                mark: 0,
+            },
+        ),
     ]
     .into();
     let outside = ns.clone();

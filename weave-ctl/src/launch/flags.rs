@@ -105,6 +105,15 @@ pub struct LaunchArgs {
     /// address. Their answers must be routed back through this host
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_masq_local: Option<bool>,
+    /// With a password: encrypt in userspace (sleeve) only, not in the kernel with IPsec ESP
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) no_esp: Option<bool>,
+    /// Replace the ESP keys of incoming traffic after this time; checked every 5 s [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(super) rekey_after: Option<Duration>,
+    /// Replace the ESP keys of incoming traffic when one has protected this many packets [default: 1073741824]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) rekey_packets: Option<u64>,
     /// Mode of XDP on the host's network cards: auto, native, generic or off [default: auto]
     #[arg(long, value_name = "MODE")]
     pub(super) xdp: Option<weave_overlay::fastdp::xdp::XdpPolicy>,

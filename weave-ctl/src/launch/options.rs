@@ -5,6 +5,7 @@ use std::str::FromStr;
 use weave_daemon::options::{IpamOptions, LaunchOptions, Mtu};
 use weave_ipam::mode::InitMode;
 use weave_kube::settings::Settings;
+use weave_overlay::fastdp::esp::KeyLifetime;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::{DEFAULT_PREFIX, Ipv6Range};
 use weave_types::paths::absolute;
@@ -93,6 +94,11 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         bridge: args.weave_bridge.clone().unwrap_or_else(|| env.bridge.clone()),
         mtu: from_env(args.mtu, env.mtu.as_deref(), "WEAVE_MTU", Mtu::Auto, |_| true)?,
         xdp: args.xdp.unwrap_or_default(),
+        no_esp: args.no_esp.unwrap_or(false),
+        key_lifetime: KeyLifetime {
+            age: args.rekey_after.unwrap_or(KeyLifetime::default().age),
+            packets: args.rekey_packets.unwrap_or(KeyLifetime::default().packets),
+        },
         spoof_check: !args.no_spoof_check.unwrap_or(false),
         policy: weave_daemon::options::PolicyOptions {
             dir: args

@@ -68,6 +68,16 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
         paths::weave("sleeve", &sleeve, "established sleeve")?,
         paths::weave("sleeve, password", &sealed, "established encrypted sleeve")?,
     ];
+    let with_password = Options::new().password("correct horse battery staple");
+    let esp = paths::released(Plan::mesh(2).options(with_password)).build("bench-esp")?;
+    match esp.host(1)?.has_esp()? {
+        true => paths.push(paths::weave(
+            "weave, password",
+            &esp,
+            "established encrypted fastdp",
+        )?),
+        false => println!("The encrypted fast path is left out: this kernel has no ESP"),
+    }
     let tunnel = wireguard::between(&plain)?;
     if let Some(tunnel) = &tunnel {
         paths.push(tunnel.path()?);

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use super::binaries::{self, Test};
 use super::runner::{Done, Outcome, TIMEOUT};
 use super::selection::Selection;
-use super::{Results, cross};
+use super::{Results, cross, two_machines};
 use crate::setup;
 use crate::shell::{heading, root};
 use crate::vm::{Arch, Guest, Kernel, Machine};
@@ -17,7 +17,7 @@ use crate::vm::{Arch, Guest, Kernel, Machine};
 /// Name of the group of tests that `.ci/run` runs.
 const SMOKE: &str = "smoke";
 /// Members of that group.
-const SMOKE_TESTS: &[&str] = &["bpf_programs"];
+const SMOKE_TESTS: &[&str] = &["kernel", "esp::nothing_is_in_clear_from_launch_to_reset"];
 /// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
 const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
@@ -64,6 +64,7 @@ impl Run {
                 .copied()
                 .map(Selection::find)
                 .collect::<Result<_>>()?,
+            Some(two_machines::NAME) => Vec::new(),
             Some(name) => vec![Selection::find(name)?],
         };
         setup::run(setup::Detail::Changes)?;
@@ -72,7 +73,16 @@ impl Run {
         }
         let guest = Guest::prepare(kernel, arch)?;
         self.features.push(("release".to_owned(), guest.release.clone()));
-        cross::programs(arch)?;
+        let programs = cross::programs(arch)?;
+        if name.is_none_or(|name| name == two_machines::NAME) {
+            let mut results = Results::default();
+            let name = format!("{}: {}", self.label, two_machines::NAME);
+            results.check(&name, || two_machines::run(&guest, &programs));
+            self.done.extend(results.0);
+        }
+        if selections.is_empty() {
+            return Ok(());
+        }
         // Everything is built first, because a machine does not notice when files of the host change.
         let mut built = Vec::new();
         for selection in &selections {

@@ -5,6 +5,7 @@ mod cross;
 pub mod kernels;
 mod runner;
 mod selection;
+mod two_machines;
 
 use std::env;
 use std::process::{Command, ExitCode};

@@ -10,13 +10,17 @@ use weave_mesh::address_book::KnownPeer;
 use weave_mesh::core::{self, Mesh};
 use weave_mesh::handshake::Features;
 use weave_mesh::reconcile;
+use weave_overlay::sleeve::has_aes_instructions;
 use weave_types::Now;
 use weave_types::name::ShortId;
 
 use super::resources::Resources;
 use crate::core::GossipChannels;
+use crate::esp::{ESP_LANES, FEATURE_ESP};
 use crate::identity;
-use crate::neighbours::{FEATURE_IMPLEMENTATION, FEATURE_IPV6, FEATURE_MTU, FEATURE_PACE, PACE_QUICK};
+use crate::neighbours::{
+    CIPHER_AES, FEATURE_CIPHER, FEATURE_IMPLEMENTATION, FEATURE_IPV6, FEATURE_MTU, FEATURE_PACE, PACE_QUICK,
+};
 use crate::options::{IpamOptions, LaunchOptions};
 use crate::state::LocalPeer;
 use crate::store::{Identity, Store};
@@ -41,6 +45,7 @@ pub(super) fn local_peer(
         extra: [
             (reconcile::FEATURE.to_owned(), reconcile::FEATURE_VALUE.to_owned()),
             (FEATURE_MTU.to_owned(), resources.mtu.bytes.to_string()),
+            (FEATURE_ESP.to_owned(), ESP_LANES.to_owned()),
             (FEATURE_PACE.to_owned(), PACE_QUICK.to_owned()),
             (
                 FEATURE_IMPLEMENTATION.to_owned(),
@@ -48,6 +53,7 @@ pub(super) fn local_peer(
             ),
         ]
         .into_iter()
+        .chain(has_aes_instructions().then(|| (FEATURE_CIPHER.to_owned(), CIPHER_AES.to_owned())))
         .chain(ipv6.map(|prefix| (FEATURE_IPV6.to_owned(), prefix)))
         .collect(),
     };

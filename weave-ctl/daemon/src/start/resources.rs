@@ -59,7 +59,7 @@ impl Resources {
         is_encrypted: bool,
     ) -> anyhow::Result<Self> {
         // Installed before any port is opened.
-        let port_rules = PortRules::install(nl, options).await;
+        let port_rules = PortRules::install(nl, options, is_encrypted).await;
         let checked = match Checked::new(options, nl, is_encrypted).await {
             Ok(checked) => checked,
             Err(error) => {

@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_types::trusted::TrustedSubnets;
 
+use super::clear_vxlan::Encrypted;
 use super::nft;
 use crate::link::Link;
 use crate::{NetError, Netlink, Netns, underlay};
@@ -35,6 +36,8 @@ pub struct Ports {
     pub bridge: String,
     /// Addresses of peers in containers, virtual machines or networks behind this host, which may use the ports.
     pub behind: TrustedSubnets,
+    /// VXLAN traffic that must be encrypted; `None` without a password.
+    pub encrypted: Option<Encrypted>,
 }
 
 /// Returns the `nft` script that creates the table.
@@ -212,6 +215,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
                 "meta skuid 0 return\n{lent_to_behind}iifname {{ {devices} }} fib saddr type local counter drop\n"
             ),
         ),
+        ports.encrypted.iter().map(|encrypted| encrypted.chains(vxlan)).collect(),
         hook("input", -10, "to_host"),
         hook("forward", -10, "through_host"),
         hook("output", -10, "from_host"),
@@ -246,6 +250,7 @@ mod tests {
             mesh: 6783,
             bridge: "weave".to_owned(),
             behind: behind.parse().unwrap(),
+            encrypted: Encrypted::outside("192.0.2.0/24,2001:db8::/32".parse().unwrap()),
         }
     }
 

@@ -7,6 +7,7 @@
 //! - other nftables tables: weave does not change them, but reports the missing rule ([`blocking_chains`]).
 
 pub mod blocking_chains;
+pub mod clear_vxlan;
 pub mod firewalld;
 pub mod iptables;
 pub mod mesh_ports;

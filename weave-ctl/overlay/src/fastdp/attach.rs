@@ -48,6 +48,8 @@ pub enum Hook {
     Port,
     /// Underlay interface.
     Underlay,
+    /// Underlay interface that carries ESP: packets that leave.
+    Guard,
     /// VXLAN device: received frames.
     VxlanIn,
     /// VXLAN device: frames sent by the bridge.
@@ -64,9 +66,10 @@ pub enum Hook {
 
 impl Hook {
     /// All hooks of the fast path.
-    pub(crate) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Port,
         Self::Underlay,
+        Self::Guard,
         Self::VxlanIn,
         Self::VxlanOut,
         Self::SleeveIn,
@@ -79,6 +82,7 @@ impl Hook {
         match self {
             Self::Port => "weave_port",
             Self::Underlay => "weave_underlay",
+            Self::Guard => "weave_guard",
             Self::VxlanIn => "weave_vxlan_in",
             Self::VxlanOut => "weave_vxlan_out",
             Self::SleeveIn => "weave_sleeve_in",
@@ -91,7 +95,7 @@ impl Hook {
     /// Returns whether the program handles frames that leave by the interface, instead of frames that arrive.
     #[must_use]
     pub fn is_egress(self) -> bool {
-        matches!(self, Self::VxlanOut | Self::SleeveOut | Self::PodIn)
+        matches!(self, Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn)
     }
 
     /// Returns the priority of the clsact filter. Network policy comes behind the fast path, which applies it itself.
@@ -111,6 +115,7 @@ impl Hook {
         match self {
             Self::Port => "port",
             Self::Underlay => "underlay",
+            Self::Guard => "guard",
             Self::VxlanIn => "vxlan-in",
             Self::VxlanOut => "vxlan-out",
             Self::SleeveIn => "sleeve-in",
@@ -298,11 +303,12 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
     Some(programs.iter().any(|program| program.name() == wanted))
 }
 
-/// Removes the clsact filter from a container's interface or an underlay interface, if there is one. The
+/// Removes the clsact filters from a container's interface or an underlay interface, if there are any. The
 /// qdisc stays, because other filters may use it.
 pub fn remove_filter(interface: &str) {
-    // Both hooks have the same position.
+    // The filter of a container's interface has the same position as the first.
     remove_filter_of(Hook::Underlay, interface);
+    remove_filter_of(Hook::Guard, interface);
 }
 
 /// Removes the pinned links of interfaces that no longer exist. `alive` returns whether an interface index

@@ -47,6 +47,8 @@ pub struct Underlay {
     pub mtu: u32,
     /// State of XDP on the interface.
     pub xdp: xdp::XdpStatus,
+    /// Whether [`Hook::Guard`] is attached; `None` while an earlier daemon may have left it.
+    guarded: Option<bool>,
 }
 
 /// Programs and maps of this host.
@@ -293,9 +295,22 @@ impl Datapath {
                 name: name.to_owned(),
                 mtu,
                 xdp,
+                guarded: None,
             },
         );
         self.relay_in_xdp()
+    }
+
+    /// Attaches or detaches the program that keeps unencrypted VXLAN from leaving by an underlay interface.
+    pub fn guard_underlay(&mut self, ifindex: u32, on: bool) -> Result<(), DatapathError> {
+        let to_change = self.underlays.get(&ifindex).filter(|u| u.guarded != Some(on));
+        match to_change.map(|underlay| underlay.name.clone()) {
+            Some(name) if on => self.attach(Hook::Guard, &name, ifindex)?,
+            Some(name) => attach::detach(&self.bpf_dir, Hook::Guard, &name, ifindex),
+            None => {}
+        }
+        self.underlays.entry(ifindex).and_modify(|u| u.guarded = Some(on));
+        Ok(())
     }
 
     fn attach_xdp(&mut self, name: &str, ifindex: u32) -> Result<xdp::XdpStatus, DatapathError> {
@@ -322,7 +337,9 @@ impl Datapath {
             .sleeve
             .iter()
             .flat_map(|(name, index)| [Hook::SleeveIn, Hook::SleeveOut].map(|hook| (hook, name, *index)));
-        let named = ports.chain(underlays).chain(sleeve);
+        let guarded = self.underlays.iter().filter(|(_, u)| u.guarded == Some(true));
+        let guards = guarded.map(|(index, u)| (Hook::Guard, &u.name, *index));
+        let named = ports.chain(underlays).chain(guards).chain(sleeve);
         let vxlans = self.vxlans.iter().flat_map(|(port, index)| {
             [Hook::VxlanIn, Hook::VxlanOut].map(|hook| (hook, vxlan_name(*port), *index))
         });

@@ -10,8 +10,6 @@ use crate::heartbeat_timing::{HeartbeatTiming, Intervals};
 
 /// Tag of the control message that acknowledges a heartbeat (wire.md 7.4).
 pub(crate) const CONTROL_ACK: u8 = 0;
-/// Tag of the control message with IPsec parameters (wire.md 8.9).
-pub(crate) const CONTROL_IPSEC: u8 = 1;
 /// Time for which heartbeats stay frequent after the last frame, so that the remote learns of the change
 /// before the heartbeats become rare.
 const SLOWDOWN_DELAY: Duration = Duration::from_secs(3);

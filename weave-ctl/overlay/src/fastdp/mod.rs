@@ -2,6 +2,7 @@
 
 pub mod attach;
 pub mod datapath;
+pub mod esp;
 pub mod frame_log;
 pub mod heartbeat;
 pub mod loader;

@@ -138,6 +138,7 @@ impl Host {
             let session = headers.sealed.then(|| Session {
                 key: SessionKey::new([7; 32]),
                 outbound: host.name < remote.name,
+                aes_gcm: false,
             });
             let connection = SleeveConnection {
                 conn,
@@ -490,6 +491,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     let session = Some(Session {
         key: SessionKey::new([1; 32]),
         outbound: true,
+        aes_gcm: false,
     });
     let limits = Limits {
         mtu: 1400,

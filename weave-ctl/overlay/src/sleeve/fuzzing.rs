@@ -37,6 +37,7 @@ pub fn open(data: &[u8]) {
     let session = |outbound| Session {
         key: SessionKey::new([7; 32]),
         outbound,
+        aes_gcm: false,
     };
     let opener = Opener::new(&session(false));
     let mut forged = data.to_vec();

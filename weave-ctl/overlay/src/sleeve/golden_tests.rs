@@ -162,7 +162,17 @@ fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
         for (from, to, outbound) in [(remote, local, outbound), (local, remote, !outbound)] {
             let key = key.clone();
             let theirs = Cipher::new(&key, !outbound);
-            keys.insert((from, to), (Opener::new(&Session { key, outbound }), theirs));
+            keys.insert(
+                (from, to),
+                (
+                    Opener::new(&Session {
+                        key,
+                        outbound,
+                        aes_gcm: false,
+                    }),
+                    theirs,
+                ),
+            );
         }
     }
     keys

@@ -48,6 +48,8 @@ use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_types::name::PeerName;
 
+pub use cipher::gcm::has_aes_instructions;
+
 /// Name of the overlay in the feature `Overlays` (wire.md 7.1).
 pub const SLEEVE: &str = "sleeve";
 
@@ -113,6 +115,8 @@ pub struct Session {
     pub key: SessionKey,
     /// This host dialled the connection, which decides the direction bit of the nonces.
     pub outbound: bool,
+    /// Both peers have announced AES-GCM, which then replaces XSalsa20-Poly1305.
+    pub aes_gcm: bool,
 }
 
 /// Properties of a connection that do not change.

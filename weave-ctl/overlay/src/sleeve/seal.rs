@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use super::Session;
+use super::cipher::gcm::Gcm;
 use super::cipher::{Cipher, Forged, TAG};
 use super::packet::{NAME, NUMBER, SEALED_OVERHEAD};
 
@@ -42,9 +43,24 @@ impl From<Forged> for OpenError {
     }
 }
 
+/// Cipher of one direction.
+enum Algorithm {
+    Salsa(Cipher),
+    Gcm(Box<Gcm>),
+}
+
+impl Algorithm {
+    fn new(session: &Session, sender_outbound: bool) -> Self {
+        match session.aes_gcm {
+            true => Self::Gcm(Box::new(Gcm::new(&session.key, sender_outbound))),
+            false => Self::Salsa(Cipher::new(&session.key, sender_outbound)),
+        }
+    }
+}
+
 /// Encrypts the packets that this host sends on one connection.
 pub(crate) struct Sealer {
-    cipher: Cipher,
+    cipher: Algorithm,
     /// Next packet numbers without and with DF. They start at 0 for each connection, because each connection
     /// has a key of its own.
     next: [AtomicU64; 2],
@@ -55,7 +71,7 @@ impl Sealer {
     #[must_use]
     pub(crate) fn new(session: &Session) -> Self {
         Self {
-            cipher: Cipher::new(&session.key, session.outbound),
+            cipher: Algorithm::new(session, session.outbound),
             next: [const { AtomicU64::new(0) }; 2],
         }
     }
@@ -74,7 +90,10 @@ impl Sealer {
             return Err(SealError::Exhausted);
         }
         let number = if df { number | DF } else { number };
-        let tag = self.cipher.seal(number, records);
+        let tag = match &self.cipher {
+            Algorithm::Salsa(cipher) => cipher.seal(number, records),
+            Algorithm::Gcm(cipher) => cipher.seal(number, records).ok_or(SealError::Short(len))?,
+        };
         head[NAME..NAME + NUMBER].copy_from_slice(&number.to_be_bytes());
         head[NAME + NUMBER..].copy_from_slice(&tag);
         Ok(())
@@ -83,7 +102,7 @@ impl Sealer {
 
 /// Decrypts the packets that the remote sends on one connection.
 pub(crate) struct Opener {
-    cipher: Cipher,
+    cipher: Algorithm,
     /// Replay windows without and with DF.
     windows: [Mutex<Window>; 2],
 }
@@ -93,13 +112,12 @@ impl Opener {
     #[must_use]
     pub(crate) fn new(session: &Session) -> Self {
         Self {
-            cipher: Cipher::new(&session.key, !session.outbound),
+            cipher: Algorithm::new(session, !session.outbound),
             windows: Default::default(),
         }
     }
 
-    /// Decrypts a packet in place, and returns its records. A forged packet changes neither the bytes nor the
-    /// replay window.
+    /// Decrypts a packet in place, and returns its records. A forged packet does not change the replay window.
     pub(crate) fn open<'a>(&self, packet: &'a mut [u8]) -> Result<&'a mut [u8], OpenError> {
         let (head, records) = packet
             .split_first_chunk_mut::<SEALED_OVERHEAD>()
@@ -108,7 +126,10 @@ impl Opener {
         let (number, tag) = rest.split_first_chunk::<NUMBER>().ok_or(OpenError::Short)?;
         let tag: &[u8; TAG] = tag.try_into().map_err(|_| OpenError::Short)?;
         let number = u64::from_be_bytes(*number);
-        self.cipher.open(number, records, tag)?;
+        match &self.cipher {
+            Algorithm::Salsa(cipher) => cipher.open(number, records, tag)?,
+            Algorithm::Gcm(cipher) => cipher.open(number, records, tag).ok_or(Forged)?,
+        }
         let window = &self.windows[usize::from(number & DF != 0)];
         // A poisoned lock can be ignored: no code under the lock can panic.
         let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
@@ -201,6 +222,7 @@ mod tests {
         Session {
             key: SessionKey::new(bytes(KEY).try_into().unwrap()),
             outbound,
+            aes_gcm: false,
         }
     }
 

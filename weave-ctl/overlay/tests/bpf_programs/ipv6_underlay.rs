@@ -38,9 +38,15 @@ fn ipv6_bench(test: &str) -> Option<Bench> {
         peers.insert(via, hop);
     }
     bench.maps.sync_peers(&peers).unwrap();
-    let senders = peers
-        .iter()
-        .map(|(id, hop)| (hop.remote_ip, Sender { short_id: *id }));
+    let senders = peers.iter().map(|(id, hop)| {
+        (
+            hop.remote_ip,
+            Sender {
+                short_id: *id,
+                mark: 0,
+            },
+        )
+    });
     bench.maps.sync_senders(&senders.collect()).unwrap();
     bench.local(HERE, VETH);
     Some(bench)

@@ -3,6 +3,7 @@
 //! XSalsa20 derives a subkey from the key and the first 16 bytes of the nonce. These bytes are constant here,
 //! so that each packet costs no more than Salsa20 with the last 8 bytes of the nonce, the packet number.
 
+pub(crate) mod gcm;
 mod poly1305;
 mod salsa;
 

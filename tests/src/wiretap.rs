@@ -1,0 +1,129 @@
+//! Captures the packets of a host on the underlay, as an eavesdropper sees them.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::lab::firewall::VXLAN_PORT;
+use crate::lab::{Container, Host, Lab, netns};
+use crate::process::{Background, LIMIT, wait_for};
+
+/// Text that tests send between containers, and that no eavesdropper may see.
+pub const SECRET: &str = "weave-secret";
+
+/// Starts endless pings that contain [`SECRET`].
+///
+/// # Errors
+/// If ping cannot be started.
+pub fn secret_pings(from: &Container, to: impl Into<IpAddr>) -> Result<Background> {
+    let pattern: String = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
+    from.spawn(&["ping", "-n", "-i", "0.02", "-p", &pattern, &to.into().to_string()])
+}
+
+/// Running capture.
+pub struct Wiretap {
+    tcpdump: Background,
+    file: PathBuf,
+}
+
+/// Summary of captured packets.
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// SPIs of ESP packets.
+    pub spis: BTreeSet<u32>,
+    /// Number of packets that are unencrypted VXLAN, or contain [`SECRET`].
+    pub clear: usize,
+}
+
+impl Wiretap {
+    /// Starts to capture both directions of a host's first interface.
+    ///
+    /// # Errors
+    /// If tcpdump does not start.
+    pub fn start(lab: &Lab, host: &Host) -> Result<Self> {
+        let file = host.run_dir().with_file_name("wiretap.pcap");
+        let port = host.ports().next().context("the host has no interface")?;
+        let mut command = Command::new("tcpdump");
+        command.args([
+            "-Z",
+            "root",
+            "-U",
+            "--immediate-mode",
+            "-s",
+            "256",
+            "-B",
+            "16384",
+            "-i",
+            &port,
+            "-w",
+        ]);
+        netns::enter(command.arg(&file), &lab.underlay())?;
+        let tcpdump = Background::start(&mut command)?;
+        wait_for("tcpdump to listen", LIMIT, || {
+            let printed = tcpdump.printed()?;
+            ensure!(printed.contains("listening on"), "{printed}");
+            Ok(Some(()))
+        })?;
+        Ok(Self { tcpdump, file })
+    }
+
+    /// Returns the summary of the packets so far.
+    ///
+    /// # Errors
+    /// If the capture cannot be read.
+    pub fn seen(&self) -> Result<Seen> {
+        Ok(Seen::read(&fs::read(&self.file)?))
+    }
+
+    /// Ends the capture, and checks that it is complete and has ESP but nothing in clear.
+    ///
+    /// # Errors
+    /// If that is not so.
+    pub fn check_encrypted(self) -> Result<()> {
+        let printed = self.tcpdump.interrupt(LIMIT)?.stdout;
+        ensure!(printed.contains("\n0 packets dropped by kernel"), "{printed}");
+        let seen = Seen::read(&fs::read(&self.file)?);
+        ensure!(
+            seen.clear == 0 && !seen.spis.is_empty(),
+            "the capture has {seen:?}"
+        );
+        Ok(())
+    }
+}
+
+impl Seen {
+    /// Reads a pcap file: a header of 24 bytes, then frames with 16 bytes each in front. The last may be incomplete.
+    fn read(file: &[u8]) -> Self {
+        let (mut seen, mut rest) = (Self::default(), file.get(24..).unwrap_or_default());
+        while let Some((&[.., a, b, c, d, _, _, _, _], after)) = rest.split_first_chunk::<16>()
+            && let Some((frame, after)) = after.split_at_checked(u32::from_ne_bytes([a, b, c, d]) as usize)
+        {
+            let mut is_clear = frame.windows(SECRET.len()).any(|part| part == SECRET.as_bytes());
+            match transport(frame) {
+                Some((libc::IPPROTO_ESP, spi)) => drop(seen.spis.insert(spi)),
+                Some((libc::IPPROTO_UDP, ports)) => is_clear |= ports as u16 == VXLAN_PORT,
+                _ => {}
+            }
+            seen.clear += usize::from(is_clear);
+            rest = after;
+        }
+        seen
+    }
+}
+
+/// Returns the IP protocol of a frame and the first word of its header; `None` for later fragments.
+fn transport(frame: &[u8]) -> Option<(i32, u32)> {
+    let (protocol, header) = match *frame.get(12..24)? {
+        [0x08, 0, .., flags, 0, _, protocol] if flags & 0x1f == 0 => (protocol, 34),
+        [0x86, 0xdd, .., protocol, _, _, _] => (protocol, 54),
+        _ => return None,
+    };
+    Some((
+        protocol.into(),
+        u32::from_be_bytes(*frame.get(header..)?.first_chunk()?),
+    ))
+}

@@ -1,0 +1,48 @@
+//! The fast path on the running kernel, and the features that this kernel has. Lines that begin with `FEATURE` become
+//! the table in docs/kernels.md.
+
+use anyhow::{Result, ensure};
+use weave_overlay::fastdp::maps::Maps;
+use weave_tests::ends::{attach_all, bulk_tcp_both_ways, first_and_last};
+use weave_tests::lab::{Lab, Options, Plan};
+
+#[test]
+fn the_programs_load_and_carry_traffic() {
+    // The second host loads the version of the programs that logs frames.
+    let plan = Plan::mesh(2).host_options(2, Options::new().arg("--log-level=debug"));
+    plan.test("kernel", |lab: &Lab| {
+        lab.launch_all(&[])?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        for log in [second.log(), first.log()] {
+            ensure!(!log.contains("cannot load"), "{log}");
+        }
+        first.wait_connections(1, "established fastdp")?;
+        second.wait_connections(1, "established fastdp")?;
+        let ends = attach_all(lab)?;
+        let (one, two) = first_and_last(&ends)?;
+        one.0.wait_ping(two.1)?;
+        bulk_tcp_both_ways(one, two, 200_000)?;
+        let maps = Maps::open(first.bpf_dir())?;
+        let counters = maps.counters()?;
+        ensure!(counters.encap > 0 && counters.decap > 0, "{counters:?}");
+        println!("FEATURE redirect_peer: yes");
+
+        one.0.wait_ping(second.ipv6_of(&two.0)?)?;
+
+        let status = first.weave(&["status"])?.ok()?;
+        let attach = if status.contains("Attach: tcx") {
+            "TCX"
+        } else {
+            "clsact"
+        };
+        println!("FEATURE attached by: {attach}");
+        let probe = |name: &str, command: &str| -> Result<()> {
+            let works = first.exec(&command.split(' ').collect::<Vec<_>>())?.success();
+            println!("FEATURE {name}: {}", if works { "yes" } else { "no" });
+            Ok(())
+        };
+        println!("FEATURE ESP: {}", if first.has_esp()? { "yes" } else { "no" });
+        probe("netkit", "ip link add probe type netkit")?;
+        probe("Open vSwitch", "genl ctrl get name ovs_datapath")
+    });
+}

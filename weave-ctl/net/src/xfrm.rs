@@ -1,0 +1,414 @@
+//! IPsec in the kernel (XFRM): the ESP states and policies that protect VXLAN (wire.md 8.9). All of them have weave's
+//! request ID, by which they are found again. Those of other programs are never changed.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_xfrm::{
+    Address, AlgAead, Id, ReplayEsn, Selector, UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo,
+    UserTemplate, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN,
+    XfrmAttrs, XfrmMessage, policy, state,
+};
+use netlink_sys::{Socket, protocols::NETLINK_XFRM};
+use weave_common::DECRYPTED_MARK;
+
+use crate::{NetError, Netns};
+
+/// Number of lanes to a neighbour. Each lane has an outbound policy, and may have a state of its own. The lowest bits
+/// of the UDP source port, which is a hash of the inner flow, select the lane.
+pub const LANES: usize = 4;
+/// Request ID of weave's states and policies: "weav" in ASCII.
+const REQUEST_ID: u32 = 0x7765_6176;
+/// AES-GCM for ESP (RFC 4106), by the kernel's name.
+const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
+/// Number of packets by which one may be overtaken. The sender does not need to know it.
+const REPLAY_WINDOW: u32 = 1024;
+const ESP: u8 = libc::IPPROTO_ESP as u8;
+const UDP: u8 = libc::IPPROTO_UDP as u8;
+
+/// Direction of packets, seen from this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Direction {
+    In,
+    Out,
+}
+
+/// Identity of a state (security association).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct State {
+    pub direction: Direction,
+    /// Address of this host.
+    pub local: IpAddr,
+    /// Address of the neighbour, with the UDP port of VXLAN.
+    pub remote: SocketAddr,
+    /// Security parameter index, in host byte order.
+    pub spi: u32,
+}
+
+/// Policy that demands ESP for VXLAN from or to a neighbour. Without a matching state, the kernel drops such packets.
+///
+/// A policy depends neither on a packet mark nor on the local address: other programs' firewall rules and routes can
+/// change both, and a packet that matches no policy is not encrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Policy {
+    /// Address of the neighbour, with the UDP port of VXLAN.
+    pub remote: SocketAddr,
+    /// Lane of an outbound policy, below [`LANES`]; `None` for the inbound policy.
+    pub lane: Option<u16>,
+}
+
+impl Policy {
+    /// Returns all policies for a neighbour.
+    pub fn all(remote: SocketAddr) -> impl Iterator<Item = Self> {
+        let lanes = (0..LANES as u16).map(Some).chain([None]);
+        lanes.map(move |lane| Self { remote, lane })
+    }
+
+    fn info(self) -> UserPolicyInfo {
+        let (selector, direction) = match self.lane {
+            None => (selector(Direction::In, self.remote), XFRM_POLICY_IN),
+            Some(sport) => {
+                let sport_mask = LANES as u16 - 1;
+                (
+                    Selector {
+                        sport,
+                        sport_mask,
+                        ..selector(Direction::Out, self.remote)
+                    },
+                    XFRM_POLICY_OUT,
+                )
+            }
+        };
+        UserPolicyInfo {
+            selector,
+            direction,
+            ..UserPolicyInfo::default()
+        }
+    }
+}
+
+/// Netlink connection to IPsec in one network namespace. The kernel answers each request at once.
+pub struct Xfrm(Socket);
+
+impl Xfrm {
+    /// Connects to the namespace `ns`.
+    ///
+    /// # Errors
+    /// If the kernel has no IPsec.
+    pub async fn open(ns: &Netns) -> Result<Self, NetError> {
+        let socket = ns.run(|| Socket::new(NETLINK_XFRM)).await?;
+        socket
+            .map(Self)
+            .map_err(|e| NetError::kernel("configure IPsec", e))
+    }
+
+    /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Packets that the state decrypts get
+    /// [`DECRYPTED_MARK`].
+    ///
+    /// # Errors
+    /// `EEXIST` if the SPI is in use; see also [`is_unsupported`].
+    pub fn add_state(&self, state: State, key: &[u8; 36]) -> Result<(), NetError> {
+        let mut alg_name = [0; 64];
+        alg_name[..ALGORITHM.len()].copy_from_slice(ALGORITHM);
+        let words = REPLAY_WINDOW / u32::BITS;
+        let mut nlas = vec![
+            XfrmAttrs::EncryptionAlgAead(AlgAead {
+                alg_name,
+                alg_key_len: key.len() as u32 * u8::BITS,
+                alg_icv_len: 128,
+                alg_key: key.to_vec(),
+            }),
+            XfrmAttrs::ReplayStateEsn(ReplayEsn {
+                bmp_len: words,
+                replay_window: REPLAY_WINDOW,
+                bmp: vec![0; words as usize],
+                ..ReplayEsn::default()
+            }),
+        ];
+        if state.direction == Direction::In {
+            nlas.extend([
+                XfrmAttrs::MarkVal(DECRYPTED_MARK),
+                XfrmAttrs::MarkMask(DECRYPTED_MARK),
+            ]);
+        }
+        let message = state::ModifyMessage {
+            user_sa_info: state_info(state),
+            nlas,
+        };
+        self.change("add an ESP state", XfrmMessage::AddSa(message))
+    }
+
+    /// Deletes a state.
+    pub fn delete_state(&self, state: State) -> Result<(), NetError> {
+        self.delete_listed_state(&state_info(state))
+    }
+
+    fn delete_listed_state(&self, info: &UserSaInfo) -> Result<(), NetError> {
+        let Id { daddr, spi, proto } = info.id;
+        let user_sa_id = UserSaId {
+            daddr,
+            spi,
+            family: info.family,
+            proto,
+        };
+        let message = state::DelGetMessage {
+            user_sa_id,
+            nlas: Vec::new(),
+        };
+        self.change("delete an ESP state", XfrmMessage::DeleteSa(message))
+    }
+
+    /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows each of weave's states.
+    pub fn set_policy(&self, policy: Policy, spi: u32) -> Result<(), NetError> {
+        let template = UserTemplate {
+            id: Id {
+                spi,
+                proto: ESP,
+                ..Id::default()
+            },
+            family: family(policy.remote.ip()),
+            reqid: REQUEST_ID,
+            ..UserTemplate::default()
+        };
+        let nlas = vec![XfrmAttrs::Template(vec![template])];
+        let message = policy::ModifyMessage {
+            user_policy_info: policy.info(),
+            nlas,
+        };
+        self.change("set an IPsec policy", XfrmMessage::UpdatePolicy(message))
+    }
+
+    /// Deletes a policy.
+    pub fn delete_policy(&self, policy: Policy) -> Result<(), NetError> {
+        self.delete_listed_policy(&policy.info(), Vec::new())
+    }
+
+    fn delete_listed_policy(&self, info: &UserPolicyInfo, nlas: Vec<XfrmAttrs>) -> Result<(), NetError> {
+        let user_policy_id = UserPolicyId {
+            selector: info.selector,
+            index: 0,
+            direction: info.direction,
+        };
+        let message = policy::DelGetMessage { user_policy_id, nlas };
+        self.change("delete an IPsec policy", XfrmMessage::DeletePolicy(message))
+    }
+
+    /// Returns weave's states, each with the number of packets that it has processed.
+    pub fn states(&self) -> Result<Vec<(State, u64)>, NetError> {
+        let ours = self.all_states()?.filter(|info| info.reqid == REQUEST_ID);
+        let state = |info: UserSaInfo| {
+            let (direction, remote) = selected(&info.selector);
+            let local = if direction == Direction::In {
+                info.id.daddr
+            } else {
+                info.saddr
+            };
+            let (local, spi) = (ip(info.family, local), info.id.spi);
+            (
+                State {
+                    direction,
+                    local,
+                    remote,
+                    spi,
+                },
+                info.lifetime_cur.packets,
+            )
+        };
+        Ok(ours.map(state).collect())
+    }
+
+    /// Returns weave's policies, each with the SPI that it selects.
+    pub fn policies(&self) -> Result<Vec<(Policy, u32)>, NetError> {
+        let policy = |message: policy::ModifyMessage| {
+            let template = template(&message).filter(|template| template.reqid == REQUEST_ID)?;
+            let selector = &message.user_policy_info.selector;
+            let (direction, remote) = selected(selector);
+            let lane = (direction == Direction::Out).then_some(selector.sport);
+            Some((Policy { remote, lane }, template.id.spi))
+        };
+        Ok(self.all_policies()?.filter_map(policy).collect())
+    }
+
+    /// Deletes all states and policies of weave. Nothing may send VXLAN to their neighbours any more.
+    pub fn clear(&self) -> Result<(), NetError> {
+        self.states()?
+            .into_iter()
+            .try_for_each(|(state, _)| self.delete_state(state))?;
+        self.policies()?
+            .into_iter()
+            .try_for_each(|(policy, _)| self.delete_policy(policy))
+    }
+
+    /// Deletes the policies that Weave Net 2 has left, and its states between the same addresses (wire.md 8.9).
+    pub(crate) fn clear_weave_net(&self) -> Result<(), NetError> {
+        let is_mark = |attribute: &XfrmAttrs| matches!(attribute, XfrmAttrs::Mark(mark) if [mark.value, mark.mask] == [DECRYPTED_MARK; 2]);
+        let mut pairs = Vec::new();
+        for message in self.all_policies()? {
+            let info = &message.user_policy_info;
+            let by_spi =
+                template(&message).is_some_and(|template| template.reqid == 0 && template.id.spi != 0);
+            let mark: Vec<XfrmAttrs> = message.nlas.into_iter().filter(is_mark).collect();
+            if by_spi && info.selector.proto == UDP && !mark.is_empty() {
+                let Selector { saddr, daddr, .. } = info.selector;
+                pairs.extend([(saddr, daddr), (daddr, saddr)]);
+                self.delete_listed_policy(info, mark)?;
+            }
+        }
+        self.all_states()?
+            .filter(|info| info.reqid == 0 && info.flags & XFRM_STATE_ESN != 0)
+            .filter(|info| pairs.contains(&(info.saddr, info.id.daddr)))
+            .try_for_each(|info| self.delete_listed_state(&info))
+    }
+
+    fn all_states(&self) -> Result<impl Iterator<Item = UserSaInfo>, NetError> {
+        Ok(self
+            .dump(XFRM_MSG_GETSA)?
+            .into_iter()
+            .filter_map(|message| match message {
+                XfrmMessage::AddSa(state) => Some(state.user_sa_info),
+                _ => None,
+            }))
+    }
+
+    fn all_policies(&self) -> Result<impl Iterator<Item = policy::ModifyMessage>, NetError> {
+        Ok(self
+            .dump(XFRM_MSG_GETPOLICY)?
+            .into_iter()
+            .filter_map(|message| match message {
+                XfrmMessage::AddPolicy(policy) => Some(policy),
+                _ => None,
+            }))
+    }
+
+    fn dump(&self, kind: u16) -> Result<Vec<XfrmMessage>, NetError> {
+        let listed = self.request(XfrmMessage::Other((kind, Vec::new())), NLM_F_DUMP);
+        listed.map_err(|e| NetError::kernel("read the IPsec configuration", e))
+    }
+
+    fn change(&self, action: &str, message: XfrmMessage) -> Result<(), NetError> {
+        self.request(message, NLM_F_ACK)
+            .map(drop)
+            .map_err(|e| NetError::kernel(action, e))
+    }
+
+    fn request(&self, message: XfrmMessage, flags: u16) -> io::Result<Vec<XfrmMessage>> {
+        let mut request = NetlinkMessage::from(message);
+        request.header.flags = NLM_F_REQUEST | flags;
+        request.finalize();
+        let mut bytes = vec![0; request.buffer_len()];
+        request.serialize(&mut bytes);
+        self.0.send(&bytes, 0)?;
+        let mut answers = Vec::new();
+        loop {
+            let (datagram, _) = self.0.recv_from_full()?;
+            let mut rest = datagram.as_slice();
+            while let Some(length) = rest
+                .first_chunk()
+                .map(|length| u32::from_ne_bytes(*length) as usize)
+            {
+                match NetlinkMessage::<XfrmMessage>::deserialize(rest).map(|answer| answer.payload) {
+                    Ok(NetlinkPayload::InnerMessage(answer)) => answers.push(answer),
+                    Ok(NetlinkPayload::Error(error)) if error.code.is_some() => return Err(error.to_io()),
+                    Ok(_) => return Ok(answers),
+                    // Entries of other programs may have attributes that the library cannot read.
+                    Err(_) => {}
+                }
+                rest = rest.get(length.max(1).next_multiple_of(4)..).unwrap_or_default();
+            }
+        }
+    }
+}
+
+/// Returns whether an error means that the kernel lacks IPsec, ESP or AES-GCM.
+#[must_use]
+pub fn is_unsupported(error: &NetError) -> bool {
+    matches!(
+        error.errno(),
+        Some(libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT | libc::ENOSYS | libc::ENOENT)
+    )
+}
+
+fn family(ip: IpAddr) -> u16 {
+    (if ip.is_ipv4() {
+        libc::AF_INET
+    } else {
+        libc::AF_INET6
+    }) as u16
+}
+
+fn ip(family: u16, address: Address) -> IpAddr {
+    match i32::from(family) {
+        libc::AF_INET => address.to_ipv4().into(),
+        _ => address.to_ipv6().into(),
+    }
+}
+
+/// Returns the selector of VXLAN packets from or to a neighbour.
+fn selector(direction: Direction, remote: SocketAddr) -> Selector {
+    let (address, bits) = (
+        Address::from_ip(&remote.ip()),
+        if remote.is_ipv4() { 32 } else { 128 },
+    );
+    let vxlan = Selector {
+        family: family(remote.ip()),
+        proto: UDP,
+        dport: remote.port(),
+        dport_mask: u16::MAX,
+        ..Selector::default()
+    };
+    match direction {
+        Direction::In => Selector {
+            saddr: address,
+            prefixlen_s: bits,
+            ..vxlan
+        },
+        Direction::Out => Selector {
+            daddr: address,
+            prefixlen_d: bits,
+            ..vxlan
+        },
+    }
+}
+
+/// Returns the arguments from which [`selector`] has made a selector.
+fn selected(selector: &Selector) -> (Direction, SocketAddr) {
+    let (direction, address) = match selector.prefixlen_d {
+        0 => (Direction::In, selector.saddr),
+        _ => (Direction::Out, selector.daddr),
+    };
+    (
+        direction,
+        SocketAddr::new(ip(selector.family, address), selector.dport),
+    )
+}
+
+/// Describes a state in transport mode, with sequence numbers of 64 bits and without a lifetime: traffic must continue
+/// while no daemon runs.
+fn state_info(state: State) -> UserSaInfo {
+    let [local, remote] = [state.local, state.remote.ip()].map(|ip| Address::from_ip(&ip));
+    let (saddr, daddr) = match state.direction {
+        Direction::In => (remote, local),
+        Direction::Out => (local, remote),
+    };
+    UserSaInfo {
+        selector: selector(state.direction, state.remote),
+        id: Id {
+            daddr,
+            spi: state.spi,
+            proto: ESP,
+        },
+        saddr,
+        reqid: REQUEST_ID,
+        family: family(state.local),
+        flags: XFRM_STATE_ESN,
+        ..UserSaInfo::default()
+    }
+}
+
+fn template(policy: &policy::ModifyMessage) -> Option<&UserTemplate> {
+    policy.nlas.iter().find_map(|attribute| match attribute {
+        XfrmAttrs::Template(templates) => templates.first(),
+        _ => None,
+    })
+}
