@@ -8,7 +8,8 @@ use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::case::Unsupported;
 use weave_tests::ends::{
-    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, wait_answers, wait_large_ping,
+    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied, wait_answers,
+    wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
@@ -88,7 +89,7 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     let _block = lab.block_sleeve(first, second)?;
     bulk_tcp_both_ways(&one, &two, 300_000)?;
     wait_large_ping(&one.0, two.1)?;
-    bulk_tcp(one.0.netns(), two.0.netns(), second.ipv6_of(&two.0)?, 100_000)?;
+    bulk_tcp(one.0.netns(), two.0.netns(), implied(two.1), 100_000)?;
     send_flows(&one, &two)?;
     send_flows(&two, &one)?;
     wait_until("packets in all lanes", || Ok(tap.seen()?.spis.len() == STATES))?;
@@ -96,11 +97,7 @@ fn check_traffic(lab: &Lab) -> Result<()> {
 
     // Packets of the host's own users are encapsulated in their name.
     first.weave(&["expose"])?.ok()?;
-    sh(first, "echo 0 65534 > /proc/sys/net/ipv4/ping_group_range")?;
-    sh(
-        first,
-        &format!("setpriv --reuid 65534 ping -n -c 1 -w 30 {}", two.1),
-    )?;
+    first.ping_as_nobody(two.1)?;
     tap.check_encrypted()
 }
 

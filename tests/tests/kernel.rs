@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
-use weave_tests::ends::{attach_all, bulk_tcp_both_ways, first_and_last};
+use weave_tests::ends::{attach_all, bulk_tcp_both_ways, first_and_last, implied};
 use weave_tests::lab::{Lab, Options, Plan};
 
 #[test]
@@ -27,7 +27,11 @@ fn the_programs_load_and_carry_traffic() {
         ensure!(counters.encap > 0 && counters.decap > 0, "{counters:?}");
         println!("FEATURE redirect_peer: yes");
 
-        one.0.wait_ping(second.ipv6_of(&two.0)?)?;
+        one.0.wait_ping(implied(two.1))?;
+
+        // The VXLAN device sends packets of the host's users in their name.
+        first.weave(&["expose"])?.ok()?;
+        first.ping_as_nobody(two.1)?;
 
         let status = first.weave(&["status"])?.ok()?;
         let attach = if status.contains("Attach: tcx") {

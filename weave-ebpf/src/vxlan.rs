@@ -3,11 +3,13 @@
 use aya_ebpf::bindings::{BPF_F_TUNINFO_IPV6, bpf_tunnel_key};
 use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
 use aya_ebpf::programs::TcContext;
-use weave_common::{Ipv6, ROUTED, ipv4_mapped};
+use weave_common::{Ipv6, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
 
 use crate::arrival::Transport;
 use crate::maps::{config, count, received};
-use crate::packet::{DROP, OK, Size, eth, is_heartbeat, mark, set_tc_index, tc_index, vni, vni_peers};
+use crate::packet::{
+    DROP, OK, Size, eth, is_heartbeat, mark, set_priority, set_tc_index, tc_index, vni, vni_peers,
+};
 use crate::{arrival, departure, encap, heartbeat, relay, sleeve, too_big};
 
 /// Handles a frame that the host's network stack has decapsulated: a flood, ARP, or one that only the device can
@@ -77,6 +79,7 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
 /// Handles a frame that leaves through the device: one that already has a tunnel key, or one from the bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
+    set_priority(ctx, VXLAN_PRIORITY);
     if tc_index(ctx) == u32::from(ROUTED) {
         set_tc_index(ctx, 0);
         return OK;

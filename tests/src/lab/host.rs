@@ -363,14 +363,14 @@ impl Host {
         Ok(self.exec(&["sh", "-c", &probe])?.success())
     }
 
-    /// Returns the first IPv6 address of an attached container.
+    /// Waits until `target` answers a ping of a user without privileges.
     ///
     /// # Errors
-    /// If it has none.
-    pub fn ipv6_of(&self, container: &Container) -> Result<std::net::Ipv6Addr> {
-        let listed = self.weave(&["ps", &container.id()])?.ok()?;
-        let address = listed.split([' ', '/']).find_map(|word| word.parse().ok());
-        address.with_context(|| format!("no IPv6 address: {listed}"))
+    /// If it does not answer within a minute.
+    pub fn ping_as_nobody(&self, target: Ipv4Addr) -> Result<()> {
+        let allow = "echo 0 65534 > /proc/sys/net/ipv4/ping_group_range";
+        let ping = format!("{allow}; setpriv --reuid 65534 ping -n -c 1 -w 60 {target}");
+        self.exec(&["sh", "-c", &ping])?.ok().map(drop)
     }
 
     /// Returns the daemon's log.

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use weave_common::VXLAN_PRIORITY;
 use weave_types::trusted::TrustedSubnets;
 
 use super::clear_vxlan::Encrypted;
@@ -207,7 +208,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
                 "{from_behind}iifname {{ {with_domains} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
             ),
         ),
-        chain("from_host", "meta skuid != 0 counter drop\n"),
+        chain("from_host", &format!("meta skuid != 0 meta priority != {:x}:0 counter drop\n", VXLAN_PRIORITY >> 16)),
         // Networks behind this host may use the ports with their own addresses, but not with an address of this host.
         chain(
             "after_nat",
