@@ -34,8 +34,9 @@ impl Block {
             .iter()
             .map(|rule| format!("    {rule} counter drop\n"))
             .collect();
+        // With br_netfilter, older kernels skip chains of priority 0.
         let text = format!(
-            "table bridge {} {{\n  chain forward {{\n    type filter hook forward priority 0;\n{rules}  }}\n}}\n",
+            "table bridge {} {{\n  chain forward {{\n    type filter hook forward priority -200;\n{rules}  }}\n}}\n",
             block.table
         );
         // Each block has its own table, so that removing the table removes all its rules.
