@@ -253,7 +253,8 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
     plan.test("esp-forged", |lab: &Lab| {
         let tap = watch(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let (one, two, _pings) = launch(lab)?;
+        // The pings end here: their answers would be counted as well.
+        let (one, two, _) = launch(lab)?;
         let maps = Maps::open(second.bpf_dir())?;
         let vni = maps.config()?.short_id << 12 | Maps::open(first.bpf_dir())?.config()?.short_id;
         let vxlan = [
@@ -275,10 +276,11 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
             "nft flush ruleset; ip xfrm policy flush; rm -f {}/*underlay*; tc qdisc del dev eth0 clsact || true",
             links.display()
         );
-        for (count, damage) in [(1, "true"), (2, remove.as_str())] {
+        for damage in ["true", &remove] {
             sh(second, damage)?;
+            let before = maps.counters()?.drop_unencrypted;
             attack()?;
-            wait_until("the refusal", || Ok(maps.counters()?.drop_unencrypted == count))?;
+            wait_until("the refusal", || Ok(maps.counters()?.drop_unencrypted > before))?;
             ensure!(socket.recv(&mut [0; 16]).is_err(), "a forged packet has arrived");
         }
         wait_until("the forged packets in the capture", || Ok(tap.seen()?.clear >= 2))

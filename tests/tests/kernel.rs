@@ -4,13 +4,11 @@
 use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::ends::{attach_all, bulk_tcp_both_ways, first_and_last, implied};
-use weave_tests::lab::{Lab, Options, Plan};
+use weave_tests::lab::{Lab, Plan};
 
 #[test]
 fn the_programs_load_and_carry_traffic() {
-    // The second host loads the version of the programs that logs frames.
-    let plan = Plan::mesh(2).host_options(2, Options::new().arg("--log-level=debug"));
-    plan.test("kernel", |lab: &Lab| {
+    Plan::mesh(2).test("kernel", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         for log in [second.log(), first.log()] {
