@@ -5,6 +5,7 @@ use weave_docker::container::{self, Resolved};
 use weave_docker::hosts::Hosts;
 use weave_docker::resolver::{self, WeaveDns};
 use weave_net::attach::AttachRequest;
+use weave_net::bandwidth::Limits;
 use weave_net::detach::DetachRequest;
 use weave_net::hosts_file::StaticHost;
 use weave_net::{NetError, Netlink, ipv6};
@@ -27,7 +28,7 @@ use super::{Context, Failure, Outcome, need_root, note, out};
     A Docker container is attached again automatically when it restarts.\n\n\
     Examples:\n  weave attach web\n  weave attach net:10.2.0.0/16 10.3.0.1/24 web\n  weave attach netns:blue\n  \
     weave attach --namespace shop --label app=db netns:db\n  \
-    weave attach --rewrite-hosts --add-host db:10.0.0.7 web"
+    weave attach --rewrite-hosts --add-host db:10.0.0.7 web\n  weave attach --rate 100mbit --burst 1mb web"
 )]
 pub(crate) struct AttachArgs {
     /// Addresses, then the container: name or ID, netns:NAME, netns:/PATH or pid:N
@@ -50,6 +51,12 @@ pub(crate) struct AttachArgs {
     add_host: Vec<StaticHost>,
     #[command(flatten)]
     labels: super::policy::LabelArgs,
+    /// Limit the bandwidth in each direction, e.g. 100mbit; 'none' removes the limit [default: the Docker label weave.rate]
+    #[arg(long)]
+    rate: Option<String>,
+    /// With --rate: amount that may pass at full speed after a pause, e.g. 1mb [default: 25 ms of the rate]
+    #[arg(long, value_name = "SIZE", requires = "rate")]
+    burst: Option<String>,
 }
 
 /// Remove addresses from a container, and with the last one its interface; print them
@@ -80,6 +87,12 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
     }
     let hosts = hosts(&container, &args)?;
     args.labels.of(&container)?;
+    let chosen = args
+        .rate
+        .as_ref()
+        .map(|rate| Limits::parse(rate, args.burst.as_deref()));
+    let bandwidth = chosen.transpose().and_then(|chosen| container.bandwidth(chosen));
+    let bandwidth = bandwidth.map_err(|why| Failure::new(1, why))?;
     let allocated: Vec<bool> = wanted.iter().map(|w| matches!(w, AddressArg::Net(_))).collect();
     let addrs = owner(context, &container)
         .attaching()
@@ -93,6 +106,7 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
     }
     let request = AttachRequest {
         mtu: mtu(context)?,
+        bandwidth,
         ..AttachRequest::new(
             &container,
             addrs.iter().copied(),
@@ -187,7 +201,9 @@ async fn save_attachment(
         ("rewrite-hosts", yes(args.rewrite_hosts).to_owned()),
         ("add-host", hosts.join(" ")),
     ];
-    let form: Vec<(&str, &str)> = form.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let mut form: Vec<(&str, &str)> = form.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    form.extend(args.rate.as_deref().map(|rate| ("rate", rate)));
+    form.extend(args.burst.as_deref().map(|burst| ("burst", burst)));
     let asked = context
         .env
         .client()

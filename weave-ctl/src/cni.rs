@@ -113,7 +113,7 @@ fn default_config(hairpin: bool) -> String {
             {
                 "type": PLUGINS[0],
                 "hairpinMode": hairpin,
-                "capabilities": {"ips": true, "mac": true, "io.kubernetes.cri.pod-annotations": true},
+                "capabilities": {"ips": true, "mac": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true},
             },
             {"type": PORTMAP, "capabilities": {"portMappings": true}, "snat": true},
         ],

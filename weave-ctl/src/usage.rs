@@ -60,7 +60,7 @@ weave run           [--without-dns | --with-dns] [--rewrite-hosts]
                       [<addr> ...] <docker run args> ...
 
 weave attach        [<addr> ...] [--without-dns | --with-dns]
-                      [--rewrite-hosts]
+                      [--rewrite-hosts] [--rate <rate> [--burst <size>]]
                       [--namespace <name>] [--label <key>=<value> ...]
                       [--add-host <name>:<address> ...]
                       [--no-multicast-route] <container>

@@ -7,7 +7,7 @@ use weave_common::{Config, MacEntry, NextHop};
 use crate::maps::{config, count, is_enabled, mac, usable};
 use crate::outer::TTL;
 use crate::packet::{
-    DROP, ETH_P_IP, ETH_P_IPV6, OK, SPANNING_TREE, eth, has_vlan_tag, ifindex, is_group, vni,
+    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, OK, SPANNING_TREE, eth, has_vlan_tag, ifindex, is_group, vni,
 };
 use crate::too_big::Fit;
 use crate::{encap, flood, learn, resolve, sleeve, too_big};
@@ -45,6 +45,22 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     count!(flood);
     flood::copies(ctx, config.short_id, flood::CHECKED, TTL);
     DROP
+}
+
+/// Leaves a frame of a port with a bandwidth limit to the next filter, which queues it and passes it to the bridge. The
+/// length is checked here, because the sender cannot be answered later.
+#[inline(always)]
+pub fn to_queue(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>) -> i32 {
+    if let Some(to) = to
+        && to.flags & MacEntry::LOCAL == 0
+        && let Some(hop) = usable(u32::from(to.peer))
+        && !has_vlan_tag(ctx)
+        && too_big::check(ctx, eth, hop.mtu) == Fit::Refuse
+    {
+        return too_big::refuse(ctx, eth, hop.mtu);
+    }
+    count!(to_bridge);
+    NEXT
 }
 
 /// Origin of a frame on this host.

@@ -3,7 +3,7 @@
 use aya_ebpf::programs::TcContext;
 use weave_common::{Config, MacEntry, MacKey};
 
-use crate::maps::{MACS, count, mac, peer, source};
+use crate::maps::{LIMITED, MACS, count, mac, peer, source};
 use crate::packet::is_group;
 
 /// Can `address` be the source of a frame? A refusal is counted.
@@ -16,14 +16,15 @@ pub fn is_valid_source(ctx: &TcContext, address: [u8; 6]) -> bool {
     valid
 }
 
-/// Learns that `address` is behind the local port `ifindex`, or behind the bridge (0).
+/// Learns that `address` is behind the local port `ifindex`, or behind the bridge (0). Returns whether the port has a
+/// bandwidth limit.
 #[inline(always)]
-pub fn local(config: &Config, address: [u8; 6], ifindex: u32) {
+pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
     let mut port = ifindex;
     match mac(address) {
         Some(known) if known.flags & MacEntry::LOCAL != 0 && (known.ifindex == ifindex || ifindex == 0) => {
             if !is_stale(config, known) {
-                return;
+                return known.flags & MacEntry::LIMITED != 0;
             }
             // The bridge also forwards frames from ports: the address keeps its port.
             port = known.ifindex;
@@ -31,13 +32,15 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) {
         Some(_) => count!(moved),
         None => count!(learnt),
     }
+    let is_limited = LIMITED.get_ptr(port).is_some();
     let entry = MacEntry {
         ifindex: port,
         peer: 0,
-        flags: MacEntry::LOCAL,
+        flags: MacEntry::local_flags(is_limited),
         last_seen_s: 0,
     };
     write(config, address, entry);
+    is_limited
 }
 
 /// Learns that `address` is at peer `src`. Returns `false`, counted, if the address is invalid, if there is no such peer,

@@ -38,6 +38,10 @@ pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }> = HashMap::ne
 #[btf_map]
 pub static NAMESPACES: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();
 
+/// Interface indices of the ports with a bandwidth limit; the values are 1. Read only when an address is learnt.
+#[btf_map]
+pub static LIMITED: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();
+
 /// Owner of each IP address of the overlay, as far as it is known.
 #[btf_map]
 pub static OWNERS: LruHashMap<Ipv6, Owner, { MAX_OWNERS as usize }> = LruHashMap::new();

@@ -4,7 +4,7 @@ use aya_ebpf::programs::TcContext;
 use weave_common::MacEntry;
 use weave_common::policy::Direction;
 
-use crate::departure::{Origin, to_peer};
+use crate::departure::{Origin, to_peer, to_queue};
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, OK, eth, ifindex, is_group, redirect, redirect_peer};
 use crate::{answer, host_nat, learn, policy, resolve, spoof};
@@ -26,7 +26,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     if !policy::allows(ctx, port, Direction::Egress) {
         return DROP;
     }
-    learn::local(config, eth.src_addr, port);
+    let is_limited = learn::local(config, eth.src_addr, port);
     if resolve::is_message(ctx, &eth, 0) && resolve::ask(ctx, &mut eth, true) && answer::write(ctx, &eth) {
         return redirect(port);
     }
@@ -35,13 +35,16 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     } else {
         mac(eth.dst_addr)
     };
+    if is_limited {
+        return to_queue(ctx, &eth, to);
+    }
     match to {
         Some(to) if to.flags & MacEntry::LOCAL == 0 => {
             to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Port)
         }
         // For a frame to its own port the bridge's hairpin mode decides.
         Some(to)
-            if to.ifindex != 0
+            if to.is_direct()
                 && to.ifindex != port
                 && host_nat::may_skip_bridge(ctx, config, 0, to.ifindex) =>
         {

@@ -104,7 +104,7 @@ fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 
         && !resolve::is_message(ctx, &inner, Outer::<I>::LEN as usize)
         && let Some(to) = mac(inner.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
-        && to.ifindex != 0 && host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, to.ifindex)
+        && to.is_direct() && host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, to.ifindex)
     {
         return decap::deliver::<I>(ctx, &inner, sender, to.ifindex);
     }

@@ -90,8 +90,44 @@ pub struct Route {
 pub(crate) struct RuntimeConfig {
     pub(crate) ips: Option<Vec<String>>,
     pub(crate) mac: Option<String>,
+    pub(crate) bandwidth: Option<Bandwidth>,
     #[serde(rename = "io.kubernetes.cri.pod-annotations")]
     pub(crate) annotations: Option<BTreeMap<String, String>>,
+}
+
+/// Value of the capability `bandwidth`: rates in bits per second, bursts in bits. containerd capitalises the keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Bandwidth {
+    #[serde(alias = "IngressRate")]
+    ingress_rate: Option<u64>,
+    #[serde(alias = "IngressBurst")]
+    ingress_burst: Option<u64>,
+    #[serde(alias = "EgressRate")]
+    egress_rate: Option<u64>,
+    #[serde(alias = "EgressBurst")]
+    egress_burst: Option<u64>,
+}
+
+impl Config {
+    /// Returns the rate in bits per second and the burst in bytes, of traffic to the container and from it. A value
+    /// that is not set is 0.
+    #[must_use]
+    pub fn bandwidth(&self) -> [(u64, u64); 2] {
+        let given = self
+            .runtime_config
+            .as_ref()
+            .and_then(|runtime| runtime.bandwidth)
+            .unwrap_or_default();
+        // Kubernetes has no setting for bursts. Its runtimes pass a huge placeholder, with which hundreds of megabytes
+        // would escape the limit.
+        let is_chosen = |bits: &u64| *bits < i32::MAX as u64;
+        [
+            (given.ingress_rate, given.ingress_burst),
+            (given.egress_rate, given.egress_burst),
+        ]
+        .map(|(rate, burst)| (rate.unwrap_or(0), burst.filter(is_chosen).unwrap_or(0) / 8))
+    }
 }
 
 /// Older form of [`RuntimeConfig`].

@@ -391,12 +391,13 @@ impl Attacher {
         {
             tracing::warn!("{error}");
         }
-        let request = AttachRequest::new(
+        let mut request = AttachRequest::new(
             container,
             addrs.iter().copied(),
             bridge,
             either(options.multicast_route, |recorded| recorded.multicast_route),
         );
+        request.bandwidth = resolved.bandwidth(recorded.and_then(|recorded| recorded.bandwidth))?;
         let description = docker
             .as_ref()
             .map_or(Ok(Description::Unknown), Description::of_docker)?;

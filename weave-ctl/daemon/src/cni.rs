@@ -21,6 +21,7 @@ use weave_cni::routes;
 use weave_cni::version::Version;
 use weave_ipam::operations::{EXPOSE, IpamError};
 use weave_net::attach::{AttachRequest, PodInterface};
+use weave_net::bandwidth::{Limit, Limits};
 use weave_net::{NetError, Netlink, Netns, ipv6, mac_text, parse_mac, pod};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
@@ -64,6 +65,19 @@ impl Cni {
             exposing: Mutex::default(),
         }
     }
+}
+
+/// Returns the limits of the capability `bandwidth`.
+fn bandwidth(request: &Request) -> Result<Limits, CniError> {
+    let invalid = |why| CniError::new(Code::Config, format!("bandwidth: {why}"));
+    let [ingress, egress] = request
+        .config
+        .bandwidth()
+        .map(|(rate, burst)| Limit::new(rate, burst).map_err(invalid));
+    Ok(Limits {
+        ingress: ingress?,
+        egress: egress?,
+    })
 }
 
 impl Handle {
@@ -298,6 +312,7 @@ impl Handle {
             bridge: self.cni.bridge.clone(),
             multicast_route: false,
             hairpin: request.config.hairpin_mode.unwrap_or(true),
+            bandwidth: Some(bandwidth(request)?),
             pod: Some(PodInterface {
                 mac: plan.mac,
                 routes: plan.routes.iter().map(kernel_route).collect(),

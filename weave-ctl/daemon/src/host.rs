@@ -45,6 +45,7 @@ impl Daemon {
                 index,
                 name,
                 alias,
+                bandwidth,
                 gone: true,
                 ..
             } => {
@@ -53,7 +54,7 @@ impl Daemon {
                 // A reconciliation may have noticed the deletion first, and has then forgotten the port.
                 if self.host.ports.remove(&index).is_some() || name.starts_with(HOST_END) {
                     self.update_claim();
-                    self.host.lost.add(name, alias.as_deref());
+                    self.host.lost.add(name, alias.as_deref(), bandwidth);
                     self.reconcile_soon();
                 } else if self.is_ours(index, &name) {
                     self.reconcile_soon();
@@ -71,6 +72,7 @@ impl Daemon {
                 master,
                 alias,
                 peer_nsid,
+                bandwidth,
                 ..
             } if is_port(&name) => {
                 self.containers.vanished.seen(index, &name, alias.as_deref());
@@ -79,6 +81,7 @@ impl Daemon {
                         new.insert(name.starts_with(HOST_END));
                         self.update_claim();
                     }
+                    self.set_limited(index, bandwidth.is_set());
                     // This notification may be older than the admission of the port, and must not undo it.
                     if up || alias.is_some() {
                         self.set_namespace(index, peer_nsid);
@@ -223,7 +226,7 @@ impl Daemon {
         datapath.remove_stale_pins(|index| alive.contains(&index));
         // Includes interfaces that an earlier daemon knew.
         let known = datapath.ports().keys().chain(datapath.sources().keys());
-        let known = known.chain(datapath.namespaces().keys());
+        let known = known.chain(datapath.namespaces().keys()).chain(datapath.limited());
         let deleted: Vec<u32> = known.filter(|i| !present.contains_key(i)).copied().collect();
         for index in deleted {
             if let Err(error) = datapath.remove_port(index) {
@@ -232,6 +235,7 @@ impl Daemon {
         }
         for (index, link) in present {
             self.set_namespace(index, link.peer_nsid);
+            self.set_limited(index, link.bandwidth.is_set());
             self.add_port(&link.name, index, link.alias.as_deref());
         }
     }
@@ -242,6 +246,15 @@ impl Daemon {
             tracing::warn!(
                 "cannot record the namespace of a container; its traffic takes the bridge: {error}"
             );
+        }
+    }
+
+    /// Tells the fast path whether a container interface has a bandwidth limit.
+    fn set_limited(&mut self, index: u32, is_limited: bool) {
+        if let Some(datapath) = self.datapath()
+            && let Err(error) = datapath.set_limited(index, is_limited)
+        {
+            tracing::warn!("cannot apply a bandwidth limit to the fast path: {error}");
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use weave_docker::attachment::Attachment;
 use weave_net::attach::AttachRequest;
+use weave_net::bandwidth::Limits;
 use weave_net::container::{self, Container};
 use weave_net::identity::Identity;
 use weave_types::address::IpNetwork;
@@ -21,6 +22,7 @@ pub(crate) struct LostInterfaces(BTreeMap<String, Interface>);
 struct Interface {
     /// MAC address and IP addresses from the interface alias.
     identity: Identity,
+    bandwidth: Limits,
     state: State,
 }
 
@@ -34,7 +36,7 @@ enum State {
 
 impl LostInterfaces {
     /// Adds a deleted interface; `alias` identifies its container.
-    pub(crate) fn add(&mut self, host_end: String, alias: Option<&str>) {
+    pub(crate) fn add(&mut self, host_end: String, alias: Option<&str>, bandwidth: Limits) {
         let identity = alias.and_then(Identity::from_alias);
         // `weave detach` leaves an alias without addresses.
         let identity = identity.filter(|identity| identity.addrs.as_ref().is_none_or(|a| !a.is_empty()));
@@ -42,18 +44,25 @@ impl LostInterfaces {
             (Some(known), _) if known.state != State::Waiting => known.state = State::TriedAndLost,
             (_, Some(identity)) => {
                 let state = State::Waiting;
-                self.0.insert(host_end, Interface { identity, state });
+                self.0.insert(
+                    host_end,
+                    Interface {
+                        identity,
+                        bandwidth,
+                        state,
+                    },
+                );
             }
             (_, None) => {}
         }
     }
 
     /// Returns the interfaces to restore now.
-    fn take(&mut self) -> Vec<(String, Identity)> {
+    fn take(&mut self) -> Vec<(String, Identity, Limits)> {
         let waiting = self.0.iter_mut().filter(|(_, lost)| lost.state == State::Waiting);
         let begin = |(host_end, lost): (&String, &mut Interface)| {
             lost.state = State::Tried;
-            (host_end.clone(), lost.identity.clone())
+            (host_end.clone(), lost.identity.clone(), lost.bandwidth)
         };
         waiting.map(begin).collect()
     }
@@ -70,7 +79,7 @@ impl LostInterfaces {
 impl Daemon {
     /// Starts background tasks that reattach all waiting containers.
     pub(super) fn reattach_lost(&mut self) {
-        for (host_end, identity) in self.host.lost.take() {
+        for (host_end, identity, bandwidth) in self.host.lost.take() {
             let (nl, bridge, events) = (
                 self.host.nl.clone(),
                 self.options.bridge.clone(),
@@ -86,7 +95,8 @@ impl Daemon {
                     let multicast_route = recorded.is_none_or(|recorded| recorded.multicast_route);
                     let what = format!("{} had lost its interface", container.display);
                     if !addrs.is_empty() {
-                        let request = AttachRequest::new(&container, addrs, &bridge, multicast_route);
+                        let mut request = AttachRequest::new(&container, addrs, &bridge, multicast_route);
+                        request.bandwidth = bandwidth.is_set().then_some(bandwidth);
                         let attached = policy::attach(&nl, &events, &request, Description::AsBefore).await;
                         settled = attached.is_ok();
                         repairs.add("container", what, attached.map(drop));
@@ -136,19 +146,19 @@ mod tests {
     const ALIAS: Option<&str> = Some("weave 0a:1b:2c:3d:4e:5f 10.32.0.1");
 
     fn taken(lost: &mut LostInterfaces) -> Vec<String> {
-        lost.take().into_iter().map(|(host_end, _)| host_end).collect()
+        lost.take().into_iter().map(|(host_end, ..)| host_end).collect()
     }
 
     #[test]
     fn a_deleted_interface_is_restored_until_it_stays() {
         let mut lost = LostInterfaces::default();
-        lost.add("a".to_owned(), ALIAS);
+        lost.add("a".to_owned(), ALIAS, Limits::default());
         assert_eq!(taken(&mut lost), ["a"]);
         assert!(taken(&mut lost).is_empty(), "one try at a time");
         lost.finish_attempt("a", false);
         assert_eq!(taken(&mut lost), ["a"], "again after a failure");
         // The alias was not set yet when the interface was deleted.
-        lost.add("a".to_owned(), None);
+        lost.add("a".to_owned(), None, Limits::default());
         lost.finish_attempt("a", true);
         assert_eq!(taken(&mut lost), ["a"], "again, as it was deleted at once");
         lost.finish_attempt("a", true);
@@ -159,7 +169,7 @@ mod tests {
     fn a_detached_interface_is_not_restored() {
         let mut lost = LostInterfaces::default();
         for alias in [None, Some("uplink"), Some("weave 0a:1b:2c:3d:4e:5f")] {
-            lost.add("a".to_owned(), alias);
+            lost.add("a".to_owned(), alias, Limits::default());
         }
         assert!(taken(&mut lost).is_empty());
     }

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use weave_ipam::allocator::Allocator;
-use weave_net::NetError;
 use weave_net::bridge::TAP;
 use weave_net::bridge::{self, BridgeConfig, HOST_END, PortFlags, is_port};
 use weave_net::bridge_check::{self, UNPLUGGED};
 use weave_net::link::Link;
+use weave_net::{NetError, bandwidth};
 use weave_overlay::fastdp::attach::{self, Mode, PRIORITY};
 use weave_overlay::fastdp::datapath::vxlan_name;
 use weave_types::Now;
@@ -78,6 +78,13 @@ impl Daemon {
         }
         self.scan_ports(&links);
         self.reconcile_programs(&links, repairs).await;
+        for port in bandwidth::reconcile(&self.host.nl, &links).await? {
+            repairs.add(
+                "container",
+                format!("{port} had lost its bandwidth limit"),
+                Ok::<_, NetError>(()),
+            );
+        }
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+pub use weave_net::bandwidth::Limits;
 use weave_net::hosts_file::StaticHost;
 use weave_types::address::{IpNetwork, network};
 
@@ -25,6 +26,9 @@ pub struct Attachment {
     pub rewrite_hosts: bool,
     /// Additional lines of the hosts file, as `name:address`.
     pub add_hosts: Vec<String>,
+    /// Limits of `--rate` and `--burst`, which override the container's labels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth: Option<Limits>,
 }
 
 /// Address of an attached container.
@@ -75,6 +79,7 @@ impl Attachment {
         self.addresses.truncate(MAX_ADDRESSES);
         Self {
             addresses: self.addresses,
+            bandwidth: newer.bandwidth.or(self.bandwidth),
             ..newer
         }
     }

@@ -3,6 +3,7 @@
 use std::ops::Deref;
 
 use weave_net::NetError;
+use weave_net::bandwidth::Limits;
 use weave_net::container::{self, Container};
 
 use crate::{DockerContainer, lookup};
@@ -14,6 +15,19 @@ pub struct Resolved {
     pub container: Container,
     /// Description by Docker, if Docker runs the container.
     pub docker: Option<DockerContainer>,
+}
+
+impl Resolved {
+    /// Returns the bandwidth limits that the user has `chosen`, or else those of the container's labels.
+    ///
+    /// # Errors
+    /// A message for the user if a label is invalid.
+    pub fn bandwidth(&self, chosen: Option<Limits>) -> Result<Option<Limits>, String> {
+        match (chosen, &self.docker) {
+            (None, Some(docker)) => docker.bandwidth(),
+            _ => Ok(chosen),
+        }
+    }
 }
 
 impl Deref for Resolved {

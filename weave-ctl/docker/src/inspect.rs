@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use weave_net::bandwidth::Limits;
 
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
 
@@ -91,6 +92,18 @@ impl DockerContainer {
         let name = whole.trim_end_matches('.');
         let (host, domain) = name.split_once('.')?;
         (!host.is_empty() && !domain.is_empty()).then(|| name.to_owned())
+    }
+
+    /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a rate.
+    ///
+    /// # Errors
+    /// A message for the user if a label is invalid.
+    pub fn bandwidth(&self) -> Result<Option<Limits>, String> {
+        let label = |name| self.labels.get(name).map(String::as_str);
+        let limits = label("weave.rate").map(|rate| Limits::parse(rate, label("weave.burst")));
+        limits
+            .transpose()
+            .map_err(|why| format!("label weave.rate or weave.burst: {why}"))
     }
 
     /// True unless the container was created with `WEAVE_DNS=none`.

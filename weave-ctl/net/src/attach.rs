@@ -11,6 +11,7 @@ use netlink_packet_route::route::{RouteProtocol, RouteScope};
 use rtnetlink::{LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use weave_types::address::IpNetwork;
 
+use super::bandwidth::{self, Limits};
 use super::bridge::{self, HOST_END, MAX_MTU};
 use super::container::Container;
 use super::identity::Identity;
@@ -47,6 +48,8 @@ pub struct AttachRequest {
     pub multicast_route: bool,
     /// Whether the bridge may send frames of the container back to it.
     pub hairpin: bool,
+    /// Bandwidth limits; `None` keeps those of an existing interface.
+    pub bandwidth: Option<Limits>,
     /// Requirements of CNI; `None` for other containers.
     pub pod: Option<PodInterface>,
 }
@@ -84,6 +87,7 @@ impl AttachRequest {
             bridge: bridge.to_owned(),
             multicast_route,
             hairpin: true,
+            bandwidth: None,
             pod: None,
         }
     }
@@ -264,6 +268,9 @@ async fn configure<F: Future<Output = Result<(), String>>>(
         let hairpin = LinkBridgePort::new(host.index).hairpin(request.hairpin).build();
         nl.change_link(&format!("set hairpin mode of {}", host.name), hairpin)
             .await?;
+    }
+    if let Some(limits) = request.bandwidth {
+        bandwidth::set(nl, host, limits).await?;
     }
     let known = host.alias.as_deref().and_then(Identity::from_alias);
     let mut current = match created {

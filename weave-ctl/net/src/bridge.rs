@@ -6,7 +6,7 @@ use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, Link
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::link::{Link, check_name};
-use super::{Mac, NetError, Netlink, endpoint, ipv6};
+use super::{Mac, NetError, Netlink, bandwidth, endpoint, ipv6};
 
 /// TAP device of sleeve, a port of the bridge. The prefix makes `weave reset` of Weave Net remove the device.
 pub const TAP: &str = "vethwe-sleeve";
@@ -324,6 +324,7 @@ fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
     let veth = link.is(&InfoKind::Veth);
     port && (vxlan || veth && link.name.starts_with(VETH_PREFIX))
         || veth && link.master.is_none() && link.name.starts_with(HOST_END)
+        || bandwidth::is_ifb(link)
 }
 
 /// Returns the Ethernet address and the IPv4 addresses of the bridge, for the `weave:expose` line of `weave ps` (cli.md

@@ -7,6 +7,7 @@ use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::attach::GUEST_GSO_MAX;
+use super::bandwidth::{self, Limits};
 use super::bridge::{self, MAX_MTU};
 use super::identity::Identity;
 use super::link::check_name;
@@ -96,6 +97,15 @@ async fn prepare(
     identity.write(nl, host.index).await?;
     nl.set_up(&host).await?;
     Ok(mac)
+}
+
+/// Sets the bandwidth limits of an endpoint.
+///
+/// # Errors
+/// If the endpoint is missing, or the kernel refuses.
+pub async fn limit(nl: &Netlink, endpoint: &str, limits: Limits) -> Result<(), NetError> {
+    let (host_end, _) = names(endpoint);
+    bandwidth::set(nl, &nl.link(&host_end).await?, limits).await
 }
 
 /// Removes the veth pair of an endpoint. Returns whether it existed.

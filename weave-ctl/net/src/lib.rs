@@ -5,6 +5,7 @@
 
 pub(crate) mod arp;
 pub mod attach;
+pub mod bandwidth;
 pub mod bridge;
 pub mod bridge_check;
 pub mod connections;

@@ -11,6 +11,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{AddressMessageBuilder, LinkUnspec};
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
+use super::bandwidth::{self, Limits};
 use super::netlink::RequestKind;
 use super::{Mac, NetError, Netlink, underlay};
 
@@ -48,6 +49,8 @@ pub struct Link {
     pub restricts_flooding: bool,
     /// Whether an XDP program is attached.
     pub xdp: bool,
+    /// Bandwidth limits, if the device is the host end of a container's interface.
+    pub bandwidth: Limits,
 }
 
 /// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge named
@@ -96,6 +99,7 @@ impl Link {
                 LinkAttribute::Link(peer) => link.peer = Some(*peer),
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(*nsid),
+                LinkAttribute::PropList(names) => link.bandwidth = bandwidth::stored(names),
                 LinkAttribute::Xdp(told) => {
                     let attached =
                         |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);

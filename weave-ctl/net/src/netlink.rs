@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+    NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
@@ -30,6 +31,8 @@ pub(crate) enum RequestKind {
     Dump,
     /// Creates an object, which must not exist.
     Create,
+    /// Creates an object, or replaces the existing one.
+    Replace,
     /// Changes or removes an existing object.
     Change,
 }
@@ -91,6 +94,7 @@ impl Netlink {
                 RequestKind::Get => 0,
                 RequestKind::Dump => NLM_F_DUMP,
                 RequestKind::Create => NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL,
+                RequestKind::Replace => NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE,
                 RequestKind::Change => NLM_F_ACK,
             };
         let _turn = match ask {

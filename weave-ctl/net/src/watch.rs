@@ -15,6 +15,7 @@ use rtnetlink::MulticastGroup;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 
+use super::bandwidth::Limits;
 use super::link::Link;
 use super::{Mac, NetError, Netns, underlay};
 
@@ -54,6 +55,8 @@ pub enum Change {
         alias: Option<String>,
         /// ID of the namespace with the other end of a veth pair.
         peer_nsid: Option<i32>,
+        /// Bandwidth limits of the interface.
+        bandwidth: Limits,
     },
     /// IP addresses changed.
     Address,
@@ -178,6 +181,7 @@ fn change(message: &Message) -> Option<Change> {
                 master: link.master,
                 alias: link.alias,
                 peer_nsid: link.peer_nsid,
+                bandwidth: link.bandwidth,
             })
         }
         // Each new interface gets a link-local address of IPv6, and routes for it.

@@ -6,7 +6,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::{get, put};
-use weave_docker::attachment::{AttachedAddress, Attachment};
+use weave_docker::attachment::{AttachedAddress, Attachment, Limits};
 
 use super::params::Params;
 use super::reply;
@@ -37,7 +37,11 @@ async fn attached<B: Backend>(
     let addresses: Vec<AttachedAddress> = words("addr")
         .map(|text| AttachedAddress::parse(text).ok_or_else(|| bad(text)))
         .collect::<Result<_, _>>()?;
+    let bandwidth = params
+        .first("rate")
+        .map(|rate| Limits::parse(rate, params.first("burst")));
     let attachment = Attachment {
+        bandwidth: bandwidth.transpose().map_err(BackendError::BadRequest)?,
         addresses,
         multicast_route: params.is_true("multicast-route"),
         dns: params.is_true("dns"),

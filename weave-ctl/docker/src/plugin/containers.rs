@@ -148,6 +148,9 @@ impl<B: NameBackend> ContainerWatcher<B> {
                 container_dns.leave(id);
             }
         }
+        if let Err(error) = self.limit(&container, &endpoints).await {
+            tracing::warn!("cannot limit the bandwidth of container {id}: {error}");
+        }
         let mut named = false;
         if let Some(domain) = backend.domain() {
             for endpoint in endpoints {
@@ -167,6 +170,18 @@ impl<B: NameBackend> ContainerWatcher<B> {
         }
         let range = backend.ipv6_range();
         endpoint::set_up(&ns, range).await.map_err(|e| e.to_string())
+    }
+
+    /// Applies the bandwidth limits in the container's labels to each of its endpoints.
+    async fn limit(&self, container: &DockerContainer, endpoints: &[&NetworkEndpoint]) -> Result<(), String> {
+        let Some(limits) = container.bandwidth()? else {
+            return Ok(());
+        };
+        for found in endpoints {
+            let limited = endpoint::limit(&self.plugin.inner().nl, &found.id, limits).await;
+            limited.map_err(|e| e.to_string())?;
+        }
+        Ok(())
     }
 
     /// Returns the container once its process ID is known, or `None` if it does not run.

@@ -49,6 +49,7 @@ fn request(ns: &Netns, id7: &str, addrs: &[&str]) -> AttachRequest {
         bridge: "weave".to_owned(),
         multicast_route: true,
         hairpin: true,
+        bandwidth: None,
         pod: None,
     }
 }

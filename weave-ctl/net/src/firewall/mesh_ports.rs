@@ -17,7 +17,7 @@ use weave_types::trusted::TrustedSubnets;
 use super::clear_vxlan::Encrypted;
 use super::nft;
 use crate::link::Link;
-use crate::{NetError, Netlink, Netns, underlay};
+use crate::{NetError, Netlink, Netns, bandwidth, underlay};
 
 /// Family and name of the nftables table.
 const TABLE: &str = "inet weave";
@@ -128,7 +128,7 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
     };
     let mut external = External::default();
     for link in links {
-        let is_ours = link.name == bridge || link.name.starts_with("vxlan-");
+        let is_ours = link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
         // Packets from a bridge port have the bridge as their incoming interface.
         if is_ours || link.master.is_some_and(is_bridge) {
             continue;

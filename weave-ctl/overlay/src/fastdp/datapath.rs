@@ -182,12 +182,32 @@ impl Datapath {
             let entry = MacEntry {
                 ifindex,
                 peer: 0,
-                flags: MacEntry::LOCAL,
+                flags: MacEntry::local_flags(self.maps.limited.written().contains_key(&ifindex)),
                 last_seen_s: self.config.clock_s,
             };
             self.maps.set_mac(MacKey::new(source.mac), Some(entry))?;
         }
         Ok(())
+    }
+
+    /// Sets whether a container's interface has a bandwidth limit, whose queues its frames must not bypass.
+    pub fn set_limited(&mut self, ifindex: u32, is_limited: bool) -> Result<(), DatapathError> {
+        if self.maps.limited.written().contains_key(&ifindex) == is_limited {
+            return Ok(());
+        }
+        self.maps.limited.set(ifindex, is_limited.then_some(1))?;
+        let flags = MacEntry::local_flags(is_limited);
+        for (mac, entry) in self.maps.macs()? {
+            if is_local(&entry) && entry.ifindex == ifindex {
+                self.maps.set_mac(mac, Some(MacEntry { flags, ..entry }))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the indices of the interfaces with a bandwidth limit.
+    pub fn limited(&self) -> impl Iterator<Item = &u32> {
+        self.maps.limited.written().keys()
     }
 
     /// Returns the permitted source addresses by interface index. Interfaces without restriction are absent.
@@ -202,6 +222,7 @@ impl Datapath {
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
         self.set_source(ifindex, None)?;
         self.set_namespace(ifindex, None)?;
+        self.set_limited(ifindex, false)?;
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);

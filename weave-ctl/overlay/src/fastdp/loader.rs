@@ -64,7 +64,7 @@ struct MapLayout {
     max_entries: u32,
 }
 
-const MAPS: [MapLayout; 12] = [
+const MAPS: [MapLayout; 13] = [
     MapLayout {
         name: "CONFIG",
         key: 4,
@@ -105,6 +105,12 @@ const MAPS: [MapLayout; 12] = [
         name: "NAMESPACES",
         key: 4,
         value: 4,
+        max_entries: MAX_SOURCES,
+    },
+    MapLayout {
+        name: "LIMITED",
+        key: 4,
+        value: size_of::<u32>(),
         max_entries: MAX_SOURCES,
     },
     MapLayout {

@@ -137,7 +137,7 @@ impl MacAudit {
 
 /// Returns the parts of an entry that locate the address.
 fn location(entry: &MacEntry) -> (u32, u16, u16) {
-    (entry.ifindex, entry.peer, entry.flags)
+    (entry.ifindex, entry.peer, entry.flags & !MacEntry::LIMITED)
 }
 
 #[cfg(test)]

@@ -28,6 +28,8 @@ pub struct Maps {
     sources: Table<u32, Source>,
     /// ID of the network namespace behind each port.
     pub(super) namespaces: Table<u32, u32>,
+    /// Ports with a bandwidth limit.
+    pub(super) limited: Table<u32, u32>,
     owners: Hash<Ipv6, Owner>,
     counters: PerCpuArray<MapData, Counters>,
     traffic: Array<MapData, u32>,
@@ -87,6 +89,7 @@ impl Maps {
             senders: Table::open(bpf_dir, "SENDERS")?,
             sources: Table::open(bpf_dir, "SOURCES")?,
             namespaces: Table::open(bpf_dir, "NAMESPACES")?,
+            limited: Table::open(bpf_dir, "LIMITED")?,
             owners: Hash::open(bpf_dir, "OWNERS")?,
             counters: open(bpf_dir, "COUNTERS")?,
             traffic: open(bpf_dir, "TRAFFIC")?,
@@ -173,7 +176,7 @@ impl Maps {
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 7], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
         if let Some(config) = self.written_config
             && self.is_config_changed()?
         {
@@ -186,6 +189,7 @@ impl Maps {
             ("SENDERS", self.senders.take_repaired()?),
             ("SOURCES", self.sources.take_repaired()?),
             ("NAMESPACES", self.namespaces.take_repaired()?),
+            ("LIMITED", self.limited.take_repaired()?),
             ("MACS", self.repair_macs()?),
         ])
     }

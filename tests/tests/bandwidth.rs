@@ -1,0 +1,231 @@
+//! Tests of bandwidth limits. A busy machine can only make a transfer slower, so the tests assert that none is faster
+//! than the limit allows. `cargo xtask bench services` measures the accuracy.
+
+use std::net::Ipv4Addr;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use weave_overlay::fastdp::table::Hash;
+use weave_tests::lab::{Container, Host, Lab, Options, Plan};
+use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::proxied::World;
+use weave_tests::runtime::{self, Runtime};
+use weave_tests::traffic::bulk_tcp;
+
+const OPTIONS: [&str; 4] = ["--rate", "8mbit", "--burst", "16kb"];
+const BYTES_PER_SECOND: f64 = 1e6;
+const BURST: usize = 16 << 10;
+const TRANSFER: usize = 300_000;
+
+type Attached = (Container, Ipv4Addr);
+
+fn sh(host: &Host, script: &str) -> Result<String> {
+    host.exec(&["sh", "-ec", script])?.ok()
+}
+
+/// Returns the number of bytes that have passed each token bucket of the host.
+fn buckets(host: &Host) -> Result<Vec<u64>> {
+    let qdiscs: Vec<serde_json::Value> = serde_json::from_str(&sh(host, "tc -s -j qdisc")?)?;
+    let buckets = qdiscs.iter().filter(|qdisc| qdisc["kind"] == "tbf");
+    buckets
+        .map(|qdisc| qdisc["bytes"].as_u64().context("no counter"))
+        .collect()
+}
+
+/// Waits until the daemon has told the BPF programs of this many limited ports.
+fn wait_limited(host: &Host, count: usize) -> Result<()> {
+    wait_for("the limited ports in the BPF map", LIMIT, || {
+        let ports = Hash::<u32, u32>::open(host.bpf_dir(), "LIMITED")?.entries()?;
+        Ok((ports.len() == count).then_some(()))
+    })?;
+    // The daemon answers after it has finished the change.
+    host.weave(&["status"])?.ok().map(drop)
+}
+
+fn assert_limited(host: &Host, from: &Attached, to: &Attached) -> Result<()> {
+    from.0.wait_ping(to.1)?;
+    let before: u64 = buckets(host)?.iter().sum();
+    let start = Instant::now();
+    bulk_tcp(from.0.netns(), to.0.netns(), to.1, TRANSFER)?;
+    let rate = (TRANSFER - BURST) as f64 / start.elapsed().as_secs_f64();
+    ensure!(rate <= BYTES_PER_SECOND, "{rate} bytes per second to {}", to.1);
+    let queued = buckets(host)?.iter().sum::<u64>() - before;
+    ensure!(
+        queued >= TRANSFER as u64,
+        "only {queued} bytes to {} passed a queue",
+        to.1
+    );
+    Ok(())
+}
+
+fn assert_both_limited(host: &Host, one: &Attached, other: &Attached) -> Result<()> {
+    assert_limited(host, one, other)?;
+    assert_limited(host, other, one)
+}
+
+fn wait_ps(ps: impl Fn() -> Result<String>, end: &str) -> Result<()> {
+    wait_for(&format!("{end:?} in ps"), LIMIT, || {
+        let line = ps()?;
+        ensure!(line.trim_end().ends_with(end), "{line}");
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn limits_apply_to_both_directions_of_every_path() {
+    Plan::mesh(3)
+        .host_options(3, Options::new().no_fastdp())
+        .test("rate", |lab: &Lab| {
+            lab.launch_all(&[])?;
+            let (host, without_bpf) = (lab.host(1)?, lab.host(3)?);
+            host.wait_connection_to(lab.host(2)?, &["established", "fastdp"])?;
+            let (limited, local) = (host.attached("limited")?, host.attached("local")?);
+            let (fast, sleeve) = (lab.host(2)?.attached("fast")?, without_bpf.attached("sleeve")?);
+            ensure!(
+                buckets(host)?.is_empty(),
+                "containers without a limit have a queue"
+            );
+            host.attach(&limited.0, &OPTIONS)?;
+            wait_limited(host, 1)?;
+            for other in [&local, &fast, &sleeve] {
+                assert_both_limited(host, &limited, other)?;
+            }
+            without_bpf.attach(&sleeve.0, &OPTIONS)?;
+            assert_both_limited(without_bpf, &sleeve, &fast)?;
+
+            // The source addresses of a limited container are still checked.
+            limited
+                .0
+                .exec(&["ip", "address", "add", "10.47.9.9/12", "dev", "ethwe"])?
+                .ok()?;
+            let spoofed =
+                limited
+                    .0
+                    .exec(&["ping", "-c1", "-W0.3", "-I", "10.47.9.9", &local.1.to_string()])?;
+            ensure!(!spoofed.success(), "{spoofed}");
+
+            // The sender of a packet that is too long for the overlay is still told so.
+            limited
+                .0
+                .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
+                .ok()?;
+            wait_for("the ICMP error", LIMIT, || {
+                let ping = limited
+                    .0
+                    .exec(&["ping", "-c1", "-W1", "-Mdo", "-s2000", &fast.1.to_string()])?;
+                Ok(ping.to_string().contains("mtu").then_some(()))
+            })
+        });
+}
+
+#[test]
+fn limits_are_kept_repaired_and_removed() {
+    Plan::mesh(1).test("ratelife", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--no-spoof-check"])?;
+        let (limited, other) = (host.attached("limited")?, host.attached("other")?);
+        let ps = || host.weave(&["ps", &limited.0.id()])?.ok();
+        let unlimited = ps()?;
+        let message = host
+            .weave(&["attach", "--rate", "fast", &limited.0.id()])?
+            .fails_with(1)?;
+        ensure!(message.contains("such as 100mbit"), "{message}");
+        host.attach(&limited.0, &["--rate", "40gbit"])?;
+        wait_ps(ps, " rate=40gbit")?;
+        host.attach(&limited.0, &["--rate", "none"])?;
+        ensure!(ps()? == unlimited && buckets(host)?.is_empty());
+        wait_limited(host, 0)?;
+        limited.0.wait_ping(other.1)?;
+
+        for options in [&["--rate", "1gbit"][..], &OPTIONS, &[]] {
+            host.attach(&limited.0, options)?;
+        }
+        wait_limited(host, 1)?;
+        host.kill_daemon()?;
+        assert_both_limited(host, &limited, &other)?;
+        let port = "$(tc qdisc | grep tbf | grep -o 'vethwe[^ ]*')";
+        sh(
+            host,
+            &format!("tc qdisc del dev {port} root; ip link del $(tc qdisc | grep -o 'weavebw[^ ]*')"),
+        )?;
+        host.launch(&["--resume", "--no-spoof-check"])?;
+        wait_for("the repair", LIMIT, || {
+            Ok(host.log().contains("lost its bandwidth limit").then_some(()))
+        })?;
+        assert_both_limited(host, &limited, &other)?;
+        sh(host, &format!("ip link del {port}"))?;
+        wait_for("the new interface", LIMIT, || {
+            Ok(host.log().contains("lost its interface").then_some(()))
+        })?;
+        wait_ps(ps, " rate=8mbit burst=16kb")?;
+
+        host.detach(&limited.0, &[])?;
+        wait_for("the removal of the queues", LIMIT, || {
+            Ok(buckets(host)?.is_empty().then_some(()))
+        })?;
+        host.attach(&other.0, &OPTIONS)?;
+        host.weave(&["reset"])?.ok()?;
+        let links = sh(host, "ip link")?;
+        ensure!(!links.contains("weave"), "{links}");
+        Ok(())
+    });
+}
+
+#[test]
+fn cni_sets_a_limit_for_each_direction() {
+    Plan::mesh(1).test("ratecni", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let (runtime, other) = (Runtime::new(host)?, host.attached("other")?);
+        let add = |name, bandwidth, shown| -> Result<Attached> {
+            let (pod, mut config) = (host.container(name)?, runtime::config("1.0.0"));
+            config["runtimeConfig"] = json!({"bandwidth": bandwidth});
+            let address = runtime::address(&runtime.call("ADD", &pod, "eth0", &config)?.ok()?)?;
+            wait_ps(|| host.weave(&["ps", &pod.id()])?.ok(), shown)?;
+            Ok((pod, address))
+        };
+        let receiver = add(
+            "in",
+            json!({"ingressRate": 8_000_000, "ingressBurst": BURST * 8}),
+            " ingress-rate=8mbit ingress-burst=16kb",
+        )?;
+        let of_containerd = json!({"IngressRate": 0, "EgressRate": 4_000_000, "EgressBurst": u32::MAX});
+        let sender = add("out", of_containerd, " egress-rate=4mbit")?;
+        wait_limited(host, 2)?;
+        assert_limited(host, &other, &receiver)?;
+        assert_limited(host, &sender, &other)
+    });
+}
+
+#[test]
+fn docker_labels_set_limits() {
+    Plan::mesh(1).test("ratelabel", |lab: &Lab| {
+        let world = World::start(lab.host(1)?)?;
+        world.launch(&[])?;
+        let engine = &world.engine;
+        let shows = |name, end| wait_ps(|| engine.weave(&["ps", name])?.ok(), end);
+        world.run_detached(
+            "proxied",
+            &["--label=weave.rate=5mbit", "--label=weave.burst=1mb"],
+        )?;
+        shows("proxied", " rate=5mbit burst=1mb")?;
+        wait_for("the Docker network", LIMIT, || {
+            engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
+        })?;
+        engine.run_with(
+            "box",
+            &["--name=plugged", "--network=weave", "--label=weave.rate=6mbit"],
+        )?;
+        shows("plugged", " rate=6mbit")?;
+        engine.run_with(
+            "box",
+            &["--name=manual", "--network=none", "--label=weave.rate=7mbit"],
+        )?;
+        engine.attach("manual")?;
+        shows("manual", " rate=7mbit")?;
+        engine.weave(&["attach", "--rate=9mbit", "manual"])?.ok()?;
+        engine.docker(&["restart", "-t", "0", "manual"])?.ok()?;
+        shows("manual", " rate=9mbit")
+    });
+}

@@ -1,0 +1,196 @@
+//! Rates and burst sizes, and their notation, which is that of tc(8).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Units of rates with their value in bits per second, in ascending order.
+const BIT_UNITS: [(&str, u64); 4] = [
+    ("bit", 1),
+    ("kbit", 1_000),
+    ("mbit", 1_000_000),
+    ("gbit", 1_000_000_000),
+];
+/// Units of sizes with their value in bytes, in ascending order.
+const BYTE_UNITS: [(&str, u64); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)];
+/// Lowest rate in bits per second, as in Kubernetes.
+const MIN_RATE: u64 = 1_000;
+/// Highest rate in bits per second, as in Kubernetes.
+const MAX_RATE: u64 = 1_000_000_000_000_000;
+/// Largest burst in bytes.
+const MAX_BURST: u64 = 1 << 30;
+/// Rate that removes a limit.
+const NONE: &str = "none";
+
+/// Limit of one direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limit {
+    /// Bits per second, including Ethernet headers; 0 for no limit.
+    pub(super) rate: u64,
+    /// Bytes that may pass at once after a pause; 0 for a size that suits the rate.
+    pub(super) burst: u64,
+}
+
+impl Limit {
+    /// Creates a limit from bits per second (0: unlimited) and a burst in bytes (0: default).
+    ///
+    /// # Errors
+    /// A message for the user if a value is out of range.
+    pub fn new(rate: u64, burst: u64) -> Result<Self, String> {
+        if rate == 0 {
+            return Ok(Self::default());
+        }
+        if !(MIN_RATE..=MAX_RATE).contains(&rate) {
+            let [min, max] = [MIN_RATE, MAX_RATE].map(|rate| format(rate, &BIT_UNITS));
+            return Err(format!("the rate must be between {min} and {max}"));
+        }
+        if burst > MAX_BURST {
+            return Err(format!(
+                "the burst must be at most {}",
+                format(MAX_BURST, &BYTE_UNITS)
+            ));
+        }
+        Ok(Self { rate, burst })
+    }
+
+    pub(super) fn is_set(self) -> bool {
+        self.rate != 0
+    }
+
+    fn words(self, prefix: &str) -> impl Iterator<Item = String> {
+        let values = [("rate", self.rate, BIT_UNITS), ("burst", self.burst, BYTE_UNITS)];
+        let set = values.into_iter().filter(|(_, value, _)| *value != 0);
+        set.map(move |(name, value, units)| format!("{prefix}{name}={}", format(value, &units)))
+    }
+}
+
+/// Limits of a container's interface. The default is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Limit of traffic to the container.
+    pub ingress: Limit,
+    /// Limit of traffic from the container.
+    pub egress: Limit,
+}
+
+impl Limits {
+    /// Parses a rate (`100mbit`, or `none`) and a burst (`1mb`), which apply to each direction.
+    ///
+    /// # Errors
+    /// A message for the user with the expected notation.
+    pub fn parse(rate: &str, burst: Option<&str>) -> Result<Self, String> {
+        if rate == NONE {
+            return Ok(Self::default());
+        }
+        // "mbps" is refused on purpose: tc reads it as megabytes, and most people as megabits.
+        let rate = parse(rate, &BIT_UNITS).ok_or_else(|| {
+            format!(
+                "invalid rate {rate:?}: expected a number with kbit, mbit or gbit, such as 100mbit, or {NONE}"
+            )
+        })?;
+        let burst = burst.map_or(Ok(0), |text| {
+            parse(text, &BYTE_UNITS).ok_or_else(|| {
+                format!("invalid burst {text:?}: expected a number with b, kb or mb, such as 1mb")
+            })
+        })?;
+        let limit = Limit::new(rate, burst)?;
+        Ok(Self {
+            ingress: limit,
+            egress: limit,
+        })
+    }
+
+    /// Returns whether any direction is limited.
+    #[must_use]
+    pub fn is_set(self) -> bool {
+        self.ingress.is_set() || self.egress.is_set()
+    }
+
+    /// Returns `RATE-BURST-RATE-BURST`, ingress first.
+    pub(super) fn encode(self) -> String {
+        let Self { ingress, egress } = self;
+        format!(
+            "{}-{}-{}-{}",
+            ingress.rate, ingress.burst, egress.rate, egress.burst
+        )
+    }
+
+    /// Parses the result of [`Limits::encode`].
+    pub(super) fn decode(text: &str) -> Option<Self> {
+        let mut numbers = text.split('-').map(|number| number.parse().ok());
+        let mut next = || Limit::new(numbers.next()??, numbers.next()??).ok();
+        Some(Self {
+            ingress: next()?,
+            egress: next()?,
+        })
+    }
+}
+
+/// `rate=100mbit burst=1mb`; with the prefixes `ingress-` and `egress-` if the directions differ.
+impl fmt::Display for Limits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let words: Vec<String> = match self.ingress == self.egress {
+            true => self.ingress.words("").collect(),
+            false => self
+                .ingress
+                .words("ingress-")
+                .chain(self.egress.words("egress-"))
+                .collect(),
+        };
+        f.write_str(&words.join(" "))
+    }
+}
+
+/// Parses a positive decimal number with one of the units.
+fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    let (_, factor) = units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    let value = (number.parse::<f64>().ok()? * *factor as f64).round();
+    (value >= 1.0).then_some(value as u64)
+}
+
+/// Formats a value in the largest unit that needs no fraction.
+fn format(value: u64, units: &[(&str, u64)]) -> String {
+    let unit = units.iter().rfind(|(_, factor)| value.is_multiple_of(*factor));
+    unit.map_or_else(String::new, |(name, factor)| format!("{}{name}", value / factor))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_parsed_shown_and_encoded() {
+        for (rate, burst, shown) in [
+            ("100mbit", Some("1mb"), "rate=100mbit burst=1mb"),
+            ("1.5Gbit", None, "rate=1500mbit"),
+            ("1001bit", Some("0.5MB"), "rate=1001bit burst=512kb"),
+            ("none", None, ""),
+        ] {
+            let limits = Limits::parse(rate, burst).unwrap();
+            assert_eq!(limits.to_string(), shown);
+            assert_eq!(Limits::decode(&limits.encode()), Some(limits));
+        }
+    }
+
+    #[test]
+    fn ambiguous_and_extreme_values_are_refused() {
+        for rate in [
+            "",
+            "100",
+            "100mbps",
+            "0mbit",
+            "-1mbit",
+            "1bit",
+            "1e9bit",
+            "99999999999999gbit",
+            "ä",
+        ] {
+            assert!(Limits::parse(rate, None).is_err(), "{rate}");
+        }
+        for burst in ["", "0kb", "1mbit", "2gb"] {
+            assert!(Limits::parse("1mbit", Some(burst)).is_err(), "{burst}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Bandwidth limits of containers (docs/services.md). All parts are on the host, where no container can change them:
+//!
+//! ```text
+//! to the container:    bridge ─▶ token bucket of the port ─▶ container
+//! from the container:  container ─▶ BPF program of the port ─▶ token bucket of an IFB device ─▶ bridge
+//! ```
+//!
+//! Only outgoing frames can wait in a queue, hence the IFB device. The limits are stored in an alternative name of the
+//! port (Linux 5.5), which lasts exactly as long as the port, and whose changes the kernel reports to the daemon.
+
+mod limits;
+mod tc;
+
+pub use limits::{Limit, Limits};
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, Prop};
+use rtnetlink::LinkUnspec;
+
+use super::link::Link;
+use super::netlink::RequestKind;
+use super::{NetError, Netlink};
+
+/// Name prefix of the IFB devices, followed by the hexadecimal index of their port.
+const IFB_PREFIX: &str = "weavebw";
+/// Separator in the alternative name of a port, between the name of its IFB device and the limits.
+const MARK: &str = "-limit-";
+/// Length of a jumbo frame in bytes, up to which the MTU of a container may grow after it was limited.
+const JUMBO_FRAME: u32 = 9216;
+/// Length of an Ethernet header with a VLAN tag, in bytes.
+const ETHERNET_HEADER: u32 = 18;
+
+/// Returns the limits that are stored in the alternative names of a device. The newest name counts.
+pub(crate) fn stored(names: &[Prop]) -> Limits {
+    let decode = |name: &Prop| match name {
+        Prop::AltIfName(name) => Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(MARK)?.1),
+        _ => None,
+    };
+    names.iter().rev().find_map(decode).unwrap_or_default()
+}
+
+fn ifb_name(port: &Link) -> String {
+    format!("{IFB_PREFIX}{:x}", port.index)
+}
+
+/// Returns whether a device is the IFB device of a limit.
+pub(crate) fn is_ifb(link: &Link) -> bool {
+    link.name.starts_with(IFB_PREFIX) && link.is(&InfoKind::Ifb)
+}
+
+/// Sets, changes or removes the limits of the host end of a container's interface.
+///
+/// # Errors
+/// If the kernel refuses. The previous limits then stay.
+pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetError> {
+    if limits == port.bandwidth {
+        return Ok(());
+    }
+    let name = |limits: Limits| {
+        let name = Prop::AltIfName(format!("{}{MARK}{}", ifb_name(port), limits.encode()));
+        LinkUnspec::new_with_index(port.index)
+            .append_extra_attribute(LinkAttribute::PropList(vec![name]))
+            .build()
+    };
+    let action = format!("store the bandwidth limit of {}", port.name);
+    // The daemon repairs what the name describes, so the name exists only while all parts do.
+    if limits.is_set() {
+        if let Err(error) = install(nl, port, limits).await {
+            // The first error is reported.
+            let _ = install(nl, port, port.bandwidth).await;
+            return Err(error);
+        }
+        nl.request(&action, RequestKind::Create, Message::NewLinkProp(name(limits)))
+            .await?;
+    }
+    if port.bandwidth.is_set() {
+        nl.request(
+            &action,
+            RequestKind::Change,
+            Message::DelLinkProp(name(port.bandwidth)),
+        )
+        .await?;
+    }
+    if !limits.is_set() {
+        install(nl, port, limits).await?;
+    }
+    Ok(())
+}
+
+/// Creates the parts that the limits need, and removes the others.
+async fn install(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetError> {
+    let guest = match port.peer_nsid.zip(port.peer) {
+        Some((nsid, index)) => nl.link_in(nsid, index).await?,
+        None => None,
+    };
+    let frame = guest
+        .map_or(0, |guest| guest.mtu + ETHERNET_HEADER)
+        .max(JUMBO_FRAME);
+    match limits.ingress.is_set() {
+        true => tc::set_bucket(nl, port, limits.ingress, frame).await?,
+        false => tc::remove_bucket(nl, port).await?,
+    }
+    let found = nl.find_link(&ifb_name(port)).await?;
+    if found.is_none() || !limits.egress.is_set() {
+        // A redirection to a deleted device drops all frames.
+        tc::remove_redirection(nl, port).await?;
+    }
+    let ifb = match (found, limits.egress.is_set()) {
+        (Some(ifb), true) => ifb,
+        (None, true) => create_ifb(nl, &ifb_name(port)).await?,
+        (Some(ifb), false) => return nl.delete(&ifb).await,
+        (None, false) => return Ok(()),
+    };
+    tc::set_bucket(nl, &ifb, limits.egress, frame).await?;
+    nl.set_up(&ifb).await?;
+    if !tc::has_redirection(nl, port).await? {
+        tc::redirect(nl, port, &ifb).await?;
+    }
+    Ok(())
+}
+
+async fn create_ifb(nl: &Netlink, name: &str) -> Result<Link, NetError> {
+    let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Ifb)]);
+    let message = LinkUnspec::new_with_name(name)
+        .append_extra_attribute(kind)
+        .build();
+    nl.create_link(&format!("create {name} (needs the kernel module ifb)"), message)
+        .await?;
+    nl.ns()
+        .sysctl(vec![(format!("net/ipv6/conf/{name}/disable_ipv6"), "1")])
+        .await?;
+    nl.link(name).await
+}
+
+/// Deletes the IFB devices of ports that no longer exist, and restores limits of which another program has removed a
+/// part. `links`: all devices. Returns the names of the restored ports.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetError> {
+    for ifb in links.iter().filter(|link| is_ifb(link)) {
+        let port = ifb
+            .name
+            .strip_prefix(IFB_PREFIX)
+            .and_then(|index| u32::from_str_radix(index, 16).ok());
+        if port.is_some_and(|port| links.iter().all(|link| link.index != port)) {
+            nl.delete(ifb).await?;
+        }
+    }
+    let limited: Vec<&Link> = links.iter().filter(|link| link.bandwidth.is_set()).collect();
+    let mut restored = Vec::new();
+    if limited.is_empty() {
+        return Ok(restored);
+    }
+    let buckets = tc::devices_with_bucket(nl).await?;
+    for port in limited {
+        let (Limits { ingress, egress }, name) = (port.bandwidth, ifb_name(port));
+        let has_ifb = links
+            .iter()
+            .any(|ifb| ifb.name == name && ifb.up && buckets.contains(&ifb.index));
+        let is_damaged = ingress.is_set() && !buckets.contains(&port.index)
+            || egress.is_set() && !(has_ifb && tc::has_redirection(nl, port).await?);
+        // The port or its limits may have been removed since `links` was read.
+        if is_damaged
+            && let Some(port) = nl
+                .link_by_index(port.index)
+                .await?
+                .filter(|port| port.bandwidth.is_set())
+        {
+            install(nl, &port, port.bandwidth).await?;
+            restored.push(port.name);
+        }
+    }
+    Ok(restored)
+}
