@@ -257,6 +257,16 @@ impl Client {
         self.outcome(self.ask(method, path, form).await)
     }
 
+    /// Returns the daemon's report.
+    pub async fn report(&self) -> Result<weave_report::Report, Failure> {
+        let text = self.outcome(
+            self.ask_accepting("GET", "/report", &[], Some("application/json"))
+                .await,
+        )?;
+        serde_json::from_str(&text)
+            .map_err(|e| Failure::new(1, format!("cannot read the daemon's report: {e}")))
+    }
+
     /// Maps a response to the result of the command by the table of cli.md 1.2.
     pub fn outcome(&self, asked: Result<Reply, AskError>) -> Result<String, Failure> {
         match asked {

@@ -58,26 +58,47 @@ fn owner(context: &Context) -> Owner {
 pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
     let wanted = addresses(&args.addresses)?;
     need_root()?;
-    let nl = Netlink::current().await?;
-    let addrs = owner(context).take(wanted, &nl, &context.env.bridge).await?;
-    let skip: &[(&str, &str)] = match args.without_masquerade {
-        true => &[("skipNAT", "true")],
-        false => &[],
-    };
-    let (client, names) = (context.env.client(), Names::of_no_container(context, OWNER));
-    for cidr in &addrs {
-        client.call("POST", &format!("/expose/{cidr}"), skip).await?;
-        if let Some(name) = &args.name {
-            names.add(cidr.ip(), name).await;
+    let addrs = add(wanted, args.without_masquerade, context).await?;
+    if let Some(name) = &args.name {
+        for cidr in &addrs {
+            Names::of_no_container(context, OWNER).add(cidr.ip(), name).await;
         }
     }
     out(&address::line(&addrs));
     Ok(())
 }
 
+/// Gives the bridge the wanted addresses, and returns them.
+pub(super) async fn add(
+    wanted: Vec<address::AddressArg>,
+    without_masquerade: bool,
+    context: &Context,
+) -> Result<Vec<IpNetwork>, super::Failure> {
+    let nl = Netlink::current().await?;
+    let addrs = owner(context).take(wanted, &nl, &context.env.bridge).await?;
+    let skip = without_masquerade.then_some(("skipNAT", "true"));
+    for cidr in &addrs {
+        context
+            .env
+            .client()
+            .call("POST", &format!("/expose/{cidr}"), skip.as_slice())
+            .await?;
+    }
+    Ok(addrs)
+}
+
 pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
     let wanted = addresses(&args.addresses)?;
     need_root()?;
+    out(&address::line(&remove(wanted, context).await?));
+    Ok(())
+}
+
+/// Removes the wanted addresses from the bridge, and returns them.
+pub(super) async fn remove(
+    wanted: Vec<address::AddressArg>,
+    context: &Context,
+) -> Result<Vec<IpNetwork>, super::Failure> {
     let owner = owner(context);
     let mut addrs: Vec<IpNetwork> = Vec::new();
     for address in wanted {
@@ -106,6 +127,5 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
             owner.free(cidr).await?;
         }
     }
-    out(&address::line(&addrs));
-    Ok(())
+    Ok(addrs)
 }

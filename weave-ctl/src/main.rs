@@ -25,10 +25,12 @@ mod policy;
 mod proxy_env;
 mod ps;
 mod query;
+mod relocate;
 mod remote_docker;
 mod reset;
 mod restart;
 mod run;
+mod service;
 mod stop;
 mod targets;
 mod terminal;
@@ -92,6 +94,7 @@ enum Command {
     Kube(kube::KubeArgs),
     Launch(Box<launch::LaunchArgs>),
     Man(generated::ManArgs),
+    Move(relocate::MoveArgs),
     Password(password::PasswordArgs),
     Policy(policy::PolicyArgs),
     Prime(targets::PrimeArgs),
@@ -100,6 +103,7 @@ enum Command {
     Reset(reset::ResetArgs),
     Rmpeer(targets::RmpeerArgs),
     Run(run::RunArgs),
+    Service(service::ServiceArgs),
     Setup(bridges::SetupArgs),
     Status(query::StatusArgs),
     Stop(stop::StopArgs),
@@ -286,6 +290,8 @@ fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
         Command::DnsArgs(_) => block_on(dns_lookup::dns_args(context)),
         Command::Expose(options) => block_on(expose::expose(options, context)),
         Command::Hide(options) => block_on(expose::hide(options, context)),
+        Command::Service(args) => block_on(service::service(args, context)),
+        Command::Move(args) => block_on(relocate::relocate(args, context)),
         Command::Run(options) => run::run(&options, context),
         Command::Ps(options) => block_on(ps::ps(options, context)),
         Command::Setup(_) => bridges::setup(),

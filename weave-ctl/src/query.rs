@@ -14,7 +14,7 @@ use super::{Context, Failure, Outcome, out};
 #[command(after_help = "Examples:\n  weave status\n  weave status connections\n  \
     weave status connections --watch\n  weave status ipam --output json")]
 pub(crate) struct StatusArgs {
-    /// Page: targets, connections, peers, dns or ipam [default: a summary]
+    /// Page: targets, connections, peers, dns, ipam or services [default: a summary]
     page: Vec<String>,
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]

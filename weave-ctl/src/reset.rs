@@ -108,7 +108,8 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
     let rules = expose::clear(nl.ns()).await;
     let others = firewall::clear(nl.ns(), bridge).await;
     let joined = interconnect::clear(nl.ns()).await;
-    rules.and(others).and(joined)
+    let services = weave_net::service::clear(nl).await;
+    rules.and(others).and(joined).and(services)
 }
 
 /// Removes files. Without their pins the kernel also detaches the BPF programs.

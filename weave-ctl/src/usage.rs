@@ -65,6 +65,8 @@ weave attach        [<addr> ...] [--without-dns | --with-dns]
                       [--add-host <name>:<address> ...]
                       [--no-multicast-route] <container>
       detach        [<addr> ...] <container>
+      move          [--ssh <command>] [--remote-command <command>]
+                      <container> [<user>@]<host>
 
 weave expose        [<addr> ...] [--without-masquerade] [-h <fqdn>]
       hide          [<addr> ...]
@@ -72,6 +74,10 @@ weave expose        [<addr> ...] [--without-masquerade] [-h <fqdn>]
 weave policy        apply [--audit] -f <file> | list | show <container> |
                       delete [<namespace>/]<name> ... | delete -f <file> |
                       check <container> <container>:<port>[/udp] | watch
+
+weave service       export | import | route [--no-check] [--masquerade]
+                      <listen> <target> ... |
+                    bind <listen> <target> ... | remove <listen> | list
 
 weave cni           install | uninstall [--conf-dir <path>]
                       [--bin-dir <path>]
@@ -87,7 +93,7 @@ weave dns-add       [<ip_address> ...] <container> [-h <fqdn>] |
                       <ip_address> ... -h <fqdn>
       dns-lookup    <unqualified_name>
 
-weave status        [targets | connections | peers | dns | ipam]
+weave status        [targets | connections | peers | dns | ipam | services]
                       [--output text|json] [--watch[=<seconds>]]
       report        [-f <format>]
       ps            [<container> ...]
@@ -104,6 +110,8 @@ where <peer>      = <address or name>[:<port>]
       <cidr>      = <address>/<length>
       <addr>      = [ip:]<cidr> | net:<cidr> | net:default
       <endpoint>  = [tcp://][<address>]:<port> | [unix://]/path/to/socket
+      <listen>    = [<interface or address>:]<port>[/tcp | /udp]
+      <target>    = <address, name or container>:<port>
       <peer_id>   = <nickname> | <internal name>
       <mode>      = consensus[=<count>] | seed=<mac>,... | observer
       <container> = <name or ID> | netns:<name or path> | pid:<number>

@@ -101,6 +101,8 @@ enum BenchInstead {
     Docker(bench::docker::Arguments),
     /// Measure WeaveDNS against dnsmasq: queries per second, latencies; table and target/bench-dns.json
     Dns(bench::dns::Arguments),
+    /// Measure the accuracy of bandwidth limits, and the time until a moved address is reached
+    Services(bench::services::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -139,6 +141,10 @@ fn main() -> ExitCode {
             instead: Some(BenchInstead::Dns(arguments)),
             ..
         } => bench::dns::run(&arguments),
+        Task::Bench {
+            instead: Some(BenchInstead::Services(arguments)),
+            ..
+        } => bench::services::run(&arguments),
         Task::Bench {
             instead: Some(BenchInstead::Docker(arguments)),
             ..

@@ -8,6 +8,7 @@ use weave_dns::names::Filter;
 use weave_docker::attachment::Attachment;
 use weave_ipam::adopt::Adopted;
 use weave_mesh::crypto::Password;
+use weave_net::service::{Listen, Service, Target};
 use weave_policy::request as policy;
 use weave_report::Report;
 use weave_types::address::{Address, Cidr, IpNetwork};
@@ -44,6 +45,16 @@ pub enum Detail {
 
 /// Owners of addresses with their addresses, in order of allocation.
 pub type OwnedList = Vec<(String, Vec<Cidr>)>;
+
+/// Change of the services of this host (control.md 7.6).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServiceChange {
+    /// Adds a service; an identical one is no error.
+    Add(Service),
+    /// Replaces the targets of a service.
+    Bind(Listen, Vec<Target>),
+    Remove(Listen),
+}
 
 /// Domain and address of WeaveDNS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -146,6 +157,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), BackendError>> + Send;
     /// `DELETE /expose/{ip}/{len}`: removes an address from the bridge; a missing address is no error.
     fn hide(&self, cidr: IpNetwork) -> impl Future<Output = Result<(), BackendError>> + Send;
+    /// `PUT`, `POST` and `DELETE /service/{port}`: adds, binds or removes a service.
+    fn change_service(&self, change: ServiceChange) -> impl Future<Output = Result<(), BackendError>> + Send;
     /// `PUT /attachment/{id}`: records how a Docker container was attached, to attach it again after a restart.
     fn attached(
         &self,

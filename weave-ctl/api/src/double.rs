@@ -16,7 +16,7 @@ use weave_policy::request as policy;
 use weave_report::Report;
 use weave_types::address::{Address, Cidr, IpNetwork};
 
-use super::backend::{Backend, BackendError, Detail, DnsFacts, OwnedList};
+use super::backend::{Backend, BackendError, Detail, DnsFacts, OwnedList, ServiceChange};
 
 /// Double of the daemon. Clones share their state.
 #[derive(Clone)]
@@ -314,6 +314,11 @@ impl Backend for Double {
         if cidr.prefix() == 32 {
             return Err(BackendError::Internal("the program nft is missing".to_owned()));
         }
+        Ok(())
+    }
+
+    async fn change_service(&self, change: ServiceChange) -> Result<(), BackendError> {
+        self.call(format!("service {change:?}"));
         Ok(())
     }
 

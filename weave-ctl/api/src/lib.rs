@@ -6,6 +6,7 @@ pub mod double;
 pub mod http;
 pub mod launched;
 pub mod metrics;
+mod service_status;
 pub mod status;
 pub mod template;
 pub mod views;

@@ -9,6 +9,8 @@ use weave_report::{
 };
 use weave_types::units;
 
+use crate::service_status;
+
 /// Status page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Page {
@@ -24,6 +26,8 @@ pub enum Page {
     Dns,
     /// `/status/ipam`
     Ipam,
+    /// `/status/services`
+    Services,
 }
 
 /// Attributes of a connection that the original does not have: conflict of the address rings, different password,
@@ -32,13 +36,14 @@ const REASONS: [&str; 4] = ["conflict", "password", "reason", "narrow"];
 
 impl Page {
     /// All pages with their paths.
-    pub const ALL: [(&'static str, Page); 6] = [
+    pub const ALL: [(&'static str, Page); 7] = [
         ("/status", Page::Summary),
         ("/status/targets", Page::Targets),
         ("/status/connections", Page::Connections),
         ("/status/peers", Page::Peers),
         ("/status/dns", Page::Dns),
         ("/status/ipam", Page::Ipam),
+        ("/status/services", Page::Services),
     ];
 
     /// Renders the page, or returns `None` for a disabled component. `aligned` adapts the column widths for a terminal;
@@ -48,6 +53,7 @@ impl Page {
         let connections_page = if aligned { connections_aligned } else { connections };
         Some(match self {
             Page::Summary => summary(report),
+            Page::Services => service_status::page(&report.services),
             Page::Targets => targets(&report.router, aligned),
             Page::Connections => connections_page(report),
             Page::Peers => peers(report, aligned),
@@ -70,7 +76,7 @@ fn targets(router: &Router, for_people: bool) -> String {
     router.targets.iter().map(text).collect()
 }
 
-fn line(out: &mut String, label: &str, value: &str) {
+pub(crate) fn line(out: &mut String, label: &str, value: &str) {
     let _ = writeln!(out, "{label:>15}: {value}");
 }
 
@@ -145,6 +151,7 @@ fn summary(report: &Report) -> String {
         out.push('\n');
         sleeve_service(&mut out, sleeve, &report.router.connections);
     }
+    service_status::summary(&mut out, &report.services);
     if let Some(repairs) = &report.repairs {
         out.push('\n');
         repairs_service(&mut out, repairs);
@@ -603,7 +610,7 @@ mod tests {
     fn texts_equal_those_of_the_original() {
         for scenario in golden::SCENARIOS {
             let report: Report = golden::report(scenario);
-            for (path, page) in Page::ALL {
+            for (path, page) in Page::ALL.into_iter().filter(|(_, page)| *page != Page::Services) {
                 let file = format!("{scenario}{}.txt", path.replace('/', "_"));
                 let ours = page.render(&report, false).unwrap();
                 let theirs = golden::text(&file);

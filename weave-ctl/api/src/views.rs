@@ -12,6 +12,7 @@ impl Page {
     pub fn json(self, report: &Report) -> Option<Value> {
         Some(match self {
             Page::Summary => summary(report),
+            Page::Services => json!(report.services),
             Page::Targets => json!(report.router.targets),
             Page::Connections => json!(report.router.connections),
             Page::Peers => json!(report.router.peers),
@@ -40,6 +41,10 @@ fn summary(report: &Report) -> Value {
     let connections = &report.router.connections;
     add("FastDatapath", report.fast_datapath.as_ref().map(fast_datapath));
     add("Sleeve", report.sleeve.as_ref().map(|s| sleeve(s, connections)));
+    add(
+        "Services",
+        (!report.services.is_empty()).then(|| json!(report.services)),
+    );
     Value::Object(out)
 }
 

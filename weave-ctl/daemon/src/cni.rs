@@ -22,7 +22,7 @@ use weave_cni::version::Version;
 use weave_ipam::operations::{EXPOSE, IpamError};
 use weave_net::attach::{AttachRequest, PodInterface};
 use weave_net::bandwidth::{Limit, Limits};
-use weave_net::{NetError, Netlink, Netns, ipv6, mac_text, parse_mac, pod};
+use weave_net::{NetError, Netlink, Netns, arrival, ipv6, mac_text, parse_mac, pod};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::handle::Handle;
@@ -164,6 +164,9 @@ impl Handle {
             None if ns.is_some() && routes::needs_gateway(ipam) => self.bridge_addresses(subnet).await?,
             configured => configured.into_iter().collect(),
         };
+        if let Some(ns) = ns.as_ref().filter(|_| !request.addresses.is_empty()) {
+            self.receive_moved(&request.attachment.container, ns).await?;
+        }
         let taken = tokio::time::timeout(ALLOCATION_TIME, self.take(request, subnet)).await;
         let taken = taken.unwrap_or_else(|_| {
             let text = "no address is available yet; see 'weave status ipam'";
@@ -187,6 +190,23 @@ impl Handle {
             attached
         });
         attaching.await.unwrap_or_else(|error| Err(other(error)))
+    }
+
+    /// Ends the reservation of a container that `weave move` restores, and holds back its packets. Does nothing for other
+    /// containers.
+    async fn receive_moved(&self, container: &str, ns: &Netns) -> Result<(), CniError> {
+        let reservation = arrival::owner(container);
+        if self
+            .owned()
+            .await
+            .map_err(other)?
+            .iter()
+            .any(|(id, _)| *id == reservation)
+        {
+            arrival::block(ns).await.map_err(other)?;
+            self.free_all(reservation).await.map_err(other)?;
+        }
+        Ok(())
     }
 
     /// Attaches a container while its addresses are being saved. `ns` is `None` if only an address is wanted.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use weave_net::Netlink;
 use weave_net::firewall::subscription::Subscription;
 
+use super::border::Border;
 use super::event::{Event, Events};
 use super::exposure::Exposure;
 use super::port_rules::PortRules;
@@ -28,6 +29,7 @@ pub(crate) async fn watch(
     exposure: Exposure,
     port_rules: PortRules,
     traffic_rules: TrafficRules,
+    border: Border,
     events: Events,
 ) {
     let mut subscription = None;
@@ -47,6 +49,7 @@ pub(crate) async fn watch(
         let mut repairs = Repairs::default();
         traffic_rules.repair(by_clock, &mut repairs).await;
         if !by_clock {
+            border.check_rules();
             exposure.repair_rules(&mut repairs).await;
             port_rules.repair(&mut repairs).await;
         }

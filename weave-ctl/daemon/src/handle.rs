@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use weave_api::backend::{Backend, BackendError, Detail, DnsFacts, OwnedList};
+use weave_api::backend::{Backend, BackendError, Detail, DnsFacts, OwnedList, ServiceChange};
 use weave_dns::entry::{Id, State};
 use weave_dns::names::Filter;
 use weave_dns::server;
@@ -20,6 +20,7 @@ use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::attachments::Attachments;
+use super::border::Border;
 use super::cni::Cni;
 use super::core::Daemon;
 use super::event::{Answer, Call, Event, Events, When};
@@ -48,6 +49,8 @@ pub(crate) struct Handle {
     /// Docker's API endpoint, used to check that containers are alive (control.md 1.10).
     docker: Option<Arc<str>>,
     pub(super) exposure: Exposure,
+    /// Exported, imported and routed ports.
+    pub(super) border: Border,
     attachments: Attachments,
     /// Plugin of container runtimes.
     pub(super) cni: Arc<Cni>,
@@ -62,6 +65,7 @@ pub(crate) struct Shared {
     /// Whether the daemon has started completely.
     pub(crate) ready: Arc<AtomicBool>,
     pub(crate) exposure: Exposure,
+    pub(crate) border: Border,
     pub(crate) attachments: Attachments,
     pub(crate) cni: Cni,
     /// Server of WeaveDNS; `None` if disabled.
@@ -111,6 +115,7 @@ impl Handle {
             ready: shared.ready,
             docker: (!options.docker_api.is_empty()).then(|| options.docker_api.as_str().into()),
             exposure: shared.exposure,
+            border: shared.border,
             attachments: shared.attachments,
             cni: Arc::new(shared.cni),
             dns: dns.map(Arc::new),
@@ -397,6 +402,10 @@ impl Backend for Handle {
             .await
     }
 
+    async fn change_service(&self, change: ServiceChange) -> Result<(), BackendError> {
+        self.border.change(change).await
+    }
+
     async fn hide(&self, cidr: IpNetwork) -> Result<(), BackendError> {
         self.exposure.hide(cidr, &self.events).await
     }
@@ -435,6 +444,7 @@ impl Backend for Handle {
         asked.await.map(|report| Report {
             proxy,
             policy,
+            services: self.border.status(),
             ..report
         })
     }

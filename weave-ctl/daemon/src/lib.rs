@@ -4,6 +4,7 @@ mod absent;
 mod admission;
 mod attacher;
 mod attachments;
+mod border;
 mod cni;
 mod commit;
 pub mod companion;

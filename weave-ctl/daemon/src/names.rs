@@ -94,6 +94,7 @@ impl Daemon {
             self.dns.ipv6_ranges = ranges;
         }
         let mut zone = self.dns.zone.write();
+        self.dns.changed.send_replace(());
         for name in &changed.names {
             let answers = names.answers(name).map(|id| {
                 let origin = id.origin();

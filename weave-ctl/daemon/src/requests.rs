@@ -14,6 +14,7 @@ use weave_ipam::operations::{ClaimOptions, IpamError, Reply, RequestId};
 use weave_mesh::core::Input;
 use weave_mesh::summary::PeerSummary;
 use weave_net::expose::Exposed;
+use weave_net::service::Service;
 use weave_types::address::{Address, Cidr};
 
 use super::core::Daemon;
@@ -297,6 +298,12 @@ impl Daemon {
     /// Saves the exposed addresses of the bridge.
     pub(super) fn save_exposed(&mut self, exposed: &[Exposed], answer: Answer<()>) {
         let saved = self.storage.store.save_exposed(exposed);
+        send(answer, saved.map_err(|error| unsaved(&error)));
+    }
+
+    /// Saves the exported, imported and routed ports.
+    pub(super) fn save_services(&mut self, services: &[Service], answer: Answer<()>) {
+        let saved = self.storage.store.save_services(services);
         send(answer, saved.map_err(|error| unsaved(&error)));
     }
 

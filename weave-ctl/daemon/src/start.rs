@@ -30,6 +30,7 @@ use services::{Context, Services};
 
 use super::absent::{absent_addresses, absent_resolv_conf};
 use super::attachments::Attachments;
+use super::border::Border;
 use super::cni::Cni;
 use super::core::{Daemon, Ending, Parts};
 use super::encryption::Encryption;
@@ -164,6 +165,7 @@ async fn start(
     let host = restore_host(&options, nl, &store, resources.port_rules, exposed).await?;
     let events = resources.events.0.clone();
     let attachments = Attachments::restore(std::mem::take(&mut stored.attached), events.clone());
+    let (border, border_task) = Border::new(&options, &host, &events, std::mem::take(&mut stored.services));
     let dns_server = resources.dns.as_ref().map(Server::handle);
     let ready = Arc::new(AtomicBool::new(false));
     let proxy_addresses = Addresses::default();
@@ -173,6 +175,7 @@ async fn start(
             events: events.clone(),
             ready: ready.clone(),
             exposure: host.exposure.clone(),
+            border,
             attachments: attachments.clone(),
             cni: Cni::new(&options, host.nl.clone()),
             dns_server: dns_server.clone(),
@@ -200,6 +203,7 @@ async fn start(
         resources.proxy,
         proxy_addresses,
     )?;
+    services.spawn(border_task);
     let daemon = Daemon::new(Parts {
         dns: Dns::new(local.name, resources.zone, dns_server, stored.names),
         options,

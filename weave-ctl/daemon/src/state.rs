@@ -135,6 +135,8 @@ impl Containers {
 pub(crate) struct Dns {
     /// DNS answers, shared with the server.
     pub(crate) zone: SharedZone,
+    /// Signals each change of the zone.
+    pub(crate) changed: tokio::sync::watch::Sender<()>,
     /// Handle of the DNS server; `None` if disabled.
     pub(crate) server: Option<weave_dns::server::Handle>,
     /// Peers with a unicast route, including this host; answers prefer their names.
@@ -155,6 +157,7 @@ impl Dns {
     ) -> Self {
         Self {
             zone,
+            changed: tokio::sync::watch::Sender::default(),
             server,
             reachable: BTreeSet::from([local]),
             ipv6_ranges: BTreeMap::new(),

@@ -28,6 +28,7 @@ use weave_ipam::persist::{Changes, Head, Persisted};
 use weave_ipam::ring::{Entry, Ring};
 use weave_mesh::address_book::KnownPeer;
 use weave_net::expose::Exposed;
+use weave_net::service::Service;
 use weave_types::name::{PeerName, ShortId};
 
 /// Name of the file in the data directory.
@@ -56,6 +57,7 @@ pub(crate) const REMEMBERED: &str = "remembered-peers";
 /// Prefix of DNS names, followed by address, hostname and container.
 const NAME_PREFIX: &str = "name:";
 const KEY_EXPOSED: &str = "exposed";
+const KEY_SERVICES: &str = "services";
 /// Prefix of attached containers, followed by the container ID.
 const ATTACHED_PREFIX: &str = "attached:";
 const FLAG_PREFIX: &str = "flag:";
@@ -113,6 +115,8 @@ pub struct Stored {
     pub names: BTreeMap<String, bool>,
     /// Exposed addresses of the bridge, in the order in which they were exposed.
     pub exposed: Vec<Exposed>,
+    /// Exported, imported and routed ports.
+    pub services: Vec<Service>,
     /// Containers attached with `weave attach`, by ID.
     pub attached: BTreeMap<String, Attachment>,
     pub flags: BTreeMap<String, String>,
@@ -285,6 +289,7 @@ impl Store {
             remembered: self.get(REMEMBERED)?.unwrap_or_default(),
             names: self.by_name(NAME_PREFIX)?,
             exposed: self.get(KEY_EXPOSED)?.unwrap_or_default(),
+            services: self.get(KEY_SERVICES)?.unwrap_or_default(),
             attached: self.by_name(ATTACHED_PREFIX)?,
             flags: self.by_name(FLAG_PREFIX)?,
         })
@@ -363,6 +368,11 @@ impl Store {
     /// Saves the exposed addresses of the bridge.
     pub(crate) fn save_exposed(&self, exposed: &[Exposed]) -> Result<(), StoreError> {
         self.put(KEY_EXPOSED, exposed)
+    }
+
+    /// Saves the exported, imported and routed ports.
+    pub(crate) fn save_services(&self, services: &[Service]) -> Result<(), StoreError> {
+        self.put(KEY_SERVICES, services)
     }
 
     /// Saves how a container was attached; `None` removes the record.

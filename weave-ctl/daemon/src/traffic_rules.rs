@@ -8,6 +8,7 @@ use tokio::sync::Mutex;
 use weave_net::firewall::iptables::{self, Chains};
 use weave_net::firewall::{Traffic, blocking_chains, firewalld};
 use weave_net::link::Link;
+use weave_net::service::rules::Frontend;
 use weave_net::{NetError, Netlink};
 
 use super::repairs::Repairs;
@@ -77,6 +78,16 @@ impl TrafficRules {
             state.update(&self.nl, false).await?;
         }
         Ok(())
+    }
+
+    /// Admits the connections of these services.
+    pub(crate) async fn admit_services(&self, services: BTreeSet<Frontend>) {
+        let mut state = self.state.lock().await;
+        if state.traffic.services != services {
+            state.traffic.services = services;
+            let made = state.update(&self.nl, false).await;
+            state.log_failure(made.err());
+        }
     }
 
     /// Reinstalls missing rules. `by_clock`: checks only legacy iptables, which reports no changes.

@@ -91,6 +91,12 @@ impl SharedZone {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the answers for a fully qualified name in any letter case; none if the name does not exist.
+    #[must_use]
+    pub fn lookup(&self, name: &str) -> Vec<Answer> {
+        wire(&name.to_ascii_lowercase()).map_or_else(Vec::new, |name| self.read().answers(&name).to_vec())
+    }
+
     /// Locks the zone for writing. Changes under one lock become visible together.
     pub fn write(&self) -> RwLockWriteGuard<'_, Zone> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)

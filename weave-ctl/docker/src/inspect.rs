@@ -80,6 +80,13 @@ impl DockerContainer {
             .is_some_and(|program| program == WAIT_PROGRAM)
     }
 
+    /// True if `text` is the container's name, or its short or full ID. Docker also finds containers by any beginning of
+    /// their ID, which a name like `db` is by chance.
+    #[must_use]
+    pub fn is_called(&self, text: &str) -> bool {
+        self.name == text || text.len() >= 12 && self.id.starts_with(text)
+    }
+
     /// Host name with its domain, or `None` without a domain (cli.md 4.8).
     #[must_use]
     pub fn fqdn(&self) -> Option<String> {

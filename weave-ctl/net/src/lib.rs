@@ -4,6 +4,7 @@
 //! the calling thread has no influence.
 
 pub(crate) mod arp;
+pub mod arrival;
 pub mod attach;
 pub mod bandwidth;
 pub mod bridge;
@@ -36,6 +37,7 @@ pub mod range_change;
 pub mod redirect;
 pub mod resolv_conf;
 pub mod routes;
+pub mod service;
 #[cfg(test)]
 mod testing;
 pub mod underlay;

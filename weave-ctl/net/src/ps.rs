@@ -80,6 +80,13 @@ pub async fn attached(nl: &Netlink, bridge: &str, ns: &Netns) -> Result<Vec<Atta
     Ok(found)
 }
 
+/// Returns the host ends of the weave interfaces of one container.
+pub async fn host_ends(nl: &Netlink, ns: &Netns) -> Result<Vec<Link>, NetError> {
+    let (nsid, mut links) = (nl.nsid_of(ns).await?, nl.links().await?);
+    links.retain(|link| bridge::is_port(&link.name) && nsid.is_some() && link.peer_nsid == nsid);
+    Ok(links)
+}
+
 /// Returns the weave interfaces of all containers that have a process or a named namespace, with and without Docker.
 pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedContainer>, NetError> {
     let ports = guest_ports(nl, bridge).await?;

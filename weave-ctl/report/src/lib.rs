@@ -6,6 +6,7 @@ pub mod fastdp;
 pub(crate) mod health;
 pub mod password;
 pub mod policy;
+pub mod service;
 pub(crate) mod sleeve;
 pub(crate) mod traffic;
 
@@ -51,6 +52,9 @@ pub struct Report {
     /// Extension: network policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<policy::Policy>,
+    /// Extension: exported, imported and routed ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<service::ServiceStatus>,
     /// Extension: gossip by channel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<Gossip>,

@@ -14,6 +14,7 @@ mod paths;
 pub mod pingpong;
 pub mod policy;
 mod report;
+pub mod services;
 pub mod udp;
 mod wireguard;
 

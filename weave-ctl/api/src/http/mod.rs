@@ -12,6 +12,7 @@ mod quota;
 mod reply;
 mod routes;
 mod serve;
+mod services;
 #[cfg(test)]
 mod tests;
 

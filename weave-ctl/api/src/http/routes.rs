@@ -16,7 +16,7 @@ use weave_mesh::crypto::Password;
 use weave_types::address::Cidr;
 
 use super::params::Params;
-use super::{attachments, cni, expose, names, policy, reply};
+use super::{attachments, cni, expose, names, policy, reply, services};
 use crate::backend::{Backend, BackendError, Detail};
 use crate::status::Page;
 use crate::{metrics, template};
@@ -39,6 +39,7 @@ pub fn control_router<B: Backend>(backend: B) -> Router {
         )
         .route("/proxyaddrs", get(proxy_addresses::<B>))
         .merge(expose::routes())
+        .merge(services::routes())
         .merge(attachments::routes())
         .merge(policy::routes())
         .merge(cni::routes());

@@ -52,6 +52,14 @@ pub(crate) fn render(report: &Report) -> String {
     if let Some(policy_report) = &report.policy {
         policy::policy(&mut page, policy_report);
     }
+    if !report.services.is_empty() {
+        let help = "Errors of a service of 'weave service', and addresses of its targets that are down.";
+        let counts = report
+            .services
+            .iter()
+            .map(|service| (service.listen.as_str(), service.problems().count() as u64));
+        page.labelled(("weave_service_problems", help, GAUGE), "port", counts);
+    }
     if let Some(gossip_report) = &report.gossip {
         gossip(&mut page, gossip_report);
     }

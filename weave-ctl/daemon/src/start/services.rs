@@ -86,6 +86,7 @@ impl Services {
             host.exposure.clone(),
             host.port_rules.clone(),
             host.traffic_rules.clone(),
+            handle.border.clone(),
             events.clone(),
         ));
         let folder = tokio::spawn(crate::policy::folder::watch(
@@ -128,6 +129,11 @@ impl Services {
                 .chain(node)
                 .collect(),
         })
+    }
+
+    /// Runs a task until the daemon stops.
+    pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.background.push(tokio::spawn(task));
     }
 
     /// Completes with the reason when the daemon has to stop.

@@ -91,6 +91,7 @@ fn fill(store: &Store) -> Stored {
     ];
     store.save_updates(&Updates::from(notes)).unwrap();
     Stored {
+        services: Vec::new(),
         remembered,
         names: BTreeMap::from([("a b".to_owned(), true)]),
         attached: BTreeMap::from([("c1".to_owned(), attachment)]),

@@ -244,6 +244,16 @@ impl Table {
         for chain in jumps.iter().map(|jump| jump.to) {
             let _ = writeln!(text, ":{chain} - [0:0]");
             let accept = |what: &str| format!("-A {chain} {what} -j ACCEPT\n");
+            for (address, protocol) in traffic
+                .services
+                .iter()
+                .filter(|(address, _)| address.is_ipv6() == self.ipv6)
+            {
+                let (ip, port) = (address.ip(), address.port());
+                text += &accept(&format!(
+                    "-m conntrack --ctstate DNAT --ctproto {protocol} --ctorigdst {ip} --ctorigdstport {port}"
+                ));
+            }
             if chain == INPUT {
                 let dns = traffic.dns.filter(|_| !self.ipv6);
                 for (port, bridge) in dns
@@ -366,6 +376,7 @@ mod tests {
             dns: Some(53),
             dns_bridges: set(&["weave", "docker0"]),
             exposed: set(exposed),
+            ..Traffic::default()
         }
     }
 

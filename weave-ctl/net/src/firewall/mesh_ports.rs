@@ -47,7 +47,7 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
 }
 
 /// Returns the names of the interfaces through which packets of other hosts arrive.
-pub(super) async fn external_devices(nl: &Netlink, links: &[Link], bridge: &str) -> BTreeSet<String> {
+pub async fn external_devices(nl: &Netlink, links: &[Link], bridge: &str) -> BTreeSet<String> {
     find_external(nl, links, bridge).await.devices
 }
 

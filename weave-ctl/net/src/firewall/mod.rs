@@ -18,6 +18,7 @@ pub mod weave_net_rules;
 use std::collections::BTreeSet;
 
 use super::link::{Link, container_bridges};
+use super::service::rules::Frontend;
 use super::{NetError, Netns};
 
 /// Traffic that the host's firewall must accept.
@@ -31,6 +32,8 @@ pub struct Traffic {
     pub dns_bridges: BTreeSet<String>,
     /// Exposed subnets, whose traffic from and to other networks is forwarded by the host.
     pub exposed: BTreeSet<String>,
+    /// Addresses of services, whose translated connections are accepted.
+    pub services: BTreeSet<Frontend>,
 }
 
 impl Traffic {

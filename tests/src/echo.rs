@@ -1,0 +1,159 @@
+//! TCP and UDP server that answers each byte with its own name and the client's address, and a client for it.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::lab::netns;
+use crate::process::{LIMIT, wait_for};
+
+/// Time after which a client gives up a connection attempt or a datagram.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Transport protocol of a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    Tcp,
+    Udp,
+}
+
+/// Both protocols.
+pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
+
+/// Server at one port, for both protocols and address families. Dropping it closes the port.
+#[derive(Debug)]
+pub struct Server(Vec<(OwnedFd, JoinHandle<()>)>);
+
+impl Server {
+    /// Starts a server in a network namespace.
+    ///
+    /// # Errors
+    /// If the port is in use.
+    pub fn start(namespace: &str, port: u16, name: &'static str) -> Result<Self> {
+        let (tcp, udp) = netns::inside(namespace, || {
+            Ok((TcpListener::bind(("::", port))?, UdpSocket::bind(("::", port))?))
+        })?;
+        let sockets: [OwnedFd; 2] = [tcp.try_clone()?.into(), udp.try_clone()?.into()];
+        let answer =
+            move |client: SocketAddr| format!("{name} {}\n", client.ip().to_canonical()).into_bytes();
+        let streams = thread::spawn(move || {
+            while let Ok((mut stream, client)) = tcp.accept() {
+                thread::spawn(move || {
+                    while stream
+                        .read_exact(&mut [0])
+                        .and_then(|()| stream.write_all(&answer(client)))
+                        .is_ok()
+                    {}
+                });
+            }
+        });
+        let datagrams = thread::spawn(move || {
+            while let Ok((_, client)) = udp.recv_from(&mut [0]) {
+                let _ = udp.send_to(&answer(client), client);
+            }
+        });
+        Ok(Self(sockets.into_iter().zip([streams, datagrams]).collect()))
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        for (socket, thread) in self.0.drain(..) {
+            // SAFETY: the descriptor is open. The call makes the thread's `accept` or `recv_from` fail.
+            unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RDWR) };
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Answer of a [`Server`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Answer {
+    /// Name of the server.
+    pub name: String,
+    /// Address of the client as the server sees it.
+    pub client: IpAddr,
+}
+
+/// One TCP connection or UDP flow.
+#[derive(Debug)]
+pub enum Client {
+    Tcp(TcpStream),
+    Udp(UdpSocket),
+}
+
+impl Client {
+    /// Connects from a network namespace.
+    ///
+    /// # Errors
+    /// If the connection is refused, or not made within a second.
+    pub fn connect(namespace: &str, protocol: Protocol, to: SocketAddr) -> Result<Self> {
+        netns::inside(namespace, || {
+            if protocol == Protocol::Tcp {
+                let stream = TcpStream::connect_timeout(&to, PATIENCE)?;
+                stream.set_read_timeout(Some(LIMIT))?;
+                return Ok(Self::Tcp(stream));
+            }
+            let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            socket.connect(to)?;
+            socket.set_read_timeout(Some(PATIENCE))?;
+            Ok(Self::Udp(socket))
+        })
+    }
+
+    /// Makes new connections until the server `name` answers one, and returns that one.
+    ///
+    /// # Errors
+    /// If this does not happen within the time limit.
+    pub fn reach(namespace: &str, protocol: Protocol, to: SocketAddr, name: &str) -> Result<Self> {
+        wait_for(
+            &format!("{name} at {to} by {protocol:?} from {namespace}"),
+            LIMIT,
+            || {
+                let client = Self::connect(namespace, protocol, to)?;
+                let answer = client.ask()?;
+                ensure!(answer.name == name, "{answer:?}");
+                Ok(Some(client))
+            },
+        )
+    }
+
+    /// Sends one request.
+    ///
+    /// # Errors
+    /// If no answer arrives.
+    pub fn ask(&self) -> Result<Answer> {
+        let mut line = String::new();
+        match self {
+            Self::Tcp(stream) => {
+                (&mut &*stream).write_all(b"?")?;
+                BufReader::new(stream).read_line(&mut line)?;
+            }
+            Self::Udp(socket) => {
+                let mut buffer = [0; 128];
+                socket.send(b"?")?;
+                let length = socket.recv(&mut buffer)?;
+                line += str::from_utf8(&buffer[..length])?;
+            }
+        }
+        let (name, client) = line.trim().split_once(' ').context("no answer")?;
+        Ok(Answer {
+            name: name.to_owned(),
+            client: client.parse()?,
+        })
+    }
+
+    /// Sends requests until the server `name` answers.
+    ///
+    /// # Errors
+    /// If this does not happen within the time limit.
+    pub fn wait_answer(&self, name: &str) -> Result<Answer> {
+        wait_for(&format!("{name} on {self:?}"), LIMIT, || {
+            Ok(Some(self.ask()?).filter(|answer| answer.name == name))
+        })
+    }
+}

@@ -1,0 +1,340 @@
+//! Tests of `weave service` with real TCP and UDP servers. All hosts have Docker's rules and a firewall that drops.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context, Result, ensure};
+use weave_tests::echo::{Client, PROTOCOLS, Protocol, Server};
+use weave_tests::engine::Engine;
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, usual};
+use weave_tests::process::{LIMIT, wait_for};
+
+fn weave(host: &Host, line: &str) -> Result<String> {
+    host.weave(&line.split(' ').collect::<Vec<_>>())?.ok()
+}
+
+/// Replaces all rules of the host, as a restart of its firewall does.
+fn reload_firewall(host: &Host) -> Result<()> {
+    host.exec(&["nft", "flush", "ruleset"])?.ok()?;
+    usual::load(host.netns())
+}
+
+/// Returns a port at the IPv4 and the IPv6 address of the host's `eth0`.
+fn outside(host: &Host, port: u16) -> Result<[SocketAddr; 2]> {
+    Ok([(host.ipv4()?, port).into(), (host.ipv6()?, port).into()])
+}
+
+/// Returns a port at the IPv4 and the IPv6 address of a container, or of `weave:expose`.
+fn inside(host: &Host, container: &str, port: u16) -> Result<[SocketAddr; 2]> {
+    let line = weave(host, &format!("ps {container}"))?;
+    let ips = line
+        .split(' ')
+        .filter_map(|word| word.split_once('/')?.0.parse::<IpAddr>().ok());
+    let all: Vec<SocketAddr> = ips.map(|ip| (ip, port).into()).collect();
+    all.try_into().ok().context(line)
+}
+
+/// Reaches the server `name` at all addresses with both protocols, and returns the open connections.
+fn reach(from: &str, addresses: &[SocketAddr], name: &str) -> Result<Vec<Client>> {
+    addresses
+        .iter()
+        .flat_map(|to| PROTOCOLS.map(|protocol| Client::reach(from, protocol, *to, name)))
+        .collect()
+}
+
+fn wait_output(host: &Host, command: &str, part: &str) -> Result<()> {
+    wait_for(&format!("{part:?} in {command}"), LIMIT, || {
+        let text = weave(host, command)?;
+        ensure!(text.contains(part), "{text}");
+        Ok(Some(()))
+    })
+}
+
+/// Attaches a container with a server at port 4422, and names it `web.weave.local`.
+fn web(host: &Host, name: &'static str, addresses: &[&str]) -> Result<(Container, Server)> {
+    let container = host.container(name)?;
+    let server = Server::start(container.netns(), 4422, name)?;
+    host.attach(&container, addresses)?;
+    weave(host, &format!("dns-add {} -h web.weave.local", container.id()))?;
+    Ok((container, server))
+}
+
+/// Launches weave on the second and third host of a line, and returns them. The other hosts are outside machines.
+fn launch_middle(lab: &Lab) -> Result<(&Host, &Host)> {
+    let (near, far) = (lab.host(2)?, lab.host(3)?);
+    near.enable_forwarding()?;
+    far.launch(&[])?;
+    near.launch(&[&far.address().to_string()])?;
+    near.wait_connections(1, "established fastdp")?;
+    Ok((near, far))
+}
+
+#[test]
+fn export_shares_connections_and_avoids_targets_that_are_down() {
+    Plan::line(3)
+        .underlay(Underlay::Both)
+        .test("export", |lab: &Lab| {
+            let (client, (host, other)) = (lab.host(1)?, launch_middle(lab)?);
+            let (local, local_server) = web(host, "local", &[])?;
+            weave(host, "service export eth0:2211 web:4422")?;
+            let _remote = web(other, "remote", &[])?;
+            let exported = outside(host, 2211)?;
+            for (name, seen) in [
+                ("local", outside(client, 0)?),
+                ("remote", inside(host, "weave:expose", 0)?),
+            ] {
+                // A late probe can send a connection through the relay for a moment.
+                wait_for("the expected client addresses", LIMIT, || {
+                    for connection in reach(client.netns(), &exported, name)? {
+                        let answer = connection.wait_answer(name)?;
+                        ensure!(
+                            seen.contains(&(answer.client, 0).into()),
+                            "{answer:?} on {connection:?}"
+                        );
+                    }
+                    Ok(Some(()))
+                })?;
+                reach(host.netns(), &exported, name)?;
+            }
+            wait_output(host, "service list", "up, sees the client's address (tcp, udp)")?;
+
+            // Administrators save their firewall in this way.
+            host.exec(&[
+                "sh",
+                "-c",
+                "nft list table inet weave-services | nft --check -f -",
+            ])?
+            .ok()?;
+
+            // The kernel serves old and new clients without the daemon.
+            let open = Client::reach(client.netns(), Protocol::Tcp, exported[0], "remote")?;
+            host.kill_daemon()?;
+            reach(client.netns(), &exported, "local")?;
+            host.launch(&["--resume"])?;
+            open.ask()?;
+            reload_firewall(host)?;
+            reach(client.netns(), &exported, "remote")?;
+
+            let flow = Client::reach(client.netns(), Protocol::Udp, exported[0], "local")?;
+            drop(local_server);
+            let down = inside(host, &local.id(), 0)?[0].ip();
+            wait_output(
+                host,
+                "status",
+                &format!("export eth0:2211: web:4422 ({down}) is down: connection refused"),
+            )?;
+            flow.wait_answer("remote")?;
+
+            weave(host, "reset")?;
+            let left = host.exec(&["nft", "list", "ruleset"])?.ok()? + &local.exec(&["ip", "rule"])?.ok()?;
+            ensure!(
+                !left.to_lowercase().contains("weave") && !left.contains("4422"),
+                "{left}"
+            );
+            host.launch(&[])?;
+            ensure!(weave(host, "service list")?.is_empty());
+            Ok(())
+        });
+}
+
+#[test]
+fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
+    Plan::line(4)
+        .underlay(Underlay::Both)
+        .test("import", |lab: &Lab| {
+            let (client, (router, importer), database) = (lab.host(1)?, launch_middle(lab)?, lab.host(4)?);
+            importer.enable_forwarding()?;
+            let mut servers = Vec::new();
+            for (port, name) in [(2211, "old"), (2212, "new")] {
+                servers.push(Server::start(database.netns(), port, name)?);
+                database.open_port("tcp", port)?;
+                database.open_port("udp", port)?;
+            }
+            let [ipv4, ipv6] = outside(database, 2211)?;
+            ensure!(
+                weave(importer, &format!("service import 3322 {ipv4} {ipv6}"))? == "h3.weave.local:3322\n"
+            );
+            weave(router, "service route eth0:4433 h3:3322")?;
+            let (imported, routed) = (inside(importer, "weave:expose", 3322)?, outside(router, 4433)?);
+            let (near, far) = (importer.attached("near")?.0, router.attached("far")?.0);
+            let reach_all = |name| -> Result<Vec<Client>> {
+                let mut all = reach(client.netns(), &routed, name)?;
+                for from in [near.netns(), far.netns(), importer.netns()] {
+                    all.extend(reach(from, &imported, name)?);
+                }
+                Ok(all)
+            };
+            let open = reach_all("old")?;
+
+            // The new target has no IPv6 address, so the daemon relays for those clients.
+            weave(importer, &format!("service bind 3322 {}:2212", ipv4.ip()))?;
+            for connection in open {
+                connection.wait_answer(if matches!(connection, Client::Tcp(_)) {
+                    "old"
+                } else {
+                    "new"
+                })?;
+            }
+            reach_all("new")?;
+            for host in [importer, router] {
+                weave(host, "stop")?;
+                reload_firewall(host)?;
+                host.launch(&["--resume"])?;
+            }
+            reach_all("new")?;
+
+            // An outside machine with a route to the weave network cannot use the import.
+            let through = importer.address_towards(database)?.to_string();
+            database
+                .exec(&["ip", "route", "add", "10.32.0.0/12", "via", &through])?
+                .ok()?;
+            ensure!(Client::connect(database.netns(), Protocol::Tcp, imported[0]).is_err());
+
+            let flow = Client::reach(client.netns(), Protocol::Udp, routed[0], "new")?;
+            weave(router, "service remove 4433")?;
+            ensure!(flow.ask().is_err(), "a removed service still answers");
+            Ok(())
+        });
+}
+
+#[test]
+fn names_outside_the_network_are_looked_up_again() {
+    Plan::mesh(2)
+        .underlay(Underlay::Both)
+        .test("lookup", |lab: &Lab| {
+            let (host, other) = (lab.host(1)?, lab.host(2)?);
+            let hosts = tempfile::NamedTempFile::new()?;
+            fs::write(&hosts, "127.0.0.1 db.example.com\n")?;
+            let container = host.container("c")?;
+            let launch = format!(
+                "mount --bind {} /etc/hosts && weave-ctl launch --no-restart",
+                hosts.path().display()
+            );
+            host.exec(&["unshare", "--mount", "sh", "-c", &launch])?.ok()?;
+            host.attach(&container, &[])?;
+            let _servers = [
+                Server::start(host.netns(), 22, "own")?,
+                Server::start(other.netns(), 22, "other")?,
+            ];
+            other.open_port("udp", 22)?;
+            weave(host, "service import 3322 db.example.com:22")?;
+            let imported = inside(host, "weave:expose", 3322)?;
+            reach(container.netns(), &imported, "own")?;
+            fs::write(&hosts, format!("{} db.example.com\n", other.ipv6()?))?;
+            reach(container.netns(), &imported, "other").map(drop)
+        });
+}
+
+#[test]
+fn exported_ports_and_flows_follow_an_address_to_another_host() {
+    Plan::line(3)
+        .underlay(Underlay::Both)
+        .test("follow", |lab: &Lab| {
+            let (client, (host, other)) = (lab.host(1)?, launch_middle(lab)?);
+            let address = ["10.40.7.7/12"];
+            let (container, _server) = web(host, "mover", &address)?;
+            let neighbour = host.attached("neighbour")?.0;
+            weave(host, "service export eth0:2211 web:4422")?;
+            weave(host, "service export --masquerade eth0:2212 10.40.7.7:4422")?;
+            let exported = outside(host, 2211)?;
+            let mut open = reach(neighbour.netns(), &inside(host, &container.id(), 4422)?, "mover")?;
+            open.extend(reach(client.netns(), &outside(host, 2212)?, "mover")?);
+            open.push(Client::reach(
+                client.netns(),
+                Protocol::Udp,
+                exported[0],
+                "mover",
+            )?);
+            // The namespace keeps its sockets, like a container that is restored from a checkpoint.
+            for (from, to) in [(host, other), (other, host)] {
+                from.detach(&container, &[])?;
+                to.attach(&container, &address)?;
+                weave(to, &format!("dns-add {} -h web.weave.local", container.id()))?;
+                for connection in &open {
+                    connection.wait_answer("mover")?;
+                }
+                reach(client.netns(), &exported, "mover")?;
+            }
+            Ok(())
+        });
+}
+
+#[test]
+fn mistakes_are_explained_and_forwarding_is_optional() {
+    Plan::mesh(2).underlay(Underlay::Both).test("relay", |lab: &Lab| {
+        let (host, client) = (lab.host(1)?, lab.host(2)?);
+        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
+        host.launch(&[])?;
+        let _ssh = Server::start(host.netns(), 22, "ssh")?;
+        let refused = |line: &str, part| {
+            let message = host.weave(&line.split(' ').collect::<Vec<_>>())?.fails_with(1)?;
+            ensure!(message.contains(part), "{line}: {message}");
+            Ok(())
+        };
+        refused("service export eth0:22 web:22", "would lose its clients")?;
+        refused("service export eth9:80 web:80", "no address for eth9:80")?;
+        refused("service export 80 web", "invalid target")?;
+        refused("service import 80 127.0.0.1:6784", "belongs to weave")?;
+        refused("service import eth0:80 db:80", "give only the port")?;
+        refused("service bind 80 web:80", "no service 80")?;
+        ensure!(
+            !weave(host, "ps weave:expose")?.contains('/'),
+            "a refused command has exposed the host"
+        );
+
+        let (container, _server) = web(host, "web", &["net:10.32.5.0/24"])?;
+        for _ in 0..2 {
+            weave(host, &format!("service export 2211 {}:4422", container.id()))?;
+        }
+        refused("service export eth0:2211/udp web:1", "weave service bind *:2211")?;
+        reach(client.netns(), &outside(host, 2211)?, "web")?;
+        reach(
+            host.netns(),
+            &["127.0.0.1:2211".parse()?, "[::1]:2211".parse()?],
+            "web",
+        )?;
+        wait_output(host, "service list", "sysctl net.ipv4.ip_forward=1")?;
+        host.exec(&["ip", "address", "add", "172.30.0.99/24", "dev", "eth0"])?
+            .ok()?;
+        reach(client.netns(), &["172.30.0.99:2211".parse()?], "web")?;
+
+        let warned = host.weave(&["service", "bind", "2211", "nobody:1"])?;
+        ensure!(warned.success(), "{warned}");
+        wait_output(host, "status", "nobody:1 is down: no such name")?;
+        ensure!(Client::connect(client.netns(), Protocol::Tcp, outside(host, 2211)?[0]).is_err());
+        Ok(())
+    });
+}
+
+#[test]
+fn docker_containers_are_exported_by_name_and_see_their_clients() {
+    Plan::mesh(2)
+        .underlay(Underlay::Both)
+        .test("exportdocker", |lab: &Lab| {
+            let (host, client) = (lab.host(1)?, lab.host(2)?);
+            host.enable_forwarding()?;
+            let engine = Engine::start_with_bridge(host)?;
+            engine.launch(&[])?;
+            // The default route leads to Docker's bridge, and packets that arrive elsewhere are normally dropped.
+            let run =
+                "run -d --name web --sysctl net.ipv4.conf.all.rp_filter=1 box busybox httpd -f -v -p 4422";
+            engine.docker(&run.split(' ').collect::<Vec<_>>())?.ok()?;
+            engine.attach("web")?;
+            engine
+                .weave(&["service", "export", "eth0:2211", "web:4422"])?
+                .ok()?;
+            let url = format!("http://{}:2211/etc/hostname", host.ipv4()?);
+            let fetch = ["timeout", "5", "busybox", "wget", "-qO-", &url];
+            wait_for("the client's address in the server's log", LIMIT, || {
+                client.exec(&fetch)?.ok()?;
+                let log = engine.docker(&["logs", "web"])?.to_string();
+                ensure!(log.contains(&client.ipv4()?.to_string()), "{log}");
+                Ok(Some(()))
+            })?;
+            let own_port = [&["exec", "web"], &fetch[2..]].concat();
+            wait_for("the container to reach its own port", LIMIT, || {
+                engine.docker(&own_port)?.ok().map(Some)
+            })
+            .map(drop)
+        });
+}

@@ -1,0 +1,55 @@
+//! `/service/{port}`: exported, imported and routed ports (control.md 7.6).
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::routing::put;
+use weave_net::service::{Kind, Service, Target};
+
+use super::params::Params;
+use super::reply;
+use super::routes::RouteResult;
+use crate::backend::BackendError::{self, BadRequest};
+use crate::backend::{Backend, ServiceChange};
+
+pub(super) fn routes<B: Backend>() -> Router<B> {
+    Router::new().route(
+        "/service/{port}",
+        put(add::<B>).post(bind::<B>).delete(remove::<B>),
+    )
+}
+
+async fn add<B: Backend>(State(backend): State<B>, Path(port): Path<String>, params: Params) -> RouteResult {
+    let kind = Kind::ALL
+        .into_iter()
+        .find(|kind| params.first("kind") == Some(kind.name()));
+    let service = Service {
+        kind: kind.ok_or_else(|| BadRequest("kind must be export, import or route".to_owned()))?,
+        listen: port.parse().map_err(BadRequest)?,
+        check: !params.is_true("no-check"),
+        masquerade: params.is_true("masquerade"),
+        targets: targets(params)?,
+    };
+    backend.change_service(ServiceChange::Add(service)).await?;
+    Ok(reply::no_content())
+}
+
+async fn bind<B: Backend>(State(backend): State<B>, Path(port): Path<String>, params: Params) -> RouteResult {
+    let change = ServiceChange::Bind(port.parse().map_err(BadRequest)?, targets(params)?);
+    backend.change_service(change).await?;
+    Ok(reply::no_content())
+}
+
+async fn remove<B: Backend>(State(backend): State<B>, Path(port): Path<String>) -> RouteResult {
+    backend
+        .change_service(ServiceChange::Remove(port.parse().map_err(BadRequest)?))
+        .await?;
+    Ok(reply::no_content())
+}
+
+fn targets(params: Params) -> Result<Vec<Target>, BackendError> {
+    params
+        .all("target")
+        .iter()
+        .map(|text| text.parse().map_err(BadRequest))
+        .collect()
+}

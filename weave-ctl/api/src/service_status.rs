@@ -1,0 +1,69 @@
+//! Services of `weave service` on the status pages.
+
+use std::fmt::Write as _;
+
+use weave_report::service::{ServiceStatus, TargetStatus};
+
+use crate::status::line;
+
+/// Adds the section of the summary, if there are services.
+pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {
+    if services.is_empty() {
+        return;
+    }
+    out.push('\n');
+    line(out, "Service", "services");
+    for service in services {
+        let mut names: Vec<&str> = service
+            .targets
+            .iter()
+            .map(|target| target.name.as_str())
+            .collect();
+        names.dedup();
+        line(
+            out,
+            "Port",
+            &format!("{} {} -> {}", service.kind, service.listen, names.join(", ")),
+        );
+    }
+    for problem in services.iter().flat_map(ServiceStatus::problems) {
+        line(out, "Problem", &problem);
+    }
+}
+
+/// Renders `/status/services`: one line for each address of a target, followed by the service's errors and notes.
+pub(crate) fn page(services: &[ServiceStatus]) -> String {
+    let listen_width = services
+        .iter()
+        .map(|service| service.listen.len())
+        .max()
+        .unwrap_or(0);
+    let targets = services.iter().flat_map(|service| &service.targets);
+    let target_width = targets.map(|target| target.title().len()).max().unwrap_or(0);
+    let mut out = String::new();
+    for service in services {
+        let start = format!("{:6} {:listen_width$}", service.kind, service.listen);
+        for target in &service.targets {
+            let _ = writeln!(
+                out,
+                "{start} -> {:target_width$}  {}",
+                target.title(),
+                state(target)
+            );
+        }
+        for (label, texts) in [("error", &service.errors), ("note", &service.notes)] {
+            out.extend(texts.iter().map(|text| format!("{start} {label}: {text}\n")));
+        }
+    }
+    out
+}
+
+fn state(target: &TargetStatus) -> String {
+    let state = if target.checked { "up" } else { "unchecked" };
+    let protocols: Vec<&str> = target.sees_client.iter().map(String::as_str).collect();
+    match &target.down {
+        Some(why) => format!("down: {why}"),
+        None if protocols.is_empty() => format!("{state}, sees this host's address"),
+        None => format!("{state}, sees the client's address ({})", protocols.join(", ")),
+    }
+}

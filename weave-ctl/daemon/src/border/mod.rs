@@ -1,0 +1,211 @@
+//! Services at the border of the network (`weave service`, docs/services.md).
+//!
+//! One task owns the list of services. Each service has a [`targets`] task that looks its targets up and [`probe`]s them.
+//! From their findings [`plan`] decides where connections go, and [`installed`] puts that into the kernel and into the
+//! [`relay`]s. Without services no task wakes up.
+
+mod installed;
+mod plan;
+mod probe;
+mod relay;
+mod requests;
+mod targets;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use weave_api::backend::{BackendError, ServiceChange};
+use weave_net::NetError;
+use weave_net::service::Service;
+use weave_report::service::ServiceStatus;
+
+use self::installed::Installed;
+use self::targets::{Resolver, Watched};
+use crate::event::{Answer, Event, Events, When};
+use crate::options::LaunchOptions;
+use crate::repairs::Repairs;
+use crate::requests::send;
+use crate::state::Host;
+
+/// Interval at which the addresses, routes and settings of the host are read again.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Time after the start during which the rules of the previous daemon stay while a target has no address: names arrive
+/// from other peers only after the connections are made.
+const START_GRACE: Duration = Duration::from_secs(20);
+/// Maximum time for which a command waits for the first lookup of its targets.
+const LOOKUP_TIME: Duration = Duration::from_secs(5);
+
+/// Handle of the task that owns the services. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Border {
+    changes: mpsc::Sender<(ServiceChange, Answer<()>)>,
+    firewall_changed: Arc<Notify>,
+    status: watch::Receiver<Vec<ServiceStatus>>,
+}
+
+impl Border {
+    /// Returns the handle, and the task, which restores the saved services and runs until aborted.
+    pub(crate) fn new(
+        options: &LaunchOptions,
+        host: &Host,
+        events: &Events,
+        saved: Vec<Service>,
+    ) -> (Self, impl Future<Output = ()> + Send + use<>) {
+        let (changes, requests) = mpsc::channel(1);
+        let worker = Worker {
+            services: Vec::new(),
+            resolver: Arc::new(Resolver::new(options, host.nl.clone(), events.clone())),
+            installed: Installed::new(options, host),
+            events: events.clone(),
+            mesh_port: options.port,
+            status: watch::Sender::default(),
+            grace: None,
+        };
+        let border = Self {
+            changes,
+            firewall_changed: Arc::default(),
+            status: worker.status.subscribe(),
+        };
+        let task = worker.run(saved, requests, border.firewall_changed.clone());
+        (border, task)
+    }
+
+    /// Adds, changes or removes a service. The change is in effect and saved when this returns.
+    pub(crate) async fn change(&self, change: ServiceChange) -> Result<(), BackendError> {
+        let (answer, result) = oneshot::channel();
+        let _ = self.changes.send((change, answer)).await;
+        result.await.unwrap_or(Err(BackendError::Stopping))
+    }
+
+    /// Has the rules checked, and restored if another program has changed them.
+    pub(crate) fn check_rules(&self) {
+        self.firewall_changed.notify_one();
+    }
+
+    /// Returns the state of all services.
+    pub(crate) fn status(&self) -> Vec<ServiceStatus> {
+        self.status.borrow().clone()
+    }
+}
+
+struct Worker {
+    services: Vec<Arc<Watched>>,
+    resolver: Arc<Resolver>,
+    installed: Installed,
+    events: Events,
+    mesh_port: u16,
+    status: watch::Sender<Vec<ServiceStatus>>,
+    /// End of [`START_GRACE`], while the rules of the previous daemon are in place.
+    grace: Option<Instant>,
+}
+
+impl Worker {
+    async fn run(
+        mut self,
+        saved: Vec<Service>,
+        mut requests: mpsc::Receiver<(ServiceChange, Answer<()>)>,
+        firewall_changed: Arc<Notify>,
+    ) {
+        self.services = saved.into_iter().map(|service| self.watch(service)).collect();
+        self.grace = self.installed.adopt().await.then(|| Instant::now() + START_GRACE);
+        loop {
+            // The status shows the error, and the next turn tries again.
+            let _ = self.refresh().await;
+            let is_used = !self.services.is_empty();
+            tokio::select! {
+                request = requests.recv() => match request {
+                    Some((change, answer)) => send(answer, self.change(change).await),
+                    None => return,
+                },
+                () = firewall_changed.notified(), if is_used => self.repair().await,
+                () = self.resolver.found.notified() => {}
+                () = tokio::time::sleep(INTERVAL), if is_used => {}
+            }
+        }
+    }
+
+    /// Returns the running watcher of an unchanged service, or starts one.
+    fn watch(&self, service: Service) -> Arc<Watched> {
+        let running = self
+            .services
+            .iter()
+            .find(|watched| watched.service == service)
+            .cloned();
+        running.unwrap_or_else(|| Arc::new(Watched::start(service, self.resolver.clone())))
+    }
+
+    async fn change(&mut self, change: ServiceChange) -> Result<(), BackendError> {
+        let internal = |error: NetError| BackendError::Internal(error.to_string());
+        let host = self.installed.read_host().await.map_err(internal)?;
+        let mut list: Vec<Service> = self
+            .services
+            .iter()
+            .map(|watched| watched.service.clone())
+            .collect();
+        requests::apply(&mut list, change, &host, self.mesh_port).map_err(BackendError::BadRequest)?;
+        let new: Vec<Arc<Watched>> = list.iter().map(|service| self.watch(service.clone())).collect();
+        // The old targets serve the clients until the new ones are known.
+        let looked_up = futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
+        let _ = tokio::time::timeout(LOOKUP_TIME, looked_up).await;
+        let old = std::mem::replace(&mut self.services, new);
+        self.grace = None;
+        let mut done = self.refresh().await.map_err(internal);
+        if done.is_ok() {
+            done = self
+                .events
+                .ask(When::AtOnce, move |daemon, answer| {
+                    daemon.save_services(&list, answer)
+                })
+                .await;
+        }
+        if done.is_err() {
+            self.services = old;
+            // The first error is reported.
+            let _ = self.refresh().await;
+        }
+        done
+    }
+
+    async fn repair(&mut self) {
+        if self.installed.forget_if_changed().await {
+            self.grace = None;
+            let mut repairs = Repairs::default();
+            repairs.add(
+                "rules",
+                "the firewall rules of services had been changed".to_owned(),
+                self.refresh().await,
+            );
+            self.events.send(Event::Repaired(repairs)).await;
+        }
+    }
+
+    /// Brings kernel, relays and status in line with the services and with what is known about their targets.
+    async fn refresh(&mut self) -> Result<(), NetError> {
+        let services: Vec<_> = self
+            .services
+            .iter()
+            .map(|watched| (&watched.service, watched.findings()))
+            .collect();
+        let is_incomplete = services
+            .iter()
+            .any(|(_, findings)| findings.addresses().is_empty());
+        self.grace = self.grace.filter(|end| is_incomplete && Instant::now() < *end);
+        let mut plans = self.installed.plan(&services).await?;
+        let applied = self.installed.apply(&mut plans, self.grace.is_some()).await;
+        let mut status: Vec<ServiceStatus> = plans.into_iter().map(|plan| plan.status).collect();
+        for service in &mut status {
+            service
+                .errors
+                .extend(applied.as_ref().err().map(ToString::to_string));
+        }
+        let before = self.status.send_replace(status.clone());
+        let known: Vec<String> = before.iter().flat_map(ServiceStatus::problems).collect();
+        for problem in status.iter().flat_map(ServiceStatus::problems) {
+            if !known.contains(&problem) {
+                tracing::info!("service {problem}");
+            }
+        }
+        applied
+    }
+}

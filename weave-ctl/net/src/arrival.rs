@@ -1,0 +1,34 @@
+//! Protects the connections of a container that is restored from a checkpoint (`weave move`). Its interface exists before
+//! its sockets do, and the kernel would answer each packet in between with a reset.
+
+use super::firewall::nft;
+use super::{NetError, Netns};
+
+/// Table in the container's network namespace.
+const TABLE: &str = "weave-arrival";
+
+/// Returns the owner in IPAM that reserves the addresses of the container with this ID until its runtime asks for them.
+#[must_use]
+pub fn owner(container: &str) -> String {
+    format!("weave:move:{container}")
+}
+
+/// Drops incoming TCP and UDP in a container until [`unblock`], or for ten minutes if that never comes.
+///
+/// # Errors
+/// If `nft` is missing or fails.
+pub async fn block(ns: &Netns) -> Result<(), NetError> {
+    let script = format!(
+        "table inet {TABLE} {{\nset blocked {{\ntype inet_proto; timeout 10m; elements = {{ tcp, udp }}\n}}\n\
+         chain input {{\ntype filter hook input priority 0; policy accept;\niif != lo meta l4proto @blocked drop\n}}\n}}\n"
+    );
+    nft::run_script(ns, script).await
+}
+
+/// Ends [`block`]. Idempotent.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn unblock(ns: &Netns) -> Result<(), NetError> {
+    nft::remove_table(ns, "inet", TABLE).await
+}

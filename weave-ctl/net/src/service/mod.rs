@@ -1,0 +1,33 @@
+//! Services at the border of the network (docs/services.md): their definitions, and what they need in the kernel.
+
+pub mod conntrack;
+mod definition;
+pub mod reply_route;
+pub mod rules;
+
+pub use definition::{Kind, Listen, Place, Protocol, Service, Target};
+
+use crate::{NetError, Netlink, Netns};
+
+/// Returns whether the kernel forwards IPv4 and IPv6 packets between interfaces.
+pub async fn forwarding(ns: &Netns) -> [bool; 2] {
+    let is_on = |family| {
+        let value = std::fs::read_to_string(format!("/proc/sys/net/{family}/conf/all/forwarding"));
+        value.is_ok_and(|value| value.trim() != "0")
+    };
+    ns.run(move || ["ipv4", "ipv6"].map(is_on))
+        .await
+        .unwrap_or_default()
+}
+
+/// Removes the rules of all services from the host and from its containers.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn clear(nl: &Netlink) -> Result<(), NetError> {
+    if rules::list(nl.ns()).await.is_none() {
+        return Ok(());
+    }
+    rules::clear(nl.ns()).await?;
+    reply_route::clear(nl).await
+}

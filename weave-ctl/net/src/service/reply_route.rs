@@ -1,0 +1,155 @@
+//! Routes inside a container on this host that send the replies of an exported port back through the bridge, so that
+//! the server can see the real addresses of its clients. All other traffic of the container keeps its routes:
+//!
+//! ```text
+//! 30564: from 10.32.0.2 ipproto tcp sport 4422 lookup TABLE
+//! TABLE: 10.32.0.0/12 dev ethwe, default via ADDRESS-OF-THE-BRIDGE
+//! ```
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage as Message};
+use rtnetlink::RouteMessageBuilder;
+
+use super::Protocol;
+use crate::link::{Link, ignore_errno};
+use crate::netlink::RequestKind;
+use crate::{NetError, Netlink, bridge, namespaces, underlay};
+
+/// Priority of the rules, just before those of [`crate::routes`], which must outlast [`clear`].
+const PRIORITY: u32 = 0x7764;
+/// Number of the routing table, to which the index of the container's interface is added.
+const FIRST_TABLE: u32 = 0x7764_0000;
+
+/// Routes the replies of `server` through this host. `port`: host end of the server's interface. Returns `false` if
+/// that would disturb other traffic of the container. Idempotent.
+///
+/// # Errors
+/// If the container has ended, or the kernel refuses.
+pub async fn ensure(
+    nl: &Netlink,
+    port: &Link,
+    server: SocketAddr,
+    protocol: Protocol,
+) -> Result<bool, NetError> {
+    let mut known = namespaces::by_nsid(nl).await?;
+    let Some((owner, index)) = port.peer_nsid.and_then(|nsid| known.remove(&nsid)).zip(port.peer) else {
+        return Ok(false);
+    };
+    drop(known);
+    let guest = Netlink::open(&owner.ns).await?;
+    let gateway = underlay::path_to(nl, server.ip()).await?.source;
+    if !is_harmless(&guest, index, gateway, protocol).await? {
+        return Ok(false);
+    }
+    let action = format!("route the replies of {server}");
+    let invalid = |error| NetError::kernel(&action, io::Error::other(error));
+    let table = FIRST_TABLE.wrapping_add(index);
+    let route = || {
+        RouteMessageBuilder::<IpAddr>::new()
+            .table_id(table)
+            .output_interface(index)
+    };
+    let mut routes = Vec::new();
+    for address in guest.all_addresses_in(None, index).await? {
+        let subnet = route().destination_prefix(address.network(), address.prefix());
+        routes.push(subnet.map_err(invalid)?.scope(RouteScope::Link));
+    }
+    let any = match gateway {
+        IpAddr::V4(_) => IpAddr::from([0_u8; 4]),
+        IpAddr::V6(_) => IpAddr::from([0_u8; 16]),
+    };
+    let default = route().destination_prefix(any, 0).map_err(invalid)?;
+    routes.push(default.gateway(gateway).map_err(invalid)?);
+    for route in routes {
+        guest
+            .request(&action, RequestKind::Replace, Message::NewRoute(route.build()))
+            .await?;
+    }
+    let mut rule = rule(underlay::family(server.ip()));
+    let ports = RulePortRange {
+        start: server.port(),
+        end: server.port(),
+    };
+    rule.attributes.extend([
+        RuleAttribute::Table(table),
+        RuleAttribute::IpProtocol(IpProtocol::from(protocol as u8)),
+        RuleAttribute::SourcePortRange(ports),
+    ]);
+    // Most UDP servers have no source address until the route is chosen.
+    if protocol == Protocol::Tcp {
+        rule.header.src_len = if server.is_ipv4() { 32 } else { 128 };
+        rule.attributes.push(RuleAttribute::Source(server.ip()));
+    }
+    ignore_errno(
+        guest
+            .request(&action, RequestKind::Create, Message::NewRule(rule))
+            .await,
+        libc::EEXIST,
+    )?;
+    Ok(true)
+}
+
+/// Returns whether the rule would catch no replies that belong elsewhere: to another router on the interface `index`,
+/// or for UDP to another interface.
+async fn is_harmless(
+    guest: &Netlink,
+    index: u32,
+    gateway: IpAddr,
+    protocol: Protocol,
+) -> Result<bool, NetError> {
+    let mut request = RouteMessage::default();
+    request.header.address_family = underlay::family(gateway);
+    let routes = guest
+        .request("list routes", RequestKind::Dump, Message::GetRoute(request))
+        .await?;
+    let is_other_router = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(router) if *router != gateway.into());
+    Ok(routes.iter().all(|route| match route {
+        Message::NewRoute(route) if route.header.table == RouteHeader::RT_TABLE_MAIN => {
+            match route.attributes.contains(&RouteAttribute::Oif(index)) {
+                true => !route.attributes.iter().any(is_other_router),
+                false => protocol == Protocol::Tcp,
+            }
+        }
+        _ => true,
+    }))
+}
+
+fn rule(family: AddressFamily) -> RuleMessage {
+    let mut rule = RuleMessage::default();
+    rule.header.family = family;
+    rule.header.action = RuleAction::ToTable;
+    rule.attributes.push(RuleAttribute::Priority(PRIORITY));
+    rule
+}
+
+/// Removes the rules from all attached containers. The routes are unused then, and vanish with the interface.
+pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
+    let known = namespaces::by_nsid(nl).await?;
+    for port in nl
+        .links()
+        .await?
+        .iter()
+        .filter(|link| bridge::is_port(&link.name))
+    {
+        let Some(owner) = port.peer_nsid.and_then(|nsid| known.get(&nsid)) else {
+            continue;
+        };
+        let guest = Netlink::open(&owner.ns).await?;
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            // Each request deletes one rule, until the kernel finds none.
+            let delete = || {
+                guest.request(
+                    "delete a rule",
+                    RequestKind::Change,
+                    Message::DelRule(rule(family)),
+                )
+            };
+            while delete().await.is_ok() {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,164 @@
+//! NAT rules of all services, in the nftables table `inet weave-services`, which is replaced in one transaction. The
+//! rules see only the first packet of a connection; connection tracking translates the others. No marks are used,
+//! because other programs use them too.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+
+use super::Protocol;
+use crate::firewall::nft;
+use crate::{NetError, Netns};
+
+const FAMILY: &str = "inet";
+const TABLE: &str = "weave-services";
+
+/// Address of this host and protocol at which a service accepts clients.
+pub type Frontend = (SocketAddr, Protocol);
+
+/// Destination to which the kernel forwards connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Destination {
+    pub address: SocketAddr,
+    /// Whether replies to other machines return through this host, so that their address need not be replaced.
+    pub keeps_client: bool,
+}
+
+/// Treatment of new connections to one frontend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Forward {
+    pub frontend: Frontend,
+    /// Interfaces whose clients go to `destinations`, as do clients on this host.
+    pub interfaces: BTreeSet<String>,
+    /// Whether clients at other interfaces are served too, by the relay.
+    pub is_public: bool,
+    /// Destinations, used in turn. If there is none, all clients go to the relay.
+    pub destinations: Vec<Destination>,
+    /// Socket of the daemon that passes on the connections that the kernel cannot forward.
+    pub relay: SocketAddr,
+    /// Whether clients are refused, because the service has no target.
+    pub refuses: bool,
+}
+
+/// Rules of the base chains, and the chains that they jump to.
+#[derive(Default)]
+struct Chains {
+    prerouting: String,
+    output: String,
+    input: String,
+    postrouting: String,
+    balancers: String,
+}
+
+impl Chains {
+    fn add(&mut self, number: usize, forward: &Forward) {
+        let Forward {
+            frontend: (address, protocol),
+            relay,
+            ..
+        } = forward;
+        let ip = nft::family(address.is_ipv6());
+        let to =
+            |address: &SocketAddr| format!("{ip} daddr {} {protocol} dport {}", address.ip(), address.port());
+        let (arrives, to_relay) = (to(address), format!("dnat {ip} to {relay}"));
+        let translated = format!(
+            "meta l4proto {protocol} ct status dnat ct original {ip} daddr {} ct original proto-dst {}",
+            address.ip(),
+            address.port()
+        );
+
+        let _ = writeln!(self.balancers, "chain frontend{number} {{");
+        for (done, destination) in forward.destinations.iter().enumerate() {
+            // Each rule takes its share of the connections that the rules before it have left.
+            let left = forward.destinations.len() - done;
+            let _ = writeln!(
+                self.balancers,
+                "meta l4proto {protocol} numgen inc mod {left} 0 dnat {ip} to {}",
+                destination.address
+            );
+            if destination.keeps_client {
+                // A translation to the same address keeps later chains from masquerading the connection.
+                let _ = writeln!(
+                    self.postrouting,
+                    "{translated} {ip} daddr {} ct reply proto-src {} fib saddr type != local snat {ip} to {ip} saddr",
+                    destination.address.ip(),
+                    destination.address.port()
+                );
+            }
+        }
+        let _ = writeln!(self.balancers, "meta l4proto {protocol} {to_relay}\n}}");
+        let _ = writeln!(
+            self.postrouting,
+            "{translated} {ip} daddr != {} masquerade",
+            relay.ip()
+        );
+
+        let names = forward.interfaces.iter().filter(|name| nft::is_safe_name(name));
+        let names: Vec<String> = names.map(|name| format!("\"{name}\"")).collect();
+        if !names.is_empty() {
+            let _ = writeln!(
+                self.prerouting,
+                "{arrives} iifname {{ {} }} goto frontend{number}",
+                names.join(", ")
+            );
+        }
+        if forward.is_public {
+            let _ = writeln!(self.prerouting, "{arrives} {to_relay}");
+        }
+        let _ = writeln!(self.output, "{arrives} goto frontend{number}");
+
+        // The relay's own port is no way around the choice of interfaces.
+        let condition = if forward.refuses {
+            ""
+        } else {
+            "ct status & dnat == 0"
+        };
+        let reset = if *protocol == Protocol::Tcp {
+            "with tcp reset"
+        } else {
+            ""
+        };
+        let _ = writeln!(
+            self.input,
+            "{} ct state new {condition} reject {reset}",
+            to(relay)
+        );
+    }
+}
+
+/// Replaces the rules.
+///
+/// # Errors
+/// If `nft` is missing or fails. The previous rules then stay in place.
+pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
+    let mut chains = Chains::default();
+    for (number, forward) in forwards.iter().enumerate() {
+        chains.add(number, forward);
+    }
+    let mut script = nft::delete_table(FAMILY, TABLE);
+    let _ = write!(script, "table {FAMILY} {TABLE} {{\n{}", chains.balancers);
+    // The first chain that translates a connection decides. These run just before those of iptables and `weave expose`.
+    for (kind, hook, priority, rules) in [
+        ("nat", "prerouting", -101, chains.prerouting),
+        ("nat", "output", -101, chains.output),
+        ("nat", "postrouting", 99, chains.postrouting),
+        ("filter", "input", -1, chains.input),
+    ] {
+        let _ = writeln!(
+            script,
+            "chain {hook} {{\ntype {kind} hook {hook} priority {priority}; policy accept;\n{rules}}}"
+        );
+    }
+    nft::run_script(ns, script + "}\n").await
+}
+
+/// Returns the table in the format of `nft list`, if it exists.
+pub async fn list(ns: &Netns) -> Option<String> {
+    nft::run_program(ns, "nft", &["list", "table", FAMILY, TABLE], String::new())
+        .await
+        .ok()
+}
+
+pub(super) async fn clear(ns: &Netns) -> Result<(), NetError> {
+    nft::remove_table(ns, FAMILY, TABLE).await
+}

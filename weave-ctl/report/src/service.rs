@@ -1,0 +1,64 @@
+//! State of the services of `weave service` (docs/services.md).
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// Exported, imported or routed port.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ServiceStatus {
+    /// `export`, `import` or `route`.
+    pub kind: String,
+    /// Port as `weave service remove` accepts it.
+    pub listen: String,
+    /// One item for each address of each target, and one for each target without an address.
+    pub targets: Vec<TargetStatus>,
+    /// Reasons why the service does not accept clients.
+    pub errors: Vec<String>,
+    /// Advice about a service that works.
+    pub notes: Vec<String>,
+}
+
+/// Server behind a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct TargetStatus {
+    /// Target as the user gave it: `HOST:PORT`.
+    pub name: String,
+    /// Result of the lookup.
+    pub address: Option<SocketAddr>,
+    /// Whether the address has been probed.
+    pub checked: bool,
+    /// Reason why the target is down.
+    pub down: Option<String>,
+    /// Protocols (`tcp`, `udp`) with which the server sees the addresses of clients on other machines.
+    pub sees_client: BTreeSet<String>,
+}
+
+impl TargetStatus {
+    /// Returns the name, followed by the IP address if the name is not one.
+    #[must_use]
+    pub fn title(&self) -> String {
+        match self.address.filter(|address| address.to_string() != self.name) {
+            Some(address) => format!("{} ({})", self.name, address.ip()),
+            None => self.name.clone(),
+        }
+    }
+}
+
+impl ServiceStatus {
+    /// Returns one line for each error and each target that is down.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        let down = self
+            .targets
+            .iter()
+            .filter_map(|target| Some(format!("{} is down: {}", target.title(), target.down.as_ref()?)));
+        self.errors
+            .iter()
+            .cloned()
+            .chain(down)
+            .map(|problem| format!("{} {}: {problem}", self.kind, self.listen))
+    }
+}

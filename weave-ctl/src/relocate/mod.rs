@@ -1,0 +1,279 @@
+//! `weave move`: moves a running podman container to another host with its addresses and connections (docs/services.md).
+//!
+//! The checkpoint travels by SSH, because membership in the network must not be enough to run programs on a host.
+//!
+//! ```text
+//! weave move                                  weave move --receive
+//!            ── Manifest, one line of JSON ─▶ checks whether it can run the container
+//! checkpoint ◀─ "ready" ──────────────────────
+//!            ── length (u64, big endian) ───▶ reserves the addresses
+//!            ── checkpoint ─────────────────▶ restores
+//! removes the container ◀─ exit status 0 ─────
+//! ```
+//!
+//! After a failure the container is restored where it was. It never runs twice: only one host can own its addresses.
+
+mod destination;
+mod podman;
+
+use std::fs::OpenOptions;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Stdio;
+
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use weave_net::bandwidth::Limits;
+use weave_net::{Netlink, ps};
+use weave_types::address::Cidr;
+
+use self::podman::podman;
+use crate::names::Names;
+use crate::owner::Owners;
+use crate::{Context, Failure, Outcome, address, need_root, note, out};
+
+/// Line with which the destination accepts a container.
+const READY: &str = "ready";
+/// Options of both checkpoint and restore.
+const CRIU_OPTIONS: [&str; 2] = ["--tcp-established", "--file-locks"];
+
+/// Move a running podman container to another host, with its addresses, names and open connections
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Both hosts need podman, CRIU, the container's image, and 'weave cni install'.\n\
+    If the move fails, the container continues on this host.\n\n\
+    Examples:\n  weave move web root@host2\n  weave move --ssh 'ssh -p 2222' --remote-command 'sudo weave-ctl' web host2"
+)]
+pub(crate) struct MoveArgs {
+    /// Name or ID of a container that was started with 'podman run --network weave'
+    #[arg(required_unless_present = "receive")]
+    container: Option<String>,
+    /// Destination as for ssh: [USER@]HOST
+    #[arg(required_unless_present = "receive")]
+    host: Option<String>,
+    /// Command that logs in to the destination
+    #[arg(long, value_name = "COMMAND", default_value = "ssh")]
+    ssh: String,
+    /// Command that runs this program as root on the destination
+    #[arg(long, value_name = "COMMAND", default_value = "weave-ctl")]
+    remote_command: String,
+    /// Act as the destination
+    #[arg(long, hide = true, conflicts_with = "container")]
+    receive: bool,
+}
+
+/// Description of a container for its destination.
+#[derive(Serialize, Deserialize)]
+struct Manifest {
+    /// Peer name of the host that the container leaves.
+    source: String,
+    id: String,
+    name: String,
+    /// ID of the image.
+    image: String,
+    image_name: String,
+    /// Names of podman's networks.
+    networks: Vec<String>,
+    /// IPv4 addresses, which imply the IPv6 addresses.
+    addresses: Vec<Cidr>,
+    /// Entries of WeaveDNS: owner on the source host, address, name.
+    names: Vec<(String, IpAddr, String)>,
+    bandwidth: Limits,
+}
+
+pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
+    need_root()?;
+    let (Some(name), Some(host)) = (&args.container, &args.host) else {
+        return destination::receive(context).await;
+    };
+    let manifest = describe(name, context).await?;
+    podman::check_criu().await?;
+    note(&format!("Checking {host} ..."));
+    let session = offer(&args, host, &manifest).await;
+    let session = session.map_err(|e| {
+        Failure::new(
+            1,
+            format!("cannot move {name} to {host}: {e}; nothing was changed"),
+        )
+    })?;
+
+    let archive = Archive::create(context)?;
+    note(&format!("Saving {name} ..."));
+    let saved = podman(
+        &[
+            &["container", "checkpoint"][..],
+            &CRIU_OPTIONS,
+            &["--export", &archive.0, &manifest.id],
+        ]
+        .concat(),
+    )
+    .await;
+    // If only the export has failed, the container is stopped and must be restored.
+    if saved.is_err() && podman::inspect(&manifest.id).await.is_ok() {
+        return saved.map(drop);
+    }
+    for (owner, address, name) in &manifest.names {
+        Names::of_no_container(context, owner)
+            .remove(*address, Some(name))
+            .await;
+    }
+    note(&format!("Restoring {name} on {host} ..."));
+    let moved = match saved {
+        Ok(_) => transfer(session, &archive).await,
+        Err(failure) => Err(io::Error::other(failure.text)),
+    };
+    if let Err(error) = moved {
+        let state = match destination::restore(&manifest, &[&manifest.id], async { Ok(()) }, context).await {
+            Ok(()) => "The container continues on this host.".to_owned(),
+            Err(failure) => format!(
+                "{}\nUnless the container runs on {host}, continue it here: podman container restore {} {name}",
+                failure.text.trim_end(),
+                CRIU_OPTIONS.join(" ")
+            ),
+        };
+        return Err(Failure::new(
+            1,
+            format!("cannot move {name} to {host}: {error}\n{state}"),
+        ));
+    }
+    if let Err(failure) = podman(&["rm", &manifest.id]).await {
+        note(&format!(
+            "WARNING: the stopped container remains on this host: {}",
+            failure.text
+        ));
+    }
+    out(&address::line(&manifest.addresses));
+    Ok(())
+}
+
+async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
+    let refuse = |why: &str| {
+        let advice = "Only containers of 'podman run --network weave' can move while they run. To move the address of \
+            another container, run 'weave detach' here and 'weave attach ADDRESS/LENGTH' on the other host.";
+        Failure::new(1, format!("{}\n{advice}", why.trim_end()))
+    };
+    let client = context.env.client();
+    let report = client.report().await?;
+    let (found, container) = podman::inspect(name)
+        .await
+        .map_err(|failure| refuse(&failure.text))?;
+    if found.host_config.auto_remove {
+        return Err(Failure::new(
+            1,
+            format!("{name} was started with --rm, and would be lost if the move failed"),
+        ));
+    }
+    let owners: Owners = serde_json::from_str(&client.call("GET", "/ip", &[]).await?).unwrap_or_default();
+    let of_runtime = owners.ids().filter(|id| id.contains(&format!(":{}:", found.id)));
+    let addresses: Vec<Cidr> = of_runtime.flat_map(|id| owners.of(id)).collect();
+    let nl = Netlink::current().await?;
+    let ports = ps::host_ends(&nl, &container.ns).await?;
+    let ([port], false) = (&ports[..], addresses.is_empty()) else {
+        return Err(refuse(&format!(
+            "{name} must have exactly one interface of weave, created by podman"
+        )));
+    };
+    let entries = report.dns.into_iter().flat_map(|dns| dns.entries);
+    let names = entries
+        .filter(|entry| entry.tombstone == 0 && entry.origin == report.router.name)
+        .filter_map(|entry| {
+            let address: std::net::Ipv4Addr = entry.address.parse().ok()?;
+            let is_own = addresses.iter().any(|cidr| cidr.addr == u32::from(address));
+            is_own.then_some((entry.container_id, address.into(), entry.hostname))
+        });
+    Ok(Manifest {
+        names: names.collect(),
+        source: report.router.name,
+        id: found.id,
+        name: found.name,
+        image: found.image,
+        image_name: found.image_name,
+        networks: found.network_settings.networks.into_keys().collect(),
+        addresses,
+        bandwidth: port.bandwidth,
+    })
+}
+
+/// Logs in to the destination and waits until it accepts the container. Its messages go to standard error.
+async fn offer(args: &MoveArgs, host: &str, manifest: &Manifest) -> io::Result<Child> {
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        &format!("exec {} \"$@\"", args.ssh),
+        "sh",
+        host,
+        &args.remote_command,
+        "move",
+        "--receive",
+    ]);
+    let mut session = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    if let (Some(input), Some(output)) = (&mut session.stdin, &mut session.stdout) {
+        // If the login has failed, the exit status says more than the broken pipe.
+        let _ = input
+            .write_all((serde_json::to_string(manifest)? + "\n").as_bytes())
+            .await;
+        let mut lines = BufReader::new(output).lines();
+        // Login scripts may print other lines.
+        while let Some(line) = lines.next_line().await? {
+            if line == READY {
+                return Ok(session);
+            }
+        }
+    }
+    Err(io::Error::other(format!(
+        "the login or the check there failed ({})",
+        session.wait().await?
+    )))
+}
+
+/// Sends the checkpoint, and waits until the destination has restored the container or released its addresses.
+async fn transfer(mut session: Child, archive: &Archive) -> io::Result<()> {
+    let input = session.stdin.take();
+    let sent = async {
+        let mut input = input.ok_or(io::ErrorKind::BrokenPipe)?;
+        let mut file = tokio::fs::File::open(&archive.0).await?;
+        input.write_u64(file.metadata().await?.len()).await?;
+        tokio::io::copy(&mut file, &mut input).await
+    };
+    let (sent, status) = (sent.await, session.wait().await?);
+    sent?;
+    match status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("the restore failed ({status})"))),
+    }
+}
+
+/// Path of a checkpoint, which contains the container's memory. Only root can read the file, and dropping deletes it.
+struct Archive(String);
+
+impl Archive {
+    /// Creates the file. From now on signals do not end this process, which would leave the container stopped.
+    fn create(context: &Context) -> Result<Self, Failure> {
+        for kind in [SignalKind::interrupt(), SignalKind::hangup()] {
+            // The handler stays when the stream is dropped.
+            drop(signal(kind));
+        }
+        let path = format!(
+            "{}/move-{}.tar",
+            context.env.paths.data_dir.display(),
+            std::process::id()
+        );
+        let created = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&path);
+        created.map_err(|e| Failure::new(1, format!("cannot create {path}: {e}")))?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for Archive {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}

@@ -1,0 +1,94 @@
+//! Runs podman and CRIU for `weave move`.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tokio::process::Command;
+use weave_docker::container::{self, Resolved};
+
+use crate::{Failure, Outcome};
+
+/// Container as podman describes it.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Inspected {
+    pub id: String,
+    pub name: String,
+    /// ID of the image.
+    pub image: String,
+    pub image_name: String,
+    state: State,
+    pub host_config: HostConfig,
+    pub network_settings: NetworkSettings,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct State {
+    pid: u32,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HostConfig {
+    pub auto_remove: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NetworkSettings {
+    #[serde(default)]
+    pub networks: BTreeMap<String, IgnoredAny>,
+}
+
+/// Returns a running container with its network namespace.
+pub(super) async fn inspect(name: &str) -> Result<(Inspected, Resolved), Failure> {
+    let text = podman(&["container", "inspect", "--", name]).await?;
+    let [found]: [Inspected; 1] = serde_json::from_str(&text)
+        .map_err(|e| Failure::new(1, format!("cannot read podman's description of {name}: {e}")))?;
+    if found.state.pid == 0 {
+        return Err(Failure::new(1, format!("container {name} is not running")));
+    }
+    let resolved = container::resolve(&format!("pid:{}", found.state.pid)).await?;
+    Ok((found, resolved))
+}
+
+/// Runs podman and returns its output.
+pub(super) async fn podman(args: &[&str]) -> Result<String, Failure> {
+    run("podman", args).await
+}
+
+/// Fails unless CRIU works with this kernel.
+pub(super) async fn check_criu() -> Outcome {
+    let advice = |failure: Failure| {
+        Failure::new(
+            1,
+            format!(
+                "{}\nInstall a version of CRIU that supports this kernel.",
+                failure.text.trim_end()
+            ),
+        )
+    };
+    run("criu", &["check"]).await.map(drop).map_err(advice)
+}
+
+async fn run(program: &str, args: &[&str]) -> Result<String, Failure> {
+    // In its own process group the program finishes its step in spite of Ctrl-C.
+    let output = Command::new(program)
+        .args(args)
+        .stdin(Stdio::null())
+        .process_group(0)
+        .output()
+        .await;
+    let output = output.map_err(|e| Failure::new(1, format!("cannot run {program}: {e}")))?;
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr);
+        return Err(Failure::new(
+            1,
+            format!("'{program} {}' failed: {}", args.join(" "), why.trim_end()),
+        ));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}

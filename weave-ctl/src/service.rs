@@ -1,0 +1,206 @@
+//! `weave service`: ports that lead into, out of and through the network (docs/services.md).
+
+use std::net::Ipv4Addr;
+
+use weave_docker::container;
+use weave_net::expose::OWNER;
+use weave_net::service::{Kind, Listen, Target};
+use weave_net::{Netlink, bridge, ps};
+use weave_report::Report;
+use weave_types::address::Cidr;
+
+use super::address::AddressArg;
+use super::client::segment;
+use super::names::Names;
+use super::{Context, Failure, Outcome, expose, need_root, note, out};
+
+/// Connect ports of containers with other networks
+#[derive(Debug, clap::Args)]
+#[command(
+    arg_required_else_help = false,
+    after_help = "Services carry TCP and UDP, unless the first port ends with /tcp or /udp. They outlast restarts.\n\n\
+    Examples:\n  weave service export eth0:2211 web:4422\n  weave service import 3322 db.example.com:2211\n  \
+    weave service bind 3322 other.example.com:2211\n  weave service route eth0:4433 host1:3322\n  \
+    weave service remove eth0:2211"
+)]
+pub(crate) struct ServiceArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Offer a port of containers, on any host, at an address of this host
+    #[command(
+        after_help = "Examples:\n  weave service export eth0:2211 web:4422\n  weave service export 53/udp dns1:53 dns2:53"
+    )]
+    Export(NewService),
+    /// Offer an outside service to all containers, and print its name: HOST.weave.local:PORT
+    #[command(after_help = "Examples:\n  weave service import 3322 db.example.com:2211")]
+    Import(NewService),
+    /// Replace the targets of a service; open TCP connections stay with the old ones
+    #[command(after_help = "Examples:\n  weave service bind 3322 other.example.com:2211")]
+    Bind(Mapping),
+    /// Offer a service that another host has imported at an address of this host
+    #[command(after_help = "Examples:\n  weave service route eth0:4433 host1:3322")]
+    Route(NewService),
+    /// List the services of this host and the state of their targets
+    List,
+    /// Remove a service and end its connections
+    Remove {
+        /// Port as in 'weave service list'
+        port: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Mapping {
+    /// Port on this host: [INTERFACE: or ADDRESS:]PORT[/tcp or /udp]; an import has no interface or address
+    port: String,
+    /// Servers that share the connections: NAME:PORT, CONTAINER:PORT or ADDRESS:PORT
+    #[arg(required = true, value_name = "TARGET")]
+    targets: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+struct NewService {
+    #[command(flatten)]
+    mapping: Mapping,
+    /// Do not probe whether the targets are up
+    #[arg(long)]
+    no_check: bool,
+    /// Show this host's address to the targets even where the client's could be kept
+    #[arg(long)]
+    masquerade: bool,
+}
+
+pub(super) async fn service(args: ServiceArgs, context: &Context) -> Outcome {
+    let client = context.env.client();
+    match args.action {
+        Action::Export(new) => add(Kind::Export, &new, context).await,
+        Action::Import(new) => add(Kind::Import, &new, context).await,
+        Action::Route(new) => add(Kind::Route, &new, context).await,
+        Action::Bind(mapping) => change("POST", &mapping, Vec::new(), context).await.map(drop),
+        Action::List => client
+            .call("GET", "/status/services", &[])
+            .await
+            .map(|page| out(&page)),
+        Action::Remove { port } => client.call("DELETE", &path(&parse(&port)?), &[]).await.map(drop),
+    }
+}
+
+fn parse<T: std::str::FromStr<Err = String>>(text: &str) -> Result<T, Failure> {
+    text.parse().map_err(|why: String| Failure::new(1, why))
+}
+
+fn path(listen: &Listen) -> String {
+    format!("/service/{}", segment(&listen.to_string()))
+}
+
+async fn add(kind: Kind, new: &NewService, context: &Context) -> Outcome {
+    let mut form = vec![("kind", kind.name())];
+    form.extend(new.no_check.then_some(("no-check", "true")));
+    form.extend(new.masquerade.then_some(("masquerade", "true")));
+    let report = change("PUT", &new.mapping, form, context).await?;
+    if kind == Kind::Import {
+        let Listen { port, .. } = parse(&new.mapping.port)?;
+        out(&format!("{}:{port}\n", name_host(&report, context).await?));
+    }
+    Ok(())
+}
+
+/// Sends a service to the daemon, and prints its problems. Returns the daemon's report after the change.
+async fn change<'a>(
+    method: &str,
+    mapping: &'a Mapping,
+    mut form: Vec<(&str, &'a str)>,
+    context: &Context,
+) -> Result<Report, Failure> {
+    let listen: Listen = parse(&mapping.port)?;
+    let targets: Vec<Target> = mapping
+        .targets
+        .iter()
+        .map(|text| parse(text))
+        .collect::<Result<_, _>>()?;
+    need_root()?;
+    let client = context.env.client();
+    // This fails with the usual message if the daemon is not running.
+    client.report().await?;
+    let subnets = missing_subnets(&targets, context).await?;
+    let added = expose::add(subnets.clone(), false, context).await?;
+    form.extend(mapping.targets.iter().map(|target| ("target", target.as_str())));
+    if let Err(refusal) = client.call(method, &path(&listen), &form).await {
+        // The first error is reported.
+        let _ = expose::remove(subnets, context).await;
+        return Err(refusal);
+    }
+    for address in added {
+        note(&format!(
+            "This host now has the address {address} on the weave network, as after 'weave expose'."
+        ));
+    }
+    let report = client.report().await?;
+    for service in &report.services {
+        if parse(&service.listen).is_ok_and(|other| listen.shares_port(&other)) {
+            service
+                .problems()
+                .for_each(|problem| note(&format!("WARNING: {problem}")));
+        }
+    }
+    Ok(report)
+}
+
+/// Returns the subnets in which this host needs an address: those of targets on this host, and at least one.
+async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<AddressArg>, Failure> {
+    let (nl, name) = (Netlink::current().await?, &context.env.bridge);
+    let (_, exposed) = bridge::exposed(&nl, name).await?;
+    let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
+    let mut missing = Vec::new();
+    for target in targets {
+        let found = container::resolve(&target.host).await.ok();
+        let Some(found) = found.filter(|found| {
+            found
+                .docker
+                .as_ref()
+                .is_none_or(|docker| docker.is_called(&target.host))
+        }) else {
+            continue;
+        };
+        let interfaces = ps::attached(&nl, name, &found.ns).await?;
+        let subnets: Vec<Cidr> = interfaces
+            .iter()
+            .flat_map(|interface| &interface.cidrs)
+            .map(|cidr| cidr.network())
+            .collect();
+        if let Some(first) = subnets
+            .first()
+            .filter(|_| !subnets.iter().any(|subnet| present.contains(subnet)))
+        {
+            present.push(*first);
+            missing.push(AddressArg::Net(Some(*first)));
+        }
+    }
+    missing.extend(present.is_empty().then_some(AddressArg::Net(None)));
+    Ok(missing)
+}
+
+/// Registers this host's nickname in WeaveDNS and returns the full name; without WeaveDNS, the host's address.
+async fn name_host(report: &Report, context: &Context) -> Result<String, Failure> {
+    let (_, exposed) = bridge::exposed(&Netlink::current().await?, &context.env.bridge).await?;
+    let mut addresses = exposed.iter().map(|cidr| Ipv4Addr::from(cidr.addr));
+    let Some(dns) = &report.dns else {
+        return Ok(addresses
+            .next()
+            .map(|address| address.to_string())
+            .unwrap_or_default());
+    };
+    let label = report.router.nick_name.split('.').next().unwrap_or_default();
+    let label = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+    let name = format!("{label}.{}", dns.domain.trim_end_matches('.'));
+    for address in addresses {
+        Names::of_no_container(context, OWNER)
+            .add(address.into(), &name)
+            .await;
+    }
+    Ok(name)
+}
