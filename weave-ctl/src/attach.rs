@@ -54,7 +54,7 @@ pub(crate) struct AttachArgs {
     /// Limit the bandwidth in each direction, e.g. 100mbit; 'none' removes the limit [default: the Docker label weave.rate]
     #[arg(long)]
     rate: Option<String>,
-    /// With --rate: amount that may pass at full speed after a pause, e.g. 1mb [default: 25 ms of the rate]
+    /// With --rate: amount that may pass at full speed after a pause, e.g. 1mb [default: 100 ms of the rate]
     #[arg(long, value_name = "SIZE", requires = "rate")]
     burst: Option<String>,
 }

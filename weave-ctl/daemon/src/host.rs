@@ -226,7 +226,9 @@ impl Daemon {
         datapath.remove_stale_pins(|index| alive.contains(&index));
         // Includes interfaces that an earlier daemon knew.
         let known = datapath.ports().keys().chain(datapath.sources().keys());
-        let known = known.chain(datapath.namespaces().keys()).chain(datapath.limited());
+        let known = known
+            .chain(datapath.namespaces().keys())
+            .chain(datapath.limited());
         let deleted: Vec<u32> = known.filter(|i| !present.contains_key(i)).copied().collect();
         for index in deleted {
             if let Err(error) = datapath.remove_port(index) {

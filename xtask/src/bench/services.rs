@@ -28,7 +28,7 @@ pub struct Arguments {
     #[arg(long, value_delimiter = ',', default_value = "10,100,1000")]
     rates: Vec<u32>,
     /// Duration of each transfer
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 5)]
     seconds: u32,
     /// Use the existing debug build, whose sleeve is too slow for high rates
     #[arg(long)]

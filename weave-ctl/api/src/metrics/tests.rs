@@ -79,7 +79,10 @@ fn full() -> Report {
         ..Repairs::default()
     });
     report.process = Some(Process::default());
-    report.services.push(weave_report::service::ServiceStatus { listen: "eth0:80".to_owned(), ..Default::default() });
+    report.services.push(weave_report::service::ServiceStatus {
+        listen: "eth0:80".to_owned(),
+        ..Default::default()
+    });
     let usage = &mut report.policy.get_or_insert_default().usage;
     usage.denied.push(weave_report::policy::DeniedPackets::default());
     usage.blocked.push(("tcp".to_owned(), 80, 1));

@@ -26,12 +26,12 @@ const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
 const TC_LINKLAYER_ETHERNET: u8 = 1;
-/// Default burst as milliseconds at the full rate. A timer that is later than this costs throughput.
-const BURST_MS: u64 = 25;
+/// Default burst as milliseconds at the full rate. With 25 ms a busy host stays 7 % below the rate.
+const BURST_MS: u64 = 100;
 /// Length of the queue as milliseconds at the full rate.
 const QUEUE_MS: u64 = 50;
-/// Additional room in the queue, in bytes: one GSO packet with the headers of its segments.
-const QUEUE_ROOM: u64 = 72 << 10;
+/// Additional room in the queue, in bytes: four GSO packets. With one, BBR keeps losing packets at low rates.
+const QUEUE_ROOM: u64 = 256 << 10;
 /// Maximum length of the queue, in bytes.
 const MAX_QUEUE: u64 = 32 << 20;
 
