@@ -182,7 +182,7 @@ impl Daemon {
         for link in links {
             let known = self.host.ports.get(&link.index).copied();
             let lost = is_port(&link.name) && link.master.is_none_or(|m| m == bridge.index);
-            if known.is_none() && !lost {
+            if known.is_none() && !lost || self.policy.is_admitting(link.index) {
                 continue;
             }
             let Some(fault) = bridge_check::port_fault(Some(link), bridge, None) else {

@@ -2,6 +2,10 @@
 //!
 //! A packet passes if the rules allow a connection in its direction, or if it is a reply in a connection that the rules
 //! allow in the opposite direction. The container's own sockets prove that such a connection exists.
+#![expect(
+    clippy::needless_borrows_for_generic_args,
+    reason = "a copy of a key would need the stack"
+)]
 
 mod cache;
 mod flows;

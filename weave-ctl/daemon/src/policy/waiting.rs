@@ -27,6 +27,13 @@ pub(super) struct Waiter {
     answer: Answer<Vec<String>>,
 }
 
+impl super::PolicyState {
+    /// Returns whether a port waits for its rules, and so has to stay down.
+    pub(crate) fn is_admitting(&self, ifindex: u32) -> bool {
+        self.waiters.iter().any(|waiter| waiter.port == Some(ifindex))
+    }
+}
+
 impl Daemon {
     /// Answers when all changes so far are enforced. `port`: interface index of a port that is being attached.
     pub(super) fn answer_when_enforced(&mut self, port: Option<u32>, answer: Answer<Vec<String>>) {

@@ -313,6 +313,7 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
         let made = attach(&nl, &wish).await.unwrap();
         let listed = ps::list_attached(&nl, "weave").await.unwrap();
         let expected = ps::AttachedContainer {
+            netns_id: nl.nsid_of(&web.ns).await.unwrap().unwrap(),
             id: "netns:web".to_owned(),
             display: "netns:web".to_owned(),
             ifname: "ethwe".to_owned(),
