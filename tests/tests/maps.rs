@@ -72,7 +72,7 @@ fn the_daemon_repairs_its_bpf_maps() {
         check_repairs::<4, 72>(host, "PEERS", 0..0)?;
         one.0.wait_ping(two.1)?;
         check_repairs::<4, 520>(host, "FLOODS", 0..0)?;
-        check_repairs::<16, 4>(host, "SENDERS", 0..0)?;
+        check_repairs::<16, 8>(host, "SENDERS", 0..0)?;
         one.0.wait_ping(two.1)?;
         check_repairs::<4, 304>(host, "SOURCES", 0..0)?;
         check_repairs::<8, 12>(host, "MACS", 4..8)?;

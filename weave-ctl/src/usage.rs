@@ -71,9 +71,11 @@ weave attach        [<addr> ...] [--without-dns | --with-dns]
 weave expose        [<addr> ...] [--without-masquerade] [-h <fqdn>]
       hide          [<addr> ...]
 
-weave policy        apply [--audit] -f <file> | list | show <container> |
-                      delete [<namespace>/]<name> ... | delete -f <file> |
-                      check <container> <container>:<port>[/udp] | watch
+weave policy        apply [--audit] --filename <file> ... |
+                    delete [--namespace <name>] <name> ... |
+                    delete --filename <file> ... |
+                    list | show <container> | watch |
+                    check <container> <container>:<port>[/udp]
 
 weave service       export | import | route [--no-check] [--masquerade]
                       <listen> <target> ... |

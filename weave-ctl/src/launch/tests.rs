@@ -123,8 +123,8 @@ fn syntax_of_flags() {
 #[test]
 fn errors_of_wrong_flags() {
     for (text, error) in [
-        ("--nope", "flag provided but not defined: --nope"),
-        ("--nope=1 a", "flag provided but not defined: --nope"),
+        ("--zzz", "flag provided but not defined: --zzz"),
+        ("--zzz=1 a", "flag provided but not defined: --zzz"),
         ("--port", "flag needs an argument: --port"),
         (
             "--port x",
