@@ -107,15 +107,15 @@ impl Target {
     }
 
     fn options(&self, package: &Package) -> Vec<String> {
-        let mut options = vec!["--package".to_owned(), package.name.clone()];
-        if self.is("test") {
-            options.extend(["--test".to_owned(), self.name.clone()]);
+        // With a single package, Cargo would choose other features for the libraries, and build them a second time.
+        let options = if self.is("test") {
+            ["--workspace", "--test", &self.name]
         } else if self.is("bin") {
-            options.extend(["--bin".to_owned(), self.name.clone()]);
+            ["--workspace", "--bin", &self.name]
         } else {
-            options.push("--lib".to_owned());
-        }
-        options
+            ["--package", &package.name, "--lib"]
+        };
+        options.map(str::to_owned).into()
     }
 
     /// Returns true if the target's sources contain the text. A file in `tests` stands alone; other targets include
