@@ -217,6 +217,7 @@ fn one_host_without_the_fast_path_is_reached_through_sleeve() {
 fn sleeve_is_used_without_permission_for_bpf() {
     let plan = Plan::mesh(2).host_options(1, Options::new().without_bpf());
     plan.test("no-rights", |lab: &Lab| {
+        prevent_open_vswitch(lab.host(1)?)?;
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
@@ -238,6 +239,13 @@ fn sleeve_is_used_without_permission_for_bpf() {
         );
         Ok(())
     });
+}
+
+/// Takes the name of the datapath, so that a kernel with Open vSwitch has no fast path either.
+fn prevent_open_vswitch(host: &Host) -> Result<()> {
+    host.exec(&["ip", "link", "add", "weave-ovs", "type", "bridge"])?
+        .ok()
+        .map(drop)
 }
 
 /// Checks that one line of `status`, and one of the log, name BPF as the reason for using sleeve.
@@ -264,6 +272,7 @@ fn sleeve_is_used_without_the_bpf_object_file() {
     let plan = Plan::mesh(1).options(Options::new().env("WEAVE_BPF_OBJECT", "/nowhere/weave.bpf.o"));
     plan.test("no-object", |lab: &Lab| {
         let host = lab.host(1)?;
+        prevent_open_vswitch(host)?;
         host.launch(&[])?;
         let ((one, _), (_, address)) = (host.attached("c1")?, host.attached("c2")?);
         one.wait_ping(address)?;

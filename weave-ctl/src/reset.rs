@@ -86,6 +86,7 @@ pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
 /// filter.
 pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     // The VXLAN devices go first: without IPsec policies and firewall rules they would send unencrypted packets.
+    weave_net::openvswitch::devices::remove(nl).await?;
     if let Some(bridge) = nl.find_link(bridge).await? {
         bridge::delete_vxlans(nl, &bridge).await?;
     }

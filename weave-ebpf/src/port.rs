@@ -6,7 +6,7 @@ use weave_common::policy::Direction;
 
 use crate::departure::{Origin, to_peer, to_queue};
 use crate::maps::{config, count, mac, source};
-use crate::packet::{DROP, OK, eth, ifindex, is_group, redirect, redirect_peer};
+use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
 use crate::{answer, host_nat, learn, policy, resolve, spoof};
 
 #[inline(always)]
@@ -22,6 +22,10 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         && !spoof::is_genuine(ctx, &eth, source)
     {
         return DROP;
+    }
+    // Open vSwitch forwards the frame. The filters of network policy and of bandwidth limits come next.
+    if config.vxlan_ifindex == 0 {
+        return NEXT;
     }
     if !policy::allows(ctx, port, Direction::Egress) {
         return DROP;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use weave_report::fastdp::drops;
+use weave_report::fastdp::{UNCHECKED, drops};
 use weave_report::password::PasswordChange;
 use weave_report::{
     Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, VersionCheck,
@@ -313,8 +313,23 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
     };
 
     line(out, "Service", "fastdp");
+    if let Some(ovs) = &fastdp.open_vswitch {
+        line(out, "Datapath", &with_reason("Open vSwitch", &ovs.datapath));
+        let packets = format!(
+            "packets: {} hit, {} missed, {} lost",
+            ovs.hit, ovs.missed, ovs.lost
+        );
+        line(
+            out,
+            "Flows",
+            &with_reason(&ovs.flows.to_string(), ovs.trouble.as_ref().unwrap_or(&packets)),
+        );
+        if !fastdp.program.loaded {
+            line(out, "Warning", UNCHECKED);
+        }
+    }
     line(out, "Program", &with_reason(program, &fastdp.program.version));
-    if fastdp.program.loaded {
+    if fastdp.program.loaded && fastdp.open_vswitch.is_none() {
         line(out, "Attach", &fastdp.attach);
         line(out, "XDP", &with_reason(&fastdp.xdp.mode, &fastdp.xdp.reason));
     }
@@ -323,7 +338,7 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
         "MTU",
         &with_reason(&fastdp.mtu.bytes.to_string(), &fastdp.mtu.reason),
     );
-    if !fastdp.program.loaded {
+    if !fastdp.is_available() {
         return;
     }
     line(out, "Underlay", &list(&underlay));
@@ -689,6 +704,7 @@ mod tests {
     fn fast_path_section_shows_program_and_drops() {
         let report = Report {
             fast_datapath: Some(FastDatapath {
+                open_vswitch: None,
                 attach: "tcx".to_owned(),
                 program: Program {
                     loaded: true,

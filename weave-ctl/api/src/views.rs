@@ -105,7 +105,7 @@ fn dns_summary(dns: &Dns) -> Value {
 }
 
 fn fast_datapath(fastdp: &FastDatapath) -> Value {
-    json!({
+    let mut view = json!({
         "Program": fastdp.program,
         "Attach": fastdp.attach,
         "XDP": fastdp.xdp,
@@ -113,7 +113,11 @@ fn fast_datapath(fastdp: &FastDatapath) -> Value {
         "Underlay": fastdp.underlay,
         "NextHops": fastdp.next_hops.len(),
         "Drops": drops(&fastdp.counters).map(|(why, n)| (why.to_owned(), json!(n))).collect::<Map<_, _>>(),
-    })
+    });
+    if let Some(ovs) = &fastdp.open_vswitch {
+        view["OpenVswitch"] = json!(ovs);
+    }
+    view
 }
 
 fn sleeve(sleeve: &Sleeve, connections: &[Connection]) -> Value {

@@ -2,7 +2,6 @@
 
 use weave_ipam::allocator::Allocator;
 use weave_mesh::core::Input;
-use weave_overlay::forwarding;
 
 use super::core::{Daemon, Ending, unix_now};
 use super::saver::PendingOutput;
@@ -105,8 +104,7 @@ impl Daemon {
             return Ok(());
         }
         if let Ok(datapath) = &mut self.overlays.fastdp {
-            datapath.enable(false)?;
-            datapath.apply(&forwarding::Tables::default())?;
+            datapath.stop()?;
         }
         // The threads of sleeve send VXLAN as well, and so end before the tunnels.
         drop(self.overlays.sleeve);

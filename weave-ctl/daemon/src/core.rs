@@ -204,7 +204,7 @@ impl Daemon {
             dns: parts.dns,
             storage: Storage::new(parts.store)?,
             containers: Containers::new(parts.attachments),
-            clock_base: parts.overlays.fastdp.as_ref().map_or(0, Datapath::clock_s),
+            clock_base: parts.overlays.programs().map_or(0, Datapath::clock_s),
             overlays: parts.overlays,
             neighbours: Neighbours::default(),
             mtu: parts.mtu,
@@ -220,9 +220,9 @@ impl Daemon {
         })
     }
 
-    /// Returns the fast path, or `None` if this host has none.
+    /// Returns the BPF programs, or `None` if this host has none.
     pub(super) fn datapath(&mut self) -> Option<&mut Datapath> {
-        self.overlays.fastdp.as_mut().ok()
+        self.overlays.programs_mut()
     }
 
     pub(super) fn now(&self) -> Now {
@@ -233,9 +233,9 @@ impl Daemon {
     pub async fn run(mut self, stop: impl Future<Output = Ending>) -> anyhow::Result<Ending> {
         let mut inbox = self.inbox.take().context("the daemon runs once")?;
         let mut watcher = Watcher::open(self.host.nl.ns()).await?;
-        let mut ring = match self.overlays.fastdp {
-            Ok(_) => Some(open_ring(&self.options.paths.bpf_dir)?),
-            Err(_) => None,
+        let mut ring = match self.overlays.programs() {
+            Some(_) => Some(open_ring(&self.options.paths.bpf_dir)?),
+            None => None,
         };
         let names = std::mem::take(&mut self.dns.stored_names);
         self.restore_names(names);
@@ -427,6 +427,7 @@ impl Daemon {
                 let actions = self.neighbours.on_sleeve(self.now(), conn, arrived);
                 self.apply_actions(actions);
             }
+            Event::Heartbeat(heartbeat) => self.on_heartbeat(&heartbeat),
             Event::Call(when, call) => self.receive_call(when, call),
             Event::PeersSet => self.on_peers_set(),
             // Wakes the loop; the end of the turn handles the rest.
@@ -522,7 +523,7 @@ impl Daemon {
                 Output::ShortIdsChanged => self.forwarding.is_stale = true,
                 Output::OwnShortIdChanged(id) => {
                     tracing::info!("our short ID is now {}", id.get());
-                    if let Some(datapath) = self.datapath() {
+                    if let Ok(datapath) = &mut self.overlays.fastdp {
                         datapath.set_short_id(id.get())?;
                     }
                     self.local.identity.short_id = Some(id);

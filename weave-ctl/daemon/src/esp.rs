@@ -122,7 +122,7 @@ impl Daemon {
         if self.options.no_esp {
             return Err("--no-esp".to_owned());
         }
-        if !device_sends_from(local, remote) {
+        if self.overlays.open_vswitch().is_none() && !device_sends_from(local, remote) {
             return Err(format!(
                 "before Linux 5.19, {local} must be the source address of the route to the peer"
             ));

@@ -62,6 +62,8 @@ pub(crate) enum Event {
     WriterFree { conn: ConnId },
     /// Sleeve has received a control packet.
     Sleeve { conn: ConnId, arrived: PathEvent },
+    /// Open vSwitch has received a heartbeat.
+    Heartbeat(weave_common::Heartbeat),
     /// A call from the API or a background task.
     Call(When, Call),
     /// Names and peers have been written to disk.

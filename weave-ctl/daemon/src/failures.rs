@@ -73,7 +73,7 @@ impl Daemon {
             return Ok(());
         }
         if let Some(id) = self.mesh.short_id_of(self.local.name)
-            && let Some(datapath) = self.datapath()
+            && let Ok(datapath) = &mut self.overlays.fastdp
         {
             datapath.set_short_id(id.get())?;
         }

@@ -16,7 +16,7 @@ use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
 use super::core::{BATCH, Daemon};
-use super::neighbours::{Actions, CIPHER_AES, FEATURE_CIPHER, NewConnection};
+use super::neighbours::{Actions, CIPHER_AES, FEATURE_CIPHER, Neighbour, NewConnection};
 
 impl Daemon {
     /// Checks whether traffic on fast paths has stopped (`busy`) or started. BPF programs report the start of traffic
@@ -38,7 +38,6 @@ impl Daemon {
     /// Handles heartbeats and traffic notifications from the BPF ring buffer. Returns `true` once the buffer is empty:
     /// the kernel sends no wake-up while items are left.
     pub(super) fn on_bpf_events(&mut self, ring: &mut RingBuf<MapData>) -> bool {
-        let now = self.now();
         for _ in 0..BATCH {
             let Some(item) = ring.next() else {
                 return true;
@@ -47,27 +46,33 @@ impl Daemon {
                 continue;
             };
             drop(item);
-            let traffic = heartbeat.frame_len == 0;
-            let id = if traffic { heartbeat.dst } else { heartbeat.src };
-            let owner = ShortId::new(id.into()).and_then(|id| self.mesh.short_id_owner(id));
-            let Some(remote) = owner else {
-                continue;
-            };
-            if traffic {
-                let actions = self.neighbours.on_traffic(now, remote);
-                self.apply_actions(actions);
-                continue;
-            }
-            let received = ReceivedHeartbeat {
-                conn_uid: heartbeat.conn_uid,
-                frame_len: heartbeat.frame_len,
-                claimed_len: heartbeat.claimed_len,
-                from: ip_addr(heartbeat.outer_src),
-            };
-            let actions = self.neighbours.on_heartbeat(now, remote, received);
-            self.apply_actions(actions);
+            self.on_heartbeat(&heartbeat);
         }
         false
+    }
+
+    /// Handles a heartbeat or a traffic notification of the fast path.
+    pub(super) fn on_heartbeat(&mut self, heartbeat: &Heartbeat) {
+        let now = self.now();
+        let traffic = heartbeat.frame_len == 0;
+        let id = if traffic { heartbeat.dst } else { heartbeat.src };
+        let owner = ShortId::new(id.into()).and_then(|id| self.mesh.short_id_owner(id));
+        let Some(remote) = owner else {
+            return;
+        };
+        if traffic {
+            let actions = self.neighbours.on_traffic(now, remote);
+            self.apply_actions(actions);
+            return;
+        }
+        let received = ReceivedHeartbeat {
+            conn_uid: heartbeat.conn_uid,
+            frame_len: heartbeat.frame_len,
+            claimed_len: heartbeat.claimed_len,
+            from: ip_addr(heartbeat.outer_src),
+        };
+        let actions = self.neighbours.on_heartbeat(now, remote, received);
+        self.apply_actions(actions);
     }
 
     /// Carries out actions that overlay paths have requested.
@@ -201,18 +206,15 @@ impl Daemon {
         self.resolve(Some(conn)).await
     }
 
-    /// Updates the forwarding tables in the BPF maps and in sleeve.
+    /// Updates the forwarding tables of the fast path and of sleeve.
     pub(super) fn update_forwarding(&mut self) -> anyhow::Result<()> {
         let now = self.now();
         let view = self.view();
         if let Ok(engine) = &self.overlays.sleeve {
             engine.set_tables(self.sleeve_tables(&view));
         }
-        if self.overlays.fastdp.is_ok() {
-            let tables = self.forwarding.tables.update(now, &view);
-            if let Some(datapath) = self.datapath() {
-                datapath.apply(&tables)?;
-            }
+        if let Ok(datapath) = &mut self.overlays.fastdp {
+            datapath.apply(&self.forwarding.tables.update(now, &view))?;
         }
         Ok(())
     }
@@ -225,6 +227,11 @@ impl Daemon {
             .map(|id| (self.local.name, id));
         let numbered = view.peers.iter().map(|(name, id)| (*name, *id)).chain(own);
         let ids: HashMap<PeerName, u16> = numbered.map(|(name, id)| (name, id.get())).collect();
+        // Open vSwitch leaves it to sleeve's threads to enforce the MTU of a pair of hosts.
+        let vxlan_mtu = |neighbour: &Neighbour| match self.overlays.open_vswitch() {
+            Some(_) => neighbour.mtu(self.mtu.bytes),
+            None => neighbour.limit(self.mtu.bytes).0,
+        };
         let hops: BTreeMap<PeerName, NextHop> = self
             .neighbours
             .iter()
@@ -234,7 +241,7 @@ impl Daemon {
                     Overlay::Fastdp => NextHop::Vxlan {
                         remote: SocketAddr::new(neighbour.switch.fastdp()?.remote(), neighbour.port),
                         local: neighbour.addrs.0,
-                        mtu: u16::try_from(neighbour.limit(self.mtu.bytes).0).unwrap_or(u16::MAX),
+                        mtu: u16::try_from(vxlan_mtu(neighbour)).unwrap_or(u16::MAX),
                     },
                 };
                 Some((neighbour.remote, hop))
@@ -288,7 +295,7 @@ impl Daemon {
                 .filter_map(|(to, via)| Some((to, via?)))
                 .collect(),
             fast_paths: self.neighbours.links(self.mtu.bytes, |port| {
-                self.overlays.fastdp.as_ref().ok()?.vxlan(port)
+                self.overlays.fastdp.as_ref().ok()?.vxlans().get(&port).copied()
             }),
             sleeve_paths: self.neighbours.sleeves(self.mtu.bytes),
             overlays: self.neighbours.best(),

@@ -12,6 +12,7 @@ use weave_net::bridge::{HOST_END, is_port};
 use weave_net::expose::OWNER as EXPOSE;
 use weave_net::identity::Identity;
 use weave_net::link::{Link, container_bridges};
+use weave_net::openvswitch::devices::DATAPATH;
 use weave_net::watch::{Change, Watcher};
 use weave_net::{NetError, Netlink, bridge, ps, underlay};
 use weave_overlay::fastdp::datapath::Datapath;
@@ -20,9 +21,9 @@ use weave_types::socket_address::is_link_local;
 
 use super::core::Daemon;
 use super::event::Event;
+use super::fast_path::receive_vxlan;
 use super::mtu::Mtu;
 use super::neighbours::FEATURE_MTU;
-use super::overlays::receive_vxlan;
 
 /// Maximum number of changes that are handled in one turn of the main loop.
 const CHANGES_PER_TURN: usize = 64;
@@ -88,8 +89,8 @@ impl Daemon {
                         self.add_port(&name, index, alias.as_deref());
                         self.policy.ports.seen(index, &name, alias.as_deref(), peer_nsid);
                     }
-                    if self.overlays.fastdp.is_err() {
-                        // The reconciliation also updates the source validation of sleeve.
+                    if self.overlays.fastdp.is_err() || self.overlays.open_vswitch().is_some() {
+                        // The reconciliation also updates the source validation of sleeve and Open vSwitch.
                         self.reconcile_soon();
                     }
                 }
@@ -103,7 +104,11 @@ impl Daemon {
                     self.reconcile_soon();
                 }
                 let underlay = |datapath: &mut Datapath| datapath.underlays().contains_key(&index);
-                if self.datapath().is_some_and(underlay) {
+                let is_routed = self
+                    .neighbours
+                    .iter()
+                    .any(|(_, n)| n.route.as_ref().is_some_and(|route| route.ifindex == index));
+                if is_routed && self.overlays.fastdp.is_ok() || self.datapath().is_some_and(underlay) {
                     self.deadlines.resolve = Now::ZERO;
                     // The interface may have regained its carrier.
                     self.mesh_input(Input::NetworkChanged);
@@ -140,6 +145,7 @@ impl Daemon {
         let sleeve = self.overlays.sleeve.as_ref().ok();
         self.host.bridge == Some(index)
             || name == self.options.bridge
+            || name == DATAPATH
             || fastdp.is_some_and(|datapath| datapath.vxlans().values().any(|vxlan| *vxlan == index))
             || sleeve.is_some_and(|engine| engine.ifindex() == index)
     }
@@ -219,8 +225,8 @@ impl Daemon {
                 .seen(link.index, &link.name, link.alias.as_deref(), link.peer_nsid);
         }
         self.policy.ports.retain(&alive, self.started.elapsed());
-        self.update_sleeve_sources(present.values().copied());
-        let Ok(datapath) = &mut self.overlays.fastdp else {
+        self.update_interfaces(present.values().copied());
+        let Some(datapath) = self.datapath() else {
             return;
         };
         datapath.remove_stale_pins(|index| alive.contains(&index));
@@ -260,12 +266,17 @@ impl Daemon {
         }
     }
 
-    /// Updates the source validation of sleeve, which reads frames from the bridge if there is no BPF.
-    fn update_sleeve_sources<'a>(&self, ports: impl Iterator<Item = &'a Link>) {
-        let Ok(sleeve) = &self.overlays.sleeve else { return };
+    /// Tells the overlays the MAC addresses of this host's containers, which no other peer may claim.
+    fn update_interfaces<'a>(&mut self, ports: impl Iterator<Item = &'a Link>) {
         let identities = ports.filter_map(|link| Identity::from_alias(link.alias.as_deref()?));
         let checked = identities.filter(|_| self.options.spoof_check);
-        sleeve.set_interfaces(checked.map(|identity| identity.mac).collect());
+        let macs = checked.map(|identity| identity.mac).collect();
+        if let Ok(datapath) = &mut self.overlays.fastdp {
+            datapath.set_interfaces(&macs);
+        }
+        if let Ok(sleeve) = &self.overlays.sleeve {
+            sleeve.set_interfaces(macs);
+        }
     }
 
     /// Attaches the BPF program to a container interface. Without the program, traffic takes the bridge. The interface
@@ -312,11 +323,11 @@ impl Daemon {
         let Ok(datapath) = &mut self.overlays.fastdp else {
             return Ok(());
         };
-        if datapath.vxlan(port).is_some() {
+        if datapath.vxlans().contains_key(&port) {
             return Ok(());
         }
         let bridge = self.host.nl.link(&self.options.bridge).await?;
-        receive_vxlan(datapath, &self.host.nl, &bridge, &self.options, port).await
+        receive_vxlan(datapath.as_mut(), &self.host.nl, &bridge, &self.options, port).await
     }
 
     /// Looks up the underlay route of one neighbour (`Some`) or of all, then updates the underlay interfaces and the

@@ -19,6 +19,7 @@ mod event;
 pub mod exiting;
 mod exposure;
 mod failures;
+mod fast_path;
 mod firewall;
 mod forwarding;
 mod handle;

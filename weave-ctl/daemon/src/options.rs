@@ -48,6 +48,8 @@ pub struct LaunchOptions {
     /// Name of the weave bridge.
     pub bridge: String,
     pub mtu: Mtu,
+    /// Back end of the fast path.
+    pub datapath: weave_overlay::backend::Choice,
     /// XDP mode on underlay interfaces.
     pub xdp: XdpPolicy,
     /// Disable the fast path.

@@ -1,4 +1,4 @@
-//! Overlays of this host: the fast path (VXLAN with BPF), sleeve (userspace), or both. Availability is determined by
+//! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. Availability is determined by
 //! trying.
 
 use std::sync::Arc;
@@ -7,15 +7,17 @@ use anyhow::bail;
 use weave_net::bridge::TAP;
 use weave_net::bridge::{self, BridgeConfig, PortFlags};
 use weave_net::link::Link;
+use weave_net::openvswitch::devices;
 use weave_net::{NetError, Netlink, migration};
-use weave_overlay::fastdp::attach;
-use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
+use weave_overlay::fastdp::datapath::Datapath;
+use weave_overlay::ovs::OpenVswitch;
 use weave_overlay::sleeve::engine::{self, Engine};
 use weave_overlay::sleeve::{FrameSource, SLEEVE};
 use weave_overlay::switch::FASTDP;
 use weave_types::name::{PeerName, ShortId};
 
 use super::event::{Event, Events};
+use super::fast_path::{FastPath, Start};
 use super::tunnels::Tunnels;
 use crate::options::LaunchOptions;
 
@@ -24,8 +26,8 @@ const MAX_WORKERS: usize = 8;
 
 /// Each overlay, or the reason why this host does not have it.
 pub(crate) struct Overlays {
-    /// BPF programs and maps.
-    pub(crate) fastdp: Result<Datapath, String>,
+    /// BPF programs or Open vSwitch.
+    pub(crate) fastdp: FastPath,
     /// Threads between the TAP device and UDP.
     pub(crate) sleeve: Result<Engine, String>,
     /// IPsec for the fast path.
@@ -36,7 +38,7 @@ impl Overlays {
     /// Creates the bridge and its overlay ports.
     ///
     /// # Errors
-    /// Fails if no overlay is available.
+    /// Fails if no overlay is available, or not the fast path that `--datapath` names.
     pub(crate) async fn make(
         options: &LaunchOptions,
         nl: &Netlink,
@@ -59,21 +61,14 @@ impl Overlays {
             ),
             Err(error) => tracing::warn!("{error}"),
         }
-        let mut fastdp = match options.no_fastdp {
-            true => Err("--no-fastdp".to_owned()),
-            false => fast_path(options, nl, &bridge, short_id)
-                .await
-                .map_err(|e| one_line(&e)),
+        let start = Start {
+            options,
+            nl,
+            bridge: &bridge,
+            events,
+            short_id,
         };
-        if let Err(why) = &fastdp {
-            match options.no_fastdp {
-                true => tracing::info!("The fast path is disabled (--no-fastdp); frames take sleeve"),
-                false => {
-                    tracing::warn!("No fast path on this host ({why}); frames take sleeve, through userspace")
-                }
-            }
-            clear_fast_path(options, nl, &bridge).await;
-        }
+        let mut fastdp = start.run().await?;
         let sleeve = userspace(options, nl, &bridge, &mut fastdp, events, name)
             .await
             .map_err(|e| one_line(&e));
@@ -93,6 +88,21 @@ impl Overlays {
             sleeve,
             tunnels,
         })
+    }
+
+    /// Returns the BPF programs, if this host has them.
+    pub(crate) fn programs(&self) -> Option<&Datapath> {
+        self.fastdp.as_ref().ok()?.programs().ok()
+    }
+
+    /// Returns the BPF programs, if this host has them.
+    pub(crate) fn programs_mut(&mut self) -> Option<&mut Datapath> {
+        self.fastdp.as_mut().ok()?.programs_mut()
+    }
+
+    /// Returns the fast path if it is Open vSwitch.
+    pub(crate) fn open_vswitch(&self) -> Option<&OpenVswitch> {
+        self.fastdp.as_ref().ok()?.open_vswitch()
     }
 
     /// Returns a short reason why no connection has a fast path. Status and log have the details.
@@ -142,70 +152,16 @@ pub(super) fn one_line(error: &anyhow::Error) -> String {
     first
 }
 
-async fn fast_path(
-    options: &LaunchOptions,
-    nl: &Netlink,
-    bridge: &Link,
-    short_id: ShortId,
-) -> anyhow::Result<Datapath> {
-    let mut datapath = Datapath::load(&options.paths.bpf_dir, options.xdp)?;
-    datapath.log_frames()?;
-    receive_vxlan(&mut datapath, nl, bridge, options, options.port.wrapping_add(1)).await?;
-    datapath.set_short_id(short_id.get())?;
-    datapath.set_host_nat(options.kubernetes.is_some())?;
-    datapath.enable(true)?;
-    Ok(datapath)
-}
-
-/// Creates the VXLAN device that receives on a UDP port, and attaches its program (wire.md 8.2).
-pub(super) async fn receive_vxlan(
-    datapath: &mut Datapath,
-    nl: &Netlink,
-    bridge: &Link,
-    options: &LaunchOptions,
-    port: u16,
-) -> anyhow::Result<()> {
-    let (name, flood) = (vxlan_name(port), is_main(options, port));
-    let link = bridge::ensure_vxlan(nl, &name, port, bridge, flood).await?;
-    Ok(datapath.add_vxlan(&name, link.index, port)?)
-}
-
-/// Returns whether the device for this port floods frames of unknown destination. Only one device may, or frames would
-/// be sent twice.
-pub(super) fn is_main(options: &LaunchOptions, port: u16) -> bool {
-    port == options.port.wrapping_add(1)
-}
-
-/// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
-async fn clear_fast_path(options: &LaunchOptions, nl: &Netlink, bridge: &Link) {
-    let pins = &options.paths.bpf_dir;
-    match weave_overlay::policy::pins::remove_others(pins) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!("cannot remove {}: {error}", pins.display());
-        }
-        _ => {}
-    }
-    let network = async {
-        // Filters, unlike pinned links, remain without their pins.
-        for link in nl.links().await? {
-            attach::remove_filter(&link.name);
-        }
-        bridge::delete_vxlans(nl, bridge).await
-    };
-    if let Err(error) = network.await {
-        tracing::warn!("{error}");
-    }
-}
-
 async fn userspace(
     options: &LaunchOptions,
     nl: &Netlink,
     bridge: &Link,
-    fastdp: &mut Result<Datapath, String>,
+    fastdp: &mut FastPath,
     events: &Events,
     name: PeerName,
 ) -> anyhow::Result<Engine> {
     let source = match fastdp {
+        Ok(backend) if backend.open_vswitch().is_some() => FrameSource::Ovs,
         Ok(_) => FrameSource::Bpf,
         Err(_) => FrameSource::Bridge,
     };
@@ -228,24 +184,29 @@ async fn userspace(
     Ok(engine)
 }
 
-/// Adds the TAP device of sleeve to the bridge.
+/// Adds the TAP device of sleeve to the bridge, or to the datapath of Open vSwitch.
 pub(super) async fn add_tap_port(
     engine: &Engine,
-    fastdp: &mut Result<Datapath, String>,
+    fastdp: &mut FastPath,
     nl: &Netlink,
     bridge: &Link,
 ) -> anyhow::Result<()> {
-    // Configured before frames can arrive, so that each frame has its prefix.
-    if let Ok(datapath) = fastdp {
-        datapath.set_sleeve(TAP, engine.ifindex())?;
-    }
     let tap = nl.link(TAP).await?;
+    match fastdp {
+        Ok(backend) if backend.open_vswitch().is_some() => {
+            devices::prepare_port(nl, &tap).await?;
+            return backend.set_sleeve(TAP, engine.ifindex());
+        }
+        // Configured before frames can arrive, so that each frame has its prefix.
+        Ok(backend) => backend.set_sleeve(TAP, engine.ifindex())?,
+        Err(_) => {}
+    }
     bridge::add_overlay_port(nl, &tap, bridge, tap_flags(fastdp)).await?;
     Ok(())
 }
 
 /// Returns the bridge port flags of the TAP device.
-pub(super) fn tap_flags(fastdp: &Result<Datapath, String>) -> PortFlags {
+pub(super) fn tap_flags(fastdp: &FastPath) -> PortFlags {
     PortFlags {
         isolated: true,
         // With BPF, the program of the VXLAN device also serves sleeve.

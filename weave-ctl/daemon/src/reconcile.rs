@@ -9,6 +9,7 @@ use weave_net::bridge::TAP;
 use weave_net::bridge::{self, BridgeConfig, HOST_END, PortFlags, is_port};
 use weave_net::bridge_check::{self, UNPLUGGED};
 use weave_net::link::Link;
+use weave_net::openvswitch::devices;
 use weave_net::{NetError, bandwidth};
 use weave_overlay::fastdp::attach::{self, Mode, PRIORITY};
 use weave_overlay::fastdp::datapath::vxlan_name;
@@ -16,8 +17,9 @@ use weave_types::Now;
 use weave_types::address::Range;
 
 use super::core::Daemon;
+use super::fast_path::{is_main, port_fault, receive_vxlan};
 use super::host::set_guest_mtu;
-use super::overlays::{add_tap_port, is_main, receive_vxlan, tap_flags};
+use super::overlays::{add_tap_port, tap_flags};
 use super::repairs::{REPAIR_LIMIT, Repairs};
 
 /// Interval without notifications. The kernel does not report detached programs.
@@ -134,14 +136,20 @@ impl Daemon {
                 isolated: true,
                 flood: is_main(&self.options, port),
             };
-            let Some(fault) = bridge_check::port_fault(found, bridge, Some(flags)) else {
+            let Some(fault) = port_fault(Some(datapath.as_ref()), found, (bridge, flags), links) else {
                 continue;
             };
             let made = async {
-                if let Some(elsewhere) = found.filter(|link| link.master != Some(bridge.index)) {
-                    bridge::remove_port(&self.host.nl, elsewhere).await?;
+                match found {
+                    Some(link) if datapath.open_vswitch().is_some() => {
+                        devices::prepare_port(&self.host.nl, link).await?
+                    }
+                    Some(link) if link.master != Some(bridge.index) => {
+                        bridge::remove_port(&self.host.nl, link).await?
+                    }
+                    _ => {}
                 }
-                receive_vxlan(datapath, &self.host.nl, bridge, &self.options, port).await
+                receive_vxlan(datapath.as_mut(), &self.host.nl, bridge, &self.options, port).await
             };
             repairs.add("overlay", format!("{} {fault}", vxlan_name(port)), made.await);
             self.forwarding.is_stale = true;
@@ -155,7 +163,12 @@ impl Daemon {
         let found = find(links, engine.ifindex());
         let flags = tap_flags(&self.overlays.fastdp);
         let (fault, renew) = match (
-            bridge_check::port_fault(found, bridge, Some(flags)),
+            port_fault(
+                self.overlays.fastdp.as_deref().ok(),
+                found,
+                (bridge, flags),
+                links,
+            ),
             engine.failed(),
         ) {
             (Some(fault), _) if found.is_none() => (fault.to_owned(), true),
@@ -213,7 +226,7 @@ impl Daemon {
     }
 
     async fn reconcile_programs(&mut self, links: &[Link], repairs: &mut Repairs) {
-        let Ok(datapath) = &mut self.overlays.fastdp else {
+        let Some(datapath) = self.overlays.programs_mut() else {
             return;
         };
         let pinned = datapath.restore_pins();

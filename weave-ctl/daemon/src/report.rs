@@ -1,13 +1,13 @@
 //! Report of the daemon's state for `/report`, `/status` and `/metrics`.
 
+mod fast_path;
+
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use nix::sys::resource::Resource;
 use serde_json::{Value, json};
 use weave_api::backend::Detail;
-use weave_common::{Counters, NextHop, ip_addr};
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
 use weave_mesh::channel::Outlet;
@@ -17,11 +17,11 @@ use weave_mesh::gossip::TOPOLOGY;
 use weave_mesh::status::{ConnectionState, ConnectionStatus, Retry};
 use weave_net::bridge::TAP;
 use weave_net::mac_text;
-use weave_overlay::fastdp::datapath::{Datapath, is_local};
+use weave_net::openvswitch::devices::DATAPATH;
 use weave_overlay::forwarding::Overlay;
 use weave_overlay::sleeve::{self, SLEEVE};
 use weave_overlay::switch::FASTDP;
-use weave_report::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State};
+use weave_report::{Attempt, Connection, Process, Remote, Report, Router, State};
 use weave_types::name::{PeerName, ShortId};
 
 use super::absent::absent_addresses;
@@ -143,6 +143,7 @@ impl Daemon {
             overlay_diagnostics: fastdp.into_iter().chain(sleeve).collect(),
             trusted_subnets: self.options.trusted_subnets.texts().collect(),
             interface: match self.overlays.fastdp {
+                Ok(_) if overlays.open_vswitch().is_some() => format!("{DATAPATH} (via ODP)"),
                 Ok(_) => format!("{} (via BPF)", self.options.bridge),
                 Err(_) => format!("{TAP} (via TAP)"),
             },
@@ -381,22 +382,19 @@ impl Daemon {
         let Ok(datapath) = &self.overlays.fastdp else {
             return self.sleeve_macs();
         };
-        let clock = datapath.clock_s();
-        let entries = datapath.macs().unwrap_or_default();
+        let entries = datapath.learnt_macs().unwrap_or_default();
         let mut macs: Vec<weave_report::Mac> = entries
             .into_iter()
-            .filter_map(|(key, entry)| {
-                let owner = if is_local(&entry) {
-                    self.local.name
-                } else {
-                    self.mesh.short_id_owner(ShortId::new(entry.peer.into())?)?
+            .filter_map(|learnt| {
+                let owner = match learnt.peer {
+                    None => self.local.name,
+                    Some(id) => self.mesh.short_id_owner(ShortId::new(id.into())?)?,
                 };
-                let age = Duration::from_secs(clock.wrapping_sub(entry.last_seen_s).into());
                 let seen = SystemTime::now()
-                    .checked_sub(age)
+                    .checked_sub(learnt.age)
                     .unwrap_or(SystemTime::UNIX_EPOCH);
                 Some(weave_report::Mac {
-                    mac: mac_text(key.mac),
+                    mac: mac_text(learnt.mac),
                     name: owner.to_string(),
                     nick_name: self.nickname(owner),
                     last_seen: weave_types::calendar::rfc3339(seen),
@@ -426,79 +424,6 @@ impl Daemon {
         macs
     }
 
-    fn fast_datapath(&self) -> FastDatapath {
-        let mtu = weave_report::Overlay {
-            bytes: self.mtu.bytes,
-            reason: self.mtu.reason.clone(),
-        };
-        let datapath = match &self.overlays.fastdp {
-            Ok(datapath) => datapath,
-            Err(why) => {
-                let (loaded, version) = (false, why.clone());
-                return FastDatapath {
-                    program: weave_report::Program { loaded, version },
-                    mtu,
-                    ..FastDatapath::default()
-                };
-            }
-        };
-        let counters = datapath.counters().unwrap_or_default();
-        let underlays = datapath.underlays();
-        let xdp = match underlays.values().next() {
-            None => weave_report::Xdp {
-                mode: "off".to_owned(),
-                reason: "no underlay interface in use yet".to_owned(),
-            },
-            Some(first) => weave_report::Xdp {
-                mode: first.xdp.mode.to_owned(),
-                reason: first.xdp.reason.clone(),
-            },
-        };
-        FastDatapath {
-            attach: datapath.mode().to_string(),
-            program: weave_report::Program {
-                loaded: true,
-                version: weave_types::VERSION.to_owned(),
-            },
-            xdp,
-            mtu,
-            underlay: underlays
-                .values()
-                .map(|u| weave_report::Underlay {
-                    name: u.name.clone(),
-                    mtu: u.mtu,
-                })
-                .collect(),
-            next_hops: self.next_hops(datapath),
-            maps: datapath
-                .fill()
-                .iter()
-                .flatten()
-                .map(|fill| weave_report::MapFill {
-                    name: fill.name.to_owned(),
-                    entries: fill.entries as u64,
-                    most: fill.capacity.into(),
-                })
-                .collect(),
-            repairs: datapath
-                .repairs()
-                .iter()
-                .map(|(name, repaired)| weave_report::MapRepairs {
-                    name: name.to_owned(),
-                    entries: repaired.entries,
-                    times: repaired.times,
-                    seconds_ago: (repaired.times > 0)
-                        .then(|| self.now().saturating_sub(repaired.last).as_secs()),
-                })
-                .collect(),
-            counters: Counters::NAMES
-                .iter()
-                .map(|n| (*n).to_owned())
-                .zip(counters.values())
-                .collect(),
-        }
-    }
-
     fn sleeve(&self) -> weave_report::Sleeve {
         let engine = match &self.overlays.sleeve {
             Ok(engine) => engine,
@@ -518,29 +443,5 @@ impl Daemon {
                 .zip(counters.values())
                 .collect(),
         }
-    }
-
-    fn next_hops(&self, datapath: &Datapath) -> Vec<weave_report::NextHop> {
-        let name_of = |id: u32| ShortId::new(id.into()).and_then(|id| self.mesh.short_id_owner(id));
-        let underlays = datapath.underlays();
-        datapath
-            .next_hops()
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE)
-            .filter_map(|(id, hop)| {
-                let peer = name_of(id)?;
-                Some(weave_report::NextHop {
-                    peer: peer.to_string(),
-                    nick_name: self.nickname(peer),
-                    via: name_of(hop.via).unwrap_or(peer).to_string(),
-                    address: SocketAddr::new(ip_addr(hop.remote_ip), hop.port).to_string(),
-                    interface: underlays
-                        .get(&hop.ifindex)
-                        .map(|u| u.name.clone())
-                        .unwrap_or_default(),
-                })
-            })
-            .collect()
     }
 }

@@ -154,7 +154,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     if let Some(dir) = &facts.no_bpffs {
         found.push(
             Finding::warning("no-bpffs", format!("{dir} is not in a BPF file system"))
-                .why("without it there is no fast path, and traffic goes through userspace, which is slower")
+                .why("without it traffic goes through Open vSwitch or userspace, which are slower")
                 .run("mount -t bpf bpf /sys/fs/bpf"),
         );
     }
@@ -168,7 +168,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     if let Some(why) = &facts.no_object {
         found.push(
             Finding::warning("no-bpf-object", why.clone())
-                .why("without it there is no fast path, and traffic goes through userspace, which is slower")
+                .why("without it traffic goes through Open vSwitch or userspace, which are slower")
                 .run("cargo xtask install"),
         );
     }
@@ -201,7 +201,7 @@ fn upkeep(repairs: &Repairs, found: &mut Vec<Finding>) {
                 ),
             )
             .why("containers are disconnected for a moment each time; the cause is often a network manager")
-            .run("configure it to ignore the interfaces weave, vethw* and vxlan-*: see docs/repair.md"),
+            .run("configure it to ignore the interfaces weave*, vethw* and vxlan-*: see docs/repair.md"),
         );
     }
 }
@@ -232,15 +232,17 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             );
         }
         let vxlan = format!("vxlan-{}", report.router.port.wrapping_add(1));
-        let fast = report
-            .fast_datapath
-            .as_ref()
-            .is_some_and(|fast| fast.program.loaded);
+        let fast = report.fast_datapath.as_ref();
+        let ovs = fast.and_then(|fast| fast.open_vswitch.as_ref());
+        let fast = fast.is_some_and(|fast| fast.program.loaded);
         let sleeve = report
             .sleeve
             .as_ref()
             .is_some_and(|sleeve| sleeve.trouble.is_none());
-        let wanted = [(fast, vxlan.as_str()), (sleeve, TAP)];
+        let wanted = match ovs {
+            Some(ovs) => vec![(true, ovs.datapath.as_str())],
+            None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],
+        };
         for (_, port) in wanted
             .iter()
             .filter(|(wanted, port)| *wanted && !bridge.ports.iter().any(|p| p == port))

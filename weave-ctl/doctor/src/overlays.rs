@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use weave_report::Remote;
+use weave_report::fastdp::{FastDatapath, UNCHECKED};
 
 use super::connections::udp;
 use super::{Finding, View, list, seconds};
@@ -14,10 +15,45 @@ const MEASURED: u64 = 60;
 /// Reason that the daemon reports if the user has disabled the fast path (see `Overlays::no_fastdp`).
 const UNWANTED: &str = "--no-fastdp";
 
+fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let Some(ovs) = &fast.open_vswitch else {
+        return found;
+    };
+    if !fast.program.loaded {
+        found.push(
+            Finding::warning("ovs-without-bpf", UNCHECKED)
+.why("Open vSwitch only forwards; these checks need BPF, and weave status shows why it is missing")
+                .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/ovs.md"),
+        );
+    }
+    if let Some(why) = &ovs.trouble {
+        found.push(
+            Finding::problem("ovs-flows-failing", format!("Open vSwitch refuses flows: {why}"))
+                .why("traffic to other hosts is slow or lost")
+                .run("dmesg | grep openvswitch")
+                .temporary(),
+        );
+    }
+    if ovs.flows > ovs.max_flows / 4 * 3 {
+        let fill = format!(
+            "Open vSwitch has {} of at most {} flows",
+            ovs.flows, ovs.max_flows
+        );
+        found.push(
+            Finding::warning("ovs-flows-full", fill)
+                .why("traffic without a flow goes through userspace, which is much slower")
+                .run(format!("ovs-dpctl dump-flows {}", ovs.datapath)),
+        );
+    }
+    found
+}
+
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let report = view.report;
-    let missing = report.fast_datapath.as_ref().filter(|fast| !fast.program.loaded);
+    found.extend(report.fast_datapath.iter().flat_map(open_vswitch));
+    let missing = report.fast_datapath.as_ref().filter(|fast| !fast.is_available());
     match missing.map(|fast| fast.program.version.as_str()) {
         Some(UNWANTED) => found.push(
             Finding::note("fast-path-off", "this host was launched with --no-fastdp")

@@ -6,6 +6,7 @@ use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, Link
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::link::{Link, check_name};
+use super::openvswitch::devices;
 use super::{Mac, NetError, Netlink, bandwidth, endpoint, ipv6};
 
 /// TAP device of sleeve, a port of the bridge. The prefix makes `weave reset` of Weave Net remove the device.
@@ -83,10 +84,12 @@ pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetE
     }
     check_kind(&bridge)?;
     let links = nl.links().await?;
-    // A VXLAN device of weave, or the datapath of an earlier Weave Net.
-    let is_fast = links
-        .iter()
-        .any(|link| link.name == DATAPATH || link.is(&InfoKind::Vxlan) && link.master == Some(bridge.index));
+    // A VXLAN device or datapath of weave, or the datapath of an earlier Weave Net.
+    let is_fast = links.iter().any(|link| {
+        link.name == DATAPATH
+            || devices::is_datapath(link)
+            || link.is(&InfoKind::Vxlan) && link.master == Some(bridge.index)
+    });
     Ok(Some(if is_fast { "bridged_fastdp" } else { "bridge" }))
 }
 
@@ -152,6 +155,11 @@ pub async fn add_overlay_port(
         .build();
     nl.change_link(&format!("set bridge port options of {}", link.name), options)
         .await?;
+    bring_up(nl, link).await
+}
+
+/// Sets an overlay device up, and returns its new state.
+pub(crate) async fn bring_up(nl: &Netlink, link: &Link) -> Result<Link, NetError> {
     // A port needs no addresses, and its IPv6 neighbour discovery would be flooded to all peers.
     nl.ns()
         .sysctl(vec![(format!("net/ipv6/conf/{}/disable_ipv6", link.name), "1")])
@@ -179,6 +187,21 @@ pub async fn ensure_vxlan(
     port: u16,
     bridge: &Link,
     flood: bool,
+) -> Result<Link, NetError> {
+    let flags = PortFlags {
+        isolated: true,
+        flood,
+    };
+    ensure_vxlan_for(nl, name, port, bridge, Some(flags)).await
+}
+
+/// As [`ensure_vxlan`]. Without `flags`, `bridge` is a datapath of Open vSwitch, to which the caller adds the device.
+pub(crate) async fn ensure_vxlan_for(
+    nl: &Netlink,
+    name: &str,
+    port: u16,
+    bridge: &Link,
+    flags: Option<PortFlags>,
 ) -> Result<Link, NetError> {
     let in_use = |e: NetError| match e.errno() {
         Some(libc::EADDRINUSE | libc::EEXIST) => NetError::PortInUse {
@@ -222,17 +245,16 @@ pub async fn ensure_vxlan(
         created = true;
     }
     let link = nl.link(name).await?;
-    let flags = PortFlags {
-        isolated: true,
-        flood,
-    };
     // The kernel opens the UDP socket when the device is set up.
-    let result = add_overlay_port(nl, &link, bridge, flags).await.map_err(in_use);
+    let result = match flags {
+        Some(flags) => add_overlay_port(nl, &link, bridge, flags).await,
+        None => devices::prepare_port(nl, &link).await.map(|()| link.clone()),
+    };
     if result.is_err() && created {
         // The first error is reported; an error of the cleanup is ignored.
         let _ = nl.delete(&link).await;
     }
-    result
+    result.map_err(in_use)
 }
 
 /// Adds a device to the bridge as a port.
@@ -308,6 +330,7 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
         .filter(|link| link.is(&InfoKind::Bridge));
     let master = bridge.as_ref().map(|b| b.index);
     let (mut removed, mut errors) = (Vec::new(), Vec::new());
+    errors.extend(devices::remove(nl).await.err());
     let ours = nl.links().await?.into_iter().filter(|link| is_ours(link, master));
     for link in ours.chain(bridge.clone()) {
         match nl.delete(&link).await {

@@ -11,7 +11,7 @@ pub(crate) const MISSING: &str = "was gone";
 pub const UNPLUGGED: &str = "was not in the bridge";
 
 /// Returns the description of the first fault whose condition is true.
-fn first_fault(faults: &[(bool, &'static str)]) -> Option<&'static str> {
+pub(crate) fn first_fault(faults: &[(bool, &'static str)]) -> Option<&'static str> {
     faults
         .iter()
         .find(|(applies, _)| *applies)

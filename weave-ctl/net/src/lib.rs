@@ -29,7 +29,7 @@ mod multicast;
 mod namespaces;
 pub(crate) mod netlink;
 pub mod netns;
-mod openvswitch;
+pub mod openvswitch;
 pub mod overlap;
 pub mod pod;
 pub mod ps;

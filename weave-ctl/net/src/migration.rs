@@ -1,7 +1,6 @@
 //! Migration of the host between Weave Net 2 and weave, in both directions (wire.md 9.1, 9.2): removes the devices that
 //! only one of them uses and creates those that the other expects. The bridge and the attached containers are kept.
 
-use std::io;
 use std::time::Duration;
 
 use netlink_packet_route::link::InfoKind;
@@ -10,8 +9,9 @@ use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkVeth};
 use super::bridge::{MIN_PORT_MTU, is_port, set_max_mtu};
 use super::firewall::nft;
 use super::link::Link;
+use super::openvswitch::{Client, devices};
 use super::xfrm::Xfrm;
-use super::{NetError, Netlink, bridge, driver, openvswitch};
+use super::{NetError, Netlink, bridge, driver};
 
 /// Name of Weave Net's Open vSwitch datapath.
 const DATAPATH: &str = "datapath";
@@ -89,7 +89,7 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
     if datapath.is(&InfoKind::Bridge) || !ports.iter().all(is_weave_net) {
         return Ok(false);
     }
-    with_open_vswitch(nl, || openvswitch::delete(DATAPATH)).await?;
+    devices::change(nl, DATAPATH, Client::delete).await?;
     // The kernel deletes the VXLAN device of the datapath with a delay. Until then its UDP port is in use.
     let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
     for port in ports.iter().filter(|port| port.vxlan.is_some()) {
@@ -114,7 +114,7 @@ pub enum WeaveNetMode {
 pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result<WeaveNetMode, NetError> {
     let link = nl.link(bridge).await?;
     bridge::delete_vxlans(nl, &link).await?;
-    if !no_fastdp && with_open_vswitch(nl, || openvswitch::create(DATAPATH)).await? {
+    if !no_fastdp && devices::change(nl, DATAPATH, Client::create).await? {
         return Ok(WeaveNetMode::FastDatapath);
     }
     remove_datapath(nl).await?;
@@ -131,14 +131,6 @@ pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result
     let checked = nl.ns().run(|| driver::complete_checksums(CAPTURE)).await?;
     checked.map_err(|e| NetError::kernel(format!("set up {CAPTURE}"), e))?;
     Ok(WeaveNetMode::SleeveOnly)
-}
-
-async fn with_open_vswitch<T: Send + 'static>(
-    nl: &Netlink,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, NetError> {
-    let done = nl.ns().run(work).await?;
-    done.map_err(|e| NetError::kernel(format!("change the Open vSwitch datapath {DATAPATH}"), e))
 }
 
 #[cfg(test)]

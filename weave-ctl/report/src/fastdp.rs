@@ -1,4 +1,4 @@
-//! Report section of the BPF fast path, an extension to Weave Net's report.
+//! Report section of the fast path, an extension to Weave Net's report.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::traffic::{MapFill, MapRepairs};
 
-/// State of the BPF fast path.
+/// Warning for hosts that use Open vSwitch and have no BPF.
+pub const UNCHECKED: &str =
+    "containers on this host can forge their source addresses, and network policy cannot be enforced";
+
+/// State of the fast path.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct FastDatapath {
+    /// Present if Open vSwitch forwards the frames. The BPF programs, if loaded, then only check packets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open_vswitch: Option<OpenVswitch>,
     /// Method by which programs are attached to interfaces: `tcx` or `clsact`.
     pub attach: String,
     pub program: Program,
@@ -37,6 +44,12 @@ impl FastDatapath {
     /// Prefix of the counters of dropped packets.
     pub(crate) const DROP_PREFIX: &'static str = "drop_";
 
+    /// Returns whether the host has a fast path.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        self.program.loaded || self.open_vswitch.is_some()
+    }
+
     /// Returns the numbers of dropped packets by reason, without zeros.
     pub fn drops(&self) -> impl Iterator<Item = (&str, u64)> {
         drops(&self.counters)
@@ -49,6 +62,30 @@ pub fn drops(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, u6
         .iter()
         .filter_map(|(name, count)| Some((name.strip_prefix(FastDatapath::DROP_PREFIX)?, *count)))
         .filter(|(_, count)| *count > 0)
+}
+
+/// State of the Open vSwitch datapath.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct OpenVswitch {
+    /// Name of the datapath, and of its port in the bridge.
+    pub datapath: String,
+    /// Number of flows.
+    pub flows: u64,
+    /// Maximum number of flows.
+    pub max_flows: u64,
+    /// Number of packets that matched a flow.
+    pub hit: u64,
+    /// Number of packets that matched none, and went to the daemon.
+    pub missed: u64,
+    /// Number of packets that did not reach the daemon.
+    pub lost: u64,
+    /// Number of times that a queue to the daemon has overflowed.
+    pub overflows: u64,
+    /// Number of flows that another program had deleted or added.
+    pub repairs: u64,
+    /// Reason why the kernel's flows are not up to date.
+    pub trouble: Option<String>,
 }
 
 /// State of the BPF programs.

@@ -240,6 +240,7 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
         .filter(|fast| facts.root && fast.program.loaded && fast.attach == "tcx")
         .map(|fast| {
             let underlays = fast.underlay.iter().map(|underlay| underlay.name.clone());
+            let underlays = underlays.filter(|_| fast.open_vswitch.is_none());
             let all = ports.iter().cloned().chain(underlays);
             all.filter(|name| lacks_program(name, fast.underlay.iter().any(|u| u.name == *name)))
                 .collect()

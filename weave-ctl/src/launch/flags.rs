@@ -114,6 +114,10 @@ pub struct LaunchArgs {
     /// Replace the ESP keys of incoming traffic when one has protected this many packets [default: 1073741824]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) rekey_packets: Option<u64>,
+    /// Back end of the fast path: bpf, ovs (the kernel's Open vSwitch), or auto for the first of them that works
+    /// [default: auto]
+    #[arg(long, value_name = "KIND")]
+    pub(super) datapath: Option<String>,
     /// Mode of XDP on the host's network cards: auto, native, generic or off [default: auto]
     #[arg(long, value_name = "MODE")]
     pub(super) xdp: Option<weave_overlay::fastdp::xdp::XdpPolicy>,

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use weave_daemon::options::{IpamOptions, LaunchOptions, Mtu};
 use weave_ipam::mode::InitMode;
 use weave_kube::settings::Settings;
+use weave_overlay::backend::Choice;
 use weave_overlay::fastdp::esp::KeyLifetime;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::{DEFAULT_PREFIX, Ipv6Range};
@@ -93,6 +94,11 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         conn_limit: args.conn_limit.unwrap_or(200) as usize,
         bridge: args.weave_bridge.clone().unwrap_or_else(|| env.bridge.clone()),
         mtu: from_env(args.mtu, env.mtu.as_deref(), "WEAVE_MTU", Mtu::Auto, |_| true)?,
+        datapath: args
+            .datapath
+            .as_deref()
+            .and_then(Choice::named)
+            .unwrap_or_default(),
         xdp: args.xdp.unwrap_or_default(),
         no_esp: args.no_esp.unwrap_or(false),
         key_lifetime: KeyLifetime {

@@ -36,11 +36,6 @@ const FLAGS: &[(&str, Takes, Then)] = &[
         Refuse("AWSVPC mode is not available in this version"),
     ),
     ("bufsz", Value, Note("nothing is captured")),
-    (
-        "datapath",
-        Value,
-        Note("the fast path needs no Open vSwitch datapath"),
-    ),
     ("db-prefix", Value, Note("use --data-dir")),
     (
         "expect-npc",
@@ -120,6 +115,14 @@ pub fn find(matches: &clap::ArgMatches) -> Found {
                 .push(format!("WARNING: --{name} has no effect: {why}.")),
             _ => {}
         }
+    }
+    // Weave Net 2 takes the name of a device here.
+    if let Some(name) = matches.get_one::<String>("datapath")
+        && weave_overlay::backend::Choice::named(name).is_none()
+    {
+        found.notes.push(format!(
+            "WARNING: --datapath={name} has no effect: the values are auto, bpf and ovs."
+        ));
     }
     if matches.get_one::<i64>("min_protocol_version") == Some(&1) {
         let why = "weave speaks only version 2 of the protocol, which Weave Net 2 speaks as well";

@@ -12,6 +12,7 @@ use weave_daemon::{absent_addresses, absent_resolv_conf};
 use weave_net::firewall::blocking_chains;
 use weave_net::{NetError, Netlink, overlap};
 use weave_report::Report;
+use weave_report::fastdp::UNCHECKED;
 
 use super::flags::LaunchArgs;
 use super::options::checked;
@@ -225,7 +226,7 @@ async fn wait_until_ready(starting: &mut Starting, options: &LaunchOptions, clie
     }
 }
 
-/// Prints a note if this host cannot use the fast path, since traffic is then slower than expected.
+/// Prints a note if this host cannot use BPF, since traffic is then slower or less protected than expected.
 async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
     if options.no_fastdp || options.http_addr.is_empty() {
         return;
@@ -241,9 +242,12 @@ async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
         && !fastdp.program.loaded
     {
         let why = fastdp.program.version;
-        note(&format!(
-            "NOTE: no fast path on this host ({why}): traffic uses the slower userspace overlay, sleeve."
-        ));
+        note(&match fastdp.open_vswitch {
+            Some(_) => format!("WARNING: the fast path uses Open vSwitch; {UNCHECKED} ({why})."),
+            None => format!(
+                "NOTE: no fast path on this host ({why}): traffic uses the slower userspace overlay, sleeve."
+            ),
+        });
     }
 }
 

@@ -416,6 +416,7 @@ fn flags_without_a_counterpart() {
             .unwrap_or_else(|e| panic!("{text}: {e:?}"))
     };
     assert_eq!(notes("--plugin=false --proxy=false --awsvpc=false"), [""; 0]);
+    assert!(notes("--datapath=ovs").is_empty());
     assert_eq!(notes("--datapath datapath --bufsz 8").len(), 2);
     assert_eq!(notes("--min-protocol-version 1").len(), 1);
     assert_eq!(notes("--min-protocol-version 2"), [""; 0]);

@@ -12,12 +12,16 @@ use super::selection::Selection;
 use super::{Results, cross, two_machines};
 use crate::setup;
 use crate::shell::{heading, root};
-use crate::vm::{Arch, Guest, Kernel, Machine};
+use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
 
 /// Name of the group of tests that `.ci/run` runs.
 const SMOKE: &str = "smoke";
 /// Members of that group.
-const SMOKE_TESTS: &[&str] = &["kernel", "esp::nothing_is_in_clear_from_launch_to_reset"];
+const SMOKE_TESTS: &[&str] = &[
+    "kernel",
+    "esp::nothing_is_in_clear_from_launch_to_reset",
+    "ovs::a_host_without_bpf_uses_open_vswitch",
+];
 /// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
 const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
@@ -72,6 +76,11 @@ impl Run {
             setup::for_tests();
         }
         let guest = Guest::prepare(kernel, arch)?;
+        if name != Some(SMOKE)
+            && let Err(error) = unpack_open_vswitch()
+        {
+            println!("  left out: {error:#}");
+        }
         self.features.push(("release".to_owned(), guest.release.clone()));
         let programs = cross::programs(arch)?;
         if name.is_none_or(|name| name == two_machines::NAME) {

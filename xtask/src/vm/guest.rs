@@ -196,6 +196,20 @@ impl Guest {
     }
 }
 
+/// Unpacks `ovs-dpctl` below `target/kernels`, where the tests look for it. An installation would start `ovs-vswitchd`.
+///
+/// # Errors
+/// If no mirror has the packages.
+pub fn unpack_open_vswitch() -> Result<()> {
+    let unpacked = cached("openvswitch", |to| {
+        let release = host_release().context("install ovs-dpctl")?;
+        let archive = Archive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
+        archive.download_with_dependencies(&["openvswitch-switch"], true)?;
+        archive.unpack(to, &["usr/share"])
+    });
+    unpacked.map(drop)
+}
+
 /// Returns a folder below `target/kernels`, which `fill` fills unless an earlier call has succeeded.
 fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let parent = target().join("kernels");

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-pub use guest::{Arch, Guest, Kernel};
+pub use guest::{Arch, Guest, Kernel, unpack_open_vswitch};
 pub use machine::{Machine, quote};
 
 /// Time limit of the commands of `cargo xtask vm`.

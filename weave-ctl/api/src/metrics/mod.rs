@@ -182,6 +182,14 @@ fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
     let help = "Number of packets seen by the fast path.";
     let counters = fastdp.counters.iter().map(|(verdict, n)| (verdict.as_str(), *n));
     page.labelled(("weave_fastdp_packets_total", help, COUNTER), "verdict", counters);
+    if let Some(ovs) = &fastdp.open_vswitch {
+        page.gauge("weave_flows", "Number of FastDP flows.", ovs.flows);
+        let help = "Number of packets that Open vSwitch has looked up.";
+        let lookups = [("hit", ovs.hit), ("missed", ovs.missed), ("lost", ovs.lost)].into_iter();
+        page.labelled(("weave_ovs_lookups_total", help, COUNTER), "result", lookups);
+        let help = "Flows that another program deleted or added, and that were repaired.";
+        page.single("weave_ovs_flow_repairs_total", help, COUNTER, ovs.repairs);
+    }
     let maps = || fastdp.maps.iter();
     let help = "Number of entries of the BPF maps.";
     let entries = maps().map(|map| (map.name.as_str(), map.entries));

@@ -104,6 +104,7 @@ fn full() -> Report {
     connection.attrs = Some(attrs.map(|(k, v)| (k.to_owned(), v.into())).into());
     let counters = |names: &[&str]| names.iter().map(|n| ((*n).to_owned(), 7)).collect();
     report.fast_datapath = Some(FastDatapath {
+        open_vswitch: Some(weave_report::fastdp::OpenVswitch::default()),
         counters: counters(&weave_common::Counters::NAMES),
         maps: vec![MapFill {
             name: "MACS".to_owned(),

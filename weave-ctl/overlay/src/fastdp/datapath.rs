@@ -69,6 +69,8 @@ pub struct Datapath {
     vxlans: BTreeMap<u16, u32>,
     sleeve: Option<(String, u32)>,
     repairs: Repairs,
+    /// Whether the programs forward frames; see [`Datapath::only_checking`].
+    forwards: bool,
 }
 
 impl Datapath {
@@ -96,7 +98,17 @@ impl Datapath {
             vxlans: BTreeMap::new(),
             sleeve: None,
             repairs: Repairs::default(),
+            forwards: true,
         })
+    }
+
+    /// Leaves the forwarding to Open vSwitch. The programs still validate the source addresses of containers, and keep
+    /// unencrypted VXLAN from leaving.
+    pub fn only_checking(mut self) -> Result<Self, DatapathError> {
+        (self.forwards, self.xdp) = (false, xdp::XdpPolicy::Off);
+        self.config.vxlan_ifindex = 0;
+        self.enable(false)?;
+        Ok(self)
     }
 
     /// Forwards the log messages of the BPF programs to `tracing`, if the programs write any. Must be called in a
@@ -248,17 +260,16 @@ impl Datapath {
         if self.vxlans.len() == 1 || replaced == Some(self.config.vxlan_ifindex) {
             self.config.vxlan_ifindex = ifindex;
         }
-        self.config.ports = [0; MAX_PORTS];
-        for (slot, port) in self.config.ports.iter_mut().zip(self.vxlans.keys()) {
-            *slot = *port;
-        }
-        self.write_config()
+        self.set_vxlan_ports(self.vxlans.keys().copied().collect())
     }
 
-    /// Returns the interface index of the VXLAN device for a UDP port.
-    #[must_use]
-    pub fn vxlan(&self, port: u16) -> Option<u32> {
-        self.vxlans.get(&port).copied()
+    /// Sets the UDP ports by which the programs recognise VXLAN.
+    pub(crate) fn set_vxlan_ports(&mut self, ports: Vec<u16>) -> Result<(), DatapathError> {
+        self.config.ports = [0; MAX_PORTS];
+        for (slot, port) in self.config.ports.iter_mut().zip(ports) {
+            *slot = port;
+        }
+        self.write_config()
     }
 
     /// Returns the interface indices of all VXLAN devices, by UDP port.
@@ -302,7 +313,9 @@ impl Datapath {
             known.mtu = mtu;
             return Ok(());
         }
-        self.attach(Hook::Underlay, name, ifindex)?;
+        if self.forwards {
+            self.attach(Hook::Underlay, name, ifindex)?;
+        }
         let xdp = self.attach_xdp(name, ifindex)?;
         tracing::info!(
             "Underlay interface {name}: {} attached, XDP {} ({})",
@@ -353,6 +366,7 @@ impl Datapath {
         let underlays = self
             .underlays
             .iter()
+            .filter(|_| self.forwards)
             .map(|(index, u)| (Hook::Underlay, &u.name, *index));
         let sleeve = self
             .sleeve

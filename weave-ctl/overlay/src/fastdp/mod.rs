@@ -1,6 +1,7 @@
 //! Fast path: BPF programs attached to network interfaces, configured through BPF maps (wire.md 8).
 
 pub mod attach;
+mod backend;
 pub mod datapath;
 pub mod esp;
 pub mod frame_log;

@@ -231,12 +231,14 @@ impl FrameSender {
         }
     }
 
-    /// Returns the VLAN ID that marks the source peer of a frame on the TAP: its short ID. `None` if the BPF
-    /// programs are not in use or the peer has no short ID.
+    /// Returns the VLAN ID that marks the source peer of a frame on the TAP: its short ID. `None` if there is
+    /// no fast path or the peer has no short ID.
     #[must_use]
     pub(crate) fn tag(&self, snapshot: &Snapshot, src: weave_types::name::PeerName) -> Option<u16> {
         match self.context.source {
-            FrameSource::Bpf => snapshot.tables.ids.get(&src).copied().filter(|id| *id < 4096),
+            FrameSource::Bpf | FrameSource::Ovs => {
+                snapshot.tables.ids.get(&src).copied().filter(|id| *id < 4096)
+            }
             FrameSource::Bridge => None,
         }
     }

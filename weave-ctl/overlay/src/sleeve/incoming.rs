@@ -23,7 +23,7 @@ use super::send_queue::PeerPair;
 use super::snapshot::{Connection, Snapshot, SnapshotReader};
 use super::socket::{Socket, wait};
 use super::tap::Tap;
-use super::{FrameSource, NextHop, PathEvent, SpecialFrame};
+use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame};
 
 /// Maximum number of messages received by one system call.
 const MESSAGES: usize = 16;
@@ -237,6 +237,8 @@ impl Incoming {
                 }
                 let leaf = if on_tree(snapshot, connection, src) {
                     0
+                } else if context.source == FrameSource::Ovs {
+                    OVS_LEAF_TAG
                 } else {
                     LEAF_TAG
                 };

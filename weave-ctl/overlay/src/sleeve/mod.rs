@@ -53,6 +53,11 @@ pub use cipher::gcm::has_aes_instructions;
 /// Name of the overlay in the feature `Overlays` (wire.md 7.1).
 pub const SLEEVE: &str = "sleeve";
 
+/// Destination MAC address of spanning tree frames.
+pub(crate) const SPANNING_TREE: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0];
+/// Replacement of [`weave_common::LEAF_TAG`] for Open vSwitch, which cannot match that bit.
+pub(crate) const OVS_LEAF_TAG: u16 = 0x2000;
+
 /// Special frame: a frame between two neighbours for tests of the path. Zero MAC addresses, type zero
 /// (wire.md 6.4). Sent with DF set, except the fragmentation test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -204,6 +209,9 @@ pub enum FrameSource {
     /// source peer (no tag if the peer has no short ID). The programs remove the tag, learn the source
     /// address, deliver the frame, and relay broadcasts unless the tag has [`weave_common::LEAF_TAG`].
     Bpf,
+    /// Open vSwitch. As with [`FrameSource::Bpf`], but two 802.1Q tags replace the prefix: the first has the short ID
+    /// of the destination peer, the second that of the source peer. A priority of 1 marks a leaf.
+    Ovs,
     /// The worker threads, because the TAP is an ordinary port of the bridge. The threads learn and look up
     /// MAC addresses (wire.md 6.9), send broadcasts to all next hops, and relay received broadcasts.
     Bridge,

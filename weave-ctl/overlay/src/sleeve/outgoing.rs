@@ -9,7 +9,6 @@ use std::time::Duration;
 use weave_common::SleevePrefix;
 use weave_types::Now;
 
-use super::FrameSource;
 use super::frame_sender::FrameSender;
 use super::macs::{Location, Macs};
 use super::segment::{Frames, VnetHeader};
@@ -17,6 +16,7 @@ use super::send_queue::PeerPair;
 use super::snapshot::{Snapshot, SnapshotReader};
 use super::socket::wait;
 use super::tap::Tap;
+use super::{FrameSource, SPANNING_TREE};
 
 /// Length of the read buffer, in bytes: headers, prefix, VLAN tag and a super-packet.
 const READ: usize = 80 << 10;
@@ -28,8 +28,6 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Interval between removals of expired MAC addresses.
 const SWEEP: Duration = Duration::from_secs(60);
 
-/// Destination MAC address of spanning tree frames.
-const SPANNING_TREE: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0];
 /// Length of [`SleevePrefix`], in bytes.
 const PREFIX: usize = size_of::<SleevePrefix>();
 
@@ -111,6 +109,7 @@ impl Outgoing {
         };
         let prefix = match context.source {
             FrameSource::Bpf => SleevePrefix::read(data),
+            FrameSource::Ovs => tags_to_prefix(data),
             FrameSource::Bridge => None,
         };
         let frame = match prefix {
@@ -180,6 +179,19 @@ impl Outgoing {
 pub(crate) fn macs(frame: &[u8]) -> Option<([u8; 6], [u8; 6])> {
     let (dst, rest) = frame.split_first_chunk::<6>()?;
     Some((*dst, *rest.first_chunk()?))
+}
+
+/// Replaces the two VLAN tags in which Open vSwitch names the peers by a prefix, which has the same length.
+fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
+    let head = data.first_chunk_mut::<{ 12 + PREFIX }>()?;
+    let [.., 0x81, 0, dst_high, dst_low, 0x81, 0, src_high, src_low] = *head else {
+        return None;
+    };
+    let [dst, src] =
+        [[dst_high, dst_low], [src_high, src_low]].map(|id| u16::from_be_bytes(id).to_ne_bytes());
+    head.copy_within(..12, PREFIX);
+    head[..PREFIX].copy_from_slice([SleevePrefix::MAGIC, [0; 2], dst, src].as_flattened());
+    SleevePrefix::read(head)
 }
 
 /// Returns the frame behind the prefix. The kernel puts the VLAN tag 12 bytes behind the start of the prefix,

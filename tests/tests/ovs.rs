@@ -1,0 +1,398 @@
+//! The fast path with Open vSwitch (docs/ovs.md). Where the kernel lacks it, these tests run in a virtual machine:
+//! `cargo xtask test --kernel 6.1 ovs`.
+
+use std::net::UdpSocket;
+
+use anyhow::{Context, Result, ensure};
+use weave_report::fastdp::{OpenVswitch, UNCHECKED};
+use weave_report::{FastDatapath, Report};
+use weave_tests::case::Unsupported;
+use weave_tests::ends::{
+    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied, ping_size, wait_all_pings,
+    wait_answers, wait_broadcast_answers, wait_large_ping,
+};
+use weave_tests::lab::firewall::VXLAN_PORT;
+use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
+use weave_tests::packets::{self, SERVICE_TAG, Sender, TAG};
+use weave_tests::policy::{self, App};
+use weave_tests::process::{LIMIT, signal, wait_for};
+use weave_tests::wiretap::{Wiretap, secret_pings};
+
+fn asked() -> Options {
+    Options::new().arg("--datapath=ovs")
+}
+
+fn forbidden() -> Options {
+    Options::new().without_bpf()
+}
+
+fn sh(host: &Host, script: &str) -> Result<String> {
+    host.exec(&["sh", "-ec", script])?.ok()
+}
+
+fn has_open_vswitch(host: &Host) -> bool {
+    sh(host, "genl ctrl get name ovs_datapath").is_ok()
+}
+
+/// Launches all hosts, waits until each has a fast path to the next, and returns a container on each.
+fn launch(lab: &Lab) -> Result<Vec<End>> {
+    let lacking = Unsupported::new("needs Open vSwitch: cargo xtask test --kernel 6.1 ovs");
+    ensure!(has_open_vswitch(lab.host(1)?), lacking);
+    lab.launch_all(&[])?;
+    let ends = attach_all(lab)?;
+    for pair in lab.hosts().windows(2) {
+        wait_overlay(&pair[0], &pair[1], "fastdp")?;
+    }
+    wait_all_pings(&ends)?;
+    Ok(ends)
+}
+
+fn wait_overlay(first: &Host, second: &Host, overlay: &str) -> Result<()> {
+    // The name of the peer follows that of the overlay, which may also occur in the reason for a fallback.
+    let parts = ["established", &format!("{overlay} 7a:")];
+    first.wait_connection_to(second, &parts)?;
+    second.wait_connection_to(first, &parts).map(drop)
+}
+
+fn report(host: &Host) -> Result<Report> {
+    Ok(serde_json::from_str(&host.weave(&["report"])?.ok()?)?)
+}
+
+fn wait_report(host: &Host, what: &str, holds: impl Fn(&FastDatapath, &OpenVswitch) -> bool) -> Result<()> {
+    let log = host.log();
+    ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
+    wait_for(what, LIMIT, || {
+        let fast = report(host)?.fast_datapath.unwrap_or_default();
+        let ovs = fast.open_vswitch.as_ref().filter(|ovs| ovs.trouble.is_none());
+        ensure!(ovs.is_some_and(|ovs| holds(&fast, ovs)), "{fast:?}");
+        Ok(Some(()))
+    })
+}
+
+fn wait_counted(host: &Host, verdict: &str) -> Result<()> {
+    wait_report(host, verdict, |fast, _| fast.counters[verdict] > 0)
+}
+
+/// Runs `ovs-dpctl`: the installed one, or the one that `cargo xtask test --kernel` has unpacked.
+fn dpctl(host: &Host, arguments: &str) -> Result<String> {
+    let usr = host.artifacts()?.with_file_name("kernels/openvswitch/usr");
+    let program = format!(
+        "PATH=$PATH:'{0}/bin' LD_LIBRARY_PATH='{0}'/lib/$(uname -m)-linux-gnu ovs-dpctl",
+        usr.display()
+    );
+    ensure!(
+        sh(host, &format!("{program} --version")).is_ok(),
+        Unsupported::new("needs ovs-dpctl")
+    );
+    sh(host, &format!("{program} {arguments}"))
+}
+
+fn check_reset(host: &Host) -> Result<()> {
+    host.weave(&["reset", "--force"])?.ok()?;
+    let left = sh(host, "ip -o link | cut -d ' ' -f 2; ls $WEAVE_RUN_DIR")?;
+    ensure!(!left.contains("weave") && !left.contains("vxlan"), "{left}");
+    Ok(())
+}
+
+fn listen(end: &End) -> Result<UdpSocket> {
+    let socket = netns::inside(end.0.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// Checks that frames with VLAN tags arrive. The receiver's kernel ignores tags with the ID 0.
+fn check_tagged(from: &End, to: &End) -> Result<()> {
+    let (sender, mac) = (
+        Sender::open(from.0.netns(), "ethwe")?,
+        packets::mac(to.0.netns(), "ethwe")?,
+    );
+    for tags in [&[TAG][..], &[SERVICE_TAG, TAG]] {
+        let (socket, packet) = (listen(to)?, packets::udp(from.1, to.1, 9000, "tagged"));
+        for way in [
+            "a tagged frame through the daemon",
+            "a tagged frame through its flow",
+        ] {
+            sender.send(mac, &packets::tagged(tags, 0x0800, &packet))?;
+            wait_for(way, LIMIT, || Ok(Some(socket.recv(&mut [0; 16])?)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the second host counts a VXLAN packet from the underlay as `verdict`, and does not deliver it.
+fn check_refused(lab: &Lab, (one, two): (&End, &End), source: [u8; 4], verdict: &str) -> Result<()> {
+    let (second, socket) = (lab.host(2)?, listen(two)?);
+    let peers = report(second)?.router.peers;
+    let id = |nick| {
+        peers
+            .iter()
+            .find(|peer| peer.nick_name == nick)
+            .map(|peer| u32::from(peer.short_id))
+    };
+    let (dst, src) = id("h2").zip(id("h1")).context("a peer is missing")?;
+    let vxlan = [
+        &(8 << 56 | u64::from(dst << 12 | src) << 8).to_be_bytes()[..],
+        &packets::mac(two.0.netns(), "ethwe")?,
+        &packets::mac(one.0.netns(), "ethwe")?,
+        &packets::tagged(&[], 0x0800, &packets::udp(one.1, two.1, 9000, "forged")),
+    ];
+    let forged = packets::udp(source.into(), second.ipv4()?, VXLAN_PORT, vxlan.concat());
+    let (attacker, to) = (
+        Sender::open(&lab.underlay(), "s0")?,
+        packets::mac(second.netns(), "eth0")?,
+    );
+    // The daemon must not restore the other defences before the packet has met the flows.
+    while_frozen(second, || {
+        sh(
+            second,
+            "nft delete table inet weave; ip xfrm policy deleteall dir in",
+        )?;
+        attacker.send(to, &packets::tagged(&[], 0x0800, &forged))
+    })?;
+    wait_counted(second, verdict)?;
+    ensure!(socket.recv(&mut [0; 16]).is_err(), "a forged packet has arrived");
+    Ok(())
+}
+
+fn while_frozen(host: &Host, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let pids = host.daemon_pids();
+    pids.iter().for_each(|pid| signal(*pid, libc::SIGSTOP));
+    let result = work();
+    pids.iter().for_each(|pid| signal(*pid, libc::SIGCONT));
+    result
+}
+
+#[test]
+fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
+    Plan::mesh(1)
+        .options(forbidden())
+        .test("ovs-lacking", |lab: &Lab| {
+            let host = lab.host(1)?;
+            let no_ovs = (!has_open_vswitch(host)).then_some(("--datapath=ovs", "modprobe openvswitch"));
+            for (flag, advice) in no_ovs.into_iter().chain([("--datapath=bpf", "CAP_BPF")]) {
+                let error = host.launch(&[flag]).err().context("the launch has succeeded")?;
+                ensure!(error.to_string().contains(advice), "{error}");
+            }
+            host.launch(&["--datapath=datapath"])
+        });
+}
+
+#[test]
+fn a_host_without_bpf_uses_open_vswitch() {
+    Plan::mesh(2)
+        .host_options(1, forbidden())
+        .test("ovs", |lab: &Lab| {
+            let (ends, first) = (launch(lab)?, lab.host(1)?);
+            let (one, two) = first_and_last(&ends)?;
+            let status = first.weave(&["status"])?.ok()?;
+            ensure!(
+                status.contains("Datapath: Open vSwitch") && status.contains(UNCHECKED),
+                "{status}"
+            );
+            bulk_tcp_both_ways(one, two, 200_000)?;
+            wait_report(first, "packets in flows", |fast, ovs| {
+                fast.counters["bridge_out"] > 0 && ovs.hit > ovs.missed
+            })?;
+            check_reset(first)
+        });
+}
+
+#[test]
+fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
+    let plan = Plan::line(3).options(forbidden()).underlay(Underlay::Both);
+    let plan = plan
+        .host_underlay(1, Underlay::Ipv4)
+        .host_underlay(3, Underlay::Ipv6);
+    plan.test("ovs-relay", |lab: &Lab| {
+        let ends = launch(lab)?;
+        let (one, two) = first_and_last(&ends)?;
+        let (first, middle) = (lab.host(1)?, lab.host(2)?);
+        let check = || {
+            bulk_tcp_both_ways(one, two, 300_000)?;
+            wait_large_ping(&one.0, implied(two.1))?;
+            check_tagged(one, two)?;
+            check_tagged(two, one)?;
+            wait_broadcast_answers(&ends, 0)?;
+            wait_broadcast_answers(&ends, 2)
+        };
+        let block = lab.block_vxlan(first, middle)?;
+        wait_overlay(first, middle, "sleeve")?;
+        check().context("with sleeve")?;
+        wait_counted(middle, "relay_sleeve")?;
+        block.lift()?;
+        wait_overlay(first, middle, "fastdp")?;
+        check()?;
+
+        first.weave(&["expose"])?.ok()?;
+        first.ping_as_nobody(two.1)?;
+        one.0.exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?.ok()?;
+        ping_size(&one.0, two.1, 2000, "dont")?.ok()?;
+        let refused = ping_size(&one.0, two.1, 2000, "do")?;
+        ensure!(refused.stdout.contains("Frag needed"), "{refused}");
+        one.0.exec(&["ip", "link", "set", "ethwe", "mtu", "1416"])?.ok()?;
+        for host in lab.hosts() {
+            wait_report(host, "no refused flow", |fast, ovs| {
+                ovs.repairs + fast.counters["drop_error"] == 0
+            })?;
+        }
+
+        // All at once, so that no daemon changes its flows for the death of another.
+        let daemons: Vec<i32> = lab.hosts().iter().flat_map(Host::daemon_pids).collect();
+        for number in [libc::SIGSTOP, libc::SIGKILL] {
+            daemons.iter().for_each(|pid| signal(*pid, number));
+        }
+        check().context("without daemons")
+    });
+}
+
+#[test]
+fn flows_outlive_the_daemon_and_are_repaired() {
+    Plan::mesh(2)
+        .options(forbidden())
+        .test("ovs-repair", |lab: &Lab| {
+            let ends = launch(lab)?;
+            let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
+            let pings = secret_pings(&one.0, two.1)?;
+            wait_answers(&pings, 5)?;
+            first.kill_daemon()?;
+            wait_answers(&pings, 20)?;
+            first.launch(&[&second.address().to_string()])?;
+            wait_overlay(first, second, "fastdp")?;
+            wait_answers(&pings, 20)?;
+            check_no_loss(pings)?;
+            ensure!(first.log().contains("flows of an earlier daemon"));
+
+            let flows = dpctl(first, "dump-flows")?;
+            ensure!(
+                flows.contains(&format!("dst={},ttl=64,flags(df|key)", second.address())),
+                "{flows}"
+            );
+            dpctl(first, "add-flow weave-ovs 'in_port(77),eth(),eth_type(0x1234)' 0")?;
+            wait_report(first, "the deletion of a foreign flow", |_, ovs| ovs.repairs > 0)?;
+            ensure!(!dpctl(first, "dump-flows")?.contains("in_port(77)"));
+
+            let (sender, frame) = (
+                Sender::open(one.0.netns(), "ethwe")?,
+                packets::tagged(&[], 0x88b5, &[0; 1300]),
+            );
+            while_frozen(first, || {
+                dpctl(first, "del-flows")?;
+                (0..3000).try_for_each(|_| sender.send([2; 6], &frame))
+            })?;
+            wait_report(first, "the repair after an overflow", |_, ovs| {
+                ovs.overflows > 0 && ovs.lost > 0 && ovs.repairs > 1
+            })?;
+
+            for damage in [
+                "del-dp weave-ovs",
+                "del-if weave-ovs vethwe-sleeve",
+                "ip link delete vxlan-6784",
+                "ip link set weave-ovs nomaster down",
+                "ip link delete weave",
+            ] {
+                let run = if damage.starts_with("ip ") { sh } else { dpctl };
+                run(first, damage)?;
+                wait_for(&format!("the repair after {damage}"), LIMIT, || {
+                    Ok((sh(first, "ip -o link show master weave-ovs")?.lines().count() == 2).then_some(()))
+                })?;
+                wait_overlay(first, second, "fastdp").context(damage)?;
+                one.0.wait_ping(two.1).context(damage)?;
+            }
+            second.weave(&["stop"])?.ok()?;
+            ensure!(dpctl(second, "dump-flows")?.is_empty(), "flows after stop");
+            first.kill_daemon()?;
+            dpctl(first, "del-dp weave-ovs")?;
+            check_reset(first)
+        });
+}
+
+#[test]
+fn traffic_is_encrypted_and_never_in_clear() {
+    let password = "correct horse battery staple";
+    for underlay in [Underlay::Ipv4, Underlay::Ipv6] {
+        let plan = Plan::mesh(2)
+            .underlay(underlay)
+            .options(forbidden().password(password));
+        plan.host_options(1, asked().password(password).arg("--rekey-after=4s"))
+            .test("ovs-esp", |lab: &Lab| {
+                let (first, second) = (lab.host(1)?, lab.host(2)?);
+                ensure!(
+                    first.has_esp()?,
+                    Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 ovs")
+                );
+                let (tap, ends) = (Wiretap::start(lab, first)?, launch(lab)?);
+                let (one, two) = first_and_last(&ends)?;
+                let pings = secret_pings(&one.0, two.1)?;
+                bulk_tcp_both_ways(one, two, 200_000)?;
+                // Long enough for the deletion of the first keys.
+                wait_answers(&pings, 1000)?;
+                second.kill_daemon()?;
+                wait_answers(&pings, 10)?;
+                second.launch(&[&first.address().to_string()])?;
+                wait_overlay(first, second, "fastdp")?;
+                check_no_loss(pings)?;
+
+                let pings = [secret_pings(&one.0, two.1)?, secret_pings(&two.0, one.1)?];
+                if let Ok(neighbour) = first.ipv4() {
+                    check_refused(lab, (one, two), neighbour.octets(), "drop_unencrypted")?;
+                }
+                for (host, damage) in [
+                    (first, "nft flush ruleset; ip xfrm policy flush"),
+                    (second, "ip xfrm policy flush"),
+                ] {
+                    wait_for("the firewall rules", LIMIT, || {
+                        sh(host, "nft list table inet weave").map(Some)
+                    })?;
+                    while_frozen(host, || sh(host, damage).and_then(|_| one.0.no_ping(two.1)))?;
+                    wait_answers(&pings[0], 10)?;
+                    wait_overlay(first, second, "fastdp")?;
+                }
+                second.kill_daemon()?;
+                check_reset(second)?;
+                first.weave(&["stop"])?.ok()?;
+                one.0.no_ping(two.1)?;
+                tap.check_encrypted()
+            });
+    }
+}
+
+#[test]
+fn addresses_may_move_but_are_not_forged_and_policy_holds() {
+    Plan::mesh(2).underlay(Underlay::Ipv4).options(asked()).test("ovs-checks", |lab: &Lab| {
+        let ends = launch(lab)?;
+        let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
+        let findings = first.weave(&["doctor"])?;
+        ensure!(findings.success() && !findings.stdout.contains("attached"), "{findings}");
+        let forged = packets::udp([10, 33, 0, 9].into(), two.1, 9000, "forged");
+        Sender::open(one.0.netns(), "ethwe")?.send([0xff; 6], &packets::tagged(&[], 0x0800, &forged))?;
+        wait_counted(first, "drop_spoofed_ip")?;
+        check_refused(lab, (one, two), [172, 30, 0, 99], "drop_unknown_sender")?;
+
+        let guest = first.container("guest")?;
+        let plug = format!("ip link add guest up master weave type veth peer name eth0 netns {}", guest.netns());
+        let set_up = "ip link set eth0 address 02:00:00:00:00:77 up; ip address add 10.33.0.7/12 dev eth0";
+        for host in [first, second, first] {
+            sh(host, &plug)?;
+            guest.exec(&["sh", "-ec", set_up])?.ok()?;
+            ends.iter().try_for_each(|end| guest.wait_ping(end.1))?;
+            sh(host, "ip link delete guest")?;
+        }
+
+        let (client, server) = (App::attach(first, "client")?, App::attach(second, "server")?);
+        one.0.wait_ping(server.ip)?;
+        let from = serde_json::json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "client"}}}]}]});
+        policy::apply(first, &[policy::network_policy("server", "server", from)])?;
+        for datapath in ["ovs", "bpf", "ovs"] {
+            second.kill_daemon()?;
+            second.launch(&["--datapath", datapath, &first.address().to_string()])?;
+            wait_overlay(first, second, "fastdp")?;
+            ensure!(sh(second, "ip link show weave-ovs").is_ok() == (datapath == "ovs"));
+            client.container.wait_ping(server.ip).context(datapath)?;
+            ends.iter().try_for_each(|end| end.0.no_ping(server.ip)).context(datapath)?;
+        }
+        second.kill_daemon()?;
+        second.launch(&["--no-fastdp", &first.address().to_string()])?;
+        ensure!(sh(second, "ip link show weave-ovs").is_err());
+        one.0.wait_ping(two.1)
+    });
+}

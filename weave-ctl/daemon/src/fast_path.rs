@@ -1,0 +1,195 @@
+//! Start of the fast path: the choice between BPF and Open vSwitch, the removal of the other one's remains, and the
+//! network devices that each needs.
+
+use anyhow::{Result, anyhow};
+use weave_net::bridge::{self, PortFlags};
+use weave_net::link::Link;
+use weave_net::openvswitch::{Client, devices};
+use weave_net::{Netlink, bridge_check};
+use weave_overlay::backend::{Backend, Choice};
+use weave_overlay::fastdp::attach;
+use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
+use weave_overlay::ovs::OpenVswitch;
+use weave_report::fastdp::UNCHECKED;
+use weave_types::name::ShortId;
+
+use super::event::{Event, Events};
+use super::overlays::one_line;
+use crate::options::LaunchOptions;
+
+/// Back end of the fast path, or the reason why this host has none.
+pub(crate) type FastPath = Result<Box<dyn Backend>, String>;
+
+/// Everything that is needed to start a back end.
+pub(super) struct Start<'a> {
+    pub options: &'a LaunchOptions,
+    pub nl: &'a Netlink,
+    pub bridge: &'a Link,
+    pub events: &'a Events,
+    pub short_id: ShortId,
+}
+
+impl Start<'_> {
+    /// Starts the back end that the options ask for.
+    ///
+    /// # Errors
+    /// Fails if `--datapath` names a back end that does not work.
+    pub(super) async fn run(&self) -> Result<FastPath> {
+        let refuse = |name: &str, error| {
+            anyhow!(
+                "--datapath={name}: {}. Without this option, weave uses what the host has",
+                one_line(&error)
+            )
+        };
+        let fast_path = match self.options.datapath {
+            _ if self.options.no_fastdp => {
+                tracing::info!("The fast path is disabled (--no-fastdp); frames take sleeve");
+                Err("--no-fastdp".to_owned())
+            }
+            Choice::Bpf => Ok(self.bpf().await.map_err(|error| refuse("bpf", error))?),
+            Choice::Ovs => Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?),
+            Choice::Auto => self.any().await,
+        };
+        if fast_path.is_err() {
+            self.clear_bpf().await;
+            if let Err(error) = devices::remove(self.nl).await {
+                tracing::warn!("{error}");
+            }
+        }
+        Ok(fast_path)
+    }
+
+    async fn any(&self) -> FastPath {
+        let no_bpf = match self.bpf().await {
+            Ok(backend) => return Ok(backend),
+            Err(error) => one_line(&error),
+        };
+        self.ovs(Some(no_bpf.clone())).await.map_err(|error| {
+            let why = match one_line(&error) {
+                no_ovs if no_ovs == no_bpf => no_bpf,
+                no_ovs => format!("{no_bpf}; and {no_ovs}"),
+            };
+            tracing::warn!("No fast path on this host ({why}); frames take sleeve, through userspace");
+            why
+        })
+    }
+
+    fn load_programs(&self) -> Result<Datapath> {
+        let mut datapath = Datapath::load(&self.options.paths.bpf_dir, self.options.xdp)?;
+        datapath.log_frames()?;
+        Ok(datapath)
+    }
+
+    async fn connect(&self, backend: &mut dyn Backend) -> Result<()> {
+        receive_vxlan(
+            backend,
+            self.nl,
+            self.bridge,
+            self.options,
+            self.options.port.wrapping_add(1),
+        )
+        .await?;
+        backend.set_short_id(self.short_id.get())
+    }
+
+    async fn bpf(&self) -> Result<Box<dyn Backend>> {
+        let mut datapath = self.load_programs()?;
+        devices::remove(self.nl).await?;
+        self.connect(&mut datapath).await?;
+        datapath.set_host_nat(self.options.kubernetes.is_some())?;
+        datapath.enable(true)?;
+        Ok(Box::new(datapath))
+    }
+
+    /// `no_bpf` is the reason why BPF does not work, if that is known already.
+    async fn ovs(&self, no_bpf: Option<String>) -> Result<Box<dyn Backend>> {
+        let client = Client::open(devices::DATAPATH)?;
+        let adopts = self.nl.find_link(devices::DATAPATH).await?.is_some();
+        if !adopts {
+            self.clear_bpf().await;
+        }
+        let load = || Ok(self.load_programs()?.only_checking()?);
+        let programs = no_bpf.map_or_else(|| load().map_err(|error| one_line(&error)), Err);
+        if programs.is_err() {
+            self.clear_bpf().await;
+        }
+        let events = self.events.clone();
+        let on_heartbeat = Box::new(move |heartbeat| events.offer(Event::Heartbeat(heartbeat)));
+        let mut backend = OpenVswitch::new(
+            client,
+            programs,
+            &self.options.paths.run_dir,
+            adopts,
+            on_heartbeat,
+        )?;
+        self.connect(&mut backend).await?;
+        tracing::info!(
+            "The fast path uses the Open vSwitch datapath {}",
+            devices::DATAPATH
+        );
+        if let Err(why) = backend.programs() {
+            tracing::warn!("{UNCHECKED} ({why})");
+        }
+        Ok(Box::new(backend))
+    }
+
+    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
+    async fn clear_bpf(&self) {
+        let Self {
+            options, nl, bridge, ..
+        } = self;
+        let pins = &options.paths.bpf_dir;
+        match weave_overlay::policy::pins::remove_others(pins) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!("cannot remove {}: {error}", pins.display());
+            }
+            _ => {}
+        }
+        let network = async {
+            // Filters, unlike pinned links, remain without their pins.
+            for link in nl.links().await? {
+                attach::remove_filter(&link.name);
+            }
+            bridge::delete_vxlans(nl, bridge).await
+        };
+        if let Err(error) = network.await {
+            tracing::warn!("{error}");
+        }
+    }
+}
+
+/// Creates the VXLAN device that receives on a UDP port, and adds it to the back end (wire.md 8.2).
+pub(super) async fn receive_vxlan(
+    backend: &mut dyn Backend,
+    nl: &Netlink,
+    bridge: &Link,
+    options: &LaunchOptions,
+    port: u16,
+) -> Result<()> {
+    let name = vxlan_name(port);
+    let link = match backend.open_vswitch() {
+        Some(_) => devices::ensure_vxlan(nl, &name, port, bridge).await?,
+        None => bridge::ensure_vxlan(nl, &name, port, bridge, is_main(options, port)).await?,
+    };
+    backend.add_vxlan(&name, link.index, port)
+}
+
+/// Returns whether the device for this port floods frames of unknown destination. Only one device may, or frames would
+/// be sent twice.
+pub(super) fn is_main(options: &LaunchOptions, port: u16) -> bool {
+    port == options.port.wrapping_add(1)
+}
+
+/// Returns the first fault of a VXLAN device or of sleeve's TAP. `flags` apply if it belongs into the bridge. `links` are
+/// all devices.
+pub(super) fn port_fault(
+    backend: Option<&dyn Backend>,
+    found: Option<&Link>,
+    (bridge, flags): (&Link, PortFlags),
+    links: &[Link],
+) -> Option<&'static str> {
+    match backend.and_then(Backend::open_vswitch) {
+        Some(_) => devices::port_fault(found, bridge, links),
+        None => bridge_check::port_fault(found, bridge, Some(flags)),
+    }
+}

@@ -1,0 +1,109 @@
+//! Network devices of weave's own datapath (docs/ovs.md). The datapath's device is a port of the bridge; the VXLAN
+//! devices and the TAP of sleeve are ports of the datapath.
+
+use std::io;
+
+use netlink_packet_route::link::LinkAttribute;
+use rtnetlink::LinkUnspec;
+
+use super::Client;
+use crate::bridge::{self, MIN_PORT_MTU, PortFlags};
+use crate::bridge_check::{self, MISSING, first_fault};
+use crate::link::Link;
+use crate::{NetError, Netlink};
+
+/// Name of the datapath and of its network device.
+pub const DATAPATH: &str = "weave-ovs";
+/// Type of a datapath's device.
+const KIND: &str = "openvswitch";
+/// Alias by which the datapath's VXLAN devices are recognised, even after another program has deleted the datapath.
+const ALIAS: &str = "port of weave-ovs";
+/// Options of the datapath's device in the bridge.
+const FLAGS: PortFlags = PortFlags {
+    isolated: true,
+    flood: true,
+};
+
+/// Creates or deletes the datapath `name`. Returns false if the kernel has no Open vSwitch.
+pub(crate) async fn change(
+    nl: &Netlink,
+    name: &'static str,
+    work: fn(&mut Client) -> io::Result<()>,
+) -> Result<bool, NetError> {
+    let work = move || match Client::open(name) {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
+        client => work(&mut client?).map(|()| true),
+    };
+    let done = nl.ns().run(work).await?;
+    done.map_err(|e| NetError::kernel(format!("change the Open vSwitch datapath {name}"), e))
+}
+
+/// Returns whether a device is that of weave's datapath.
+#[must_use]
+pub fn is_datapath(link: &Link) -> bool {
+    link.name == DATAPATH && link.kind.as_deref() == Some(KIND)
+}
+
+/// Creates the datapath if it is missing, and makes it a port of the bridge.
+async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
+    change(nl, DATAPATH, Client::create).await?;
+    let link = nl.link(DATAPATH).await?;
+    if !is_datapath(&link) {
+        return Err(NetError::WrongKind {
+            name: link.name,
+            found: link.kind.unwrap_or_else(|| "hardware".to_owned()),
+            wanted: KIND,
+        });
+    }
+    bridge::add_overlay_port(nl, &link, bridge, FLAGS).await
+}
+
+/// Creates the datapath and the VXLAN device `name` for a UDP port, if they are missing. The device is then ready for
+/// [`Client::set_port`].
+pub async fn ensure_vxlan(nl: &Netlink, name: &str, port: u16, bridge: &Link) -> Result<Link, NetError> {
+    let datapath = ensure(nl, bridge).await?;
+    let link = bridge::ensure_vxlan_for(nl, name, port, &datapath, None).await?;
+    let alias = LinkUnspec::new_with_index(link.index)
+        .append_extra_attribute(LinkAttribute::IfAlias(ALIAS.to_owned()));
+    nl.change_link(&format!("set the alias of {name}"), alias.build())
+        .await?;
+    Ok(link)
+}
+
+/// Makes a device ready for [`Client::set_port`], and takes it out of a bridge into which another program has put it.
+pub async fn prepare_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
+    if link.port.is_some() {
+        bridge::remove_port(nl, link).await?;
+    }
+    bridge::set_max_mtu(nl, link).await?;
+    bridge::bring_up(nl, link).await.map(drop)
+}
+
+/// Returns the first fault of a port of the datapath, or of the datapath itself. `links` are all devices.
+#[must_use]
+pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option<&'static str> {
+    let Some(found) = found else { return Some(MISSING) };
+    let datapath = links.iter().find(|link| is_datapath(link));
+    let is_cut_off = bridge_check::port_fault(datapath, bridge, Some(FLAGS)).is_some();
+    first_fault(&[
+        (
+            datapath.is_none_or(|datapath| found.master != Some(datapath.index)),
+            "was not in the Open vSwitch datapath",
+        ),
+        (is_cut_off, "was in a datapath that was cut off from the bridge"),
+        (!found.up, "was down"),
+        (found.mtu < MIN_PORT_MTU, "had the wrong MTU"),
+    ])
+}
+
+/// Removes the datapath with its flows and VXLAN devices, if they exist. Does not load the kernel's module.
+pub async fn remove(nl: &Netlink) -> Result<(), NetError> {
+    for link in nl.links().await? {
+        if is_datapath(&link) {
+            change(nl, DATAPATH, Client::delete).await?;
+        } else if link.vxlan.is_some() && link.alias.as_deref() == Some(ALIAS) {
+            nl.delete(&link).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,247 @@
+//! Tests of the pure parts. tests/tests/ovs.rs has those with a kernel.
+#![allow(clippy::unwrap_used)]
+
+use std::net::IpAddr;
+
+use proptest::prelude::*;
+use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, MAX_MACS, Sender, host_ip};
+use weave_types::Now;
+
+use super::encoding::{Part, read_key};
+use super::flows::{Flows, MAX_IDLE, SHORT_IDLE};
+use super::rules::{Ingress, Key, Outer, Peers};
+use super::*;
+use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
+
+const OWN: u32 = 1;
+const PLAIN: u32 = 2;
+const ENCRYPTED: u32 = 3;
+const ON_SLEEVE: u32 = 4;
+const STRANGER: u32 = 9;
+const ALL: Mac = [0xff; 6];
+const START: Now = Now::ZERO;
+
+fn mac(number: u32) -> Mac {
+    let [a, b, c, d] = number.to_be_bytes();
+    [2, 0, a, b, c, d]
+}
+
+fn ip(peer: u32) -> IpAddr {
+    [192, 0, 2, peer as u8].into()
+}
+
+/// Returns the tables of the centre of a star.
+fn tables() -> Tables {
+    let mut tables = Tables::default();
+    for (via, flags, mark) in [
+        (PLAIN, 0, 0),
+        (ENCRYPTED, NextHop::ENCRYPTED, DECRYPTED_MARK),
+        (ON_SLEEVE, NextHop::SLEEVE, 0),
+    ] {
+        let (flags, remote_ip) = (flags | NextHop::USABLE, host_ip(ip(via)));
+        tables.peers.insert(
+            via,
+            NextHop {
+                flags,
+                via,
+                remote_ip,
+                ..NextHop::default()
+            },
+        );
+        tables.senders.insert(remote_ip, Sender { short_id: via, mark });
+    }
+    for (from, to) in [
+        (OWN, &[FLOOD_SLEEVE, 2, 3][..]),
+        (PLAIN, &[FLOOD_SLEEVE, 3]),
+        (ON_SLEEVE, &[2, 3]),
+    ] {
+        let tree: &mut FloodHops = tables.floods.entry(from).or_default();
+        (tree.from, tree.count) = (from, to.len() as u32);
+        tree.hops[..to.len()].copy_from_slice(to);
+    }
+    tables
+}
+
+fn flows() -> Flows {
+    let mut flows = Flows::default();
+    flows.set_short_id(OWN);
+    flows.set_tables(&tables());
+    flows.set_interfaces(&[mac(OWN)].into());
+    flows
+}
+
+fn local(src: Mac, dst: Mac) -> Key {
+    Key {
+        macs: Some([src, dst]),
+        ..Key::default()
+    }
+}
+
+/// Returns the key of a frame from `peer` for this host, after `change` of its outer headers.
+fn vxlan(peer: u32, src: Mac, dst: Mac, change: fn(&mut Outer)) -> Key {
+    let mut outer = Outer {
+        port: 6784,
+        remote: ip(peer),
+        local: ip(OWN),
+        peers: Peers { dst: OWN, src: peer },
+        ttl: 64,
+        decrypted: peer == ENCRYPTED,
+    };
+    change(&mut outer);
+    Key {
+        ingress: Ingress::Vxlan(outer),
+        ..local(src, dst)
+    }
+}
+
+fn sleeve(flags: u16) -> Key {
+    let tags = [Some([0x8100, 0x1000 | flags | ON_SLEEVE as u16]), None];
+    Key {
+        ingress: Ingress::Sleeve,
+        tags,
+        ..local(mac(ON_SLEEVE), ALL)
+    }
+}
+
+/// Describes a flow by its verdict and outputs; tunnels as neighbour/TTL.
+fn outputs(flows: &Flows, key: Key) -> String {
+    let Some(decision) = flows.get(&flows.rules().widen(key)) else {
+        return "no flow".to_owned();
+    };
+    assert!(Counters::NAMES.contains(&decision.verdict), "{decision:?}");
+    let mut words = vec![decision.verdict.to_owned()];
+    words.extend(decision.to_bridge.then(|| "bridge".to_owned()));
+    words.extend(decision.tunnels.iter().map(|to| format!("{}/{}", to.via, to.ttl)));
+    words.extend(
+        decision
+            .to_sleeve
+            .map(|to| format!("sleeve:{}>{}", to.src, to.dst)),
+    );
+    words.join(" ")
+}
+
+#[test]
+fn frames_are_delivered_flooded_relayed_and_refused() {
+    let (mut flows, here, there, zero) = (flows(), mac(OWN), mac(PLAIN), [0; 6]);
+    #[rustfmt::skip]
+    let cases = [
+        (local(here, ALL), "flood 2/64 3/64 sleeve:1>1"),
+        (vxlan(PLAIN, there, here, |_| ()), "bridge_in bridge"),
+        (local(here, there), "bridge_out 2/64"),
+        (vxlan(PLAIN, there, ALL, |_| ()), "flood_relay bridge 3/63 sleeve:2>1"),
+        (vxlan(PLAIN, there, ALL, |o| o.ttl = 1), "flood_relay bridge"),
+        (vxlan(ENCRYPTED, there, ALL, |o| o.peers.src = PLAIN), "flood_relay bridge"),
+        (sleeve(0), "flood_relay bridge 2/64 3/64"),
+        (sleeve(OVS_LEAF_TAG), "flood_relay bridge"),
+        (local(here, mac(ON_SLEEVE)), "to_sleeve sleeve:1>4"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.dst = ENCRYPTED), "relay 3/63"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.dst = ON_SLEEVE), "relay_sleeve sleeve:2>4"),
+        (vxlan(PLAIN, there, ALL, |o| (o.peers.dst, o.ttl) = (ENCRYPTED, 1)), "drop_ttl"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.dst = PLAIN), "drop_returning"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.dst = STRANGER), "drop_no_route"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.src = STRANGER), "drop_unknown_source"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.src = OWN), "drop_own_source"),
+        (vxlan(STRANGER, there, ALL, |o| o.peers.src = PLAIN), "drop_unknown_sender"),
+        (vxlan(ENCRYPTED, there, ALL, |o| o.decrypted = false), "drop_unencrypted"),
+        (vxlan(ENCRYPTED, zero, zero, |o| o.decrypted = false), "drop_unencrypted"),
+        (vxlan(ENCRYPTED, zero, zero, |_| ()), "heartbeat"),
+        (vxlan(STRANGER, zero, zero, |_| ()), "no flow"),
+        (vxlan(PLAIN, here, ALL, |_| ()), "drop_spoofed_mac"),
+        (local(zero, zero), "drop_bad_source_mac"),
+        (local(here, SPANNING_TREE), "drop_spanning_tree"),
+        (local(mac(7), here), "drop_local_destination"),
+    ];
+    for (key, expected) in cases {
+        flows.on_miss(START, key, 100);
+        assert_eq!(outputs(&flows, key), expected, "{key:?}");
+        assert_eq!(read_key(Part::Values.of(&key).as_ref()), Some(key));
+    }
+}
+
+#[test]
+fn flows_follow_an_address_and_its_peer() {
+    let (mut flows, out) = (flows(), local(mac(OWN), mac(7)));
+    let back = |peer| vxlan(peer, mac(7), mac(OWN), |_| ());
+    flows.on_miss(START, out, 100);
+    for (peer, other) in [(PLAIN, ENCRYPTED), (ENCRYPTED, PLAIN), (PLAIN, ENCRYPTED)] {
+        flows.on_miss(START, back(peer), 100);
+        assert_eq!(outputs(&flows, out), format!("bridge_out {peer}/64"));
+        assert_eq!(outputs(&flows, back(other)), "no flow");
+    }
+    let mut renumbered = tables();
+    let hop = renumbered.peers.remove(&PLAIN).unwrap();
+    renumbered.peers.insert(8, NextHop { via: 8, ..hop });
+    renumbered.renumbered.push((PLAIN, 8));
+    flows.set_tables(&renumbered);
+    assert_eq!(outputs(&flows, out), "bridge_out 8/64");
+    flows.set_tables(&Tables::default());
+    assert_eq!(outputs(&flows, out), "flood");
+    assert_eq!(outputs(&flows, back(PLAIN)), "drop_unknown_sender");
+}
+
+#[test]
+fn only_used_flows_and_addresses_stay() {
+    let (mut flows, out, back) = (
+        flows(),
+        local(mac(OWN), mac(7)),
+        vxlan(PLAIN, mac(7), ALL, |_| ()),
+    );
+    flows.on_miss(START, back, 100);
+    flows.on_miss(START, out, 100);
+    flows.on_counters(MAX_IDLE, &out, [5, 500]);
+    flows.on_counters(MAX_IDLE, &back, [0, 0]);
+    assert_eq!(flows.statistics.traffic[&PLAIN].bytes_out, 600);
+    flows.expire(MAX_IDLE + SHORT_IDLE);
+    assert!(flows.get(&back).is_none() && outputs(&flows, out).starts_with("flood"));
+    flows.expire(MAX_IDLE * 3);
+    assert!(flows.get(&out).is_none() && flows.rules().macs.is_empty());
+}
+
+#[test]
+fn forged_addresses_fill_the_tables_only_to_their_limits() {
+    let (mut flows, real) = (flows(), local(mac(OWN), ALL));
+    for number in 0..5000 {
+        flows.on_miss(START, vxlan(STRANGER, mac(number), ALL, |_| ()), 100);
+    }
+    assert_eq!(flows.changed.len(), MAX_FLOWS / 16);
+    for number in 10..MAX_MACS + 100 {
+        flows.on_miss(START, local(mac(number), ALL), 100);
+    }
+    assert_eq!(
+        (flows.changed.len(), flows.rules().macs.len()),
+        (MAX_FLOWS, MAX_MACS as usize)
+    );
+    assert_eq!(flows.on_miss(START, real, 100).tunnels.len(), 2);
+    flows.expire(SHORT_IDLE * 2);
+    flows.on_miss(SHORT_IDLE * 2, real, 100);
+    assert!(flows.get(&real).is_some());
+}
+
+proptest! {
+    #[test]
+    fn the_written_flows_always_agree_with_the_rules(steps in prop::collection::vec((0..6u32, 1..5u32, 1..5u32), 0..40)) {
+        let (mut flows, mut kernel, mut now) = (flows(), BTreeMap::new(), START);
+        for (step, a, b) in steps {
+            now += MAX_IDLE / 8;
+            match step {
+                0 => flows.set_interfaces(&[mac(a)].into()),
+                OWN => drop(flows.on_miss(now, local(mac(a), mac(b)), 100)),
+                PLAIN | ENCRYPTED => drop(flows.on_miss(now, vxlan(step, mac(a), mac(b), |_| ()), 100)),
+                4 => flows.expire(now),
+                _ => {
+                    let mut fewer = tables();
+                    fewer.peers.remove(&a);
+                    flows.set_tables(&fewer);
+                }
+            }
+            for key in std::mem::take(&mut flows.changed) {
+                kernel.remove(&key);
+                kernel.extend(flows.get(&key).map(|decision| (key, decision.clone())));
+            }
+            for (key, decision) in &kernel {
+                prop_assert_eq!(decision, &flows.rules().decide(key));
+                prop_assert!(decision.source.is_none_or(|(mac, peer)| flows.rules().locate(mac) == Some(peer)));
+            }
+        }
+    }
+}

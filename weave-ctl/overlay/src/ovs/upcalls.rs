@@ -1,0 +1,126 @@
+//! Thread that receives misses and heartbeats from the kernel, and reads the flows back.
+
+use std::io::{self, PipeReader, PipeWriter};
+use std::os::fd::{AsFd, AsRawFd};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use weave_net::openvswitch::Upcalls;
+
+use super::kernel::Kernel;
+use super::{OnHeartbeat, lock};
+
+/// Maximum number of upcalls from one socket before the others have their turn.
+const BATCH: usize = 64;
+/// Interval at which the flows are read back.
+const READ_BACK: Duration = Duration::from_secs(1);
+/// Minimum pause after reading back, as a multiple of its duration. Large tables are read less often.
+const READ_BACK_PAUSE: u32 = 50;
+/// Maximum of that pause.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+
+/// Sources of upcalls. Each has its own socket, so that a flood from one does not displace the others.
+#[derive(Clone, Copy)]
+pub(super) enum Queue {
+    Heartbeats,
+    Bridge,
+    Sleeve,
+    Vxlan,
+}
+
+/// State of the thread.
+pub(super) struct Receiver {
+    /// Sockets in the order of [`Queue`].
+    pub sockets: [Upcalls; 4],
+    pub kernel: Arc<Mutex<Kernel>>,
+    pub on_heartbeat: OnHeartbeat,
+}
+
+/// Running thread, which ends when this value is dropped.
+pub(super) struct Thread(Option<(PipeWriter, JoinHandle<()>)>);
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            let _panic_was_printed = thread.join();
+        }
+    }
+}
+
+impl Receiver {
+    pub(super) fn start(self) -> io::Result<Thread> {
+        let (stopped, stop) = io::pipe()?;
+        let thread = thread::Builder::new().name("ovs-upcalls".to_owned());
+        Ok(Thread(Some((stop, thread.spawn(move || self.run(&stopped))?))))
+    }
+
+    fn run(mut self, stopped: &PipeReader) {
+        let (mut earliest, mut due) = (Instant::now(), Instant::now());
+        while self.wait(stopped, due.saturating_duration_since(Instant::now())) {
+            let (began, mut is_flooded) = (Instant::now(), false);
+            for queue in 0..self.sockets.len() {
+                match self.batch(queue) {
+                    Ok(()) => is_flooded = true,
+                    Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
+                        // A sudden flood of misses may mean that flows are gone.
+                        lock(&self.kernel).status.overflows += 1;
+                        due = earliest;
+                    }
+                    Err(_none_waits) => {}
+                }
+            }
+            if is_flooded {
+                // Misses take at most half a core, and leave the lock to the daemon's loop.
+                thread::sleep(began.elapsed().min(READ_BACK / 10));
+            }
+            let began = Instant::now();
+            if due <= began {
+                self.read_back();
+                earliest = Instant::now() + (began.elapsed() * READ_BACK_PAUSE).min(MAX_PAUSE);
+                due = earliest.max(began + READ_BACK);
+            }
+        }
+    }
+
+    /// Waits for an upcall, at most for `limit`. Returns false if the thread has to end.
+    fn wait(&self, stopped: &PipeReader, limit: Duration) -> bool {
+        let [a, b, c, d] = self.sockets.each_ref().map(AsFd::as_fd);
+        let mut polled = [stopped.as_fd(), a, b, c, d].map(|fd| libc::pollfd {
+            fd: fd.as_raw_fd(),
+            events: libc::POLLIN,
+            revents: 0,
+        });
+        // SAFETY: the array has the given length. After an error no event is set, as after a timeout.
+        unsafe {
+            libc::poll(
+                polled.as_mut_ptr(),
+                polled.len() as _,
+                limit.as_millis() as i32 + 1,
+            )
+        };
+        polled[0].revents == 0
+    }
+
+    /// Handles [`BATCH`] upcalls of one socket, or fails as [`Upcalls::receive`].
+    fn batch(&mut self, queue: usize) -> io::Result<()> {
+        for _ in 0..BATCH {
+            let [key, frame] = self.sockets[queue].receive()?;
+            let heartbeat = lock(&self.kernel).on_upcall(key, frame, queue != Queue::Heartbeats as usize);
+            if let Some(heartbeat) = heartbeat {
+                (self.on_heartbeat)(heartbeat);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_back(&self) {
+        let mut kernel = lock(&self.kernel);
+        let trouble = kernel.read_back().err().map(|error| error.to_string());
+        if let Some(error) = trouble.as_ref().filter(|_| kernel.status.trouble.is_none()) {
+            tracing::warn!("cannot update the flows of Open vSwitch, trying again: {error}");
+        }
+        kernel.status.trouble = trouble;
+    }
+}
