@@ -6,7 +6,7 @@ use weave_common::{DECRYPTED_MARK, VXLAN_PRIORITY};
 use weave_net::openvswitch::LOCAL_PORT;
 use weave_net::openvswitch::genl::{Attributes, find, find_array};
 
-use super::rules::{Decision, Ingress, Key, Outer, Peers, SHORT_ID, Tunnel};
+use super::rules::{Decision, GROUPS, Ingress, Key, Outer, Peers, SHORT_ID, Tunnel};
 use crate::sleeve::packet::ETHERNET;
 
 /// Port number of sleeve's TAP. The number of a VXLAN device is its UDP port.
@@ -139,7 +139,9 @@ impl Part {
                 outer.port.into()
             }
         };
-        let macs = key.macs.map(|macs| macs.map(|mac| self.exact(mac)));
+        let macs = key
+            .macs
+            .map(|[src, dst]| [self.exact(src), if dst == GROUPS { dst } else { self.exact(dst) }]);
         fields
             .with(KEY_IN_PORT, self.exact(port.to_ne_bytes()))
             .with(KEY_ETHERNET, macs.unwrap_or_default().as_flattened())

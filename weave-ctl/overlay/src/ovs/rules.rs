@@ -15,6 +15,8 @@ use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
 const TTL: u8 = 64;
 /// Bits of a short ID.
 pub(super) const SHORT_ID: u32 = 0xfff;
+/// Destination that stands for all addresses with these bits: broadcast and IPv6 multicast, but not spanning tree.
+pub(super) const GROUPS: Mac = [3, 0, 0, 0, 0, 0];
 
 /// Outer headers of a received VXLAN packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -158,12 +160,15 @@ fn unicast(hop: &NextHop, peers: Peers, ttl: u8, verdicts: [&'static str; 2]) ->
 }
 
 impl Rules {
-    /// Returns the key of the flow for a frame. One flow relays all frames between two peers.
+    /// Returns the key of the flow for a frame. One flow relays all frames between two peers, and one floods all
+    /// ARP requests and neighbour solicitations of a container.
     pub(super) fn widen(&self, key: Key) -> Key {
-        match key.ingress {
-            Ingress::Vxlan(outer) if outer.peers.dst != self.own => Key { macs: None, ..key },
-            _ => key,
-        }
+        let macs = match (key.ingress, key.macs) {
+            (Ingress::Vxlan(outer), _) if outer.peers.dst != self.own => None,
+            (_, Some([src, dst])) if dst[0] & GROUPS[0] == GROUPS[0] => Some([src, GROUPS]),
+            (_, macs) => macs,
+        };
+        Key { macs, ..key }
     }
 
     pub(super) fn decide(&self, key: &Key) -> Decision {

@@ -18,7 +18,7 @@ const PLAIN: u32 = 2;
 const ENCRYPTED: u32 = 3;
 const ON_SLEEVE: u32 = 4;
 const STRANGER: u32 = 9;
-const ALL: Mac = [0xff; 6];
+const ALL: Mac = rules::GROUPS;
 const START: Now = Now::ZERO;
 
 fn mac(number: u32) -> Mac {
@@ -125,7 +125,7 @@ fn frames_are_delivered_flooded_relayed_and_refused() {
     let (mut flows, here, there, zero) = (flows(), mac(OWN), mac(PLAIN), [0; 6]);
     #[rustfmt::skip]
     let cases = [
-        (local(here, ALL), "flood 2/64 3/64 sleeve:1>1"),
+        (local(here, [0xff; 6]), "flood 2/64 3/64 sleeve:1>1"),
         (vxlan(PLAIN, there, here, |_| ()), "bridge_in bridge"),
         (local(here, there), "bridge_out 2/64"),
         (vxlan(PLAIN, there, ALL, |_| ()), "flood_relay bridge 3/63 sleeve:2>1"),
