@@ -190,6 +190,8 @@ fn a_host_without_bpf_uses_open_vswitch() {
                 "{status}"
             );
             bulk_tcp_both_ways(one, two, 200_000)?;
+            // A late heartbeat may have moved the stream to sleeve.
+            let _pings = one.0.spawn(&["ping", "-n", &two.1.to_string()])?;
             wait_report(first, "packets in flows", |fast, ovs| {
                 fast.counters["bridge_out"] > 0 && ovs.hit > ovs.missed
             })?;
