@@ -9,7 +9,7 @@ use weave_overlay::fastdp::maps::Maps;
 use weave_tests::case::Unsupported;
 use weave_tests::ends::{
     End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied, wait_answers,
-    wait_large_ping,
+    wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
@@ -89,6 +89,7 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     let _block = lab.block_sleeve(first, second)?;
     bulk_tcp_both_ways(&one, &two, 300_000)?;
     wait_large_ping(&one.0, two.1)?;
+    wait_broadcast_answers(&[one.clone(), two.clone()], 0)?;
     bulk_tcp(one.0.netns(), two.0.netns(), implied(two.1), 100_000)?;
     send_flows(&one, &two)?;
     send_flows(&two, &one)?;
@@ -188,6 +189,20 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         let (one, two, pings) = launch(lab)?;
         let _back = secret_pings(&two.0, one.1)?;
 
+        // The smoke group has no other test of ESP, so this one also checks a key change.
+        let installed = spis(first)?;
+        wait_until("packets with new keys", || {
+            wait_answers(&pings, 25)?;
+            Ok(tap
+                .seen()?
+                .spis
+                .iter()
+                .any(|spi| !installed.contains(&format!("{spi:#010x}"))))
+        })?;
+        bulk_tcp_both_ways(&one, &two, 100_000)?;
+        check_no_loss(pings)?;
+        let pings = secret_pings(&one.0, two.1)?;
+
         let block = lab.block_esp()?;
         first.wait_connection_to(second, &[SLEEVE, "ESP (IP protocol 50)"])?;
         wait_answers(&pings, 10)?;
@@ -243,6 +258,34 @@ fn other_programs_cannot_turn_the_encryption_off() {
             sh(second, "ip link delete vxlan-6784")?;
             send_flows(&one, &two)?;
             one.0.no_ping(two.1)?;
+            tap.check_encrypted()
+        });
+}
+
+#[test]
+fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
+    Plan::mesh(2)
+        .options(with_password())
+        .test("esp-ike", |lab: &Lab| {
+            let tap = watch(lab)?;
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            // With a listener, the kernel creates a placeholder for each missing state. These outlast the test.
+            let _listener = first.spawn(&["ip", "xfrm", "monitor", "acquire"])?;
+            sh(first, "echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
+            let (one, two, pings) = launch(lab)?;
+            let _block = lab.block_sleeve(first, second)?;
+            sh(
+                first,
+                &format!("ip xfrm state deleteall dst {}", second.address()),
+            )?;
+            send_flows(&one, &two)?;
+            wait_answers(&pings, 10)?;
+            wait_both(first, second, ESP)?;
+            ensure!(
+                first.log().contains("has deleted the IPsec states"),
+                "{}",
+                first.log()
+            );
             tap.check_encrypted()
         });
 }

@@ -196,7 +196,11 @@ impl Xfrm {
 
     /// Returns weave's states, each with the number of packets that it has processed.
     pub fn states(&self) -> Result<Vec<(State, u64)>, NetError> {
-        let ours = self.all_states()?.filter(|info| info.reqid == REQUEST_ID);
+        // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with the same request ID and
+        // SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires by itself.
+        let ours = self
+            .all_states()?
+            .filter(|info| info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0);
         let state = |info: UserSaInfo| {
             let (direction, remote) = selected(&info.selector);
             let local = if direction == Direction::In {

@@ -115,6 +115,12 @@ impl Run {
             println!("{number:>5}/{} {}", tests.len(), test.name());
             self.test(&mut machine, test)?;
         }
+        // On a host without ESP, nothing else would notice that ESP is no longer tested.
+        let is_skipped = |done: &Done| matches!(done.outcome, Outcome::Skipped(_));
+        ensure!(
+            name != Some(SMOKE) || !self.done.iter().any(is_skipped),
+            "a test of the smoke group was skipped, although Debian's kernels have all that it needs"
+        );
         Ok(())
     }
 
