@@ -265,7 +265,7 @@ fn ethtool_off(socket: &UdpSocket, device: &str, command: u32) -> std::io::Resul
         .iter_mut()
         .zip(device.bytes().take(libc::IFNAMSIZ - 1))
     {
-        *to = from.cast_signed();
+        *to = libc::c_char::from_ne_bytes([from]);
     }
     request.ifr_ifru.ifru_data = (&raw mut value).cast();
     // SAFETY: the request has a NUL-terminated name and points to a live ethtool_value.

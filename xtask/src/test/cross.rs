@@ -55,7 +55,11 @@ pub fn programs(arch: Arch) -> Result<PathBuf> {
     ])?;
     ebpf::build()?;
     println!("  building for {arch}, which takes some minutes at first");
-    run(cargo_for(arch, "build").args(["--quiet", "--workspace", "--bin", "weave-ctl", "--locked"]))?;
+    // Without a test, Cargo would choose other features for the libraries, and build them again for the tests.
+    let targets = ["--workspace", "--bin", "weave-ctl", "--test", "kernel"];
+    run(cargo_for(arch, "build")
+        .args(["--quiet", "--locked"])
+        .args(targets))?;
     // The BPF programs are the same for both architectures.
     let folder = target().join("cross").join(triple(arch));
     if !folder.join("bpf").exists() {
