@@ -28,10 +28,11 @@ fn sum_avx2(data: &[u8]) -> u64 {
 fn sum_words(data: &[u8]) -> u64 {
     // 32-bit words fold to the same sum as their halves, and the compiler vectorises their addition.
     let (words, rest) = data.as_chunks::<4>();
-    let total: u64 = words
-        .iter()
-        .map(|word| u64::from(u32::from_ne_bytes(*word)))
-        .sum();
+    // `Iterator::sum` is not always inlined, and is then compiled without AVX2.
+    let mut total = 0;
+    for word in words {
+        total += u64::from(u32::from_ne_bytes(*word));
+    }
     let mut last = [0; 4];
     for (to, from) in last.iter_mut().zip(rest) {
         *to = *from;

@@ -145,8 +145,7 @@ impl Incoming {
     }
 
     fn packet(&mut self, snapshot: &Snapshot, from: SocketAddr, area: &mut [u8], range: Range<usize>) {
-        let context = Arc::clone(&self.sender.context);
-        let cells = &context.cells;
+        let cells = &self.sender.context.cells;
         cells.received_packets.count();
         let Some(bytes) = area.get_mut(range.clone()) else {
             return;
@@ -189,6 +188,7 @@ impl Incoming {
         let area = &*area;
         let records = area.get(range.start + start..range.end).unwrap_or_default();
         for record in packet::records(records) {
+            let cells = &self.sender.context.cells;
             match record {
                 Ok(record) => {
                     cells.received_frames.count();
@@ -209,7 +209,7 @@ impl Incoming {
         record: Record<'_>,
         area: &[u8],
     ) {
-        let context = Arc::clone(&self.sender.context);
+        let context = &self.sender.context;
         let cells = &context.cells;
         let Record { src, dst, frame } = record;
         let special = match packet::kind(frame) {
@@ -308,7 +308,7 @@ impl Incoming {
         frame: &[u8],
         area: &[u8],
     ) {
-        let context = Arc::clone(&self.sender.context);
+        let context = &self.sender.context;
         let Some((dst_mac, src_mac)) = macs(frame) else {
             return;
         };
@@ -329,7 +329,9 @@ impl Incoming {
             src,
             dst: context.own,
         };
-        if !self.sender.handle_oversized(snapshot, own, frame, tag) {
+        let is_oversized = self.sender.handle_oversized(snapshot, own, frame, tag);
+        let context = &self.sender.context;
+        if !is_oversized {
             let start = frame.as_ptr().addr().wrapping_sub(area.as_ptr().addr());
             let mut sink = TapSink {
                 tap: &self.tap,
