@@ -57,6 +57,8 @@ tar -C image -cf image.tar . && docker import image.tar box"#;
 const DOCKERD: &str = r#"
 folder=$1 group=$2 bridge=$3
 shift 3
+# dockerd runs itself again for each container, and would spend a third of that time collecting garbage.
+export GOGC=400
 exec dockerd --host "unix://$folder/docker.sock" --data-root "$folder/data" --exec-root "$folder/exec" \
     --pidfile "$folder/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" --bridge "$bridge" \
     --iptables=false --ip6tables=false --ip-masq=false --add-runtime "lab=$folder/runtime" --default-runtime lab "$@"

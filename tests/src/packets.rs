@@ -43,6 +43,23 @@ impl Sender {
         })
     }
 
+    /// Tells the kernel that all further frames have this EtherType, whatever their headers say.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub fn claim_protocol(&self, ether_type: u16) -> Result<()> {
+        let (fd, mut len) = (self.socket.as_raw_fd(), size_of::<libc::sockaddr_ll>() as u32);
+        // SAFETY: the address consists of integers, and has the given length.
+        let failed = unsafe {
+            let mut address: libc::sockaddr_ll = zeroed();
+            let read = libc::getsockname(fd, (&raw mut address).cast(), &raw mut len);
+            address.sll_protocol = ether_type.to_be();
+            read != 0 || libc::bind(fd, (&raw const address).cast(), size_of_val(&address) as u32) != 0
+        };
+        anyhow::ensure!(!failed, io::Error::last_os_error());
+        Ok(())
+    }
+
     /// Sends a frame from the interface's MAC address to `to`. `rest` is everything after both addresses.
     ///
     /// # Errors

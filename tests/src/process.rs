@@ -192,7 +192,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
         }
         // The pause is longer than the probe took, so that waiting tests leave processor time to the others.
         std::thread::sleep(
-            (2 * asked.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(100)),
+            (2 * asked.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(400)),
         );
     }
 }
@@ -243,8 +243,26 @@ fn wait(child: &mut Child, limit: Duration) -> Result<Option<ExitStatus>> {
             child.wait()?;
             return Ok(None);
         }
-        std::thread::sleep(Duration::from_millis(2));
+        sleep_until_exit(child, limit.saturating_sub(start.elapsed()))?;
     }
+}
+
+/// Sleeps until a child ends, a signal arrives, or `limit` has passed. Polling would take processor time from other tests.
+fn sleep_until_exit(child: &Child, limit: Duration) -> Result<()> {
+    // SAFETY: pidfd_open has no memory effects. The child is not reaped yet, so its ID is still its own.
+    let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, child.id(), 0) } as i32;
+    ensure!(fd >= 0, "cannot watch a process: {}", io::Error::last_os_error());
+    let mut exit = libc::pollfd {
+        fd,
+        events: libc::POLLIN,
+        revents: 0,
+    };
+    // SAFETY: `exit` is one valid entry, and nothing else uses its descriptor.
+    unsafe {
+        libc::poll(&raw mut exit, 1, limit.as_millis().try_into().unwrap_or(i32::MAX));
+        libc::close(fd);
+    }
+    Ok(())
 }
 
 fn exit_code(status: ExitStatus) -> i32 {

@@ -37,6 +37,34 @@ fn containers_on_two_hosts_reach_each_other() {
 }
 
 #[test]
+fn containers_run_their_own_tunnel_through_the_overlay() {
+    for (options, overlay) in [(&[][..], "fastdp"), (&["--no-fastdp"], "sleeve")] {
+        Plan::mesh(2).test("nested", |lab: &Lab| {
+            lab.launch_all(options)?;
+            let ends = attach_all(lab)?;
+            for host in lab.hosts() {
+                host.wait_connections(1, &format!("established {overlay}"))?;
+            }
+            wait_all_pings(&ends)?;
+            for (index, (container, _)) in ends.iter().enumerate() {
+                let (remote, number) = (ends[1 - index].1, index + 1);
+                let script = format!(
+                    "ip link add inner up type vxlan id 5 remote {remote} dstport 4789 dev ethwe
+                     ip address add 192.168.7.{number}/24 dev inner"
+                );
+                container.exec(&["sh", "-ec", &script])?.ok()?;
+            }
+            bulk_tcp(
+                ends[0].0.netns(),
+                ends[1].0.netns(),
+                Ipv4Addr::new(192, 168, 7, 2),
+                2 << 20,
+            )
+        });
+    }
+}
+
+#[test]
 fn containers_on_one_host_reach_each_other() {
     Plan::mesh(1).test("one-host", |lab: &Lab| {
         let host = lab.host(1)?;

@@ -64,7 +64,7 @@ impl<'a> End<'a> {
     /// Returns the name of the host end, and its alias.
     fn port(&self) -> Result<(String, String)> {
         let mac = self.mac()?.map(|byte| format!("{byte:02x}")).join(":");
-        let shown = netns::ip(&["-n", self.host.netns(), "-o", "link", "show", "type", "veth"])?;
+        let shown = netns::ip(&["-n", self.host.netns(), "-o", "link", "show", "master", "weave"])?;
         let mut lines = shown.lines();
         let line = lines.find(|line| line.contains(&format!("alias weave {mac}")));
         let (name, alias) = line

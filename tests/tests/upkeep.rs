@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
+use weave_tests::netkit::wait_linked;
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Returns everything on the host that belongs to weave, without numbers that change when a device is created again.
@@ -92,11 +93,10 @@ fn the_daemon_repairs_changes_of_the_host() {
         one.wait_ping(two)?;
         host.wait_connections(1, "established fastdp")?;
         // On kernels with links, that of a new port is created last.
-        let before = wait_for("the link of the container's port", LIMIT, || {
-            let state = host_state(host)?;
-            let has = |pin: &str| state.iter().any(|line| line == pin);
-            Ok((has("pin port-") == has("pin underlay-")).then_some(state))
-        })?;
+        if host_state(host)?.iter().any(|line| line == "pin underlay-") {
+            wait_linked(host, &one)?;
+        }
+        let before = host_state(host)?;
         let port = before.iter().find_map(|line| line.strip_prefix("\"vethwepl")?.split('"').next());
         let port = format!("vethwepl{}", port.context("the container has no port on the bridge")?);
         let pins = host.bpf_dir().display().to_string();

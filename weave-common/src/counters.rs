@@ -103,7 +103,7 @@ counters! {
     drop_ttl,
     /// Dropped: longer than the path carries, and no ICMP error could be sent.
     drop_too_big,
-    /// Dropped: the VXLAN header or the heartbeat is malformed.
+    /// Dropped: the VXLAN header or the heartbeat is malformed, or a container's frame claims two protocols.
     drop_malformed,
     /// Dropped: the source MAC address is zero or a group address.
     drop_bad_source_mac,

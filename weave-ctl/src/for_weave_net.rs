@@ -8,7 +8,8 @@ use weave_daemon::lock::Lock;
 use weave_daemon::standby;
 use weave_daemon::store::{self, Store, StoreError};
 use weave_net::migration::{self, WeaveNetMode};
-use weave_net::{NetError, Netlink, ps};
+use weave_net::{NetError, Netlink, pair, ps};
+use weave_types::address::Cidr;
 
 use super::reset::{remove, report, withdraw};
 use super::{Context, Failure, Outcome, note};
@@ -49,13 +50,20 @@ fn mark_outdated(data_dir: &Path) -> Result<(), StoreError> {
 async fn print_unknown_addresses(context: &Context, nl: &Netlink) -> Outcome {
     let known = legacy::known_addresses(&context.env.paths.data_dir);
     let attached = ps::list_attached(nl, &context.env.bridge).await?;
-    let unseen = attached
-        .iter()
-        .filter(|container| container.display.contains(':'));
-    let calls = unseen.flat_map(|container| {
-        let id = container.display.replace('/', "-");
-        let cidrs = container.cidrs.iter().filter(|cidr| !known.contains(&cidr.addr));
-        cidrs.map(move |cidr| format!("  curl -X PUT http://127.0.0.1:6784/ip/{id}/{cidr}"))
+    let netkits = pair::netkit_namespaces(nl).await?;
+    let calls = attached.iter().flat_map(|container| {
+        let is_of_docker = !container.display.contains(':');
+        let id = match is_of_docker {
+            true => container.id.clone(),
+            false => container.display.replace('/', "-"),
+        };
+        // Weave Net 2 searches Docker's containers for veth pairs only. Its data may name an ended owner of the address.
+        let is_unseen = |cidr: &&Cidr| match is_of_docker {
+            true => netkits.contains(&container.netns_id),
+            false => !known.contains(&cidr.addr),
+        };
+        let call = |cidr| format!("  curl -X PUT http://127.0.0.1:6784/ip/{id}/{cidr}");
+        Vec::from_iter(container.cidrs.iter().filter(is_unseen).map(call))
     });
     let calls: Vec<String> = calls.collect();
     if !calls.is_empty() {
@@ -63,6 +71,11 @@ async fn print_unknown_addresses(context: &Context, nl: &Netlink) -> Outcome {
             "Weave Net 2 does not know that these addresses are in use. Run these commands after its launch:",
         );
         calls.iter().for_each(|call| note(call));
+    }
+    if !netkits.is_empty() {
+        note(
+            "Weave Net 2 carries the traffic of containers with netkit interfaces, but cannot list or detach them. Restart them soon.",
+        );
     }
     Ok(())
 }

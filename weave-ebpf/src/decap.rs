@@ -2,19 +2,28 @@
 
 use aya_ebpf::bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_ADJ_ROOM_NO_CSUM_RESET, bpf_adj_room_mode};
 use aya_ebpf::programs::TcContext;
-use network_types::eth::EthHdr;
-use weave_common::Sender;
 
 use crate::maps::{count, received};
 use crate::outer::{Outer, OuterIp};
-use crate::packet::{DROP, NEXT, Size, redirect_peer, store};
+use crate::packet::{DROP, NEXT, Size, eth_words, redirect_peer, set_eth_words, start_mut};
 
 const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64 | BPF_F_ADJ_ROOM_NO_CSUM_RESET as u64;
 
-/// Removes the outer headers of an IP frame from neighbour `sender`, and sends it into the container behind `ifindex`.
+/// Destination and sender of a VXLAN packet that goes straight into a container.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Delivery {
+    /// Interface index of the container's port; 0 in the flow cache if there is no such delivery.
+    pub port: u32,
+    /// Short ID of the neighbour that has sent the packet.
+    pub neighbour: u32,
+}
+
+/// Removes the outer headers of an IP frame, and sends it into the container.
 #[inline(always)]
-pub fn deliver<I: OuterIp>(ctx: &TcContext, inner: &EthHdr, sender: &Sender, ifindex: u32) -> i32 {
-    let other = if inner.ether_type == I::ETHER_TYPE {
+pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery) -> i32 {
+    let inner = eth_words(&outer.inner);
+    let other = if outer.inner.ether_type == I::ETHER_TYPE {
         0
     } else {
         I::DECAP_OTHER
@@ -33,11 +42,12 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, inner: &EthHdr, sender: &Sender, ifi
         count!(to_stack);
         return NEXT;
     }
-    if !store(ctx, inner) {
+    let Some(eth) = start_mut(ctx) else {
         count!(ctx, drop_error);
         return DROP;
-    }
+    };
+    set_eth_words(eth, inner);
     count!(decap);
-    received(sender.short_id, size);
-    redirect_peer(ctx, ifindex)
+    received(delivery.neighbour, size);
+    redirect_peer(ctx, delivery.port)
 }

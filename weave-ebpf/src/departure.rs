@@ -106,7 +106,11 @@ pub fn to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, origin:
     let fragment = fit == Fit::Fragment;
     let is_ip = matches!(eth.ether_type, ETH_P_IP | ETH_P_IPV6);
     if from_port && is_ip && !fragment && hop.flags & NextHop::ENCRYPTED == 0 {
-        return encap::send(ctx, eth, hop, dst, config.short_id);
+        match encap::send(ctx, eth, hop, vni(dst, config.short_id)) {
+            // The VXLAN device completes the frame's offloads first.
+            NEXT => {}
+            verdict => return verdict,
+        }
     }
     if !encap::set_key(ctx, hop, vni(dst, config.short_id), TTL, fragment) {
         count!(ctx, drop_error);

@@ -1,5 +1,7 @@
 //! Encapsulation: frames to other peers in VXLAN.
 
+use core::mem::MaybeUninit;
+
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO,
     BPF_F_ADJ_ROOM_NO_CSUM_RESET, BPF_F_DONT_FRAGMENT, BPF_F_TUNINFO_IPV6, BPF_F_ZERO_CSUM_TX,
@@ -16,7 +18,7 @@ use weave_common::{Ipv6, NextHop, ROUTED, ipv4};
 
 use crate::maps::{count, sent};
 use crate::outer::{Outer, OuterIp, outer_eth};
-use crate::packet::{DROP, Size, redirect, set_tc_index, store, vni};
+use crate::packet::{DROP, NEXT, Size, redirect, set_tc_index, set_word, start_mut, word};
 
 /// `BPF_ADJ_ROOM_ENCAP_L2(14)`: the length of the inner Ethernet header alone. Segmentation (GSO) finds the inner frame
 /// by this length. If it included the VXLAN header, TCP would stall.
@@ -32,82 +34,163 @@ const FLAGS_FOR_OFFLOAD: u64 = FLAGS | BPF_F_ADJ_ROOM_ENCAP_L2_ETH as u64;
 /// Length of `bpf_tunnel_key` without the local address, in bytes: every kernel that has the helpers accepts it.
 pub const SHORT_KEY_LEN: u32 = 28;
 
-/// Writes the VXLAN header around an IP frame and sends it out of the underlay interface.
+/// Everything that is needed to send the frames between two MAC addresses in VXLAN.
+#[repr(C)]
+pub struct Tunnel {
+    /// Maximum length of an inner IP packet, in bytes; 0 in the flow cache if there is no tunnel.
+    pub mtu: u32,
+    exit: Exit,
+    /// [`Outer`] headers of either family, without lengths and source port.
+    headers: MaybeUninit<[u64; size_of::<Outer<Ipv6Hdr>>().div_ceil(8)]>,
+}
+
+/// Fields of a [`NextHop`] by which a finished VXLAN packet leaves.
+#[repr(C)]
+pub struct Exit {
+    flags: u32,
+    via: u32,
+    ifindex: u32,
+}
+
+/// Sends one IP frame as [`Tunnel::send`] does.
 ///
-/// Programs that log frames have no stack left for its headers: there it is a function of its own, and logs nothing.
-#[cfg_attr(feature = "log", inline(never))]
-#[cfg_attr(not(feature = "log"), inline(always))]
-pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, dst: u32, src: u32) -> i32 {
-    if hop.flags & NextHop::IPV6 == 0 {
-        send_with::<Ipv4Hdr>(ctx, inner, hop, dst, src)
-    } else {
-        send_ipv6(ctx, inner, hop, dst, src)
-    }
-}
-
-/// A function of its own for the sake of the stack: a program and the functions it calls share 512 bytes.
+/// It is a function of its own for the sake of the stack: a program and the functions it calls share 512 bytes.
 #[inline(never)]
-fn send_ipv6(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, dst: u32, src: u32) -> i32 {
-    send_with::<Ipv6Hdr>(ctx, inner, hop, dst, src)
+pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
+    let mut tunnel = Tunnel {
+        mtu: 0,
+        exit: Exit::of(hop),
+        headers: MaybeUninit::uninit(),
+    };
+    prepare(&mut tunnel, inner, hop, vni);
+    tunnel.send(ctx)
 }
 
+/// Overwrites `tunnel` with that for frames with the header `inner`. A return value would need the stack.
 #[inline(always)]
-fn send_with<I: OuterIp>(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, dst: u32, src: u32) -> i32 {
-    // SAFETY: plain helper call. Before the encapsulation it returns the hash of the inner flow.
-    let hash = unsafe { bpf_get_hash_recalc(ctx.skb.skb) };
-    // The ephemeral range, from which the kernel chooses as well (RFC 7348 section 5).
-    let src_port = 0x8000 | ((hash ^ hash >> 16) as u16 & 0x7fff);
-    let size = Size::inner(ctx);
-    let grow = |flags| {
-        ctx.adjust_room(
-            Outer::<I>::LEN as i32,
-            bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
-            flags | I::ENCAP,
-        )
-    };
-    // Kernels before 5.13 (commit d01b59c9ae94) do not know the mark: they refuse and leave the frame as it is.
-    if grow(FLAGS_FOR_OFFLOAD).is_err() && grow(FLAGS).is_err() {
-        count!(drop_error);
-        return DROP;
+pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
+    (tunnel.mtu, tunnel.exit) = (hop.mtu, Exit::of(hop));
+    if tunnel.exit.flags & NextHop::IPV6 == 0 {
+        tunnel.set_headers::<Ipv4Hdr>(inner, hop, vni);
+    } else {
+        tunnel.set_headers::<Ipv6Hdr>(inner, hop, vni);
     }
-    // The length of a super-packet may overflow here: segmentation writes it anew for each segment.
-    let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
-    let outer = Outer {
-        eth: outer_eth::<I>(hop),
-        ip: I::new(hop, udp_len, hash),
-        udp: UdpHdr {
-            src: src_port.to_be_bytes(),
-            dst: hop.port.to_be_bytes(),
-            len: udp_len.to_be_bytes(),
-            // Zero is valid also over IPv6, as the inner packet has its own checksum (RFC 6935).
-            check: [0; 2],
-        },
-        vxlan: VxlanHdr::new(vni(dst, src)),
-        inner: *inner,
-    };
-    if !store(ctx, &outer) {
-        count!(drop_error);
-        return DROP;
-    }
-    count!(encap);
-    out(hop, size)
 }
 
-/// Sends a VXLAN packet out of the underlay interface. Its outer Ethernet header is complete if the addresses are known.
-#[inline(always)]
-pub fn out(hop: &NextHop, size: Size) -> i32 {
-    sent(hop.via, size);
-    if hop.flags & NextHop::HAS_MACS != 0 {
-        return redirect(hop.ifindex);
+impl Tunnel {
+    #[inline(always)]
+    fn set_headers<I: OuterIp>(&mut self, inner: &EthHdr, hop: &NextHop, vni: u32) {
+        let outer = Outer {
+            eth: outer_eth::<I>(hop),
+            ip: I::new(hop),
+            udp: UdpHdr {
+                src: [0; 2],
+                dst: hop.port.to_be_bytes(),
+                len: [0; 2],
+                // Zero is valid also over IPv6, as the inner packet has its own checksum (RFC 6935).
+                check: [0; 2],
+            },
+            vxlan: VxlanHdr::new(vni),
+            inner: *inner,
+        };
+        // SAFETY: `headers` has room for the headers of either family.
+        unsafe { self.headers.as_mut_ptr().cast::<Outer<I>>().write(outer) };
     }
-    // SAFETY: plain helper call; without parameters the kernel looks up the route itself.
-    unsafe { bpf_redirect_neigh(hop.ifindex, core::ptr::null_mut(), 0, 0) as i32 }
+
+    /// Writes the headers around an IP frame and sends it out of the underlay interface. Returns [`NEXT`], with the frame
+    /// unchanged, if the kernel refuses: it does so for frames of a container's own tunnel that still need offloads.
+    #[inline(always)]
+    pub fn send(&self, ctx: &TcContext) -> i32 {
+        let size = Size::inner(ctx);
+        let written = if self.exit.flags & NextHop::IPV6 == 0 {
+            self.write::<Ipv4Hdr>(ctx, size)
+        } else {
+            self.write::<Ipv6Hdr>(ctx, size)
+        };
+        if let Err(verdict) = written {
+            return verdict;
+        }
+        count!(encap);
+        self.exit.send(size)
+    }
+
+    /// Adds the headers; the error is the frame's verdict.
+    #[inline(always)]
+    fn write<I: OuterIp>(&self, ctx: &TcContext, size: Size) -> Result<(), i32> {
+        let hash = flow_hash(ctx);
+        let grow = |flags| {
+            ctx.adjust_room(
+                Outer::<I>::LEN as i32,
+                bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
+                flags | I::ENCAP,
+            )
+        };
+        // Kernels before 5.13 (commit d01b59c9ae94) do not know the mark: they refuse and leave the frame as it is.
+        grow(FLAGS_FOR_OFFLOAD).or_else(|_| grow(FLAGS)).or(Err(NEXT))?;
+        let Some(outer) = start_mut::<Outer<I>>(ctx) else {
+            count!(drop_error);
+            return Err(DROP);
+        };
+        let len = size_of::<Outer<I>>();
+        for index in 0..len / 8 {
+            set_word(outer, 8 * index, word::<u64, _>(&self.headers, 8 * index));
+        }
+        if !len.is_multiple_of(8) {
+            set_word(outer, len - 4, word::<u32, _>(&self.headers, len - 4));
+        }
+        // The length of a super-packet may overflow here: segmentation writes it anew for each segment.
+        let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
+        outer.ip.complete(udp_len, hash);
+        set_word(&mut outer.udp.len, 0, udp_len.to_be());
+        // The ephemeral range, from which the kernel chooses as well (RFC 7348 section 5).
+        set_word(
+            &mut outer.udp.src,
+            0,
+            (0x8000 | (hash ^ hash >> 16) as u16).to_be(),
+        );
+        Ok(())
+    }
+}
+
+/// Returns the hash of the frame's flow. Connected sockets have already set it.
+#[inline(always)]
+fn flow_hash(ctx: &TcContext) -> u32 {
+    // SAFETY: reads a field of the context; plain helper call.
+    unsafe {
+        match (*ctx.skb.skb).hash {
+            0 => bpf_get_hash_recalc(ctx.skb.skb),
+            hash => hash,
+        }
+    }
+}
+
+impl Exit {
+    #[inline(always)]
+    pub fn of(hop: &NextHop) -> Self {
+        Self {
+            flags: hop.flags,
+            via: hop.via,
+            ifindex: hop.ifindex,
+        }
+    }
+
+    /// Sends a VXLAN packet out of the underlay interface. Its outer Ethernet header is complete if the addresses are
+    /// known.
+    #[inline(always)]
+    pub fn send(&self, size: Size) -> i32 {
+        sent(self.via, size);
+        if self.flags & NextHop::HAS_MACS != 0 {
+            return redirect(self.ifindex);
+        }
+        // SAFETY: plain helper call; without parameters the kernel looks up the route itself.
+        unsafe { bpf_redirect_neigh(self.ifindex, core::ptr::null_mut(), 0, 0) as i32 }
+    }
 }
 
 /// Attaches the tunnel key with which the VXLAN device of `hop` will send the frame; `false` if the kernel refuses.
 /// `fragment` allows the outer packet to be fragmented, which the kernel does over IPv4 only.
 ///
-/// It is a function of its own for the sake of the stack, as [`send_ipv6`].
+/// It is a function of its own for the sake of the stack, as [`send`].
 #[inline(never)]
 pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool) -> bool {
     sent(hop.via, Size::inner(ctx));

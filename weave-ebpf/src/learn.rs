@@ -3,6 +3,7 @@
 use aya_ebpf::programs::TcContext;
 use weave_common::{Config, MacEntry, MacKey};
 
+use crate::flow_cache;
 use crate::maps::{LIMITED, MACS, count, mac, peer, source};
 use crate::packet::is_group;
 
@@ -90,8 +91,9 @@ fn is_of_container(known: &MacEntry, address: [u8; 6]) -> bool {
     known.flags & MacEntry::LOCAL != 0 && source(known.ifindex).is_some_and(|source| source.mac == address)
 }
 
+/// Must the time at which the address was last seen be refreshed?
 #[inline(always)]
-fn is_stale(config: &Config, entry: &MacEntry) -> bool {
+pub fn is_stale(config: &Config, entry: &MacEntry) -> bool {
     config.clock_s.wrapping_sub(entry.last_seen_s) > MacEntry::REFRESH_S
 }
 
@@ -103,5 +105,7 @@ fn write(config: &Config, address: [u8; 6], entry: MacEntry) {
     };
     if MACS.insert(MacKey::new(address), entry, 0).is_err() {
         count!(macs_full);
+    } else {
+        flow_cache::invalidate();
     }
 }

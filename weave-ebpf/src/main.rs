@@ -2,9 +2,10 @@
 //! each other file has one task.
 //!
 //! ```text
-//! container's veth  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
-//! container's veth  --ingress--> weave_pod_out     network policy, for frames that weave_port has not judged
-//! container's veth  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
+//! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
+//! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
+//! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not judged
+//! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others, heartbeats
 //! underlay device   --egress---> weave_guard       only with ESP: drops VXLAN packets that should be encrypted
 //! VXLAN device      --ingress--> weave_vxlan_in    frames that the host's stack has decapsulated: floods, ARP
@@ -22,6 +23,7 @@ mod decap;
 mod departure;
 mod encap;
 mod flood;
+mod flow_cache;
 mod guard;
 mod heartbeat;
 mod host_nat;
@@ -35,6 +37,7 @@ mod policy;
 mod port;
 mod relay;
 mod resolve;
+mod shortcut;
 mod sleeve;
 mod spoof;
 mod spoof_ipv6;
@@ -47,19 +50,25 @@ use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use weave_common::policy::Direction;
 
-/// Ingress of a container's host-side veth.
+/// Ingress of a container's port.
 #[classifier]
 pub fn weave_port(ctx: TcContext) -> i32 {
-    port::ingress(&ctx)
+    shortcut::send(&ctx).unwrap_or_else(|| port::ingress(&ctx))
 }
 
-/// Ingress of a container's host-side veth, while network policies exist.
+/// Transmit path of a container's netkit device. Frames without a shortcut reach [`weave_port`] through a queue.
+#[classifier]
+pub fn weave_netkit(ctx: TcContext) -> i32 {
+    shortcut::send(&ctx).unwrap_or(packet::NEXT)
+}
+
+/// Ingress of a container's port, while network policies exist.
 #[classifier]
 pub fn weave_pod_out(ctx: TcContext) -> i32 {
     policy::filter(&ctx, Direction::Egress)
 }
 
-/// Egress of a container's host-side veth, while network policies exist.
+/// Egress of a container's port, while network policies exist.
 #[classifier]
 pub fn weave_pod_in(ctx: TcContext) -> i32 {
     policy::filter(&ctx, Direction::Ingress)
@@ -67,6 +76,7 @@ pub fn weave_pod_in(ctx: TcContext) -> i32 {
 
 /// Ingress of an underlay device.
 #[classifier]
+#[inline(always)]
 pub fn weave_underlay(ctx: TcContext) -> i32 {
     underlay::ingress(&ctx)
 }

@@ -14,6 +14,10 @@ use crate::packet::Size;
 #[btf_map]
 pub static CONFIG: Array<Config, 1> = Array::new();
 
+/// Version of the contents of all maps, by which the flow cache recognises outdated entries. No value is used twice.
+#[btf_map]
+pub static GENERATION: Array<u64, 1> = Array::new();
+
 /// Location of each MAC address: a peer or a local port.
 #[btf_map]
 pub static MACS: HashMap<MacKey, MacEntry, { MAX_MACS as usize }> = HashMap::new();

@@ -11,7 +11,9 @@ use network_types::udp::UdpHdr;
 use network_types::vxlan::VxlanHdr;
 use weave_common::{Ipv6, NextHop, OVERHEAD, OVERHEAD_IPV6, ip_bytes, ipv4, ipv4_mapped, ipv6};
 
-use crate::packet::{DONT_FRAGMENT, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, with_checksum};
+use crate::packet::{
+    DONT_FRAGMENT, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, fold, set_word, with_checksum, word,
+};
 
 /// TTL or hop limit of the outer packets that this host originates.
 pub const TTL: u8 = 64;
@@ -44,9 +46,10 @@ pub trait OuterIp: Copy + 'static {
     /// Flag of `adjust_room` that removes this header from a packet of the other family.
     const DECAP_OTHER: u64;
 
-    /// Returns the header of a new packet to a next hop. `udp_len` is the length behind the header; `hash` is that of the
-    /// inner flow.
-    fn new(hop: &NextHop, udp_len: u16, hash: u32) -> Self;
+    /// Returns the header of new packets to a next hop, which [`OuterIp::complete`] adapts to each packet.
+    fn new(hop: &NextHop) -> Self;
+    /// Adapts a new header in the packet. `udp_len` is the length behind the header; `hash` is that of the inner flow.
+    fn complete(&mut self, udp_len: u16, hash: u32);
     /// Returns the header with which a relay passes the packet on.
     fn relayed(&self, hop: &NextHop) -> Self;
     /// Does a whole UDP datagram follow directly?
@@ -62,11 +65,11 @@ impl OuterIp for Ipv4Hdr {
     const DECAP_OTHER: u64 = BPF_F_ADJ_ROOM_DECAP_L3_IPV6 as u64;
 
     #[inline(always)]
-    fn new(hop: &NextHop, udp_len: u16, _hash: u32) -> Self {
+    fn new(hop: &NextHop) -> Self {
         with_checksum(Self {
             vihl: IPV4_NO_OPTIONS,
             tos: 0,
-            tot_len: (udp_len.wrapping_add(Self::LEN as u16)).to_be_bytes(),
+            tot_len: [0; 2],
             id: [0; 2],
             frags: DONT_FRAGMENT,
             ttl: TTL,
@@ -75,6 +78,15 @@ impl OuterIp for Ipv4Hdr {
             src_addr: ipv4(hop.local_ip),
             dst_addr: ipv4(hop.remote_ip),
         })
+    }
+
+    #[inline(always)]
+    fn complete(&mut self, udp_len: u16, _hash: u32) {
+        let len = udp_len.wrapping_add(Self::LEN as u16).to_be();
+        // Incremental update of the checksum (RFC 1624, equation 3).
+        let sum = !word::<u16, _>(&self.check, 0);
+        set_word(&mut self.tot_len, 0, len);
+        set_word(&mut self.check, 0, !fold(u32::from(sum) + u32::from(len)));
     }
 
     #[inline(always)]
@@ -116,17 +128,22 @@ impl OuterIp for Ipv6Hdr {
     const DECAP_OTHER: u64 = BPF_F_ADJ_ROOM_DECAP_L3_IPV4 as u64;
 
     #[inline(always)]
-    fn new(hop: &NextHop, udp_len: u16, hash: u32) -> Self {
-        let [_, b, c, d] = hash.to_be_bytes();
+    fn new(hop: &NextHop) -> Self {
         Self {
-            // The flow label, by which routers may choose among several paths (RFC 6438).
-            vcf: [0x60, b & 0xf, c, d],
-            payload_len: udp_len.to_be_bytes(),
+            vcf: [0; 4],
+            payload_len: [0; 2],
             next_hdr: IpProto::Udp as u8,
             hop_limit: TTL,
             src_addr: ip_bytes(hop.local_ip),
             dst_addr: ip_bytes(hop.remote_ip),
         }
+    }
+
+    #[inline(always)]
+    fn complete(&mut self, udp_len: u16, hash: u32) {
+        // The version, and the flow label, by which routers may choose among several paths (RFC 6438).
+        set_word(&mut self.vcf, 0, (6 << 28 | hash & 0xf_ffff).to_be());
+        set_word(&mut self.payload_len, 0, udp_len.to_be());
     }
 
     #[inline(always)]

@@ -5,6 +5,7 @@ use aya_ebpf::helpers::generated::{
     bpf_csum_diff, bpf_redirect, bpf_redirect_peer, bpf_skb_change_type, bpf_skb_store_bytes,
 };
 use aya_ebpf::programs::TcContext;
+use bytemuck::Pod;
 use network_types::eth::{EthHdr, EtherType};
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::policy::Direction;
@@ -65,7 +66,7 @@ pub fn with_checksum(mut ip: Ipv4Hdr) -> Ipv4Hdr {
 
 /// Folds a ones' complement sum to 16 bits.
 #[inline(always)]
-fn fold(sum: u32) -> u16 {
+pub fn fold(sum: u32) -> u16 {
     let sum = (sum & 0xffff) + (sum >> 16);
     ((sum & 0xffff) + (sum >> 16)) as u16
 }
@@ -125,13 +126,70 @@ pub fn at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'static T> 
     Some(unsafe { &*(start as *const T) })
 }
 
+/// Returns the start of the packet for writing, if it is within the linear part. This saves the calls of [`store`], but
+/// the kernel then makes every shared packet writable before it runs the program.
+#[inline(always)]
+pub fn start_mut<T>(ctx: &TcContext) -> Option<&'static mut T> {
+    let data = ctx.data();
+    // SAFETY: as in `at`.
+    (data + size_of::<T>() <= ctx.data_end()).then(|| unsafe { &mut *(data as *mut T) })
+}
+
+/// Returns a copy of the header at `offset`, from any part of the packet.
+#[inline(always)]
+pub fn read<T: Copy + 'static>(ctx: &TcContext, offset: usize) -> Option<T> {
+    match at::<T>(ctx.data(), ctx.data_end(), offset) {
+        Some(header) => Some(*header),
+        None => ctx.load(offset).ok(),
+    }
+}
+
 /// Returns a copy of the Ethernet header.
 #[inline(always)]
 pub fn eth(ctx: &TcContext) -> Option<EthHdr> {
-    match at::<EthHdr>(ctx.data(), ctx.data_end(), 0) {
-        Some(eth) => Some(*eth),
-        None => ctx.load::<EthHdr>(0).ok(),
+    read(ctx, 0)
+}
+
+/// Reads an integer at any `offset` of headers in the packet with one instruction. `read_unaligned` needs three
+/// instructions for each byte.
+#[inline(always)]
+pub fn word<W: Pod, H>(headers: &H, offset: usize) -> W {
+    // SAFETY: the verifier refuses the program if the access is out of bounds, or misaligned on a processor that needs
+    // alignment, which amd64 and arm64 do not. The compiler neither splits nor merges volatile accesses.
+    unsafe {
+        core::ptr::from_ref(headers)
+            .byte_add(offset)
+            .cast::<W>()
+            .read_volatile()
     }
+}
+
+/// Writes an integer as [`word`] reads it.
+#[inline(always)]
+pub fn set_word<W: Pod, H>(headers: &mut H, offset: usize, value: W) {
+    // SAFETY: as in `word`.
+    unsafe {
+        core::ptr::from_mut(headers)
+            .byte_add(offset)
+            .cast::<W>()
+            .write_volatile(value)
+    };
+}
+
+/// Ethernet header as two integers that overlap: its first and its last eight bytes.
+pub type EthWords = [u64; 2];
+
+/// Reads the Ethernet header with which `headers` in the packet begin.
+#[inline(always)]
+pub fn eth_words<H>(headers: &H) -> EthWords {
+    [word(headers, 0), word(headers, ETH_LEN - 8)]
+}
+
+/// Overwrites an Ethernet header in the packet.
+#[inline(always)]
+pub fn set_eth_words(eth: &mut EthHdr, [first, last]: EthWords) {
+    set_word(eth, 0, first);
+    set_word(eth, ETH_LEN - 8, last);
 }
 
 /// Returns `skb->protocol`: an EtherType in network byte order.
@@ -246,7 +304,9 @@ pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
     // SAFETY: plain helper calls. The container's stack would drop a frame for another MAC address than that of the
     // veth, unless its type is PACKET_HOST (0).
     unsafe {
-        bpf_skb_change_type(ctx.skb.skb, 0);
+        if (*ctx.skb.skb).pkt_type != 0 {
+            bpf_skb_change_type(ctx.skb.skb, 0);
+        }
         bpf_redirect_peer(ifindex, 0) as i32
     }
 }

@@ -14,7 +14,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
         return OK;
     };
-    if !learn::is_valid_source(ctx, eth.src_addr) {
+    if !learn::is_valid_source(ctx, eth.src_addr) || !spoof::has_true_protocol(ctx, &eth) {
         return DROP;
     }
     let port = ifindex(ctx);

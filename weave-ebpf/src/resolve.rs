@@ -19,7 +19,7 @@ use network_types::ip::{IpProto, Ipv6Hdr};
 use weave_common::{Ipv6, MacEntry, Owner, ipv4_mapped};
 
 use crate::maps::{OWNERS, count, mac, usable};
-use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IPV6, at, has_vlan_tag, is_group, store};
+use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IPV6, has_vlan_tag, is_group, read, store};
 use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 
 /// No address.
@@ -34,11 +34,7 @@ pub fn is_message(ctx: &TcContext, eth: &EthHdr, outer: usize) -> bool {
         return eth.ether_type == ETH_P_ARP;
     }
     let start = outer + ETH_LEN + offset_of!(Ipv6Hdr, next_hdr);
-    let found = match at::<[u8; 2]>(ctx.data(), ctx.data_end(), start) {
-        Some(found) => *found,
-        None => ctx.load(start).unwrap_or_default(),
-    };
-    found == DISCOVERY
+    read(ctx, start) == Some(DISCOVERY)
 }
 
 /// Contents of a message.

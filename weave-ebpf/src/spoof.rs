@@ -14,11 +14,25 @@ use network_types::vlan::VlanHdr;
 use weave_common::{MAX_SOURCE_IPS, Source};
 
 use crate::maps::count;
-use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6};
+use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, protocol, read};
 use crate::spoof_ipv6;
 
 /// Number of VLAN tags that are skipped. The outermost one is not among them: the kernel keeps it in the context.
 const MAX_TAGS: usize = 2;
+
+/// Will the kernel treat the frame as the protocol that its header names? Unlike veth, netkit keeps the protocol that the
+/// sender's packet socket has claimed, by which an IP packet could pass all checks as something else. A refusal is counted.
+#[inline(always)]
+pub fn has_true_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
+    // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small protocol numbers.
+    const FIRST_ETHER_TYPE: u16 = 0x600;
+    let (named, used) = (u16::from_be(eth.ether_type), u16::from_be(protocol(ctx)));
+    let is_true = named == used || named.max(used) < FIRST_ETHER_TYPE;
+    if !is_true {
+        count!(ctx, drop_malformed);
+    }
+    is_true
+}
 
 /// Does the frame of a port have the source addresses of the container behind the port?
 #[inline(always)]
@@ -38,7 +52,7 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         tags += 1;
     }
     let claimed = match proto {
-        ETH_P_IP => ctx.load::<[u8; 4]>(at + offset_of!(Ipv4Hdr, src_addr)).ok(),
+        ETH_P_IP => read::<[u8; 4]>(ctx, at + offset_of!(Ipv4Hdr, src_addr)),
         // With addresses of other lengths no kernel accepts it.
         ETH_P_ARP => match ctx.load::<ArpHdr>(at) {
             Ok(arp) if arp.sha != source.mac => {
@@ -71,8 +85,9 @@ fn is_vlan(proto: u16) -> bool {
     matches!(proto, Q | AD | QINQ)
 }
 
+/// May the container send from this address?
 #[inline(always)]
-fn has_ip(source: &Source, ip: [u8; 4]) -> bool {
+pub fn has_ip(source: &Source, ip: [u8; 4]) -> bool {
     if source.count == Source::ANY {
         return true;
     }

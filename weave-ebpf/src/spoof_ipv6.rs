@@ -88,8 +88,9 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
     check_payload(ctx, source, at, &ip, unspecified)
 }
 
+/// May the container send from this address?
 #[inline(always)]
-fn has_ip(source: &Source, ip: Ipv6) -> bool {
+pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
     let mut i = 0;
     while i <= MAX_SOURCE_IPS && i < source.count_ipv6 as usize {
         if source.ipv6[i] == ip {

@@ -33,25 +33,25 @@ pub enum Fit {
 #[inline(always)]
 pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextHop) -> bool {
     hop.flags & NextHop::SLEEVE != 0
-        || hop.flags & NextHop::NARROW != 0 && packet_len(ctx, eth, outer) > hop.mtu
+        || hop.flags & NextHop::NARROW != 0 && packet_len(ctx, eth.ether_type, outer) > hop.mtu
 }
 
 /// Returns the length of the IP packet in a frame behind `outer` bytes, or that of one segment of a super-packet (GSO).
 #[inline(always)]
-fn packet_len(ctx: &TcContext, eth: &EthHdr, outer: usize) -> u32 {
+pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
     // SAFETY: reads a field of the context.
     let gso_size = unsafe { (*ctx.skb.skb).gso_size };
     if gso_size == 0 {
         ctx.len() - (outer + ETH_LEN) as u32
     } else {
-        segment_len(ctx, eth, outer + ETH_LEN, gso_size)
+        segment_len(ctx, ether_type, outer + ETH_LEN, gso_size)
     }
 }
 
 /// Compares a frame, or each segment of a super-packet, with `mtu`, the length of the largest inner IP packet.
 #[inline(always)]
 pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
-    if packet_len(ctx, eth, 0) <= mtu {
+    if packet_len(ctx, eth.ether_type, 0) <= mtu {
         return Fit::Fits;
     }
     if eth.ether_type == ETH_P_IPV6 {
@@ -69,11 +69,11 @@ pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
 /// Returns the length of one segment's IP packet, which begins at `ip`. The headers of super-packets are in the linear
 /// part.
 #[inline(always)]
-fn segment_len(ctx: &TcContext, eth: &EthHdr, ip: usize, gso_size: u32) -> u32 {
+fn segment_len(ctx: &TcContext, ether_type: u16, ip: usize, gso_size: u32) -> u32 {
     /// Offset of the header's length in a TCP header.
     const TCP_DATA_OFFSET: usize = 12;
     let byte = |offset: usize| at::<u8>(ctx.data(), ctx.data_end(), offset).copied();
-    let (l3, protocol) = if eth.ether_type == ETH_P_IP {
+    let (l3, protocol) = if ether_type == ETH_P_IP {
         let vihl = byte(ip).unwrap_or(IPV4_NO_OPTIONS);
         (u32::from(vihl & 0xf) * 4, byte(ip + offset_of!(Ipv4Hdr, proto)))
     } else {

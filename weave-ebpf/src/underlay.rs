@@ -1,6 +1,7 @@
 //! Packets that arrive at an underlay interface.
 
 use core::mem::offset_of;
+use core::ops::ControlFlow::{self, Break, Continue};
 
 use aya_ebpf::programs::TcContext;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
@@ -8,12 +9,16 @@ use network_types::udp::UdpHdr;
 use network_types::vxlan::{VXLAN_I_FLAG_MASK, VxlanHdr};
 use weave_common::{Config, MacEntry};
 
+use crate::decap::{self, Delivery};
+use crate::encap::Exit;
+use crate::flow_cache::{self, Entry, Key, RX_CACHE};
 use crate::maps::{config, count, mac, received};
 use crate::outer::{Outer, OuterIp, reaches};
 use crate::packet::{
-    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, Size, at, is_group, is_heartbeat, protocol, store, vni_peers,
+    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, Size, at, eth_words, is_group, is_heartbeat, protocol, store,
+    vni_peers, word,
 };
-use crate::{arrival, decap, encap, heartbeat, host_nat, learn, relay, resolve, too_big};
+use crate::{arrival, heartbeat, host_nat, learn, relay, resolve, too_big};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -57,59 +62,112 @@ fn packet<I: OuterIp>(ctx: &TcContext) -> i32 {
 
 #[inline(always)]
 fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 {
+    let delivery = match cached(config, outer) {
+        Some(delivery) if delivery.port != 0 => *delivery,
+        slot => match look_up(ctx, config, outer) {
+            Break(verdict) => return verdict,
+            Continue(delivery) => {
+                if let Some(slot) = slot {
+                    *slot = delivery;
+                }
+                delivery
+            }
+        },
+    };
+    // Answers to questions for an address, like ARP, are read behind the VXLAN device.
+    if resolve::is_message(ctx, &outer.inner, Outer::<I>::LEN as usize)
+        || !host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, delivery.port)
+    {
+        count!(to_stack);
+        return NEXT;
+    }
+    decap::deliver(ctx, outer, delivery)
+}
+
+/// Returns the packet's entry in the flow cache; `None` if the packet is for another peer.
+#[inline(always)]
+fn cached<I: OuterIp>(config: &Config, outer: &Outer<I>) -> Option<&'static mut Delivery> {
+    if vni_peers(outer.vxlan.vni()).0 != config.short_id {
+        return None;
+    }
+    let key = Key {
+        eth: eth_words(&outer.inner),
+        ip: outer.ip.src(),
+        origin: word(&outer.vxlan, 0),
+    };
+    Some(match flow_cache::entry(&RX_CACHE, key)? {
+        Entry::Hit(delivery) => delivery,
+        Entry::Miss(delivery) => {
+            delivery.port = 0;
+            delivery
+        }
+    })
+}
+
+/// Validates the sender and learns the source address. Returns the container of an IP frame for this host, which depends
+/// only on the packet's [`Key`]. Handles all other packets completely, and returns their verdict.
+#[inline(always)]
+fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> ControlFlow<i32, Delivery> {
     if !is_valid(&outer.vxlan) {
         count!(ctx, drop_malformed);
-        return DROP;
+        return Break(DROP);
     }
     let (dst, src) = vni_peers(outer.vxlan.vni());
     let ip = outer.ip.src();
     if is_heartbeat(&outer.inner) {
-        return heartbeat::report(ctx, &outer.inner, Outer::<I>::LEN, ip, (dst, src));
+        return Break(heartbeat::report(
+            ctx,
+            &outer.inner,
+            Outer::<I>::LEN,
+            ip,
+            (dst, src),
+        ));
     }
     let Some(sender) = arrival::sender(ctx, config, &ip, src) else {
-        return DROP;
+        return Break(DROP);
     };
     // With ESP offload, decrypted packets arrive here once more. The host's stack checks them against the IPsec policy.
     if sender.mark != 0 {
         count!(to_stack);
-        return NEXT;
+        return Break(NEXT);
     }
     if dst != config.short_id {
         let Some(hop) = relay::next_hop(ctx, sender, &ip, outer.ip.ttl(), dst) else {
-            return DROP;
+            return Break(DROP);
         };
         if !reaches::<I>(hop) || too_big::is_for_userspace(ctx, &outer.inner, Outer::<I>::LEN as usize, hop) {
             // By way of the VXLAN device, which changes between IPv4 and IPv6, reassembles fragments, merges segments,
             // and leads to IPsec.
             count!(to_stack);
-            return NEXT;
+            return Break(NEXT);
         }
         let headers = relay::rewrite(outer, hop);
         if !store(ctx, &headers) {
             count!(ctx, drop_error);
-            return DROP;
+            return Break(DROP);
         }
         count!(ctx, relay);
         let size = Size::outer(ctx, Outer::<I>::LEN);
         received(sender.short_id, size);
-        return encap::out(hop, size);
+        return Break(Exit::of(hop).send(size));
     }
-    let inner = outer.inner;
+    let inner = &outer.inner;
     if !learn::remote(ctx, config, inner.src_addr, src) {
-        return DROP;
+        return Break(DROP);
     }
     if !is_group(inner.dst_addr)
         && matches!(inner.ether_type, ETH_P_IP | ETH_P_IPV6)
-        // Answers to questions for an address, like ARP, are read behind the VXLAN device.
-        && !resolve::is_message(ctx, &inner, Outer::<I>::LEN as usize)
         && let Some(to) = mac(inner.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
-        && to.is_direct() && host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, to.ifindex)
+        && to.is_direct()
     {
-        return decap::deliver::<I>(ctx, &inner, sender, to.ifindex);
+        return Continue(Delivery {
+            port: to.ifindex,
+            neighbour: sender.short_id,
+        });
     }
     count!(to_stack);
-    NEXT
+    Break(NEXT)
 }
 
 /// Has the header a VNI, and otherwise zeros (RFC 7348 section 5)?

@@ -89,6 +89,10 @@ enum Task {
 enum BenchInstead {
     /// Measure the control plane: allocations, joining, gossip, memory; table and target/bench-control.json
     Control(bench::control::Arguments),
+    /// Count instructions per packet in an emulated machine: native, the kernel's VXLAN, veth, netkit
+    Instructions(bench::instructions::Arguments),
+    /// Measure the run time of the BPF programs, and only the fast path beside the kernel's VXLAN
+    Programs(bench::programs::Arguments),
     /// Measure network policy with 1 to 10,000 rules, beside nftables
     Policy(bench::policy::Arguments),
     /// Measure the CNI plugin against bridge and host-local: ADD, DEL, pods a second; fails on leaks
@@ -118,37 +122,20 @@ fn main() -> ExitCode {
         Task::Plugin => image::plugin(),
         Task::Soak(args) => soak::run(&args),
         Task::Bench {
-            instead: Some(BenchInstead::Control(arguments)),
+            instead: Some(instead),
             ..
-        } => bench::control::run(arguments),
-        Task::Bench {
-            instead: Some(BenchInstead::Cni(arguments)),
-            ..
-        } => bench::cni::run(&arguments),
-        Task::Bench {
-            instead: Some(BenchInstead::Kubernetes(arguments)),
-            ..
-        } => kubernetes::bench::run(&arguments),
-        Task::Bench {
-            instead: Some(BenchInstead::Metrics(arguments)),
-            ..
-        } => bench::metrics::run(&arguments),
-        Task::Bench {
-            instead: Some(BenchInstead::Policy(arguments)),
-            ..
-        } => bench::policy::run(&arguments),
-        Task::Bench {
-            instead: Some(BenchInstead::Dns(arguments)),
-            ..
-        } => bench::dns::run(&arguments),
-        Task::Bench {
-            instead: Some(BenchInstead::Services(arguments)),
-            ..
-        } => bench::services::run(&arguments),
-        Task::Bench {
-            instead: Some(BenchInstead::Docker(arguments)),
-            ..
-        } => bench::docker::run(&arguments),
+        } => match instead {
+            BenchInstead::Control(arguments) => bench::control::run(arguments),
+            BenchInstead::Kubernetes(arguments) => kubernetes::bench::run(&arguments),
+            BenchInstead::Instructions(arguments) => bench::instructions::run(&arguments),
+            BenchInstead::Programs(arguments) => bench::programs::run(&arguments),
+            BenchInstead::Cni(arguments) => bench::cni::run(&arguments),
+            BenchInstead::Metrics(arguments) => bench::metrics::run(&arguments),
+            BenchInstead::Policy(arguments) => bench::policy::run(&arguments),
+            BenchInstead::Dns(arguments) => bench::dns::run(&arguments),
+            BenchInstead::Services(arguments) => bench::services::run(&arguments),
+            BenchInstead::Docker(arguments) => bench::docker::run(&arguments),
+        },
         Task::Bench {
             rounds, quick, built, ..
         } => bench::run(rounds, quick, built),

@@ -1,7 +1,7 @@
 //! `cargo xtask sim`: simulation of many peers, with their real protocol code on a virtual network.
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::sim::{Options, Scenario, run as simulate};
+use weave_sim::{Options, Scenario, run as simulate};
 
 use crate::released::build_and_rerun;
 use crate::shell::heading;

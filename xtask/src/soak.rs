@@ -6,8 +6,8 @@ use anyhow::{Result, anyhow, ensure};
 use weave_tests::chaos::Chaos;
 use weave_tests::hostile::Hostile;
 use weave_tests::lab::{Options, Plan};
+use weave_tests::policy;
 use weave_tests::soak::Soak;
-use weave_tests::{policy, sim};
 
 use crate::released::is_released_and_root;
 use crate::shell::{heading, target};
@@ -87,7 +87,7 @@ pub fn run(args: &Args) -> Result<()> {
     if wanted(Part::Sim) {
         heading(&format!("Simulated clusters for {minutes} minutes"));
         let time = Duration::from_secs_f64(minutes * 60.0);
-        println!("{}", sim::soak(time, seed_of_the_day())?);
+        println!("{}", weave_sim::soak(time, seed_of_the_day())?);
     }
     sleeve
 }

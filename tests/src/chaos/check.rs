@@ -229,14 +229,17 @@ fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
     // The counters of rules are omitted, because they grow.
     let rules = host.exec(&["nft", "--stateless", "list", "ruleset"])?.ok()?;
     // Older kernels have no links, and a new port has none in its first seconds.
-    let links = fs::read_dir(host.bpf_dir().join("links")).into_iter().flatten();
-    let is_port = |link: &fs::DirEntry| link.file_name().to_string_lossy().starts_with("port-");
-    let ports = links.flatten().filter(is_port).count();
-    ensure!(
-        ports <= containers,
-        "links of {ports} ports for {containers} containers"
-    );
-    let pins = files(host.bpf_dir())?.0.wrapping_sub(ports);
+    let mut pins = files(host.bpf_dir())?.0;
+    for prefix in ["port-", "netkit-"] {
+        let links = fs::read_dir(host.bpf_dir().join("links")).into_iter().flatten();
+        let is_port = |link: &fs::DirEntry| link.file_name().to_string_lossy().starts_with(prefix);
+        let ports = links.flatten().filter(is_port).count();
+        ensure!(
+            ports <= containers,
+            "links of {ports} ports for {containers} containers"
+        );
+        pins = pins.wrapping_sub(ports);
+    }
     Ok(HostUsage {
         usage: sample(*pid)?,
         pins,

@@ -333,6 +333,9 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
         line(out, "Attach", &fastdp.attach);
         line(out, "XDP", &with_reason(&fastdp.xdp.mode, &fastdp.xdp.reason));
     }
+    if !fastdp.interfaces.is_empty() {
+        line(out, "Interfaces", &fastdp.interfaces);
+    }
     line(
         out,
         "MTU",
@@ -704,6 +707,7 @@ mod tests {
     fn fast_path_section_shows_program_and_drops() {
         let report = Report {
             fast_datapath: Some(FastDatapath {
+                interfaces: "netkit".to_owned(),
                 open_vswitch: None,
                 attach: "tcx".to_owned(),
                 program: Program {
@@ -739,6 +743,7 @@ mod tests {
         Program: loaded (3.0.0)
          Attach: tcx
             XDP: off (auto: native XDP on veth turns the peer's offloads off)
+     Interfaces: netkit
             MTU: 1416 (auto: underlay 1500)
        Underlay: eth0 (mtu 1500)
        NextHops: 1

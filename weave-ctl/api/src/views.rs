@@ -114,6 +114,9 @@ fn fast_datapath(fastdp: &FastDatapath) -> Value {
         "NextHops": fastdp.next_hops.len(),
         "Drops": drops(&fastdp.counters).map(|(why, n)| (why.to_owned(), json!(n))).collect::<Map<_, _>>(),
     });
+    if !fastdp.interfaces.is_empty() {
+        view["Interfaces"] = json!(fastdp.interfaces);
+    }
     if let Some(ovs) = &fastdp.open_vswitch {
         view["OpenVswitch"] = json!(ovs);
     }

@@ -89,7 +89,7 @@ impl Daemon {
                         self.add_port(&name, index, alias.as_deref());
                         self.policy.ports.seen(index, &name, alias.as_deref(), peer_nsid);
                     }
-                    if self.overlays.fastdp.is_err() || self.overlays.open_vswitch().is_some() {
+                    if !self.overlays.is_bpf() {
                         // The reconciliation also updates the source validation of sleeve and Open vSwitch.
                         self.reconcile_soon();
                     }

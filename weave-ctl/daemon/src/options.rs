@@ -56,6 +56,8 @@ pub struct LaunchOptions {
     pub no_fastdp: bool,
     /// Drop frames that containers send from addresses not assigned to them.
     pub spoof_check: bool,
+    /// Give new containers veth pairs, also if the kernel has netkit.
+    pub no_netkit: bool,
     /// Network policy.
     pub policy: PolicyOptions,
     /// Whether encrypted connections use sleeve only.

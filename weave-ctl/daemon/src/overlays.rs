@@ -100,6 +100,11 @@ impl Overlays {
         self.fastdp.as_mut().ok()?.programs_mut()
     }
 
+    /// Returns whether BPF programs forward the frames of containers.
+    pub(crate) fn is_bpf(&self) -> bool {
+        self.fastdp.is_ok() && self.open_vswitch().is_none()
+    }
+
     /// Returns the fast path if it is Open vSwitch.
     pub(crate) fn open_vswitch(&self) -> Option<&OpenVswitch> {
         self.fastdp.as_ref().ok()?.open_vswitch()

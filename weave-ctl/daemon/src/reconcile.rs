@@ -10,8 +10,8 @@ use weave_net::bridge::{self, BridgeConfig, HOST_END, PortFlags, is_port};
 use weave_net::bridge_check::{self, UNPLUGGED};
 use weave_net::link::Link;
 use weave_net::openvswitch::devices;
-use weave_net::{NetError, bandwidth};
-use weave_overlay::fastdp::attach::{self, Mode, PRIORITY};
+use weave_net::{NetError, bandwidth, pair};
+use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
 use weave_overlay::fastdp::datapath::vxlan_name;
 use weave_types::Now;
 use weave_types::address::Range;
@@ -69,6 +69,7 @@ impl Daemon {
 
     async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {
         let bridge = self.reconcile_bridge(repairs).await?;
+        let chosen = self.choose_pairs(&bridge).await;
         let mut links = self.host.nl.links().await?;
         self.host.port_rules.adapt(&links).await;
         self.host.traffic_rules.adapt(&links).await;
@@ -87,7 +88,26 @@ impl Daemon {
                 Ok::<_, NetError>(()),
             );
         }
-        Ok(())
+        chosen
+    }
+
+    /// Chooses the kind of interface that new containers get.
+    async fn choose_pairs(&mut self, bridge: &Link) -> Result<(), NetError> {
+        if self.host.has_netkit.is_none() && self.reason_for_veth().is_none() {
+            self.host.has_netkit = Some(pair::has_netkit(&self.host.nl).await);
+        }
+        pair::choose(&self.host.nl, bridge, self.reason_for_veth().is_none()).await
+    }
+
+    /// Returns the reason why new containers get veth pairs instead of netkit pairs.
+    pub(crate) fn reason_for_veth(&self) -> Option<&'static str> {
+        if self.options.no_netkit {
+            Some("--no-netkit")
+        } else if !self.overlays.is_bpf() {
+            Some("netkit is faster only with BPF")
+        } else {
+            (self.host.has_netkit == Some(false)).then_some("netkit needs Linux 6.10 with CONFIG_NETKIT")
+        }
     }
 
     /// Restores the bridge and its settings.
@@ -240,13 +260,13 @@ impl Daemon {
         let mode = datapath.mode();
         for (hook, name, index) in datapath.hooks() {
             let there = match mode {
-                Mode::Tcx => attach::is_attached(hook, &name),
-                Mode::Clsact => self
+                Mode::Clsact if hook != Hook::Netkit => self
                     .host
                     .nl
                     .has_filter(index, hook.is_egress(), PRIORITY)
                     .await
                     .ok(),
+                _ => attach::is_attached(hook, &name),
             };
             if there == Some(false) {
                 let what = format!("{} was not attached to {name}", hook.program());

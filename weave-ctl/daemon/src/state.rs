@@ -75,6 +75,8 @@ pub(crate) struct Host {
     pub(crate) bridge: Option<u32>,
     /// Container interfaces in the bridge, by index; the value is the hairpin setting.
     pub(crate) ports: BTreeMap<u32, bool>,
+    /// Whether the kernel has netkit, once it was asked.
+    pub(crate) has_netkit: Option<bool>,
     /// Container interfaces that are misconfigured, with the time since when.
     pub(crate) misconfigured: BTreeMap<u32, Now>,
     /// Container interfaces that another program has deleted.
@@ -102,6 +104,7 @@ impl Host {
             nl,
             bridge: None,
             ports: BTreeMap::new(),
+            has_netkit: None,
             misconfigured: BTreeMap::new(),
             lost: LostInterfaces::default(),
             addresses: BTreeSet::new(),

@@ -1,4 +1,4 @@
-//! Attaches a container to the bridge with a veth pair (control.md 4.5).
+//! Attaches a container to the bridge with a pair of interfaces (control.md 4.5).
 
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
@@ -6,19 +6,19 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute};
+use netlink_packet_route::link::LinkAttribute;
 use netlink_packet_route::route::{RouteProtocol, RouteScope};
-use rtnetlink::{LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder};
 use weave_types::address::IpNetwork;
 
 use super::bandwidth::{self, Limits};
-use super::bridge::{self, HOST_END, MAX_MTU};
+use super::bridge::{self, HOST_END};
 use super::container::Container;
 use super::identity::Identity;
 use super::link::{Link, check_name, ignore_errno};
 use super::netlink::RequestKind;
 use super::routes::{self, Route};
-use super::{Mac, NetError, Netlink, Netns, arp, ipv6, multicast, underlay};
+use super::{Mac, NetError, Netlink, Netns, arp, ipv6, multicast, pair, underlay};
 
 /// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain that name.
 const GUEST_END: &str = "vethwepg";
@@ -114,7 +114,7 @@ pub(crate) async fn attach(nl: &Netlink, request: &AttachRequest) -> Result<Atta
 /// new addresses, and may refuse it with a reason.
 ///
 /// # Errors
-/// If the bridge is missing or the kernel refuses a change. A veth pair created by this call is removed again.
+/// If the bridge is missing or the kernel refuses a change. A pair created by this call is removed again.
 pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
     nl: &Netlink,
     request: &AttachRequest,
@@ -165,7 +165,7 @@ pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
     result
 }
 
-/// Both ends of the veth pair of a container.
+/// Both ends of the pair of a container.
 struct Pair {
     host: Link,
     guest: Link,
@@ -201,9 +201,8 @@ impl Pair {
     }
 }
 
-/// Creates the veth pair. The host end is a bridge port from the start and has the maximum MTU: packets too big for the
-/// overlay must reach the BPF program, which replies with ICMP, instead of being dropped within the pair. The container
-/// end is created in the container's namespace under its final name, so that a crash leaves no partial state.
+/// Creates the pair. The container end is created in the container's namespace under its final name, so that a crash
+/// leaves no partial state.
 async fn create_pair(
     nl: &Netlink,
     request: &AttachRequest,
@@ -212,25 +211,13 @@ async fn create_pair(
 ) -> Result<(), NetError> {
     check_name(host_end)?;
     let mtu = if request.mtu == 0 { bridge.mtu } else { request.mtu };
-    // Without a number of queues, the kernel creates one for each CPU, and waits for an RCU grace period at each end when
-    // it removes all but one.
     let mut guest = LinkUnspec::new_with_name(&request.ifname)
         .mtu(mtu)
-        .append_extra_attribute(LinkAttribute::NumTxQueues(1))
-        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
     if let Some(mac) = request.pod.as_ref().and_then(|pod| pod.mac) {
         guest = guest.address(mac.to_vec());
     }
-    let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
-        .name(host_end)
-        .mtu(MAX_MTU)
-        .append_extra_attribute(LinkAttribute::NumTxQueues(1))
-        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
-        .controller(bridge.index)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(guest.build())))
-        .build();
-    nl.create_link("create it", message)
+    pair::create(nl, bridge, host_end, guest)
         .await
         .map_err(|e| NetError::VethPair {
             host: host_end.to_owned(),

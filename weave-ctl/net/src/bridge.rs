@@ -344,9 +344,9 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
 fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
     let port = bridge.is_some() && link.master == bridge;
     let vxlan = link.is(&InfoKind::Vxlan) && link.name.starts_with(VXLAN_PREFIX);
-    let veth = link.is(&InfoKind::Veth);
-    port && (vxlan || veth && link.name.starts_with(VETH_PREFIX))
-        || veth && link.master.is_none() && link.name.starts_with(HOST_END)
+    let pair = link.is_pair();
+    port && (vxlan || pair && link.name.starts_with(VETH_PREFIX))
+        || pair && link.master.is_none() && link.name.starts_with(HOST_END)
         || bandwidth::is_ifb(link)
 }
 

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use netlink_packet_route::link::InfoKind;
 use weave_types::address::{Address, IpNetwork};
 
 use super::bridge::HOST_END;
@@ -56,7 +55,7 @@ impl DetachRequest {
     /// Returns whether `port` is the host end of an interface of this container. `nsid`: ID of the container's
     /// namespace.
     fn concerns(&self, port: &Link, identity: Option<&Identity>, nsid: Option<i32>) -> bool {
-        if !port.is(&InfoKind::Veth) || !port.name.starts_with(HOST_END) {
+        if !port.is_pair() || !port.name.starts_with(HOST_END) {
             return false;
         }
         if nsid.is_some() && port.peer_nsid == nsid {

@@ -1,17 +1,17 @@
-//! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the veth pair; Docker moves one end into the
+//! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces; Docker moves one end into the
 //! container, renames it to `ethwe0`, `ethwe1`, … and sets its address.
 
-use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute};
-use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
+use netlink_packet_route::link::LinkAttribute;
+use rtnetlink::LinkUnspec;
 use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::attach::GUEST_GSO_MAX;
 use super::bandwidth::{self, Limits};
-use super::bridge::{self, MAX_MTU};
+use super::bridge;
 use super::identity::Identity;
 use super::link::check_name;
-use super::{Mac, NetError, Netlink, Netns, arp, ipv6};
+use super::{Mac, NetError, Netlink, Netns, arp, ipv6, pair};
 
 /// Name prefix of the host ends.
 pub(crate) const HOST_END: &str = "vethwl";
@@ -29,7 +29,7 @@ pub fn names(endpoint: &str) -> (String, String) {
     (format!("{HOST_END}{id}"), format!("{GUEST_END}{id}"))
 }
 
-/// Creates the veth pair of an endpoint and adds the host end to the bridge. Returns the Ethernet address of the
+/// Creates the pair of an endpoint and adds the host end to the bridge. Returns the Ethernet address of the
 /// container end, which is `mac` if given. `addrs`: addresses that Docker will set; the container may use only these and
 /// the IPv6 addresses that they imply.
 ///
@@ -51,14 +51,7 @@ pub async fn create(
     if let Some(mac) = mac {
         guest = guest.address(mac.to_vec());
     }
-    // Maximum MTU for the host end, as in `attach`.
-    let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
-        .name(host_end.clone())
-        .mtu(MAX_MTU)
-        .controller(bridge.index)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(guest.build())))
-        .build();
-    nl.create_link("create it", message)
+    pair::create(nl, &bridge, &host_end, guest)
         .await
         .map_err(|e| NetError::VethPair {
             host: host_end.clone(),
@@ -108,7 +101,7 @@ pub async fn limit(nl: &Netlink, endpoint: &str, limits: Limits) -> Result<(), N
     bandwidth::set(nl, &nl.link(&host_end).await?, limits).await
 }
 
-/// Removes the veth pair of an endpoint. Returns whether it existed.
+/// Removes the pair of an endpoint. Returns whether it existed.
 ///
 /// # Errors
 /// If the kernel refuses.
@@ -123,7 +116,7 @@ pub async fn delete(nl: &Netlink, endpoint: &str) -> Result<bool, NetError> {
     Ok(false)
 }
 
-/// Returns whether the veth pair of an endpoint exists.
+/// Returns whether the pair of an endpoint exists.
 ///
 /// # Errors
 /// If the kernel refuses.
@@ -180,7 +173,7 @@ mod tests {
         );
         assert_eq!(
             (host.master, host.mtu, host.up),
-            (Some(bridge.index), MAX_MTU, true)
+            (Some(bridge.index), bridge::MAX_MTU, true)
         );
         assert_eq!((guest.mac, guest.mtu, guest.up), (Some(mac), 1376, false));
         assert!(exists(&nl, ENDPOINT).await.unwrap());

@@ -31,6 +31,7 @@ pub(crate) mod netlink;
 pub mod netns;
 pub mod openvswitch;
 pub mod overlap;
+pub mod pair;
 pub mod pod;
 pub mod ps;
 pub mod range_change;

@@ -13,7 +13,7 @@ use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
 use super::bandwidth::{self, Limits};
 use super::netlink::RequestKind;
-use super::{Mac, NetError, Netlink, underlay};
+use super::{Mac, NetError, Netlink, pair, underlay};
 
 /// State of a network device as reported by the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,6 +47,8 @@ pub struct Link {
     pub vxlan: Option<(u16, bool)>,
     /// Bridges only: whether the spanning tree protocol or multicast snooping is enabled.
     pub restricts_flooding: bool,
+    /// Bridges only: whether new containers get netkit pairs; see [`pair`].
+    pub wants_netkit: bool,
     /// Whether an XDP program is attached.
     pub xdp: bool,
     /// Bandwidth limits, if the device is the host end of a container's interface.
@@ -56,7 +58,12 @@ pub struct Link {
 /// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge named
 /// `docker`.
 pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterator<Item = &'a Link> {
-    let is_inside = |port: &Link| matches!(port.kind.as_deref(), Some("veth" | "tun" | "dummy" | "ifb"));
+    let is_inside = |port: &Link| {
+        matches!(
+            port.kind.as_deref(),
+            Some("veth" | "netkit" | "tun" | "dummy" | "ifb")
+        )
+    };
     let leads_out = move |bridge: &Link| {
         let mut ports = links.iter().filter(|link| link.master == Some(bridge.index));
         ports.any(|port| !is_inside(port))
@@ -99,7 +106,10 @@ impl Link {
                 LinkAttribute::Link(peer) => link.peer = Some(*peer),
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(*nsid),
-                LinkAttribute::PropList(names) => link.bandwidth = bandwidth::stored(names),
+                LinkAttribute::PropList(names) => {
+                    link.bandwidth = bandwidth::stored(names);
+                    link.wants_netkit = pair::is_marked(names);
+                }
                 LinkAttribute::Xdp(told) => {
                     let attached =
                         |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);
@@ -154,6 +164,12 @@ impl Link {
             }
             _ => {}
         }
+    }
+
+    /// Returns whether the device is one end of a veth or netkit pair.
+    #[must_use]
+    pub(crate) fn is_pair(&self) -> bool {
+        self.is(&InfoKind::Veth) || self.is(&InfoKind::Netkit)
     }
 
     /// Returns whether the device is of this type.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use netlink_packet_route::link::InfoKind;
 use weave_types::address::{Address, Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
 use super::identity::Identity;
@@ -120,7 +119,7 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
 pub async fn container_addresses(nl: &Netlink) -> Result<BTreeSet<Address>, NetError> {
     let mut addresses = BTreeSet::new();
     let ports = nl.links().await?.into_iter();
-    for port in ports.filter(|link| link.is(&InfoKind::Veth) && bridge::is_port(&link.name)) {
+    for port in ports.filter(|link| link.is_pair() && bridge::is_port(&link.name)) {
         let identity = port.alias.as_deref().and_then(Identity::from_alias);
         addresses.extend(identity.iter().flat_map(Identity::ipv4));
         if let Some((nsid, peer)) = port.peer_nsid.zip(port.peer)
@@ -174,10 +173,7 @@ async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, Net
 async fn guest_ports(nl: &Netlink, bridge: &str) -> Result<Vec<(i32, u32, Option<Identity>)>, NetError> {
     let bridge = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let other_end = |port: Link| {
-        let (nsid, peer) = port
-            .peer_nsid
-            .zip(port.peer)
-            .filter(|_| port.is(&InfoKind::Veth))?;
+        let (nsid, peer) = port.peer_nsid.zip(port.peer).filter(|_| port.is_pair())?;
         Some((nsid, peer, port.alias.as_deref().and_then(Identity::from_alias)))
     };
     let ports = nl.ports(bridge.index).await?;

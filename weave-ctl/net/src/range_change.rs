@@ -3,7 +3,6 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_route::link::InfoKind;
 use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -41,7 +40,7 @@ impl RangeChange {
             let Some(container) = port.peer_nsid.and_then(|nsid| known.get(&nsid)) else {
                 continue;
             };
-            if port.is(&InfoKind::Veth) && is_port(&port.name) {
+            if port.is_pair() && is_port(&port.name) {
                 errors.extend(self.apply_to(nl, &port, &container.ns).await.err());
             }
         }

@@ -17,6 +17,8 @@ use weave_overlay::fastdp::maps::{self, Maps};
 use weave_overlay::fastdp::xdp::XdpPolicy;
 use weave_overlay::forwarding::Tables;
 
+#[path = "bpf_programs/flow_cache.rs"]
+mod flow_cache;
 #[path = "bpf_programs/ipv6_underlay.rs"]
 mod ipv6_underlay;
 #[path = "bpf_programs/resolve.rs"]
@@ -1196,5 +1198,5 @@ fn pins_of_other_versions_are_removed() {
     loader::load(&bench.dir.0).unwrap();
     assert!(!old.exists() && !link.exists());
     assert!(other.exists(), "other directories are kept");
-    assert_eq!(maps.read_dir().unwrap().count(), 13);
+    assert_eq!(maps.read_dir().unwrap().count(), 14);
 }

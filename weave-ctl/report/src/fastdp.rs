@@ -19,6 +19,9 @@ pub struct FastDatapath {
     pub open_vswitch: Option<OpenVswitch>,
     /// Method by which programs are attached to interfaces: `tcx` or `clsact`.
     pub attach: String,
+    /// Kind of new containers' interfaces: `netkit`, or `veth` with the reason in parentheses.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub interfaces: String,
     pub program: Program,
     /// Optional XDP programs on the underlay.
     #[serde(rename = "XDP")]

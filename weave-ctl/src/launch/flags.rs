@@ -121,6 +121,9 @@ pub struct LaunchArgs {
     /// Mode of XDP on the host's network cards: auto, native, generic or off [default: auto]
     #[arg(long, value_name = "MODE")]
     pub(super) xdp: Option<weave_overlay::fastdp::xdp::XdpPolicy>,
+    /// Give new containers veth pairs, also if the kernel has the faster netkit (for Kata Containers, for example)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) no_netkit: Option<bool>,
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_spoof_check: Option<bool>,

@@ -83,7 +83,9 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
 /// Validates the source addresses, by which other containers' rules know the sender.
 #[inline(never)]
 fn is_spoofed(ctx: &TcContext, port: u32) -> bool {
-    source(port).is_some_and(|source| !eth(ctx).is_some_and(|eth| spoof::is_genuine(ctx, &eth, source)))
+    let Some(eth) = eth(ctx) else { return true };
+    !spoof::has_true_protocol(ctx, &eth)
+        || source(port).is_some_and(|source| !spoof::is_genuine(ctx, &eth, source))
 }
 
 /// Returns the [`Settings`], read as one word; `None` if there is no policy.

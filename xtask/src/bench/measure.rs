@@ -60,6 +60,15 @@ pub struct Times {
     pub udp: u64,
 }
 
+impl Times {
+    /// Durations for figures that are published.
+    pub const USUAL: Self = Self {
+        tcp: 3,
+        pingpong: 2000,
+        udp: 400,
+    };
+}
+
 impl Path {
     /// Starts the servers at the receiving end, on the last core.
     pub fn new(name: &'static str, from: &str, to: &str, address: impl Into<IpAddr>) -> Result<Self> {
@@ -109,6 +118,13 @@ impl Path {
             udp: delivered,
             cpu,
         })
+    }
+
+    /// Runs iperf3 for two seconds with further `options`.
+    pub fn load(&self, options: &[&str]) -> Result<()> {
+        let address = self.address.to_string();
+        self.run(&[&["iperf3", "-c", &address, "-t", "2"], options].concat())
+            .map(drop)
     }
 
     /// Returns the received Gb/s and the total number of gigabits.

@@ -7,12 +7,14 @@ pub mod cni;
 pub mod control;
 pub mod dns;
 pub mod docker;
+pub mod instructions;
 mod measure;
 mod memory;
 pub mod metrics;
 mod paths;
 pub mod pingpong;
 pub mod policy;
+pub mod programs;
 mod report;
 pub mod services;
 pub mod udp;
@@ -27,7 +29,7 @@ use serde_json::json;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay};
 use weave_tests::process;
 
-use self::measure::Times;
+use self::measure::{Path, Times};
 use self::memory::Memory;
 use self::report::{Series, Spread, spread};
 use crate::released::is_released_and_root;
@@ -105,35 +107,9 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
             udp: 200,
         }
     } else {
-        Times {
-            tcp: 3,
-            pingpong: 2000,
-            udp: 400,
-        }
+        Times::USUAL
     };
-    let mut series: Vec<Series> = paths
-        .iter()
-        .map(|path| Series {
-            path: path.name,
-            rounds: Vec::new(),
-        })
-        .collect();
-    for round in 1..=rounds {
-        heading(&format!("Round {round} of {rounds}"));
-        for (path, series) in paths.iter().zip(&mut series) {
-            let sample = path.sample(times)?;
-            println!(
-                "{:<16} TCP {:5.1} / {:5.1} Gb/s   {:6.1} us   {:4.0} kpps   {:5.1} ms CPU per Gb",
-                path.name,
-                sample.tcp1,
-                sample.tcp4,
-                sample.p50,
-                sample.udp / 1000.0,
-                sample.cpu
-            );
-            series.rounds.push(sample);
-        }
-    }
+    let series = measure_in_turns(&paths, rounds, times)?;
     for memory in &mut memory {
         memory.measure_again()?;
     }
@@ -168,6 +144,34 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
         lab.remove()?;
     }
     Ok(())
+}
+
+/// Measures all paths in each round, and prints the progress.
+fn measure_in_turns(paths: &[Path], rounds: usize, times: Times) -> Result<Vec<Series>> {
+    let mut series: Vec<Series> = paths
+        .iter()
+        .map(|path| Series {
+            path: path.name,
+            rounds: Vec::new(),
+        })
+        .collect();
+    for round in 1..=rounds {
+        heading(&format!("Round {round} of {rounds}"));
+        for (path, series) in paths.iter().zip(&mut series) {
+            let sample = path.sample(times)?;
+            println!(
+                "{:<16} TCP {:5.1} / {:5.1} Gb/s   {:6.1} us   {:4.0} kpps   {:5.1} ms CPU per Gb",
+                path.name,
+                sample.tcp1,
+                sample.tcp4,
+                sample.p50,
+                sample.udp / 1000.0,
+                sample.cpu
+            );
+            series.rounds.push(sample);
+        }
+    }
+    Ok(series)
 }
 
 const DIRECT: &str = "weave";

@@ -20,17 +20,17 @@ pub fn native(name: &'static str, lab: &Lab) -> Result<Path> {
 /// Creates a path like those of simple overlays: a VXLAN device on a bridge with static addresses, without learning
 /// or flooding.
 pub fn kernel_vxlan(lab: &Lab) -> Result<Path> {
-    let ends = [End::new(lab.host(1)?)?, End::new(lab.host(2)?)?];
-    let [first, second] = &ends;
-    first.know(second)?;
-    second.know(first)?;
+    let (from, to, address) = kernel_tunnel(lab)?;
+    Path::new("kernel vxlan", from.netns(), to.netns(), address)
+}
+
+/// Returns the containers at both ends of the path of [`kernel_vxlan`], and the address of the second.
+pub fn kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
+    let (first, second) = (End::new(lab.host(1)?)?, End::new(lab.host(2)?)?);
+    first.know(&second)?;
+    second.know(&first)?;
     warm_up(first.container.netns(), second.address)?;
-    Path::new(
-        "kernel vxlan",
-        first.container.netns(),
-        second.container.netns(),
-        second.address,
-    )
+    Ok((first.container, second.container, second.address))
 }
 
 /// Creates the weave path between the first and the last host of the lab, once all connections are in `state`.

@@ -202,7 +202,7 @@ impl Results {
 }
 
 /// Builds all programs that end-to-end tests start.
-fn programs() -> Result<()> {
+pub fn programs() -> Result<()> {
     ebpf::build()?;
     run_command(cargo().args(["build", "--quiet", "--workspace", "--bins", "--locked"]))
 }

@@ -127,7 +127,11 @@ fn run_some(tests: Vec<Test>, at_once: usize, count: usize, done: &mut Vec<Done>
             println!("{:>5}/{count} running: {}", done.len(), names.join(", "));
             last_output = Instant::now();
         }
-        std::thread::sleep(Duration::from_millis(2));
+        // Most unit tests end within milliseconds. Beside longer ones, frequent polling only takes processor time.
+        let youngest = running.iter().map(|test| test.start.elapsed()).min();
+        std::thread::sleep(
+            (youngest.unwrap_or_default() / 8).clamp(Duration::from_millis(2), Duration::from_millis(50)),
+        );
     }
     Ok(())
 }

@@ -81,7 +81,9 @@ impl Selection {
         }
         ensure!(!found.is_empty(), "no crate, file or test is called {name}");
         Ok(Self {
-            end_to_end: found.iter().any(|(_, target)| target.is("test")),
+            end_to_end: found
+                .iter()
+                .any(|(package, target)| target.is("test") && package.name != "weave-sim"),
             binaries: found
                 .iter()
                 .map(|(package, target)| target.options(package))
@@ -94,8 +96,8 @@ impl Selection {
     pub fn has(&self, test: &Test) -> bool {
         let (test, name) = (test.name(), &self.name);
         if name.is_empty() {
-            // The simulator does not depend on the kernel, and Kubernetes is too slow in an emulated machine.
-            return !test.starts_with("sim") && !test.starts_with(super::KUBERNETES);
+            // Kubernetes is too slow in an emulated machine.
+            return !test.starts_with(super::KUBERNETES);
         }
         test == *name || test.starts_with(&format!("{name}::")) || test.ends_with(&format!("::{name}"))
     }

@@ -26,6 +26,9 @@ const KVM_LIMIT: Duration = Duration::from_secs(30);
 const KERNEL_OPTIONS: &str = "quiet panic=-1 oops=panic mitigations=off norandmaps nokaslr cryptomgr.notests \
                               no_timer_check nowatchdog init_on_alloc=0 audit=0";
 
+/// Speed of the clock in a single emulated machine: qemu's `-icount shift=1`.
+pub const NANOSECONDS_PER_INSTRUCTION: u128 = 2;
+
 /// Virtual machine, which is switched off when this value is dropped.
 pub struct Machine {
     qemu: Child,
@@ -70,6 +73,14 @@ impl Machine {
                 Err(error) => println!("  KVM does not work: {error:#}"),
             }
         }
+        Self::emulate(guest, cable)
+    }
+
+    /// Boots a machine with one emulated processor, also if the host has KVM.
+    ///
+    /// # Errors
+    /// As [`Machine::boot`].
+    pub fn emulate(guest: &Guest, cable: Option<&UnixStream>) -> Result<Self> {
         println!("  booting Linux {} in emulation", guest.release);
         let model = match guest.arch {
             Arch::Amd64 => "qemu64,+rdrand",

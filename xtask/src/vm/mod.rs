@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 
 pub use guest::{Arch, Guest, Kernel, unpack_open_vswitch};
-pub use machine::{Machine, quote};
+pub use machine::{Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 /// Time limit of the commands of `cargo xtask vm`.
 const LIMIT: Duration = Duration::from_secs(60 * 60);

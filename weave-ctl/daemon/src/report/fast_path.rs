@@ -47,6 +47,9 @@ impl Daemon {
         };
         report.mtu = mtu;
         if let Ok(backend) = backend {
+            report.interfaces = self
+                .reason_for_veth()
+                .map_or("netkit".to_owned(), |why| format!("veth ({why})"));
             let underlays = self.underlays();
             report.next_hops = self.next_hops(backend, &underlays);
             report.underlay = underlays.into_values().collect();

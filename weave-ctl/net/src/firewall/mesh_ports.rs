@@ -138,7 +138,7 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
             Some("bridge") => links
                 .iter()
                 .any(|port| port.master == Some(link.index) && is_network_card(port)),
-            Some("veth") => is_network_card(link),
+            Some("veth" | "netkit") => is_network_card(link),
             // TAP devices belong to virtual machines; TUN devices, which have no Ethernet address, to VPNs.
             Some("tun") => link.mac.is_none() || is_network_card(link),
             _ => true,
@@ -160,7 +160,7 @@ fn is_network_card(link: &Link) -> bool {
     match link.kind.as_deref() {
         None | Some("bond" | "team" | "vlan") => true,
         // Amazon's CNI plugin names the interfaces of containers `eni` and a number.
-        Some("veth" | "tun") => named("eth", b"0123456789") || named("en", b"opPsx"),
+        Some("veth" | "netkit" | "tun") => named("eth", b"0123456789") || named("en", b"opPsx"),
         _ => false,
     }
 }
@@ -271,6 +271,7 @@ mod tests {
             link(11, "vxlan-6784", "vxlan", 10),
             link(12, "vethwepl1", "veth", 10),
             link(13, "cali0123", "veth", 0),
+            link(40, "lxc0123", "netkit", 0),
             link(14, "eni0123", "veth", 0),
             link(15, "eth0", "veth", 0),
             link(16, "host0", "veth", 0),

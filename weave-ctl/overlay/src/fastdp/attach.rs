@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
@@ -10,6 +11,7 @@ use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, T
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, TcError};
 
 use super::loader::links_dir;
+use super::netkit;
 
 /// Method by which tc programs are attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +46,10 @@ impl std::fmt::Display for Mode {
 /// Position at which a program is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hook {
-    /// Host-side veth interface of a container.
+    /// Host end of a container's interface.
     Port,
+    /// Container's end of a netkit pair, in addition to [`Hook::Port`].
+    Netkit,
     /// Underlay interface.
     Underlay,
     /// Underlay interface that carries ESP: packets that leave.
@@ -65,7 +69,7 @@ pub enum Hook {
 }
 
 impl Hook {
-    /// All hooks of the fast path.
+    /// Hooks of the fast path whose programs are loaded at the start.
     pub(crate) const ALL: [Self; 7] = [
         Self::Port,
         Self::Underlay,
@@ -81,6 +85,7 @@ impl Hook {
     pub fn program(self) -> &'static str {
         match self {
             Self::Port => "weave_port",
+            Self::Netkit => "weave_netkit",
             Self::Underlay => "weave_underlay",
             Self::Guard => "weave_guard",
             Self::VxlanIn => "weave_vxlan_in",
@@ -114,6 +119,7 @@ impl Hook {
     fn pin_prefix(self) -> &'static str {
         match self {
             Self::Port => "port",
+            Self::Netkit => "netkit",
             Self::Underlay => "underlay",
             Self::Guard => "guard",
             Self::VxlanIn => "vxlan-in",
@@ -166,6 +172,16 @@ pub(crate) fn attach(
     mode: Mode,
 ) -> Result<Mode, AttachError> {
     let failed = |error| AttachError::new(hook, interface, error);
+    if hook == Hook::Netkit {
+        let attach = || {
+            Ok(netkit::attach(
+                program.fd()?.as_fd(),
+                &link_pin(bpf_dir, hook, ifindex),
+                ifindex,
+            )?)
+        };
+        return attach().map(|()| mode).map_err(failed);
+    }
     if mode == Mode::Tcx {
         match attach_tcx(program, &link_pin(bpf_dir, hook, ifindex), hook, interface) {
             Ok(()) => return Ok(Mode::Tcx),
@@ -291,12 +307,15 @@ pub(crate) fn remove_filter_of(hook: Hook, interface: &str) {
     ));
 }
 
-/// Returns whether the program is attached to an interface through TCX, or `None` if the kernel does not
+/// Returns whether the program is attached to an interface by a link, or `None` if the kernel does not
 /// support the query.
 #[must_use]
 pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
     // Length to which the kernel truncates a program's name.
     const NAME_LENGTH: usize = 15;
+    if hook == Hook::Netkit {
+        return netkit::has_program(nix::net::if_::if_nametoindex(interface).ok()?);
+    }
     let (_, programs) = SchedClassifier::query_tcx(interface, hook.direction()).ok()?;
     let wanted = hook.program().as_bytes();
     let wanted = wanted.get(..NAME_LENGTH).unwrap_or(wanted);

@@ -18,7 +18,7 @@ use super::frame_log::FrameLog;
 use super::loader::{self, LoadError, XDP_PROGRAM};
 use super::maps::{MapUsage, Maps, MapsError};
 use super::repairs::Repairs;
-use super::xdp;
+use super::{netkit, xdp};
 use crate::forwarding::Tables;
 
 /// Error of the fast path.
@@ -63,6 +63,8 @@ pub struct Datapath {
     ports: BTreeMap<u32, String>,
     /// Ports whose program is attached with a filter until [`Datapath::link_next_port`] creates a TCX link.
     unlinked: BTreeSet<u32>,
+    /// Ports that also have [`Hook::Netkit`].
+    netkits: BTreeSet<u32>,
     /// Whether ports were added since the last call of [`Datapath::link_next_port`].
     has_new_ports: bool,
     underlays: BTreeMap<u32, Underlay>,
@@ -93,6 +95,7 @@ impl Datapath {
             config,
             ports: BTreeMap::new(),
             unlinked: BTreeSet::new(),
+            netkits: BTreeSet::new(),
             has_new_ports: false,
             underlays: BTreeMap::new(),
             vxlans: BTreeMap::new(),
@@ -147,7 +150,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Attaches the program to the host-side veth interface of a container.
+    /// Attaches the program to the host end of a container's interface.
     pub fn add_port(&mut self, name: &str, ifindex: u32) -> Result<(), DatapathError> {
         if self.ports.get(&ifindex).is_some_and(|known| known == name) {
             return Ok(());
@@ -160,7 +163,22 @@ impl Datapath {
             self.attach(Hook::Port, name, ifindex)?;
         }
         self.ports.insert(ifindex, name.to_owned());
+        // The program of an earlier daemon may use maps that nobody updates any more.
+        if !self.unlinked.contains(&ifindex)
+            || attach::link_pin(&self.bpf_dir, Hook::Netkit, ifindex).exists()
+        {
+            self.link_netkit(name, ifindex)?;
+        }
         Ok(())
+    }
+
+    /// Attaches the program for netkit, if the port is such a device.
+    fn link_netkit(&mut self, name: &str, ifindex: u32) -> Result<(), DatapathError> {
+        if !self.forwards || netkit::has_program(ifindex).is_none() {
+            return Ok(());
+        }
+        self.netkits.insert(ifindex);
+        self.attach(Hook::Netkit, name, ifindex)
     }
 
     /// Creates the TCX link of one new port, so that many containers can start at the same time without waiting for it.
@@ -178,7 +196,7 @@ impl Datapath {
         if self.mode == Mode::Tcx {
             attach::remove_filter(&name);
         }
-        Ok(())
+        self.link_netkit(&name, ifindex)
     }
 
     /// Sets the permitted source addresses of a container's interface, or `None` to permit all.
@@ -238,6 +256,9 @@ impl Datapath {
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);
+            if self.netkits.remove(&ifindex) {
+                attach::detach(&self.bpf_dir, Hook::Netkit, &name, ifindex);
+            }
         }
         if is_known {
             self.maps
@@ -374,7 +395,11 @@ impl Datapath {
             .flat_map(|(name, index)| [Hook::SleeveIn, Hook::SleeveOut].map(|hook| (hook, name, *index)));
         let guarded = self.underlays.iter().filter(|(_, u)| u.guarded == Some(true));
         let guards = guarded.map(|(index, u)| (Hook::Guard, &u.name, *index));
-        let named = ports.chain(underlays).chain(guards).chain(sleeve);
+        let netkits = self
+            .netkits
+            .iter()
+            .filter_map(|index| Some((Hook::Netkit, self.ports.get(index)?, *index)));
+        let named = ports.chain(netkits).chain(underlays).chain(guards).chain(sleeve);
         let vxlans = self.vxlans.iter().flat_map(|(port, index)| {
             [Hook::VxlanIn, Hook::VxlanOut].map(|hook| (hook, vxlan_name(*port), *index))
         });

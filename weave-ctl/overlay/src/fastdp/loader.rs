@@ -64,7 +64,13 @@ struct MapLayout {
     max_entries: u32,
 }
 
-const MAPS: [MapLayout; 13] = [
+const MAPS: [MapLayout; 14] = [
+    MapLayout {
+        name: "GENERATION",
+        key: 4,
+        value: size_of::<u64>(),
+        max_entries: 1,
+    },
     MapLayout {
         name: "CONFIG",
         key: 4,
@@ -188,12 +194,15 @@ pub(crate) fn restore_pins(
     Ok(count)
 }
 
-/// Returns the program of a hook.
-pub(crate) fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, LoadError> {
-    let program = ebpf
-        .program_mut(hook.program())
-        .and_then(|program| program.try_into().ok());
-    program.ok_or(LoadError::Missing(hook.program()))
+/// Returns the program of a hook, which is loaded into the kernel at its first use.
+pub fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, LoadError> {
+    let name = hook.program();
+    let program = ebpf.program_mut(name).and_then(|program| program.try_into().ok());
+    let program: &mut SchedClassifier = program.ok_or(LoadError::Missing(name))?;
+    if program.fd().is_err() {
+        program.load().map_err(|error| program_error(name, error))?;
+    }
+    Ok(program)
 }
 
 /// Returns the directory with the pinned links.
@@ -260,6 +269,9 @@ pub(crate) fn load_policy(bpf_dir: &Path) -> Result<Ebpf, LoadError> {
     for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
         loader.map_max_entries(unused.name, 1);
     }
+    for unused in ["TX_CACHE", "RX_CACHE"] {
+        loader.map_max_entries(unused, 1);
+    }
     // Filters of an earlier daemon keep their map, which may have another layout, until they are replaced.
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
@@ -287,9 +299,7 @@ fn load_hooks(
             },
         })?;
     for hook in hooks {
-        program(&mut ebpf, *hook)?
-            .load()
-            .map_err(|error| program_error(hook.program(), error))?;
+        program(&mut ebpf, *hook)?;
     }
     Ok(ebpf)
 }

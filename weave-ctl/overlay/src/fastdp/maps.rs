@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
 use weave_common::{
@@ -15,6 +16,9 @@ use super::table::{Hash, Table};
 
 /// Handles of the pinned maps.
 pub struct Maps {
+    generation: Array<MapData, u64>,
+    /// Value last written to `generation`. It begins with the time, so that no earlier daemon has used it.
+    last_generation: u64,
     config: Array<MapData, Config>,
     /// Configuration as last written, or `None` while only the adopted one is in use.
     written_config: Option<Config>,
@@ -79,6 +83,8 @@ impl Maps {
     /// Opens the pinned maps.
     pub fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
         Ok(Self {
+            generation: open(bpf_dir, "GENERATION")?,
+            last_generation: UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
             config: open(bpf_dir, "CONFIG")?,
             written_config: None,
             config_repaired: 0,
@@ -97,6 +103,16 @@ impl Maps {
         })
     }
 
+    /// Changes maps, and then invalidates the flow cache of the BPF programs, also if only a part of the change was made.
+    fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> Result<T, MapsError>) -> Result<T, MapsError> {
+        let result = change(self);
+        self.last_generation += 1;
+        self.generation
+            .set(0, self.last_generation, 0)
+            .map_err(failed("GENERATION"))?;
+        result
+    }
+
     /// Returns the configuration as the BPF programs see it.
     pub fn config(&self) -> Result<Config, MapsError> {
         self.config.get(&0, 0).map_err(failed("CONFIG"))
@@ -105,7 +121,7 @@ impl Maps {
     /// Replaces the configuration.
     pub fn set_config(&mut self, config: Config) -> Result<(), MapsError> {
         self.config_repaired += usize::from(self.is_config_changed()?);
-        self.config.set(0, config, 0).map_err(failed("CONFIG"))?;
+        self.change(|maps| maps.config.set(0, config, 0).map_err(failed("CONFIG")))?;
         self.written_config = Some(config);
         Ok(())
     }
@@ -123,7 +139,7 @@ impl Maps {
 
     /// Writes or deletes one MAC address.
     pub fn set_mac(&mut self, mac: MacKey, entry: Option<MacEntry>) -> Result<(), MapsError> {
-        self.macs.set(mac, entry)?;
+        self.change(|maps| maps.macs.set(mac, entry))?;
         self.mac_audit.set(mac, entry);
         Ok(())
     }
@@ -150,7 +166,7 @@ impl Maps {
 
     /// Replaces the next hops. Returns the short IDs that were removed.
     pub fn sync_peers(&mut self, wanted: &BTreeMap<u32, NextHop>) -> Result<Vec<u32>, MapsError> {
-        self.peers.replace(wanted)
+        self.change(|maps| maps.peers.replace(wanted))
     }
 
     /// Replaces the broadcast trees.
@@ -160,7 +176,7 @@ impl Maps {
 
     /// Replaces the permitted senders.
     pub fn sync_senders(&mut self, wanted: &BTreeMap<Ipv6, Sender>) -> Result<(), MapsError> {
-        self.senders.replace(wanted).map(drop)
+        self.change(|maps| maps.senders.replace(wanted)).map(drop)
     }
 
     /// Returns the permitted source addresses by interface index, as last written.
@@ -171,12 +187,16 @@ impl Maps {
 
     /// Sets the permitted source addresses of a container's interface, or `None` to permit all.
     pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), MapsError> {
-        self.sources.set(ifindex, source)
+        self.change(|maps| maps.sources.set(ifindex, source))
     }
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
     pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
+        self.change(Self::repair_each)
+    }
+
+    fn repair_each(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
         if let Some(config) = self.written_config
             && self.is_config_changed()?
         {
@@ -205,8 +225,11 @@ impl Maps {
         let sources = self.sources.written().iter();
         let ports = sources.map(|(port, source)| (MacKey::new(source.mac), *port));
         let repairs = self.mac_audit.check(&table, ports);
-        for (mac, entry) in &repairs {
-            self.macs.set(*mac, *entry)?;
+        for &(mac, mut entry) in &repairs {
+            if let Some(local) = entry.as_mut().filter(|entry| entry.flags & MacEntry::LOCAL != 0) {
+                local.flags = MacEntry::local_flags(self.limited.written().contains_key(&local.ifindex));
+            }
+            self.macs.set(mac, entry)?;
         }
         Ok(repairs.len() + self.mac_audit.take_relearnt())
     }

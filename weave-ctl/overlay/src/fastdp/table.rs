@@ -11,11 +11,10 @@ use aya::maps::{HashMap, Map, MapData, MapError};
 
 use super::loader::pin_path;
 use super::maps::{MapsError, failed};
+use super::syscall::{Command, bpf};
 
 /// Approximate size of the keys and values read by one system call, in bytes.
 const CHUNK: usize = 128 << 10;
-/// `BPF_MAP_LOOKUP_BATCH`.
-const LOOKUP_BATCH: libc::c_int = 24;
 
 /// Part of `union bpf_attr` that belongs to `BPF_MAP_LOOKUP_BATCH`.
 #[repr(C)]
@@ -97,15 +96,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             };
             // SAFETY: the kernel reads and writes `batch` and the buffers to which `batch` points. All of
             // them outlive the call and have space for `count` entries.
-            let result = unsafe {
-                libc::syscall(
-                    libc::SYS_bpf,
-                    LOOKUP_BATCH,
-                    std::ptr::from_mut(&mut batch),
-                    size_of::<Batch>(),
-                )
-            };
-            let error = (result != 0).then(io::Error::last_os_error);
+            let error = unsafe { bpf(Command::LookUpBatch, &mut batch) }.err();
             let reason = error.as_ref().and_then(io::Error::raw_os_error);
             // Entries with the same hash are read together, and may need larger buffers.
             if reason == Some(libc::ENOSPC) {

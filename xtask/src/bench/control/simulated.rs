@@ -2,7 +2,7 @@
 //! network.
 
 use anyhow::{Context, Result};
-use weave_tests::sim::{Options, Scenario, run};
+use weave_sim::{Options, Scenario, run};
 
 use super::table::Row;
 

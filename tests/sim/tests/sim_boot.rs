@@ -11,7 +11,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use weave_ipam::allocator::Config;
 use weave_ipam::mode::InitMode;
-use weave_tests::sim::{Book, ClientRequest, Peer, Settings, World as AnyWorld, name, node_of};
+use weave_sim::{Book, ClientRequest, Peer, Settings, World as AnyWorld, name, node_of};
 
 type World = AnyWorld<Peer>;
 

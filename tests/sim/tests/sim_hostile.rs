@@ -10,8 +10,8 @@ use weave_mesh::handshake::Features;
 use weave_mesh::message::{Envelope, Message};
 use weave_mesh::summary::{ConnectionSummary, PeerSummary, encode_topology};
 use weave_mesh::targets::ResolvedPeer;
-use weave_tests::sim::toy::{Toy, Toys};
-use weave_tests::sim::{Settings, World, address, name};
+use weave_sim::toy::{Toy, Toys};
+use weave_sim::{Settings, World, address, name};
 use weave_types::Now;
 use weave_types::name::ShortId;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use rand::RngExt;
 use rand::seq::SliceRandom;
-use weave_tests::sim::toy::{self, Toy, Toys};
-use weave_tests::sim::{Settings, World as AnyWorld, name};
+use weave_sim::toy::{self, Toy, Toys};
+use weave_sim::{Settings, World as AnyWorld, name};
 
 type World = AnyWorld<Toys>;
 

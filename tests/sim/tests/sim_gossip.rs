@@ -7,8 +7,8 @@ use std::time::Duration;
 use rand::RngExt;
 use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
-use weave_tests::sim::toy::Toys;
-use weave_tests::sim::{Faults, Sent, Settings, Traffic, World as AnyWorld, name};
+use weave_sim::toy::Toys;
+use weave_sim::{Faults, Sent, Settings, Traffic, World as AnyWorld, name};
 
 type World = AnyWorld<Toys>;
 

@@ -9,7 +9,7 @@ use rand::RngExt;
 use weave_dns::entry::Id;
 use weave_dns::names::{CHANNEL, Filter, Names, TOMBSTONE_LIFE};
 use weave_mesh::channel::{Channel, Channels, Outlet};
-use weave_tests::sim::{Faults, Settings, Site, World as AnyWorld, name, node_of};
+use weave_sim::{Faults, Settings, Site, World as AnyWorld, name, node_of};
 
 const DOMAIN: &str = "weave.local.";
 

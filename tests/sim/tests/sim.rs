@@ -1,7 +1,7 @@
 //! Simulation of mesh, address allocation and DNS of many peers on an unreliable network, with a few seeds. `cargo
 //! xtask sim` runs larger simulations.
 
-use weave_tests::sim::{Options, run};
+use weave_sim::{Options, run};
 
 #[test]
 fn all_peers_agree_in_the_end() {

@@ -1,0 +1,35 @@
+//! Containers with netkit pairs.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use weave_overlay::fastdp::loader::links_dir;
+
+use crate::lab::{Container, Host};
+use crate::process::{LIMIT, wait_for};
+
+/// Returns the kind of a container's interface, and the index of its host end.
+pub fn interface(container: &Container) -> Result<(String, u64)> {
+    let links: Vec<Value> = serde_json::from_str(&container.exec(&["ip", "-j", "-d", "link"])?.ok()?)?;
+    let pair = |link: &Value| {
+        Some((
+            link["linkinfo"]["info_kind"].as_str()?.to_owned(),
+            link["link_index"].as_u64()?,
+        ))
+    };
+    links
+        .iter()
+        .find_map(pair)
+        .context("the container is not attached")
+}
+
+/// Waits until the daemon has replaced the first filter of a new container by links. Returns the pin of the last one.
+pub fn wait_linked(host: &Host, container: &Container) -> Result<PathBuf> {
+    let (kind, index) = interface(container)?;
+    let hook = if kind == "netkit" { "netkit" } else { "port" };
+    let pin = links_dir(host.bpf_dir()).join(format!("{hook}-{index}"));
+    wait_for(&pin.display().to_string(), LIMIT, || {
+        Ok(pin.exists().then(|| pin.clone()))
+    })
+}

@@ -1,0 +1,101 @@
+//! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program send frames to other
+//! hosts without a queue in between (docs/kernels.md).
+//!
+//! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and Docker's plugin create
+//! the same kind.
+
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use netlink_packet_route::link::{
+    InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkMessage, NetkitMode, Prop,
+};
+use rtnetlink::{LinkMessageBuilder, LinkNetkit, LinkUnspec};
+
+use super::bridge::{MAX_MTU, is_port};
+use super::link::Link;
+use super::netlink::RequestKind;
+use super::{NetError, Netlink};
+
+/// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as names must be unique.
+const MARK: &str = "weave-with-netkit-ports-";
+
+/// Returns whether the alternative names of a bridge ask for netkit.
+pub(crate) fn is_marked(names: &[Prop]) -> bool {
+    names
+        .iter()
+        .any(|name| matches!(name, Prop::AltIfName(name) if name.starts_with(MARK)))
+}
+
+/// Returns whether the kernel has netkit devices that can be bridge ports. Those of Linux 6.7 to 6.9 refuse MAC addresses
+/// (commit d6fe532b7499), and mistake the type of frames (commit 3998d184267d, of the same series).
+pub async fn has_netkit(nl: &Netlink) -> bool {
+    // Nothing is created: the kernel finds the invalid mode after it has accepted the kind and the address.
+    let probe = LinkNetkit::new("weaveprobe0", "weaveprobe1", NetkitMode::Other(u32::MAX));
+    let probe = probe.address(vec![2, 0, 0, 0, 0, 1]).build();
+    let answer = nl.create_link("probe for netkit", probe).await;
+    // The error is ERANGE since Linux 6.13 (commit 0ebe224ffce8), which finds the invalid mode earlier.
+    answer.is_err_and(|error| matches!(error.errno(), Some(libc::EINVAL | libc::ERANGE)))
+}
+
+/// Chooses netkit or veth for new containers. Existing ones keep their interfaces.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), NetError> {
+    if bridge.wants_netkit == netkit {
+        return Ok(());
+    }
+    let name = LinkUnspec::new_with_index(bridge.index)
+        .append_extra_attribute(LinkAttribute::PropList(vec![Prop::AltIfName(format!(
+            "{MARK}{}",
+            bridge.index
+        ))]))
+        .build();
+    let (kind, message) = match netkit {
+        true => (RequestKind::Create, Message::NewLinkProp(name)),
+        false => (RequestKind::Change, Message::DelLinkProp(name)),
+    };
+    let action = format!("store the kind of containers' interfaces at {}", bridge.name);
+    nl.request(&action, kind, message).await.map(drop)
+}
+
+/// Returns the IDs of the network namespaces of all containers that are attached by netkit pairs.
+///
+/// # Errors
+/// If the kernel does not list its devices.
+pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
+    let links = nl.links().await?.into_iter();
+    let ports = links.filter(|link| link.is(&InfoKind::Netkit) && is_port(&link.name));
+    Ok(ports.filter_map(|port| port.peer_nsid).collect())
+}
+
+/// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and has the maximum MTU:
+/// packets too big for the overlay must reach the BPF program, which replies with ICMP, instead of being dropped within
+/// the pair.
+pub(crate) async fn create(
+    nl: &Netlink,
+    bridge: &Link,
+    host_end: &str,
+    guest: LinkMessageBuilder<LinkUnspec>,
+) -> Result<(), NetError> {
+    let guest = with_one_queue(guest);
+    let (kind, data) = if bridge.wants_netkit {
+        // The host end is the primary device: only through it can programs be attached or detached.
+        let data = vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(guest)];
+        (InfoKind::Netkit, InfoData::Netkit(data))
+    } else {
+        (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(guest)))
+    };
+    let host = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
+        .name(host_end)
+        .mtu(MAX_MTU)
+        .controller(bridge.index)
+        .set_info_data(data);
+    nl.create_link("create it", with_one_queue(host)).await
+}
+
+/// Without a number of queues, veth creates one for each CPU, and waits for an RCU grace period when it removes all but one.
+fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
+    end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
+        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
+        .build()
+}

@@ -1,0 +1,179 @@
+//! The flow cache changes no result: not for similar packets, and not after a change of the maps.
+
+use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+use weave_overlay::fastdp::attach::Hook;
+
+use super::*;
+
+const PORT_PROGRAM: &str = "weave_port";
+const UNDERLAY: &str = "weave_underlay";
+
+type Change = fn(&mut Bench);
+
+/// Returns programs that always run on one CPU, and so with one cache.
+fn on_one_cpu(test: &str) -> Option<Bench> {
+    let mut cpus = CpuSet::new();
+    cpus.set(sched_getcpu().unwrap()).unwrap();
+    sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
+    Bench::new(test)
+}
+
+impl Bench {
+    /// Creates one container on this host, which may use these addresses, and one on another host.
+    fn two_containers(&mut self, addresses: &[&str]) {
+        let identity = Identity::new(HERE, addresses.iter().map(|ip| ip.parse().unwrap()));
+        self.maps
+            .set_source(LO, Some(datapath::source(&identity)))
+            .unwrap();
+        self.local(HERE, LO);
+        self.remote(THERE, THEIRS);
+    }
+
+    /// Passes a packet that the program forwards, and so caches.
+    fn cache(&mut self, program: &str, packet: &[u8]) -> (u32, Vec<u8>) {
+        self.two_containers(&["10.32.0.1", "fd00::1"]);
+        let result = self.tc(program, packet);
+        assert_eq!(result.0, REDIRECT);
+        assert_eq!(self.tc(program, packet), result);
+        result
+    }
+
+    fn change_config(&mut self, change: fn(&mut Config)) {
+        let mut config = self.maps.config().unwrap();
+        change(&mut config);
+        self.maps.set_config(config).unwrap();
+    }
+
+    fn change_hop(&mut self, change: fn(&mut NextHop)) {
+        let mut peers = self.maps.peers().unwrap();
+        change(peers.get_mut(&THEIRS).unwrap());
+        self.maps.sync_peers(&peers).unwrap();
+    }
+
+    fn limit_port(&mut self) {
+        let entry = MacEntry {
+            flags: MacEntry::local_flags(true),
+            ..self.mac(HERE).unwrap()
+        };
+        self.maps.set_mac(MacKey::new(HERE), Some(entry)).unwrap();
+    }
+}
+
+fn sent() -> [Vec<u8>; 2] {
+    [ipv4_frame(THERE, HERE, 100, true), ipv6_frame(THERE, HERE, 100)]
+}
+
+fn received() -> [Vec<u8>; 2] {
+    let frames = [ipv4_frame(HERE, THERE, 100, true), ipv6_frame(HERE, THERE, 100)];
+    frames.map(|frame| vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &frame))
+}
+
+#[test]
+fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
+    let Some(mut bench) = on_one_cpu("cache-bits") else {
+        return;
+    };
+    for (program, packets, source) in [(PORT_PROGRAM, sent(), HERE), (UNDERLAY, received(), THERE)] {
+        for (packet, bit) in packets
+            .iter()
+            .flat_map(|packet| (0..8 * 80).map(move |bit| (packet, bit)))
+        {
+            let mut other = packet.clone();
+            other[bit / 8] ^= 1 << (bit % 8);
+            bench.cache(program, packet);
+            let cached = bench.tc(program, &other);
+            // Frames from an unknown address have no shortcut.
+            bench.maps.set_mac(MacKey::new(source), None).unwrap();
+            assert_eq!(cached, bench.tc(program, &other), "{program}, bit {bit}");
+        }
+    }
+}
+
+#[test]
+fn changes_of_the_maps_apply_to_the_next_packet() {
+    let Some(mut bench) = on_one_cpu("cache-changes") else {
+        return;
+    };
+    let sending: &[(&str, Change)] = &[
+        ("address withdrawn", |bench| {
+            let source = datapath::source(&Identity::new(HERE, []));
+            bench.maps.set_source(LO, Some(source)).unwrap();
+        }),
+        ("moved by the daemon", |bench| bench.remote(THERE, OTHER)),
+        ("moved by learning", |bench| {
+            let frame = ipv4_frame(HERE, THERE, 100, true);
+            bench.tc(UNDERLAY, &vxlan(OTHER_IP, OUR_IP, OURS, OTHER, 64, &frame));
+        }),
+        ("encrypted", |bench| {
+            bench.change_hop(|hop| hop.flags |= NextHop::ENCRYPTED)
+        }),
+        ("unreachable", |bench| bench.change_hop(|hop| hop.flags = 0)),
+        ("smaller MTU", |bench| bench.change_hop(|hop| hop.mtu = 99)),
+        ("new short ID", |bench| {
+            bench.change_config(|config| config.short_id = 1)
+        }),
+        ("limited", Bench::limit_port),
+    ];
+    let receiving: &[(&str, Change)] = &[
+        ("sender removed", |bench| {
+            bench.maps.sync_senders(&[].into()).unwrap()
+        }),
+        ("stopped", |bench| bench.change_config(|config| config.flags = 0)),
+        ("container moved away", |bench| bench.remote(HERE, OTHER)),
+        ("limited", Bench::limit_port),
+    ];
+    let (config, peers) = (bench.maps.config().unwrap(), bench.maps.peers().unwrap());
+    let senders = peers
+        .iter()
+        .map(|(&short_id, hop)| (hop.remote_ip, Sender { short_id, mark: 0 }));
+    let senders = senders.collect();
+    for (program, packets, changes) in [(PORT_PROGRAM, sent(), sending), (UNDERLAY, received(), receiving)] {
+        for packet in &packets {
+            for (name, change) in changes {
+                let before = bench.cache(program, packet);
+                change(&mut bench);
+                assert_ne!(bench.tc(program, packet), before, "{program}: {name}");
+                bench.maps.set_config(config).unwrap();
+                bench.maps.sync_peers(&peers).unwrap();
+                bench.maps.sync_senders(&senders).unwrap();
+            }
+        }
+    }
+    for (program, [packet, _], source) in [(PORT_PROGRAM, sent(), HERE), (UNDERLAY, received(), THERE)] {
+        bench.cache(program, &packet);
+        bench.change_config(|config| config.clock_s = 2000);
+        bench.tc(program, &packet);
+        assert_eq!(
+            bench.mac(source).unwrap().last_seen_s,
+            2000,
+            "an address in use must not expire"
+        );
+        bench.maps.set_config(config).unwrap();
+    }
+}
+
+#[test]
+fn the_program_for_netkit_sends_or_leaves_frames_untouched() {
+    let Some(mut bench) = on_one_cpu("cache-netkit") else {
+        return;
+    };
+    loader::program(&mut bench.loaded.ebpf, Hook::Netkit).unwrap();
+    let netkit = Hook::Netkit.program();
+    for frame in sent() {
+        assert_eq!(bench.cache(netkit, &frame), bench.cache(PORT_PROGRAM, &frame));
+    }
+    let [mut forged, mut advertisement] = sent();
+    forged[29] = 2;
+    (advertisement[20], advertisement[54]) = (58, 134);
+    let too_long = ipv4_frame(THERE, HERE, 1417, true);
+    let before = bench.maps.counters().unwrap();
+    for frame in [
+        forged,
+        advertisement,
+        too_long,
+        ipv4_frame([0xff; 6], HERE, 100, true),
+    ] {
+        assert_eq!(bench.tc(netkit, &frame), (NEXT, frame));
+    }
+    assert_eq!(bench.counted(&before), []);
+}

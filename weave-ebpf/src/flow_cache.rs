@@ -1,0 +1,82 @@
+//! Flow cache: the results of all look-ups for a pair of containers, so that most frames need no hash map.
+//!
+//! Each CPU has its own arrays, in which a hash of the headers selects one slot. A slot is valid only for the current
+//! value of `GENERATION`, which the controller and `learn.rs` replace after each change of a map. Network policy is never
+//! cached here.
+
+use aya_ebpf::btf_maps::PerCpuArray;
+use aya_ebpf::helpers::bpf_ktime_get_ns;
+use aya_ebpf::macros::btf_map;
+use weave_common::Ipv6;
+
+use crate::decap::Delivery;
+use crate::encap::Tunnel;
+use crate::maps::GENERATION;
+use crate::packet::EthWords;
+
+const SLOT_BITS: u32 = 9;
+const SLOTS: usize = 1 << SLOT_BITS;
+
+/// Tunnels for the frames that containers send.
+#[btf_map]
+pub static TX_CACHE: PerCpuArray<Slot<Tunnel>, SLOTS> = PerCpuArray::new();
+
+/// Containers for the frames that arrive in VXLAN.
+#[btf_map]
+pub static RX_CACHE: PerCpuArray<Slot<Delivery>, SLOTS> = PerCpuArray::new();
+
+/// All parts of a packet on which a cached result depends.
+#[repr(C)]
+pub struct Key {
+    /// Ethernet header of the container's frame.
+    pub eth: EthWords,
+    /// Source address: of the container in `TX_CACHE`, of the neighbour in `RX_CACHE`.
+    pub ip: Ipv6,
+    /// Interface index of the container's port in `TX_CACHE`, the VXLAN header in `RX_CACHE`.
+    pub origin: u64,
+}
+
+#[repr(C)]
+pub struct Slot<V> {
+    generation: u64,
+    key: Key,
+    value: V,
+}
+
+/// Result of a look-up.
+pub enum Entry<V: 'static> {
+    Hit(&'static mut V),
+    /// The slot belongs to the key from now on. The caller must overwrite its value.
+    Miss(&'static mut V),
+}
+
+/// Looks up a key. Must be called before the maps are read, so that a simultaneous change invalidates the result.
+#[inline(always)]
+pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V>> {
+    // SAFETY: an aligned integer of the map.
+    let generation = unsafe { GENERATION.get_ptr(0)?.read_volatile() };
+    // Fibonacci hashing.
+    let hash = (key.eth[0] ^ key.eth[1] << 5 ^ key.ip[1] >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    // SAFETY: the slot belongs to this CPU, on which the programs do not interrupt each other.
+    let slot = unsafe { &mut *cache.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)? };
+    let differences = slot.generation ^ generation
+        | slot.key.eth[0] ^ key.eth[0]
+        | slot.key.eth[1] ^ key.eth[1]
+        | slot.key.ip[0] ^ key.ip[0]
+        | slot.key.ip[1] ^ key.ip[1]
+        | slot.key.origin ^ key.origin;
+    if differences == 0 {
+        return Some(Entry::Hit(&mut slot.value));
+    }
+    (slot.generation, slot.key) = (generation, key);
+    Some(Entry::Miss(&mut slot.value))
+}
+
+/// Invalidates all slots of all CPUs.
+#[inline(always)]
+pub fn invalidate() {
+    if let Some(generation) = GENERATION.get_ptr_mut(0) {
+        // SAFETY: an aligned integer of the map. Unlike a counter, the time gives simultaneous writers no old value.
+        unsafe { generation.write_volatile(bpf_ktime_get_ns()) };
+    }
+}

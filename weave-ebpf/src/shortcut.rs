@@ -1,0 +1,98 @@
+//! Shortcut for the most common frames of containers: IP packets to a known container on another host, in plain VXLAN.
+//!
+//! The shortcut has the same result as `port.rs`, to which it leaves all other frames unchanged.
+
+use core::mem::offset_of;
+
+use aya_ebpf::programs::TcContext;
+use network_types::eth::EthHdr;
+use network_types::ip::{IpProto, Ipv4Hdr, Ipv6Hdr};
+use weave_common::policy::Direction;
+use weave_common::{MacEntry, NextHop};
+
+use crate::encap::{self, Tunnel};
+use crate::flow_cache::{self, Entry, Key, TX_CACHE};
+use crate::maps::{config, mac, source, usable};
+use crate::packet::{
+    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, at, eth_words, has_vlan_tag, ifindex, is_group, protocol, vni,
+    word,
+};
+use crate::{learn, policy, spoof, spoof_ipv6, too_big};
+
+// Offsets in a frame, in bytes.
+const IPV4_SOURCE: usize = ETH_LEN + offset_of!(Ipv4Hdr, src_addr);
+const IPV6_SOURCE: usize = ETH_LEN + offset_of!(Ipv6Hdr, src_addr);
+const IPV6_NEXT: usize = ETH_LEN + offset_of!(Ipv6Hdr, next_hdr);
+
+/// Start of a frame, up to the end of the source address of either family.
+type Start = [u8; IPV6_SOURCE + 16];
+
+/// Sends a frame to another host, and returns the verdict; `None` if there is no shortcut for the frame.
+#[inline(always)]
+pub fn send(ctx: &TcContext) -> Option<i32> {
+    const TCP: u8 = IpProto::Tcp as u8;
+    const UDP: u8 = IpProto::Udp as u8;
+    let start = at::<Start>(ctx.data(), ctx.data_end(), 0)?;
+    let ether_type = word(start, offset_of!(EthHdr, ether_type));
+    // With netkit, a container's raw socket can claim another protocol than that in the frame.
+    if ether_type != protocol(ctx) || has_vlan_tag(ctx) {
+        return None;
+    }
+    let ip = match ether_type {
+        ETH_P_IP => [0, u64::from(word::<u32, _>(start, IPV4_SOURCE)) << 32],
+        // With other protocols, source validation also depends on the payload.
+        ETH_P_IPV6 if matches!(start[IPV6_NEXT], TCP | UDP) => {
+            [word(start, IPV6_SOURCE), word(start, IPV6_SOURCE + 8)]
+        }
+        _ => return None,
+    };
+    let key = Key {
+        eth: eth_words(start),
+        ip,
+        origin: u64::from(ifindex(ctx)),
+    };
+    let tunnel = match flow_cache::entry(&TX_CACHE, key)? {
+        Entry::Hit(tunnel) => tunnel,
+        Entry::Miss(tunnel) => {
+            if find_tunnel(ctx, tunnel).is_none() {
+                tunnel.mtu = 0;
+            }
+            tunnel
+        }
+    };
+    if tunnel.mtu == 0 || too_big::packet_len(ctx, ether_type, 0) > tunnel.mtu {
+        return None;
+    }
+    if !policy::allows(ctx, ifindex(ctx), Direction::Egress) {
+        return Some(DROP);
+    }
+    Some(tunnel.send(ctx)).filter(|verdict| *verdict != NEXT)
+}
+
+/// Sets `tunnel` to that of the frame; `None` if frames with this [`Key`] need more than encapsulation.
+#[inline(never)]
+fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
+    let start = at::<Start>(ctx.data(), ctx.data_end(), 0)?;
+    let eth = at::<EthHdr>(ctx.data(), ctx.data_end(), 0)?;
+    let to = mac(eth.dst_addr).filter(|to| to.flags & MacEntry::LOCAL == 0 && !is_group(eth.dst_addr))?;
+    let peer = u32::from(to.peer);
+    let hop = usable(peer).filter(|hop| hop.flags & (NextHop::SLEEVE | NextHop::ENCRYPTED) == 0)?;
+    // Without a VXLAN device in the configuration, Open vSwitch forwards all frames.
+    let (config, port) = (config().filter(|config| config.vxlan_ifindex != 0)?, ifindex(ctx));
+    // The source address is learnt, and its port has no bandwidth limit.
+    mac(eth.src_addr).filter(|from| {
+        from.flags == MacEntry::LOCAL && from.ifindex == port && !learn::is_stale(config, from)
+    })?;
+    if let Some(source) = source(port) {
+        let has_ip = if eth.ether_type == ETH_P_IP {
+            spoof::has_ip(source, word::<u32, _>(start, IPV4_SOURCE).to_ne_bytes())
+        } else {
+            spoof_ipv6::has_ip(source, [word(start, IPV6_SOURCE), word(start, IPV6_SOURCE + 8)])
+        };
+        if !has_ip || source.mac != eth.src_addr {
+            return None;
+        }
+    }
+    encap::prepare(tunnel, eth, hop, vni(peer, config.short_id));
+    Some(())
+}

@@ -1,0 +1,144 @@
+//! `cargo xtask bench instructions`: counts the processor's instructions for a packet on each path, in an emulated
+//! machine whose clock advances with each instruction. The figures do not depend on the host or its load.
+//!
+//! One thread sends and receives, so that the machine never waits. Medians leave out interrupts and other processes.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use weave_tests::lab::{Options, Plan, netns};
+use weave_tests::netkit::{interface, wait_linked};
+use weave_tests::process::LIMIT;
+use xtask::test::programs;
+use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote};
+
+use super::paths;
+
+/// Number of times that each exchange is measured.
+const REPEATS: usize = 301;
+/// Size of a large write, in bytes: one super-packet (GSO).
+const LARGE: usize = 60_000;
+
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Debian's kernel to boot; netkit needs 6.12 or newest
+    #[arg(long, default_value = "6.12")]
+    kernel: Kernel,
+    #[arg(long, hide = true)]
+    inside: bool,
+}
+
+pub fn run(arguments: &Arguments) -> Result<()> {
+    if arguments.inside {
+        return table();
+    }
+    let me = quote(&std::env::current_exe()?.to_string_lossy());
+    crate::setup::run(crate::setup::Detail::Changes)?;
+    programs()?;
+    let mut machine = Machine::emulate(&Guest::prepare(arguments.kernel, Arch::HOST)?, None)?;
+    let command = format!("{me} bench instructions --inside");
+    let status = machine.stream(&command, Duration::from_secs(3600), |line| println!("{line}"))?;
+    ensure!(status == 0, "the measurement has failed");
+    Ok(())
+}
+
+fn table() -> Result<()> {
+    println!(
+        "| path | UDP packet, 64 B | TCP round trip, 64 B | TCP, 60 kB and its ACK |\n|---|---|---|---|"
+    );
+    let plan = || Plan::mesh(2).without_firewall();
+    let plain = plan().build("count-plain")?;
+    let (first, second) = (plain.host(1)?, plain.host(2)?);
+    row("native", first.netns(), second.netns(), second.address())?;
+    let (from, to, address) = paths::kernel_tunnel(&plain)?;
+    row("kernel vxlan", from.netns(), to.netns(), address.into())?;
+    plain.remove()?;
+    let encrypted = Options::new().password("correct horse battery staple");
+    for (options, is_encrypted) in [(Options::new(), false), (encrypted, true)] {
+        for options in [options.clone().arg("--no-netkit"), options] {
+            let lab = plan().options(options).build("count-weave")?;
+            lab.launch_all(&[])?;
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            let (from, _) = first.attached("from")?;
+            first.wait_connection_to(second, &["established", "fastdp"])?;
+            second.wait_connection_to(first, &["established", "fastdp"])?;
+            let targets = match is_encrypted {
+                true => vec![("weave with ESP", second)],
+                false => vec![("weave", second), ("weave on one host", first)],
+            };
+            for (name, host) in targets {
+                let (to, address) = host.attached("to")?;
+                if first.weave(&["status"])?.ok()?.contains("Attach: tcx") {
+                    wait_linked(first, &from)?;
+                    wait_linked(host, &to)?;
+                }
+                from.wait_ping(address)?;
+                row(
+                    &format!("{name}, {}", interface(&from)?.0),
+                    from.netns(),
+                    to.netns(),
+                    address.into(),
+                )?;
+            }
+            lab.remove()?;
+        }
+    }
+    Ok(())
+}
+
+/// Measures the path between two network namespaces, and prints its row.
+fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
+    let target = (address, 5400);
+    let (receiver, listener) =
+        netns::inside(to, || Ok((UdpSocket::bind(target)?, TcpListener::bind(target)?)))?;
+    let (sender, client) = netns::inside(from, || {
+        Ok((UdpSocket::bind("0.0.0.0:0")?, TcpStream::connect(target)?))
+    })?;
+    let (server, _) = listener.accept()?;
+    sender.connect(target)?;
+    receiver.set_read_timeout(Some(LIMIT))?;
+    client.set_nodelay(true)?;
+    let (mut small, mut large) = ([0; 64], vec![0; LARGE]);
+    let udp = count(|| {
+        sender.send(&small)?;
+        Ok(receiver.recv(&mut small).map(drop)?)
+    })?;
+    let round_trip = count(|| {
+        for (mut from, mut to) in [(&client, &server), (&server, &client)] {
+            from.write_all(&small)?;
+            to.read_exact(&mut small)?;
+        }
+        Ok(())
+    })?;
+    let bulk = count(|| {
+        (&client).write_all(&large)?;
+        // The receiver discards the data, as its copy is the same on all paths.
+        let flags = libc::MSG_TRUNC | libc::MSG_WAITALL;
+        // SAFETY: the buffer has the given length.
+        let received = unsafe { libc::recv(server.as_raw_fd(), large.as_mut_ptr().cast(), LARGE, flags) };
+        ensure!(
+            received == LARGE as isize,
+            "the connection on the path {name:?} has failed"
+        );
+        Ok(())
+    })?;
+    println!("| {name} | {udp} | {round_trip} | {bulk} |");
+    Ok(())
+}
+
+/// Returns the median number of instructions of `work`, without those that read the clock.
+fn count(work: impl FnMut() -> Result<()>) -> Result<u128> {
+    Ok(median(work)?.saturating_sub(median(|| Ok(()))?).as_nanos() / NANOSECONDS_PER_INSTRUCTION)
+}
+
+fn median(mut work: impl FnMut() -> Result<()>) -> Result<Duration> {
+    let time = |_| {
+        let start = Instant::now();
+        work().map(|()| start.elapsed())
+    };
+    let mut times = (0..REPEATS).map(time).collect::<Result<Vec<_>>>()?;
+    Ok(*times.select_nth_unstable(REPEATS / 2).1)
+}

@@ -1,0 +1,104 @@
+//! `cargo xtask bench programs`: run time of the BPF programs for each packet, by the kernel's own statistics, and the
+//! rows of `cargo xtask bench` that depend on it most.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use aya::programs::loaded_programs;
+use aya::sys::{Stats, enable_stats};
+use weave_tests::lab::Plan;
+
+use super::measure::Times;
+use super::report::{spread, table};
+use super::{machine, measure_in_turns, paths};
+use crate::released::is_released_and_root;
+
+/// Programs that send frames of containers, and the program that receives them.
+const COLUMNS: [&[&str]; 2] = [&["weave_port", "weave_netkit"], &["weave_underlay"]];
+/// Options of iperf3 for as many small packets as possible.
+const UDP: &[&str] = &["-u", "-b", "0", "-l", "64"];
+
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Number of measurements of each kind of traffic
+    #[arg(long, default_value_t = 5)]
+    rounds: usize,
+    #[arg(long, hide = true)]
+    built: bool,
+}
+
+pub fn run(arguments: &Arguments) -> Result<()> {
+    if !is_released_and_root(arguments.built)? {
+        return Ok(());
+    }
+    // The kernel numbers programs in the order in which they are loaded.
+    let last_foreign = loaded_programs().flatten().map(|program| program.id()).max();
+    let lab = paths::released(Plan::mesh(2)).build("bench-programs")?;
+    let overlay = paths::weave("weave", &lab, "established fastdp")?;
+    let native = paths::native("native", &lab)?;
+    let statistics = enable_stats(Stats::RunTime)?;
+    println!(
+        "Median and [lowest, highest] time of a run, in ns. {}\n",
+        machine()?
+    );
+    println!("| traffic | sending program | `weave_underlay` |\n|---|---|---|");
+    for (name, path, options) in [
+        ("TCP stream and its ACKs", &overlay, &[][..]),
+        ("UDP, 64 B", &overlay, UDP),
+        ("UDP between the hosts, which is only passed on", &native, UDP),
+    ] {
+        let mut rounds = Vec::new();
+        for _ in 0..arguments.rounds.max(1) {
+            let before = COLUMNS.map(|names| Totals::of(names, last_foreign));
+            path.load(options)?;
+            rounds.push([0, 1].map(|at| Totals::of(COLUMNS[at], last_foreign).mean_since(&before[at])));
+        }
+        let [sending, receiving] = [0, 1].map(|at| {
+            let times: Option<Vec<f64>> = rounds.iter().map(|round| round[at]).collect();
+            times.map(spread).map_or_else(String::new, |time| {
+                format!("{:.0} [{:.0}, {:.0}]", time.median, time.min, time.max)
+            })
+        });
+        println!("| {name} | {sending} | {receiving} |");
+    }
+    // The statistics slow the programs down.
+    drop((statistics, native));
+    let plain = Plan::mesh(2).without_firewall().build("bench-plain")?;
+    let paths = [
+        paths::native("native", &plain)?,
+        paths::kernel_vxlan(&plain)?,
+        overlay,
+    ];
+    let series = measure_in_turns(&paths, arguments.rounds.max(1), Times::USUAL)?;
+    println!("\n{}", table(&series));
+    drop(paths);
+    plain.remove()?;
+    lab.remove()
+}
+
+/// Statistics of some programs on all hosts of the lab.
+#[derive(Default)]
+struct Totals {
+    time: Duration,
+    runs: u64,
+}
+
+impl Totals {
+    fn of(names: &[&str], last_foreign: Option<u32>) -> Self {
+        let mut totals = Self::default();
+        for program in loaded_programs().flatten() {
+            if Some(program.id()) > last_foreign && names.contains(&program.name_as_str().unwrap_or_default())
+            {
+                totals.time += program.run_time();
+                totals.runs += program.run_count();
+            }
+        }
+        totals
+    }
+
+    /// Returns the mean time of a run, in nanoseconds; `None` if the programs have hardly run.
+    fn mean_since(&self, before: &Self) -> Option<f64> {
+        let runs = self.runs.saturating_sub(before.runs);
+        (runs > 1000).then(|| self.time.saturating_sub(before.time).as_nanos() as f64 / runs as f64)
+    }
+}
