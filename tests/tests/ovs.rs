@@ -248,6 +248,31 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
 }
 
 #[test]
+fn a_broadcast_arrives_once_in_a_triangle() {
+    Plan::mesh(3)
+        .options(forbidden())
+        .test("ovs-triangle", |lab: &Lab| {
+            let ends = launch(lab)?;
+            wait_overlay(lab.host(1)?, lab.host(3)?, "fastdp")?;
+            let sockets = ends.iter().map(listen).collect::<Result<Vec<_>>>()?;
+            for number in 0..12 {
+                let sender = &sockets[usize::from(number) % sockets.len()];
+                sender.set_broadcast(true)?;
+                sender.send_to(&[number], "10.47.255.255:9000")?;
+                for socket in &sockets {
+                    let mut received = [0];
+                    wait_for("a broadcast", LIMIT, || Ok(Some(socket.recv(&mut received)?)))?;
+                    ensure!(
+                        received == [number],
+                        "the broadcast {received:?} has arrived twice"
+                    );
+                }
+            }
+            Ok(())
+        });
+}
+
+#[test]
 fn flows_outlive_the_daemon_and_are_repaired() {
     Plan::mesh(2)
         .options(forbidden())

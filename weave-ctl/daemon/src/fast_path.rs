@@ -123,6 +123,14 @@ impl Start<'_> {
             on_heartbeat,
         )?;
         self.connect(&mut backend).await?;
+        // The devices for peers with other ports would keep sending their misses to the address of the earlier daemon.
+        for link in self.nl.links().await? {
+            if let Some(port) = devices::vxlan_port(&link)
+                && backend.add_vxlan(&link.name, link.index, port).is_err()
+            {
+                self.nl.delete(&link).await?;
+            }
+        }
         tracing::info!(
             "The fast path uses the Open vSwitch datapath {}",
             devices::DATAPATH

@@ -44,6 +44,13 @@ pub fn is_datapath(link: &Link) -> bool {
     link.name == DATAPATH && link.kind.as_deref() == Some(KIND)
 }
 
+/// Returns the UDP port of a device if it is one of the datapath's VXLAN devices.
+#[must_use]
+pub fn vxlan_port(link: &Link) -> Option<u16> {
+    let (port, _) = link.vxlan?;
+    (link.alias.as_deref() == Some(ALIAS)).then_some(port)
+}
+
 /// Creates the datapath if it is missing, and makes it a port of the bridge.
 async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
     change(nl, DATAPATH, Client::create).await?;
@@ -101,7 +108,7 @@ pub async fn remove(nl: &Netlink) -> Result<(), NetError> {
     for link in nl.links().await? {
         if is_datapath(&link) {
             change(nl, DATAPATH, Client::delete).await?;
-        } else if link.vxlan.is_some() && link.alias.as_deref() == Some(ALIAS) {
+        } else if vxlan_port(&link).is_some() {
             nl.delete(&link).await?;
         }
     }

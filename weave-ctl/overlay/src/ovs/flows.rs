@@ -8,14 +8,16 @@ use weave_common::{MAX_MACS, MacEntry, NeighbourTraffic};
 use weave_net::Mac;
 use weave_types::Now;
 
+use super::quota::Quota;
 use super::rules::{Decision, Key, Location, Rules};
 use crate::forwarding::Tables;
 
-/// Maximum number of flows. The daemon itself forwards the frames of further ones.
-pub const MAX_FLOWS: usize = 65536;
+/// Maximum number of flows that are rewritten when an address moves. Further ones are deleted, so that a sender who moves
+/// an address back and forth has to cause a miss for each of them again.
+pub(super) const MAX_REWRITES: usize = 64;
 /// Time after which unused flows and MAC addresses are deleted (wire.md 6.9).
 pub(super) const MAX_IDLE: Duration = Duration::from_secs(MacEntry::MAX_AGE_S as u64);
-/// The same for flows that drop, and for all flows of a crowded table.
+/// The same for flows that drop, and for flows and addresses that are short of room.
 pub(super) const SHORT_IDLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -68,16 +70,10 @@ pub(super) struct Flows {
     flows: BTreeMap<Key, Flow>,
     /// Flows by each of their two addresses.
     by_mac: BTreeSet<(Mac, Key)>,
-    /// Sum of the [`weight`] of all flows.
-    load: usize,
+    quota: Quota,
     /// Flows that have to be written to the kernel, or deleted there.
     pub changed: BTreeSet<Key>,
     pub statistics: Statistics,
-}
-
-/// Returns the share of [`MAX_FLOWS`] that a flow takes. Each tunnel of a flood needs memory in the kernel.
-fn weight(decision: &Decision) -> usize {
-    1 + decision.tunnels.len() / 4
 }
 
 impl Flows {
@@ -105,16 +101,12 @@ impl Flows {
         }
         // The learnt address may be the destination as well.
         let decision = self.rules.decide(&key);
-        // Strangers must take neither the room of real traffic nor the socket for heartbeats.
-        let room = match decision.is_drop() {
-            true => MAX_FLOWS / 16,
-            false if decision.to_daemon && decision.from.is_none() => 0,
-            false => MAX_FLOWS,
-        };
+        // Strangers must not reach the socket for heartbeats.
+        let is_from_stranger = decision.to_daemon && decision.from.is_none();
         if self.flows.contains_key(&key) {
             // Another program may have deleted the flow.
             self.changed.insert(key);
-        } else if self.load + weight(&decision) <= room {
+        } else if !is_from_stranger {
             self.insert(
                 key,
                 Flow {
@@ -127,8 +119,11 @@ impl Flows {
         decision
     }
 
+    /// Adds a flow if there is room.
     fn insert(&mut self, key: Key, flow: Flow) {
-        self.load += weight(&flow.decision);
+        if !self.quota.take(&key, &flow.decision) {
+            return;
+        }
         self.by_mac
             .extend(key.macs.into_iter().flatten().map(|mac| (mac, key)));
         self.flows.insert(key, flow);
@@ -137,7 +132,7 @@ impl Flows {
 
     fn remove(&mut self, key: Key) -> Option<Flow> {
         let flow = self.flows.remove(&key)?;
-        self.load -= weight(&flow.decision);
+        self.quota.release(&key, &flow.decision);
         for mac in key.macs.into_iter().flatten() {
             self.by_mac.remove(&(mac, key));
         }
@@ -162,12 +157,12 @@ impl Flows {
     fn revise_address(&mut self, mac: Mac) {
         let flows = self.by_mac.range((mac, Key::default())..);
         let keys = flows.map_while(|(other, key)| (*other == mac).then_some(*key));
-        self.revise(keys.collect());
+        self.revise(keys.collect(), MAX_REWRITES);
     }
 
-    /// Brings flows into line with the rules.
-    fn revise(&mut self, keys: Vec<Key>) {
-        for key in keys {
+    /// Brings flows into line with the rules. Outdated flows are deleted unless they are among the first `max_rewrites`.
+    fn revise(&mut self, keys: Vec<Key>, max_rewrites: usize) {
+        for (index, key) in keys.into_iter().enumerate() {
             let decision = self.rules.decide(&key);
             // Only a miss shows that an address has come back.
             let hides_move = decision
@@ -177,7 +172,7 @@ impl Flows {
                 self.remove(key);
             } else if self.get(&key) != Some(&decision)
                 && let Some(flow) = self.remove(key)
-                && self.load + weight(&decision) <= MAX_FLOWS
+                && index < max_rewrites
             {
                 self.insert(key, Flow { decision, ..flow });
             }
@@ -212,7 +207,7 @@ impl Flows {
             .traffic
             .retain(|id, _| tables.peers.contains_key(id) && !renumbered.contains_key(id));
         self.rules.tables.clone_from(tables);
-        self.revise(self.flows.keys().copied().collect());
+        self.revise(self.flows.keys().copied().collect(), usize::MAX);
     }
 
     pub(super) fn set_interfaces(&mut self, macs: &BTreeSet<Mac>) {
@@ -246,18 +241,19 @@ impl Flows {
 
     /// Deletes unused flows and addresses.
     pub(super) fn expire(&mut self, now: Now) {
-        let is_crowded = self.load > MAX_FLOWS * 3 / 4;
-        let idle = self.flows.iter().filter(|(_, flow)| {
-            let is_short = is_crowded || flow.decision.is_drop();
+        let idle = self.flows.iter().filter(|(key, flow)| {
+            let is_short = self.quota.is_crowded(key, &flow.decision) || flow.decision.is_drop();
             now > flow.last_used + if is_short { SHORT_IDLE } else { MAX_IDLE }
         });
         for key in idle.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.remove(key);
         }
+        let is_crowded = self.rules.macs.len() > MAX_MACS as usize * 3 / 4;
+        let max_idle = if is_crowded { SHORT_IDLE } else { MAX_IDLE };
         let old = self
             .rules
             .macs
-            .extract_if(|_, location| now > location.last_seen + MAX_IDLE);
+            .extract_if(|_, location| now > location.last_seen + max_idle);
         for (mac, _) in old.collect::<Vec<_>>() {
             self.revise_address(mac);
         }

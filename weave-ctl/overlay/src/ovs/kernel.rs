@@ -15,8 +15,8 @@ use super::flows::Flows;
 use super::rules::{Ingress, Key, Outer};
 use crate::sleeve::packet::ETHERNET;
 
-/// Limit of heartbeats from addresses of no neighbour that are passed to the daemon's loop.
-const STRANGERS: Rate = Rate {
+/// Limit of heartbeats that are passed to the daemon's loop: of each neighbour, and of all strangers together.
+const HEARTBEATS: Rate = Rate {
     burst: 100,
     every: Duration::from_millis(10),
 };
@@ -28,11 +28,14 @@ pub(super) struct Kernel {
     pub status: Status,
     /// Time at which the flows were last read back.
     pub read_at: Now,
+    /// Whether flows that could not be deleted may still forward frames.
+    pub has_stale_flows: bool,
     /// Flows that were written to the kernel.
     written: HashMap<FlowId, Key>,
     /// Netlink address of the socket for heartbeats.
     heartbeats: u32,
-    strangers: TokenBucket,
+    /// Limits of heartbeats, by short ID of the neighbour.
+    senders: HashMap<Option<u32>, TokenBucket>,
     start: Instant,
 }
 
@@ -45,7 +48,8 @@ impl Kernel {
             read_at: Now::ZERO,
             written: HashMap::new(),
             heartbeats,
-            strangers: TokenBucket::new(Now::ZERO),
+            senders: HashMap::new(),
+            has_stale_flows: false,
             start: Instant::now(),
         }
     }
@@ -61,7 +65,7 @@ impl Kernel {
             let id = flow_id(&key);
             let Some(decision) = self.flows.get(&key) else {
                 self.written.remove(&id);
-                result = result.and(self.client.delete_flow(&id, &[]));
+                result = result.and(self.delete(&id, &[]));
                 continue;
             };
             self.written.insert(id, key);
@@ -71,7 +75,7 @@ impl Kernel {
                 .put_flow(&id, &Part::Values.of(&key), &Part::Mask.of(&key), &actions);
             if put.is_err() {
                 // The earlier actions must not stay in force.
-                let _first_error_counts = self.client.delete_flow(&id, &[]);
+                let _first_error_counts = self.delete(&id, &[]);
             }
             result = result.and(put);
         }
@@ -81,6 +85,14 @@ impl Kernel {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
             result => result,
         }
+    }
+
+    fn delete(&mut self, id: &[u8], key: &[u8]) -> io::Result<()> {
+        let result = self.client.delete_flow(id, key);
+        self.has_stale_flows |= result
+            .as_ref()
+            .is_err_and(|error| error.raw_os_error() != Some(libc::ENODEV));
+        result
     }
 
     /// Takes over the flows of an earlier daemon, and the MAC addresses in them. Returns their number.
@@ -108,12 +120,14 @@ impl Kernel {
         self.status.lookups = self.client.check()?;
         let (mut missing, mut result) = (self.written.clone(), Ok(()));
         self.read_at = self.now();
-        for flow in self.client.flows(false)? {
+        let listed = self.client.flows(false)?;
+        self.has_stale_flows = false;
+        for flow in listed {
             if let Some(key) = missing.remove(flow.id.as_slice()) {
                 self.flows.on_counters(self.read_at, &key, flow.used);
             } else {
                 self.status.repairs += 1;
-                result = result.and(self.client.delete_flow(&flow.id, &flow.key));
+                result = result.and(self.delete(&flow.id, &flow.key));
             }
         }
         self.status.repairs += missing.len() as u64;
@@ -136,11 +150,15 @@ impl Kernel {
         };
         let _repeated_later = self.write();
         if let (Ingress::Vxlan(outer), true) = (key.ingress, decision.to_daemon) {
+            let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));
             let (verdict, heartbeat) = match read_heartbeat(&outer, frame) {
                 None => ("drop_malformed", None),
-                _ if decision.from.is_none() && !self.strangers.take(now, STRANGERS) => {
-                    ("drop_unknown_sender", None)
-                }
+                _ if !limit.take(now, HEARTBEATS) => (
+                    decision
+                        .from
+                        .map_or("drop_unknown_sender", |_| "drop_events_full"),
+                    None,
+                ),
                 heartbeat => (decision.verdict, heartbeat),
             };
             self.flows.statistics.count(verdict, 1);

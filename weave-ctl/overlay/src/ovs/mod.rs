@@ -1,11 +1,12 @@
 //! Open vSwitch as a back end of the fast path (docs/ovs.md): the kernel's module, without `ovs-vswitchd`.
 //!
-//! `rules` decides about frames and `flows` keeps the decisions; both are pure. `kernel` writes them in the form of
-//! `encoding`, and the thread in `upcalls` passes it the frames for which the kernel has no flow.
+//! `rules` decides about frames and `flows` keeps the decisions within `quota`; these are pure. `kernel` writes them in the
+//! form of `encoding`, and the thread in `upcalls` passes it the frames for which the kernel has no flow.
 
 mod encoding;
 mod flows;
 mod kernel;
+mod quota;
 mod rules;
 mod saved;
 #[cfg(test)]
@@ -25,8 +26,8 @@ use weave_net::openvswitch::{Client, Lookups, Upcalls};
 use crate::backend::{Backend, LearntMac};
 use crate::fastdp::datapath::{Datapath, DatapathError, vxlan_name};
 use crate::forwarding::Tables;
-pub use flows::MAX_FLOWS;
 use kernel::Kernel;
+pub use quota::MAX_FLOWS;
 use upcalls::{Queue, Receiver, Thread};
 
 /// Context of errors.
@@ -161,7 +162,7 @@ impl Backend for OpenVswitch {
     }
 
     fn inherited_next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
-        self.next_hops()
+        Ok(self.hops.clone())
     }
 
     fn apply(&mut self, tables: &Tables) -> Result<()> {
@@ -171,7 +172,10 @@ impl Backend for OpenVswitch {
             match kernel.adopt() {
                 Ok(0) => {}
                 Ok(count) => tracing::info!("Adopted {count} flows of an earlier daemon"),
-                Err(error) => tracing::warn!("cannot adopt the flows of an earlier daemon: {error}"),
+                Err(error) => {
+                    kernel.has_stale_flows = true;
+                    tracing::warn!("cannot adopt the flows of an earlier daemon: {error}");
+                }
             }
             self.thread = Some(receiver.start().context("cannot start a thread")?);
         }
@@ -202,10 +206,20 @@ impl Backend for OpenVswitch {
             let _maybe_deleted = self.set_port((*port).into(), &vxlan_name(*port), *ifindex, Queue::Vxlan);
         }
         lock(&self.kernel).flows.clear();
-        self.apply(&Tables::default())
+        self.apply(&Tables::default())?;
+        // The kernel may also have flows that were never adopted, or whose deletion has failed.
+        match lock(&self.kernel).read_back() {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+            result => result.context(CANNOT_WRITE),
+        }
     }
 
     fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
+        // The caller would remove the encryption of a next hop that such a flow still uses.
+        ensure!(
+            !lock(&self.kernel).has_stale_flows,
+            "outdated flows of Open vSwitch are not deleted yet"
+        );
         Ok(self.hops.clone())
     }
 

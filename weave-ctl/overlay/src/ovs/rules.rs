@@ -98,6 +98,10 @@ impl Decision {
         }
     }
 
+    pub(super) fn is_flood(&self) -> bool {
+        self.verdict.starts_with("flood")
+    }
+
     pub(super) fn is_drop(&self) -> bool {
         self.verdict.starts_with("drop_")
     }

@@ -8,7 +8,7 @@ use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, MAX_MACS, Sender, ho
 use weave_types::Now;
 
 use super::encoding::{Part, read_key};
-use super::flows::{Flows, MAX_IDLE, SHORT_IDLE};
+use super::flows::{Flows, MAX_IDLE, MAX_REWRITES, SHORT_IDLE};
 use super::rules::{Ingress, Key, Outer, Peers};
 use super::*;
 use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
@@ -209,12 +209,48 @@ fn forged_addresses_fill_the_tables_only_to_their_limits() {
     }
     assert_eq!(
         (flows.changed.len(), flows.rules().macs.len()),
-        (MAX_FLOWS, MAX_MACS as usize)
+        (MAX_FLOWS / 16 + MAX_FLOWS * 3 / 4, MAX_MACS as usize)
     );
     assert_eq!(flows.on_miss(START, real, 100).tunnels.len(), 2);
     flows.expire(SHORT_IDLE * 2);
+    assert!(flows.rules().macs.is_empty());
     flows.on_miss(SHORT_IDLE * 2, real, 100);
     assert!(flows.get(&real).is_some());
+}
+
+#[test]
+fn varied_destinations_and_tags_leave_room_for_other_flows() {
+    let (mut flows, idle) = (flows(), vxlan(PLAIN, mac(PLAIN), mac(OWN), |_| ()));
+    flows.on_miss(START, idle, 100);
+    for number in 10..MAX_FLOWS as u32 / 4 {
+        let tags = [Some([0x8100, number as u16]), None];
+        flows.on_miss(START, local(mac(OWN), mac(number)), 100);
+        flows.on_miss(START, Key { tags, ..idle }, 100);
+    }
+    assert_eq!(flows.changed.len(), 1 + MAX_FLOWS / 8);
+    for key in [
+        local(mac(OWN), mac(PLAIN)),
+        vxlan(PLAIN, [0; 6], [0; 6], |_| ()),
+        vxlan(STRANGER, mac(7), ALL, |_| ()),
+    ] {
+        flows.on_miss(START, key, 100);
+        assert!(flows.get(&key).is_some(), "{key:?}");
+    }
+    flows.expire(SHORT_IDLE * 2);
+    assert!(flows.get(&idle).is_some() && flows.get(&local(mac(OWN), mac(10))).is_none());
+}
+
+#[test]
+fn an_address_that_keeps_moving_causes_few_writes() {
+    let (mut flows, remote) = (flows(), vxlan(PLAIN, mac(7), ALL, |_| ()));
+    flows.on_miss(START, remote, 100);
+    for number in 10..1000 {
+        flows.on_miss(START, local(mac(number), mac(7)), 100);
+    }
+    flows.on_miss(START, local(mac(7), ALL), 100);
+    flows.changed.clear();
+    flows.on_miss(START, remote, 100);
+    assert!(flows.changed.len() <= MAX_REWRITES + 2, "{}", flows.changed.len());
 }
 
 proptest! {

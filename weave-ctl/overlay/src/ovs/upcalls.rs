@@ -13,6 +13,8 @@ use super::{OnHeartbeat, lock};
 
 /// Maximum number of upcalls from one socket before the others have their turn.
 const BATCH: usize = 64;
+/// Time for one turn of all sockets from which on even few upcalls count as a flood.
+const LONG_TURN: Duration = Duration::from_millis(5);
 /// Interval at which the flows are read back.
 const READ_BACK: Duration = Duration::from_secs(1);
 /// Minimum pause after reading back, as a multiple of its duration. Large tables are read less often.
@@ -71,7 +73,7 @@ impl Receiver {
                     Err(_none_waits) => {}
                 }
             }
-            if is_flooded {
+            if is_flooded || began.elapsed() > LONG_TURN {
                 // Misses take at most half a core, and leave the lock to the daemon's loop.
                 thread::sleep(began.elapsed().min(READ_BACK / 10));
             }
