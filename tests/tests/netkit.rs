@@ -87,6 +87,13 @@ fn containers_of_docker_get_netkit_and_are_named_for_weave_net() {
         let host = lab.host(1)?;
         need_netkit(host)?;
         let engine = Engine::start(host)?;
+        engine.launch(&["--password", "correct horse battery staple"])?;
+        let status = engine.weave(&["status"])?.ok()?;
+        ensure!(
+            status.contains("Interfaces: veth (netkit is not faster with encryption)"),
+            "{status}"
+        );
+        engine.weave(&["reset"])?.ok()?;
         engine.launch(&[])?;
         wait_for("the network of the plugin", LIMIT, || {
             engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)

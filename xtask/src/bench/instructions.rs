@@ -56,7 +56,10 @@ fn table() -> Result<()> {
     let (from, to, address) = paths::kernel_tunnel(&plain)?;
     row("kernel vxlan", from.netns(), to.netns(), address.into())?;
     plain.remove()?;
-    let encrypted = Options::new().password("correct horse battery staple");
+    // With a trusted subnet, to which no host belongs, encrypting hosts use netkit too.
+    let encrypted = Options::new()
+        .password("correct horse battery staple")
+        .arg("--trusted-subnets=192.0.2.0/24");
     for (options, is_encrypted) in [(Options::new(), false), (encrypted, true)] {
         for options in [options.clone().arg("--no-netkit"), options] {
             let lab = plan().options(options).build("count-weave")?;

@@ -28,7 +28,7 @@ const KUBERNETES: &str = "kubernetes";
 /// Checks and tests to run.
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
-    /// Everything but the tests with Kubernetes.
+    /// Everything but the tests with Kubernetes and the examples in comments.
     Usual,
     /// Everything.
     All,
@@ -60,7 +60,7 @@ pub fn run(scope: Scope) -> ExitCode {
 }
 
 impl Results {
-    fn everything(&mut self, with_kubernetes: bool) {
+    fn everything(&mut self, is_complete: bool) {
         self.check("Format", || {
             format_of(None)?;
             format_of(Some("weave-ebpf"))?;
@@ -79,9 +79,12 @@ impl Results {
             ]))
         });
         self.check("Lints: BPF programs", lint_ebpf);
-        self.check("Examples in comments", || {
-            run_command(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))
-        });
+        // rustdoc needs ten seconds to find the few examples.
+        if is_complete {
+            self.check("Examples in comments", || {
+                run_command(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))
+            });
+        }
         let ready = self.check("Setup", || {
             setup::run(setup::Detail::Changes)?;
             setup::for_tests();
@@ -101,7 +104,7 @@ impl Results {
         let needs_cluster = |test: &Test| test.name().split("::").next() == Some(KUBERNETES);
         let (kubernetes, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(needs_cluster);
         self.tests(others);
-        if !with_kubernetes {
+        if !is_complete {
             self.0.extend(kubernetes.iter().map(|test| Done {
                 name: test.name(),
                 outcome: Outcome::Skipped("needs Kubernetes: cargo xtask test --kubernetes".to_owned()),
