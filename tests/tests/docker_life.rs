@@ -180,7 +180,7 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
         .ok()?;
     let addresses = || -> Result<Option<Vec<String>>> {
         let line = engine.weave(&["ps", "plain"])?.ok()?;
-        // IPv6 addresses follow.
+        // `weave ps` also prints IPv6 addresses, which are skipped.
         let cidrs = line.split_whitespace().skip(2).filter(|cidr| !cidr.contains(':'));
         let cidrs: Vec<String> = cidrs.map(str::to_owned).collect();
         Ok((!cidrs.is_empty()).then_some(cidrs))

@@ -546,7 +546,7 @@ impl Daemon {
     /// Records the addresses of known peers, for which handshake slots are reserved.
     fn remember_peers(&self) {
         // Without a password anybody could announce addresses.
-        let hearsay = self.options.password.is_some();
+        let hearsay = self.encryption.has_password();
         self.transport
             .known_addresses
             .remember(self.mesh.peer_addresses(hearsay));

@@ -67,6 +67,7 @@ pub struct LaunchOptions {
     /// Do not masquerade traffic from outside to containers of this host.
     pub no_masq_local: bool,
     /// Password that encrypts traffic between peers; never empty.
+    /// The daemon moves it into `Encryption` at its start, which leaves `None` here.
     pub password: Option<Password>,
     /// Networks in which only the control connection is encrypted.
     pub trusted_subnets: TrustedSubnets,

@@ -105,7 +105,7 @@ impl Daemon {
             Some("--no-netkit")
         } else if !self.overlays.is_bpf() {
             Some("netkit is faster only with BPF")
-        } else if self.options.password.is_some() && self.options.trusted_subnets.texts().next().is_none() {
+        } else if self.encryption.has_password() && self.options.trusted_subnets.texts().next().is_none() {
             Some("netkit is not faster with encryption")
         } else {
             (self.host.has_netkit == Some(false)).then_some("netkit needs Linux 6.10 with CONFIG_NETKIT")

@@ -1,9 +1,9 @@
 //! Automatic takeover of the address space of peers that stay unreachable (`--reclaim-after`), decided by a
 //! majority of all ring owners.
 //!
-//! A peer with this option pauses allocation after half the time without contact to a majority: the others
-//! may be about to take over its space, and no address must be allocated twice. Weave Net peers and peers
-//! without the option never vote, which counts as a refusal.
+//! A peer with this option pauses allocation once more than half of the owners have been unreachable for half of
+//! `--reclaim-after`: they may be about to take over its space, and no address must be allocated twice.
+//! Weave Net peers and peers without the option never vote, which counts as a refusal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Time that enough other owners must be reachable before allocation resumes: their decisions have arrived by
 /// then.
 const RESUME_DELAY: Duration = Duration::from_secs(40);
-/// Same time after the start of this process: each new neighbour sends its whole state at once.
+/// Replaces [`RESUME_DELAY`] at the start of this process, when each new neighbour sends its whole state at once.
 const RESUME_DELAY_AT_START: Duration = Duration::from_secs(10);
 
 /// State of the automatic takeover: unreachable owners, votes, and the pause of allocation.
@@ -48,9 +48,9 @@ pub(super) struct Reclaim {
     absent: BTreeMap<PeerName, Now>,
     /// Time since which a majority of ring owners has been reachable without a break.
     majority_since: Option<Now>,
-    /// Time since which the unreachable owners have been too few for a majority.
+    /// Time since which the unreachable owners have been too few to vote for a takeover of this peer's space.
     safe_since: Option<Now>,
-    /// Last time at which the unreachable owners were too few for a majority.
+    /// Last time at which the unreachable owners were too few to vote for a takeover of this peer's space.
     safe_at: Option<Now>,
     paused: bool,
     /// Time that `safe_since` must lie in the past before allocation resumes.
@@ -80,11 +80,11 @@ impl Allocator {
     /// Sets `--reclaim-after`; `None` disables the automatic takeover.
     pub fn set_reclaim_after(&mut self, after: Option<Duration>) {
         self.takeovers.automatic.after = after.map(|after| after.max(MIN_RECLAIM_AFTER));
-        // This peer may have been away for long.
+        // Allocation starts paused, because others may have taken this peer's space while it was down.
         let alone = self.ring.owners().iter().all(|p| *p == self.config.name);
         self.takeovers.automatic.paused = after.is_some() && !alone;
-        // The entry version identifies ranges taken over before a restart. Other entries may reach it by
-        // chance.
+        // The entry version identifies ranges taken over before a restart. Ordinary updates can raise a
+        // version as high; such ranges are merely allocated last.
         let us = self.config.name;
         let owned = self
             .ring

@@ -41,7 +41,7 @@ const VARIABLES: [&str; 11] = [
 /// Variables that the daemon does not get.
 const NOT_KEPT: [&str; 3] = [DETACHED, "WEAVE_FOREGROUND", "WEAVE_PASSWORD"];
 
-/// Returns whether this process can install the service. It cannot if it sees other files than systemd does, or runs
+/// Returns whether this process can install the service. It cannot in another mount namespace than that of systemd, or
 /// within the service itself.
 pub(crate) fn is_available() -> bool {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -159,7 +159,8 @@ fn variables(launch: &str) -> Vec<(String, String)> {
     variables
 }
 
-/// Drop-in that replaces the options of the unit by those of `launch`. The user's files may be in any folder.
+/// Drop-in that replaces the options of the unit by those of `launch`. It also opens /home and /tmp, in which
+/// options may name files.
 fn options(
     words: impl Iterator<Item = String>,
     variables: Vec<(String, String)>,

@@ -17,10 +17,10 @@ pub(super) const DENIED: &str = "POLICY_DENIED";
 pub(super) const BLOCKED: &str = "POLICY_BLOCKED";
 pub(super) const EVENTS: &str = "POLICY_EVENTS";
 pub(crate) const MAPS: [&str; 8] = [SETTINGS, PORTS, ADDRESSES, RULES, FLOWS, DENIED, BLOCKED, EVENTS];
-/// Pin of the filters' own copy of the map `SOURCES`.
+/// File name under which the policy programs pin their own map for source validation.
 pub(crate) const SOURCES: &str = "POLICY_SOURCES";
 
-/// Returns the directory of the pins, below the pin directory.
+/// Returns the subdirectory of `bpf_dir` that holds the maps of network policy.
 #[must_use]
 pub fn dir(bpf_dir: &Path) -> PathBuf {
     bpf_dir.join(format!("policy-v{MAP_VERSION}"))
@@ -36,7 +36,8 @@ pub fn is_enabled(bpf_dir: &Path) -> bool {
     })
 }
 
-/// Returns the size of the table of flows without a socket: `WEAVE_POLICY_FLOWS`, or the default.
+/// Returns the capacity of the map that tracks flows for which a container has no connected socket:
+/// `WEAVE_POLICY_FLOWS`, or the default.
 ///
 /// # Errors
 /// The text for an invalid value.
