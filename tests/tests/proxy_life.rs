@@ -178,12 +178,14 @@ fn start_waiting(world: &World<'_>, name: &str) -> Result<Background> {
     wait_for("the container to wait", LIMIT, || {
         let format = ["inspect", "--format", "{{.State.Running}}", name];
         let running = world.engine.docker(&format)?.ok()? == "true\n";
-        let asked = world
-            .engine
-            .weave(&["status"])?
-            .ok()?
-            .contains("awaiting consensus");
-        Ok((running && asked).then_some(()))
+        let status = world.engine.weave(&["status"])?.ok()?;
+        ensure!(
+            running && status.contains("awaiting consensus"),
+            "running: {running}\n{status}\n{}\n{}",
+            client.printed()?,
+            world.engine.log()?
+        );
+        Ok(Some(()))
     })?;
     Ok(client)
 }

@@ -235,6 +235,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
                     "{text}"
                 );
             }
+            let log = host.log();
+            ensure!(!log.contains("had lost its interface"), "{log}");
             Ok(())
         });
 }

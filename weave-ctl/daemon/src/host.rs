@@ -288,7 +288,10 @@ impl Daemon {
         if let Err(error) = datapath.set_source(index, identity.as_ref()) {
             tracing::warn!("cannot enable source validation for {name}: {error}");
         }
-        if let Err(error) = datapath.add_port(name, index) {
+        // A short-lived container may be gone already.
+        if let Err(error) = datapath.add_port(name, index)
+            && nix::net::if_::if_nametoindex(name) == Ok(index)
+        {
             tracing::warn!("cannot attach the fast path to {name}; its traffic takes the bridge: {error}");
         }
     }

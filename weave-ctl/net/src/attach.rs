@@ -159,7 +159,12 @@ pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
         && created
         && let Ok(link) = nl.link(&host_end).await
     {
+        // The daemon would restore a deleted interface whose alias has addresses.
+        let no_alias = LinkUnspec::new_with_index(link.index)
+            .down()
+            .append_extra_attribute(LinkAttribute::IfAlias(String::new()));
         // The first error is reported; an error of the cleanup is ignored.
+        let _ = nl.change_link("remove its alias", no_alias.build()).await;
         let _ = nl.delete(&link).await;
     }
     result

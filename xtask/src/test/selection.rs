@@ -120,14 +120,17 @@ impl Target {
         options.map(str::to_owned).into()
     }
 
-    /// Returns true if the target's sources contain the text. A file in `tests` stands alone; other targets include
-    /// all files in the directory of their root file.
+    /// Returns true if the target's sources contain the text. A file in `tests` includes the directory of its name;
+    /// other targets include all files in the directory of their root file.
     fn contains(&self, text: &str) -> bool {
         match self.src_path.parent() {
             Some(folder) if !self.is("test") || self.src_path.ends_with("main.rs") => {
                 folder_contains(folder, text)
             }
-            _ => file_contains(&self.src_path, text),
+            _ => {
+                file_contains(&self.src_path, text)
+                    || folder_contains(&self.src_path.with_extension(""), text)
+            }
         }
     }
 }
