@@ -54,7 +54,7 @@ pub struct Exit {
 
 /// Sends one IP frame as [`Tunnel::send`] does.
 ///
-/// It is a function of its own for the sake of the stack: a program and the functions it calls share 512 bytes.
+/// This function is not inlined, to save stack space: a program and the functions it calls share 512 bytes.
 #[inline(never)]
 pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
     let mut tunnel = Tunnel {
@@ -190,7 +190,7 @@ impl Exit {
 /// Attaches the tunnel key with which the VXLAN device of `hop` will send the frame; `false` if the kernel refuses.
 /// `fragment` allows the outer packet to be fragmented, which the kernel does over IPv4 only.
 ///
-/// It is a function of its own for the sake of the stack, as [`send`].
+/// This function is not inlined, to save stack space, as [`send`].
 #[inline(never)]
 pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool) -> bool {
     sent(hop.via, Size::inner(ctx));

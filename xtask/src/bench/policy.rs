@@ -10,8 +10,7 @@ use weave_tests::lab::{Lab, Plan};
 use weave_tests::policy::{self, App, only_between};
 
 use super::measure::{Path, Times};
-use super::report::{self, Series};
-use super::{machine, paths};
+use super::{machine, measure_in_turns, paths, report};
 use crate::released::is_released_and_root;
 use crate::shell::heading;
 
@@ -46,21 +45,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         theirs.push(nftables(their_name, &plain_lab, rules)?);
         labs.extend([weave_lab, plain_lab]);
     }
-    let paths = || ours.iter().chain(&theirs);
-    let mut series = Vec::from_iter(paths().map(|path| Series {
-        path: path.name,
-        rounds: Vec::new(),
-    }));
-    for round in 1..=arguments.rounds {
-        println!("Round {round} of {}", arguments.rounds);
-        for (path, series) in paths().zip(&mut series) {
-            series.rounds.push(path.sample(Times {
-                tcp: 1,
-                pingpong: 500,
-                udp: 150,
-            })?);
-        }
-    }
+    let paths = Vec::from_iter(ours.into_iter().chain(theirs));
+    let times = Times {
+        tcp: 1,
+        pingpong: 500,
+        udp: 150,
+    };
+    let series = measure_in_turns(&paths, arguments.rounds, times)?;
     heading("Result");
     println!(
         "Medians; after = the median and [lowest, highest] of the ratios to the first row. {}",
@@ -69,7 +60,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     series
         .chunks(SIZES.len())
         .for_each(|group| println!("\n{}", report::table(group)));
-    drop((ours, theirs));
+    drop(paths);
     labs.into_iter().try_for_each(Lab::remove)
 }
 
