@@ -1,4 +1,4 @@
-//! Records of a packet in clear.
+//! Fuzzes the parser of unencrypted sleeve packets.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weave_overlay::sleeve::fuzzing::packet(data));

@@ -12,7 +12,7 @@ use crate::lab::netns;
 use crate::process::{LIMIT, wait_for};
 
 /// Time after which a client gives up a connection attempt or a datagram.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Transport protocol of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,13 +94,13 @@ impl Client {
     pub fn connect(namespace: &str, protocol: Protocol, to: SocketAddr) -> Result<Self> {
         netns::inside(namespace, || {
             if protocol == Protocol::Tcp {
-                let stream = TcpStream::connect_timeout(&to, PATIENCE)?;
+                let stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
                 stream.set_read_timeout(Some(LIMIT))?;
                 return Ok(Self::Tcp(stream));
             }
             let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
             socket.connect(to)?;
-            socket.set_read_timeout(Some(PATIENCE))?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
             Ok(Self::Udp(socket))
         })
     }

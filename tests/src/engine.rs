@@ -8,6 +8,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -198,6 +199,8 @@ impl<'a> Engine<'a> {
         command.args(more);
         let dockerd = Background::start(&mut command)?;
         let up = wait_for("the Docker engine", LIMIT, || {
+            // The client takes much more processor time than this check.
+            UnixStream::connect(format!("{folder}/docker.sock"))?;
             self.docker(&["version"])?.ok().map(Some)
         });
         up.with_context(|| dockerd.printed().unwrap_or_default())?;

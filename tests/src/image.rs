@@ -185,7 +185,7 @@ pub(crate) fn archive_with(
 /// Returns `config.json` of the managed plugin (control.md 4.10). The plugin loads no kernel modules, so it does not
 /// request the capability for that.
 #[must_use]
-pub fn plugin_config() -> Value {
+pub(crate) fn plugin_config() -> Value {
     let mount = |name: &str, source: &str, destination: &str| {
         json!({"name": name, "description": format!("the host's {source}"), "source": source,
                "destination": destination, "type": "bind", "options": ["rbind", "rw"], "settable": ["source"]})

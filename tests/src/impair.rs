@@ -168,7 +168,7 @@ impl Drop for Relay {
 }
 
 /// Delayed frame.
-struct Held {
+struct DelayedFrame {
     frame: Vec<u8>,
     /// Value of [`Direction::seen`] at which the frame is forwarded.
     after: u64,
@@ -181,7 +181,7 @@ struct Direction {
     to: Arc<OwnedFd>,
     impairments: Impairments,
     random: Random,
-    held: VecDeque<Held>,
+    held: VecDeque<DelayedFrame>,
     seen: u64,
     counters: Arc<Counters>,
 }
@@ -215,7 +215,7 @@ impl Direction {
             self.counters.lost.fetch_add(1, Ordering::Relaxed);
         } else if self.random.chance(self.impairments.reorder) {
             self.counters.reordered.fetch_add(1, Ordering::Relaxed);
-            self.held.push_back(Held {
+            self.held.push_back(DelayedFrame {
                 frame: frame.to_vec(),
                 after: self.seen + HOLD_FRAMES,
                 until: Instant::now() + HOLD_TIME,
@@ -232,7 +232,7 @@ impl Direction {
         self.release(out, |held| held.after <= seen);
     }
 
-    fn release(&mut self, out: &mut Vec<Cow<'_, [u8]>>, due: impl Fn(&Held) -> bool) {
+    fn release(&mut self, out: &mut Vec<Cow<'_, [u8]>>, due: impl Fn(&DelayedFrame) -> bool) {
         while let Some(held) = self.held.pop_front_if(|held| due(held)) {
             self.counters.passed.fetch_add(1, Ordering::Relaxed);
             out.push(Cow::Owned(held.frame));

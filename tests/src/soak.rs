@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use crate::ends::{answered, attach_all, connection_address, first_and_last, wait_all_pings};
+use crate::endpoints::{answered, attach_all, connection_address, first_and_last, wait_all_pings};
 use crate::impair::{Counts, Impairments, Relay};
 use crate::lab::{Host, Lab, Options, Plan};
 use crate::process::{Background, LIMIT};

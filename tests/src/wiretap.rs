@@ -32,7 +32,7 @@ pub struct Wiretap {
 
 /// Summary of captured packets.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct CaptureSummary {
     /// SPIs of ESP packets.
     pub spis: BTreeSet<u32>,
     /// Number of packets that are unencrypted VXLAN, or contain [`SECRET`].
@@ -75,8 +75,8 @@ impl Wiretap {
     ///
     /// # Errors
     /// If the capture cannot be read.
-    pub fn seen(&self) -> Result<Seen> {
-        Ok(Seen::read(&fs::read(&self.file)?))
+    pub fn seen(&self) -> Result<CaptureSummary> {
+        Ok(CaptureSummary::read(&fs::read(&self.file)?))
     }
 
     /// Ends the capture, and checks that it is complete and has ESP but nothing in clear.
@@ -86,7 +86,7 @@ impl Wiretap {
     pub fn check_encrypted(self) -> Result<()> {
         let printed = self.tcpdump.interrupt(LIMIT)?.stdout;
         ensure!(printed.contains("\n0 packets dropped by kernel"), "{printed}");
-        let seen = Seen::read(&fs::read(&self.file)?);
+        let seen = CaptureSummary::read(&fs::read(&self.file)?);
         ensure!(
             seen.clear == 0 && !seen.spis.is_empty(),
             "the capture has {seen:?}"
@@ -95,7 +95,7 @@ impl Wiretap {
     }
 }
 
-impl Seen {
+impl CaptureSummary {
     /// Reads a pcap file: a header of 24 bytes, then frames with 16 bytes each in front. The last may be incomplete.
     fn read(file: &[u8]) -> Self {
         let (mut seen, mut rest) = (Self::default(), file.get(24..).unwrap_or_default());

@@ -19,7 +19,7 @@ fn cluster_recovers_from_random_actions() {
         hosts: 5,
         time: Duration::from_secs(27),
         strict: false,
-        replay: format!("WEAVE_CHAOS_SEED={seed} cargo test -p weave-tests --test chaos"),
+        replay: format!("WEAVE_CHAOS_SEED={seed} cargo xtask test chaos"),
     };
     chaos.plan().test("chaos", |lab| {
         let summary = chaos.run(lab)?;

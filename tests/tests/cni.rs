@@ -1,11 +1,11 @@
-//! The CNI plugin: results of each version, addresses, failures, the daemon away, garbage, many at once.
+//! The CNI plugin: results of each version, addresses, failures, a stopped daemon, GC, concurrent calls.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::ends::both_families;
+use weave_tests::endpoints::both_families;
 use weave_tests::lab::{Container, Lab, Plan, netns};
 use weave_tests::pod_churn;
 use weave_tests::process::{LIMIT, wait_for};
@@ -155,7 +155,7 @@ fn addresses_subnets_and_interfaces_are_chosen() {
         let result = runtime.call("ADD", &container, "eth0", &chosen)?.ok()?;
         ensure!(result["ips"][0]["address"] == "10.40.1.77/24", "{result}");
         ensure!(result["interfaces"][1]["mac"] == "02:00:00:00:00:77", "{result}");
-        // Nobody else gets this address.
+        // No other container gets this address.
         let other = host.container("d")?;
         let (_, why) = runtime.call("ADD", &other, "eth0", &chosen)?.error()?;
         ensure!(why.contains("already owned"), "{why}");
@@ -181,7 +181,7 @@ fn addresses_subnets_and_interfaces_are_chosen() {
         runtime.call("DEL", &container, "net1", &second)?.ok()?;
         ensure!(addresses_of(&container, "eth0")? == ["10.40.1.77/24"]);
 
-        // Addresses alone, for the plugin of somebody else.
+        // Addresses alone, for a third-party plugin.
         let variables = [
             ("CNI_COMMAND", "ADD"),
             ("CNI_CONTAINERID", "x"),

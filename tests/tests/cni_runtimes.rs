@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::case::Unsupported;
 use weave_tests::cri::{self, Containerd};
-use weave_tests::ends::{End, both_families};
+use weave_tests::endpoints::{End, both_families};
 use weave_tests::engine::{self, need};
 use weave_tests::lab::{Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, run, wait_for};

@@ -53,8 +53,8 @@ fn weave(host: &Host, args: &str) -> Result<String> {
 
 /// Runs a command and checks that it prints nothing.
 fn weave_silently(host: &Host, args: &str) -> Result<()> {
-    let said = weave(host, args)?;
-    ensure!(said.is_empty(), "{args} printed {said:?}");
+    let printed = weave(host, args)?;
+    ensure!(printed.is_empty(), "{args} printed {printed:?}");
     Ok(())
 }
 

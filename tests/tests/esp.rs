@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::case::Unsupported;
-use weave_tests::ends::{
+use weave_tests::endpoints::{
     End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied, wait_answers,
     wait_broadcast_answers, wait_large_ping,
 };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::{both_families, in_family_of};
+use weave_tests::endpoints::{both_families, in_family_of};
 use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::{End, both_families, wait_large_ping};
+use weave_tests::endpoints::{End, both_families, wait_large_ping};
 use weave_tests::engine::need;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};

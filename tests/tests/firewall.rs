@@ -5,10 +5,10 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::{both_families, implied};
+use weave_tests::endpoints::{both_families, implied};
 use weave_tests::engine::{Engine, GATEWAY, need};
 use weave_tests::lab::firewalld::Firewalld;
-use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns, usual};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, host_firewall, netns};
 use weave_tests::process::{LIMIT, Output, wait_for};
 
 const PORT: u16 = 5997;
@@ -185,10 +185,10 @@ fn check_typical_firewall(name: &str, options: Options, connection: &str) {
         host.wait_connection_to(lab.host(2)?, &["established", connection])?;
         site.check("after launch")?;
         // Reloads the firewall, and then flushes all rules before it is loaded again.
-        usual::load(host.netns())?;
+        host_firewall::load(host.netns())?;
         site.check("after a reload of the firewall")?;
         sh(host, "iptables -F; iptables -X; nft flush ruleset")?.ok()?;
-        usual::load(host.netns())?;
+        host_firewall::load(host.netns())?;
         site.check("after a flush")?;
         host.weave(&["reset"])?.ok()?;
         let after = rules(host)?;
@@ -264,11 +264,11 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         ensure!(remedies.len() == 6, "{told}");
         // `launch` prints the same suggestions.
         host.weave(&["stop"])?.ok()?;
-        let said = host
+        let printed = host
             .weave(&["launch", "--resume", "--name", &host.peer_name()])?
             .stderr;
         for remedy in remedies {
-            ensure!(said.contains(&remedy), "{remedy} is missing: {said}");
+            ensure!(printed.contains(&remedy), "{remedy} is missing: {printed}");
             sh(host, &remedy)?.ok()?;
         }
         site.check("after the suggested changes")?;

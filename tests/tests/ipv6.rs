@@ -3,14 +3,14 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::implied;
+use weave_tests::endpoints::implied;
 use weave_tests::engine::{Engine, need};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
 use weave_tests::traffic::{Stream, bulk_tcp};
 
-/// Where the hosts' own programs ask for names.
+/// DNS address for the hosts' own programs.
 const DNS: &str = "--dns-listen-address=127.0.0.1:53";
 
 fn plan() -> Plan {
@@ -144,7 +144,7 @@ fn hosts_reach_containers_of_both_families() {
             "{listed}"
         );
 
-        // Restored when somebody removes it, and gone when it is hidden.
+        // The address is restored after its deletion, and removed by `hide`.
         let cidr = format!("{}/64", implied(exposed));
         netns::ip(&["-n", one.netns(), "address", "del", &cidr, "dev", "weave"])?;
         wait_for("the address of the bridge", LIMIT, || {

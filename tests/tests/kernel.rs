@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
-use weave_tests::ends::{attach_all, bulk_tcp_both_ways, first_and_last, implied};
+use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied};
 use weave_tests::lab::{Lab, Plan};
 
 #[test]

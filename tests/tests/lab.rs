@@ -251,13 +251,13 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
             .windows(2)
             .filter(|pair| pair.first() > pair.get(1))
             .count();
-        let said = format!(
+        let printed = format!(
             "{lost} lost, {doubled} duplicated, {late} reordered: {:?}",
             relay.counts()
         );
-        ensure!((40..200).contains(&lost), "{said}");
-        ensure!((40..200).contains(&doubled), "{said}");
-        ensure!((50..400).contains(&late), "{said}");
+        ensure!((40..200).contains(&lost), "{printed}");
+        ensure!((40..200).contains(&doubled), "{printed}");
+        ensure!((50..400).contains(&late), "{printed}");
         // TCP repairs these errors. The data is larger than all buffers on the path.
         bulk_tcp(first.netns(), second.netns(), second.address(), 4 << 20)?;
         bulk_tcp(second.netns(), first.netns(), first.address(), 4 << 20)?;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weave_overlay::fastdp::maps::Maps;
 use weave_overlay::fastdp::table::Hash;
-use weave_tests::ends::{attach_all, first_and_last, wait_all_pings};
+use weave_tests::endpoints::{attach_all, first_and_last, wait_all_pings};
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 

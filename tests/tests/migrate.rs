@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::implied;
+use weave_tests::endpoints::implied;
 use weave_tests::lab::{Container, Host, Plan, Underlay, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 

@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::{attach_all, first_and_last, ping_size, wait_all_pings};
+use weave_tests::endpoints::{attach_all, first_and_last, ping_size, wait_all_pings};
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::case::Unsupported;
-use weave_tests::ends::{implied, wait_large_ping};
+use weave_tests::endpoints::{implied, wait_large_ping};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::netkit::{interface, wait_linked};

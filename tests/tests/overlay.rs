@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::{attach_all, bulk_tcp_both_ways, ping_size, wait_all_pings, wait_broadcast_answers};
+use weave_tests::endpoints::{
+    attach_all, bulk_tcp_both_ways, ping_size, wait_all_pings, wait_broadcast_answers,
+};
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use weave_tests::ends::{answered, attach_all, longest_ping_gap};
+use weave_tests::endpoints::{answered, attach_all, longest_ping_gap};
 use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::process::{Background, LIMIT, wait_for};
 

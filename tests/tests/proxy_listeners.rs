@@ -68,11 +68,11 @@ fn check_environment(world: &World<'_>) -> Result<()> {
         );
         ensure!(world.engine.weave(&["config"])?.ok()? == format!("-H={address}\n"));
         let mut shell = world.engine.command("sh")?;
-        let said = process::run(shell.args(["-c", SHELL, "sh"]).args(INTERFACE), LIMIT)?.ok()?;
+        let printed = process::run(shell.args(["-c", SHELL, "sh"]).args(INTERFACE), LIMIT)?.ok()?;
         let expected = format!("at {address}\nexport DOCKER_HOST={address} \nback at {docker}\n");
         ensure!(
-            said.contains(" inet 10.32.") && said.ends_with(&expected),
-            "{said}"
+            printed.contains(" inet 10.32.") && printed.ends_with(&expected),
+            "{printed}"
         );
         world.stop()?;
         let env = world.engine.weave(&["env"])?;

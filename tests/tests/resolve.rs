@@ -1,4 +1,4 @@
-//! Questions for the owner of an address, by ARP and IPv6 neighbour discovery: who hears them, and who answers.
+//! ARP requests and IPv6 neighbour solicitations: which containers receive and answer them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -145,7 +145,7 @@ fn questions_for_a_known_address_do_not_reach_other_hosts() {
             ),
         ] {
             asker.wait_pings(target)?;
-            // Its first question, if there was one, has arrived before this one.
+            // The first request, if there was one, has arrived before this one.
             ensure!(!asker.pings(unknown)?);
             while wanted(&bystander.receive()?) != Some(unknown) {}
 
@@ -288,7 +288,7 @@ fn a_container_is_no_router_and_claims_no_foreign_address() {
                 Ok((counted(forger.host, counter)? > before).then_some(()))
             })?;
         }
-        // What arrives later shows that nothing else is under way.
+        // The arrival of a later frame shows that no other one is in flight.
         ensure!(forger.pings(victim.ipv6.into())?);
         ensure!(!has_prefix()? && !is_misled()?);
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, Result, ensure};
 use weave_tests::echo::{Client, PROTOCOLS, Protocol, Server};
 use weave_tests::engine::Engine;
-use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, usual};
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, host_firewall};
 use weave_tests::process::{LIMIT, wait_for};
 
 fn weave(host: &Host, line: &str) -> Result<String> {
@@ -16,7 +16,7 @@ fn weave(host: &Host, line: &str) -> Result<String> {
 /// Replaces all rules of the host, as a restart of its firewall does.
 fn reload_firewall(host: &Host) -> Result<()> {
     host.exec(&["nft", "flush", "ruleset"])?.ok()?;
-    usual::load(host.netns())
+    host_firewall::load(host.netns())
 }
 
 /// Returns a port at the IPv4 and the IPv6 address of the host's `eth0`.

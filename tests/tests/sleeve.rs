@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::{
+use weave_tests::endpoints::{
     attach_all, bulk_tcp_both_ways, first_and_last, flush_neighbour_table, wait_all_pings,
     wait_broadcast_answers, wait_large_ping,
 };

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use weave_tests::ends::{End, connection_address};
+use weave_tests::endpoints::{End, connection_address};
 use weave_tests::lab::firewall::SLEEVE_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::heartbeat;
-use weave_tests::ends::{attach_all, connection_address, first_and_last, longest_ping_gap, wait_all_pings};
+use weave_tests::endpoints::{
+    attach_all, connection_address, first_and_last, longest_ping_gap, wait_all_pings,
+};
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Block, Host, Lab, Options, Plan, netns};
 use weave_tests::process::{self, LIMIT};

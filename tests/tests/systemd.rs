@@ -348,8 +348,8 @@ fn the_systemd_service_works_with_firewalld() {
             .ok()?;
         systemd.systemctl(&["daemon-reload"])?;
         let probed = systemd.run(&["systemctl", "start", "probe"])?;
-        let said = systemd.run(&["journalctl", "--no-pager", "--output=cat", "--unit=probe"])?;
-        ensure!(probed.success(), "{probed}\n{said}");
+        let printed = systemd.run(&["journalctl", "--no-pager", "--output=cat", "--unit=probe"])?;
+        ensure!(probed.success(), "{probed}\n{printed}");
 
         systemd.systemctl(&["start", "weave"])?;
         let zone = systemd

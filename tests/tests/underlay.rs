@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::ensure;
-use weave_tests::ends::{
+use weave_tests::endpoints::{
     attach_all, bulk_tcp_both_ways, first_and_last, implied, wait_all_pings, wait_broadcast_answers,
     wait_large_ping,
 };
@@ -118,7 +118,7 @@ fn hosts_find_each_other_over_ipv6() {
     Plan::mesh(4)
         .underlay(Underlay::Ipv6)
         .test("ipv6-discovery", |lab: &Lab| {
-            // Each is told of one other only.
+            // Each host is given only one peer.
             lab.launch_all(&[])?;
             for host in lab.hosts() {
                 host.wait_connections(3, FAST)?;

@@ -130,14 +130,14 @@ impl AddressKey {
 /// Value of `POLICY_ADDRS`: the meaning of an address to the rules.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
-pub struct Party {
+pub struct AddressIdentity {
     /// Number shared by all addresses that no rule tells apart.
     pub identity: u32,
-    /// Number that changes when another container gets the address; [`Party::HOST`]; or 0 outside the network.
+    /// Number that changes when another container gets the address; [`AddressIdentity::HOST`]; or 0 outside the network.
     pub owner: u32,
 }
 
-impl Party {
+impl AddressIdentity {
     /// Identity of addresses that no rule names. Its verdicts also apply where another identity has none.
     pub const ANYONE: u32 = 0;
     /// Identity of frames whose addresses or ports cannot be read.
@@ -151,7 +151,7 @@ impl Party {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct RuleKey {
     pub rule_set: u32,
-    /// [`Party::identity`] of the other end.
+    /// [`AddressIdentity::identity`] of the other end.
     pub identity: u32,
     pub bank: u8,
     /// Number of the IP protocol.
@@ -238,7 +238,7 @@ pub struct FlowState {
     pub expires_s: u32,
     /// [`Direction`] of the first packet.
     pub direction: u32,
-    /// [`Party::owner`] of the other end.
+    /// [`AddressIdentity::owner`] of the other end.
     pub owner: u32,
 }
 
@@ -282,5 +282,13 @@ pub mod test_run {
 }
 
 crate::map_types!(
-    AddressKey, Flow, FlowState, Party, PortKey, PortRules, RuleKey, Settings, Verdict
+    AddressKey,
+    Flow,
+    FlowState,
+    AddressIdentity,
+    PortKey,
+    PortRules,
+    RuleKey,
+    Settings,
+    Verdict
 );

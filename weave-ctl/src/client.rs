@@ -4,15 +4,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
-use hyper_util::rt::TokioIo;
 use tokio::net::{TcpStream, UnixStream};
 use weave_api::backend::BackendError;
 use weave_daemon::lock::Lock;
+use weave_docker::http;
 use weave_types::stream::Stream;
 
 use super::failure::Failure;
@@ -53,7 +53,7 @@ pub struct Reply {
 
 /// Error of a request to the daemon.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum RequestError {
     /// The connection failed.
     #[error("cannot connect to {address}: {source}")]
     Connect { address: String, source: io::Error },
@@ -62,7 +62,7 @@ pub enum AskError {
     Answer { address: String, reason: String },
 }
 
-impl AskError {
+impl RequestError {
     /// Exit status that `curl` gives for this error, as the original's shell script did.
     #[must_use]
     pub fn code(&self) -> u8 {
@@ -106,7 +106,7 @@ impl Client {
     }
 
     /// Sends a request; `form` becomes the body.
-    pub async fn ask(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<Reply, AskError> {
+    pub async fn ask(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<Reply, RequestError> {
         self.ask_accepting(method, path, form, None).await
     }
 
@@ -118,13 +118,13 @@ impl Client {
         path: &str,
         form: &[(&str, &str)],
         accept: Option<&'static str>,
-    ) -> Result<Reply, AskError> {
+    ) -> Result<Reply, RequestError> {
         let body = (!form.is_empty()).then(|| (Bytes::from(form_body(form)), FORM));
         self.ask_patiently(method, path, body, accept).await
     }
 
     /// Sends a POST request with a JSON body, and waits for a starting daemon likewise.
-    pub async fn ask_json(&self, path: &str, body: &impl serde::Serialize) -> Result<Reply, AskError> {
+    pub async fn ask_json(&self, path: &str, body: &impl serde::Serialize) -> Result<Reply, RequestError> {
         let body = (
             serde_json::to_vec(body).unwrap_or_default().into(),
             "application/json",
@@ -138,7 +138,7 @@ impl Client {
         path: &str,
         body: Option<(Bytes, &'static str)>,
         accept: Option<&'static str>,
-    ) -> Result<Reply, AskError> {
+    ) -> Result<Reply, RequestError> {
         let begun = Instant::now();
         loop {
             let answer = self.ask_once(method, path, body.clone(), accept).await;
@@ -186,12 +186,12 @@ impl Client {
         path: &str,
         body: Option<(Bytes, &'static str)>,
         accept: Option<&'static str>,
-    ) -> Result<Reply, AskError> {
-        let fail = |reason: String| AskError::Answer {
+    ) -> Result<Reply, RequestError> {
+        let fail = |reason: String| RequestError::Answer {
             address: self.address.clone(),
             reason,
         };
-        let stream = self.connect().await.map_err(|source| AskError::Connect {
+        let stream = self.connect().await.map_err(|source| RequestError::Connect {
             address: self.address.clone(),
             source,
         })?;
@@ -208,31 +208,16 @@ impl Client {
             headers.insert(hyper::header::ACCEPT, HeaderValue::from_static(accept));
         }
         let exchange = async {
-            let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-            let answer = async {
-                let answer = sender.send_request(request).await?;
-                let status = answer.status().as_u16();
-                let body = Limited::new(answer.into_body(), BODY_LIMIT)
-                    .collect()
-                    .await?
-                    .to_bytes();
-                Ok::<_, Box<dyn std::error::Error + Send + Sync>>(Reply {
-                    status,
-                    body: String::from_utf8_lossy(&body).into_owned(),
-                })
-            };
-            tokio::pin!(answer);
-            tokio::select! {
-                answer = &mut answer => answer,
-                ended = connection => {
-                    ended?;
-                    answer.await
-                }
-            }
+            let (mut sender, _connection) = http::handshake(&http1::Builder::new(), stream).await?;
+            let response = http::exchange(&mut sender, request).await?;
+            let status = response.status().as_u16();
+            let body = http::read_body(response.into_body(), BODY_LIMIT).await?;
+            let body = String::from_utf8_lossy(&body).into_owned();
+            Ok(Reply { status, body })
         };
         exchange
             .await
-            .map_err(|e: Box<dyn std::error::Error + Send + Sync>| fail(e.to_string()))
+            .map_err(|e: http::TransportError| fail(e.to_string()))
     }
 
     async fn connect(&self) -> io::Result<Box<dyn Stream>> {
@@ -268,7 +253,7 @@ impl Client {
     }
 
     /// Maps a response to the result of the command by the table of cli.md 1.2.
-    pub fn outcome(&self, asked: Result<Reply, AskError>) -> Result<String, Failure> {
+    pub fn outcome(&self, asked: Result<Reply, RequestError>) -> Result<String, Failure> {
         match asked {
             Ok(Reply {
                 status: 200..=299,
@@ -297,16 +282,16 @@ impl Client {
 }
 
 /// Returns whether the error is temporary if a daemon runs: it does not listen yet, or is restarting.
-fn is_starting(answer: &Result<Reply, AskError>) -> bool {
+fn is_starting(answer: &Result<Reply, RequestError>) -> bool {
     match answer {
-        Err(AskError::Connect { source, .. }) => {
+        Err(RequestError::Connect { source, .. }) => {
             matches!(
                 source.kind(),
                 io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
             )
         }
         Ok(reply) => reply.status == 503 && reply.body.trim_end() == BackendError::Stopping.to_string(),
-        Err(AskError::Answer { .. }) => false,
+        Err(RequestError::Answer { .. }) => false,
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use weave_docker::container::Resolved;
 
-use super::client::{AskError, Client, Reply, segment};
+use super::client::{Client, Reply, RequestError, segment};
 use super::owner::check_alive;
 use super::{Context, note};
 
@@ -51,7 +51,7 @@ impl Names {
     }
 }
 
-fn is_kept(answer: Result<Reply, AskError>) -> bool {
+fn is_kept(answer: Result<Reply, RequestError>) -> bool {
     let refused = answer.ok().filter(|reply| reply.status == 503);
     if let Some(reply) = &refused {
         note(reply.body.trim_end());

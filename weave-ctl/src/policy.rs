@@ -9,7 +9,7 @@ use weave_policy::request::{File, Reply, Request};
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
-use super::client::{AskError, DISABLED};
+use super::client::{DISABLED, RequestError};
 use super::{Context, Failure, Outcome, note, out, try_out};
 
 /// Exit status of `check` for a denied connection.
@@ -280,7 +280,7 @@ impl LabelArgs {
             .await;
         if !matches!(
             asked,
-            Err(AskError::Connect { .. }) | Ok(super::client::Reply { status: 404, .. })
+            Err(RequestError::Connect { .. }) | Ok(super::client::Reply { status: 404, .. })
         ) {
             return print_warnings(&client.outcome(asked)?).map(drop);
         }

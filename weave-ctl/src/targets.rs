@@ -182,11 +182,11 @@ async fn await_death(client: &Client, peer: &str) {
 /// Addresses at which a peer listens, from its connections in the reports of other peers; `None` if the peer is
 /// unknown.
 fn addresses(router: &Router, peer: &str) -> Option<BTreeSet<SocketAddr>> {
-    let is_it = |name: &str, nickname: &str| name == peer || nickname == peer;
+    let is_match = |name: &str, nickname: &str| name == peer || nickname == peer;
     let mut known = router.peers.iter();
-    known.find(|known| is_it(&known.name, &known.nick_name) && known.name != router.name)?;
+    known.find(|known| is_match(&known.name, &known.nick_name) && known.name != router.name)?;
     let links = router.peers.iter().flat_map(|known| &known.connections);
-    let links = links.filter(|link| is_it(&link.name, &link.nick_name));
+    let links = links.filter(|link| is_match(&link.name, &link.nick_name));
     let address_of = |link: &PeerConnection| {
         let mut address: SocketAddr = link.address.parse().ok()?;
         if !link.outbound {

@@ -175,6 +175,17 @@ fn the_usage_text_names_every_option() {
     }
 }
 
+#[test]
+fn the_specification_names_every_command_and_option() {
+    let words = |text: &'static str| text.split(|c: char| !c.is_alphanumeric() && c != '-');
+    let specified: BTreeSet<&str> = words(include_str!("../../docs/spec/cli.md")).collect();
+    let command = Command::command();
+    let mut missing: Vec<&str> = words(usage::TEXT).filter(|word| word.starts_with("--")).collect();
+    missing.extend(command.get_subcommands().map(clap::Command::get_name));
+    missing.retain(|word| !specified.contains(word));
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
 /// The parser accepts every option in the table for `launch` in docs/commands.md, including refused ones.
 #[test]
 fn launch_accepts_all_documented_options() {

@@ -14,14 +14,14 @@ use crate::maps::count;
 use crate::packet::{ETH_LEN, ETH_P_ARP, add, checksum, pseudo_header, store};
 use crate::spoof_ipv6::NEIGHBOUR_ADVERTISEMENT;
 
-/// Overwrites the question with the owner's answer. The destination in `question` must be the owner's MAC address.
+/// Overwrites the request with the owner's answer. The destination in `request` must be the owner's MAC address.
 /// Returns `false`, and leaves the frame unchanged, if that is impossible.
 #[inline(always)]
-pub fn write(ctx: &TcContext, question: &EthHdr) -> bool {
-    if question.ether_type == ETH_P_ARP {
-        arp(ctx, question)
+pub fn write(ctx: &TcContext, request: &EthHdr) -> bool {
+    if request.ether_type == ETH_P_ARP {
+        arp(ctx, request)
     } else {
-        advertisement(ctx, question)
+        advertisement(ctx, request)
     }
 }
 
@@ -32,8 +32,8 @@ struct ArpReply {
 }
 
 #[inline(never)]
-fn arp(ctx: &TcContext, question: &EthHdr) -> bool {
-    let mac = question.dst_addr;
+fn arp(ctx: &TcContext, request: &EthHdr) -> bool {
+    let mac = request.dst_addr;
     const REPLY: [u8; 2] = [0, 2];
     let Ok(asked) = ctx.load::<ArpHdr>(ETH_LEN) else {
         return false;
@@ -43,7 +43,7 @@ fn arp(ctx: &TcContext, question: &EthHdr) -> bool {
             // Linux trusts a reply to its own MAC address for longer than one to everybody.
             dst_addr: [0xff; 6],
             src_addr: mac,
-            ether_type: question.ether_type,
+            ether_type: request.ether_type,
         },
         arp: ArpHdr {
             oper: REPLY,
@@ -78,8 +78,8 @@ struct Advertisement {
 }
 
 #[inline(never)]
-fn advertisement(ctx: &TcContext, question: &EthHdr) -> bool {
-    let mac = question.dst_addr;
+fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
+    let mac = request.dst_addr;
     const LEN: [u8; 2] = (size_of::<Discovery>() as u16).to_be_bytes();
     /// Flag "override": the answer replaces an older one.
     const OVERRIDE: u8 = 0x20;
@@ -87,7 +87,7 @@ fn advertisement(ctx: &TcContext, question: &EthHdr) -> bool {
     let Ok(asked) = ctx.load::<Ipv6Hdr>(ETH_LEN) else {
         return false;
     };
-    // Only questions with exactly one option, the asker's MAC address, are answered: the answer has the same length.
+    // Only requests with exactly one option, the requester's MAC address, are answered: the answer has the same length.
     if asked.payload_len != LEN {
         return false;
     }
@@ -112,9 +112,9 @@ fn advertisement(ctx: &TcContext, question: &EthHdr) -> bool {
     };
     message.icmp.check = checksum(add(pseudo_header(&mut ip), &mut message));
     let eth = EthHdr {
-        dst_addr: question.src_addr,
+        dst_addr: request.src_addr,
         src_addr: mac,
-        ether_type: question.ether_type,
+        ether_type: request.ether_type,
     };
     let written = store(ctx, &Advertisement { eth, ip, message });
     if written {

@@ -4,9 +4,9 @@ use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use weave_common::{HEARTBEAT_MIN, Heartbeat, Ipv6};
 
-use crate::arrival::is_protected;
 use crate::maps::{EVENTS, count, sender};
 use crate::packet::{DROP, ETH_LEN};
+use crate::receive::is_protected;
 
 /// Passes a heartbeat on to the controller. Its frame, which begins with `eth`, is behind `outer_len` bytes of outer
 /// headers. Its sender `outer_src` may be unknown, as the address of a peer may change: the controller decides.

@@ -33,7 +33,7 @@ struct Tuple<const N: usize> {
     ports: [u8; 4],
 }
 
-/// May the frame that begins at byte `start` go straight into the container behind the port `ifindex`?
+/// Returns whether the frame at byte `start` may go straight into the container behind the port `ifindex`.
 #[inline(always)]
 pub fn may_skip_bridge(ctx: &TcContext, config: &Config, start: u32, ifindex: u32) -> bool {
     // SAFETY: a call within BPF, with the context of this program.
@@ -107,7 +107,7 @@ fn payload<const N: usize>(
     })
 }
 
-/// Has the namespace a socket for exactly this tuple? Each protocol has its own copy of this function, because the
+/// Returns whether the namespace has a socket for this tuple. Each protocol has its own copy of this function, because the
 /// verifier refuses an instruction that reads both types of socket.
 #[inline(never)]
 fn is_connected<const PROTOCOL: u8, const N: usize>(

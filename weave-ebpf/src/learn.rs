@@ -7,7 +7,7 @@ use crate::flow_cache;
 use crate::maps::{LIMITED, MACS, count, mac, peer, source};
 use crate::packet::is_group;
 
-/// Can `address` be the source of a frame? A refusal is counted.
+/// Returns whether `address` is a valid source of a frame. A refusal is counted.
 #[inline(always)]
 pub fn is_valid_source(ctx: &TcContext, address: [u8; 6]) -> bool {
     let valid = !is_group(address) && address != [0; 6];
@@ -84,14 +84,14 @@ pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32) -> b
     true
 }
 
-/// Is `address` that of the container's interface behind its port? This is known only of ports whose source addresses
+/// Returns whether `address` belongs to the container behind its port. This is known only of ports whose source addresses
 /// are checked.
 #[inline(always)]
 fn is_of_container(known: &MacEntry, address: [u8; 6]) -> bool {
     known.flags & MacEntry::LOCAL != 0 && source(known.ifindex).is_some_and(|source| source.mac == address)
 }
 
-/// Must the time at which the address was last seen be refreshed?
+/// Returns whether the address's last-seen time must be refreshed.
 #[inline(always)]
 pub fn is_stale(config: &Config, entry: &MacEntry) -> bool {
     config.clock_s.wrapping_sub(entry.last_seen_s) > MacEntry::REFRESH_S

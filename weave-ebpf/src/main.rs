@@ -18,9 +18,7 @@
 #![no_main]
 
 mod answer;
-mod arrival;
 mod decap;
-mod departure;
 mod encap;
 mod flood;
 mod flow_cache;
@@ -35,6 +33,7 @@ mod outer;
 mod packet;
 mod policy;
 mod port;
+mod receive;
 mod relay;
 mod resolve;
 mod shortcut;
@@ -42,6 +41,7 @@ mod sleeve;
 mod spoof;
 mod spoof_ipv6;
 mod too_big;
+mod transmit;
 mod underlay;
 mod vxlan;
 mod xdp;

@@ -98,7 +98,7 @@ pub fn config() -> Option<&'static Config> {
     CONFIG.get(0)
 }
 
-/// May frames go to and come from other peers? A refusal is counted.
+/// Returns whether frames may be exchanged with other peers. A refusal is counted.
 #[inline(always)]
 pub fn is_enabled(ctx: &TcContext, config: &Config) -> bool {
     let enabled = config.flags & Config::ENABLED != 0;

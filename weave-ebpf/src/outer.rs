@@ -52,7 +52,7 @@ pub trait OuterIp: Copy + 'static {
     fn complete(&mut self, udp_len: u16, hash: u32);
     /// Returns the header with which a relay passes the packet on.
     fn relayed(&self, hop: &NextHop) -> Self;
-    /// Does a whole UDP datagram follow directly?
+    /// Returns whether a whole UDP datagram follows directly.
     fn is_udp(&self) -> bool;
     fn src(&self) -> Ipv6;
     fn dst(&self) -> Ipv6;
@@ -177,7 +177,7 @@ impl OuterIp for Ipv6Hdr {
     }
 }
 
-/// May a program send a packet with this outer header directly to the next hop, past the host's stack and its IPsec?
+/// Returns whether a packet with this outer header may go directly to the next hop, past the host's stack and IPsec.
 #[inline(always)]
 pub fn reaches<I: OuterIp>(hop: &NextHop) -> bool {
     let family = if I::ETHER_TYPE == ETH_P_IPV6 {

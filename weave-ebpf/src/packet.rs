@@ -35,13 +35,13 @@ pub const OK: i32 = TC_ACT_OK;
 /// Verdict: the packet is dropped.
 pub const DROP: i32 = TC_ACT_SHOT;
 
-/// Is it a heartbeat? Both of its addresses are zero (wire.md 8.6).
+/// Returns whether the frame is a heartbeat: both of its addresses are zero (wire.md 8.6).
 #[inline(always)]
 pub fn is_heartbeat(eth: &EthHdr) -> bool {
     eth.dst_addr == [0; 6] && eth.src_addr == [0; 6]
 }
 
-/// Is it a group address: multicast or broadcast?
+/// Returns whether the MAC address is multicast or broadcast.
 #[inline(always)]
 pub fn is_group(mac: [u8; 6]) -> bool {
     mac[0] & 1 != 0
@@ -206,7 +206,7 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
     unsafe { (*ctx.skb.skb).ifindex }
 }
 
-/// Has the frame a VLAN tag that the kernel keeps in the context, not in the packet?
+/// Returns whether the frame has a VLAN tag that the kernel keeps in the context, not in the packet.
 #[inline(always)]
 pub fn has_vlan_tag(ctx: &TcContext) -> bool {
     // SAFETY: reads a field of the context.

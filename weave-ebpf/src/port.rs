@@ -4,9 +4,9 @@ use aya_ebpf::programs::TcContext;
 use weave_common::MacEntry;
 use weave_common::policy::Direction;
 
-use crate::departure::{Origin, to_peer, to_queue};
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
+use crate::transmit::{Origin, to_peer, to_queue};
 use crate::{answer, host_nat, learn, policy, resolve, spoof};
 
 #[inline(always)]

@@ -60,7 +60,7 @@ pub fn rewrite<I: OuterIp>(outer: &Outer<I>, hop: &NextHop) -> Headers<I> {
     }
 }
 
-/// Is it a VXLAN packet for this host, at one of the overlay's ports?
+/// Returns whether the packet is VXLAN for this host, at one of the overlay's ports.
 #[inline(always)]
 pub fn is_ours<I: OuterIp>(config: &Config, outer: &Outer<I>) -> bool {
     outer.eth.ether_type == I::ETHER_TYPE
@@ -69,7 +69,7 @@ pub fn is_ours<I: OuterIp>(config: &Config, outer: &Outer<I>) -> bool {
         && is_local_ip(config, &outer.ip.dst())
 }
 
-/// Is `port` one of the UDP ports on which VXLAN is received?
+/// Returns whether VXLAN is received on the UDP port `port`.
 #[inline(always)]
 pub fn is_port(config: &Config, port: u16) -> bool {
     port != 0 && config.ports.contains(&port)

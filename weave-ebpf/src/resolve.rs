@@ -1,11 +1,11 @@
 //! Address resolution: ARP (RFC 826) and IPv6 neighbour discovery (RFC 4861).
 //!
-//! A question for the owner of an address would be flooded to all hosts. If the owner is known, this host answers
+//! A request for the owner of an address would be flooded to all hosts. If the owner is known, this host answers
 //! (`answer.rs`). The asking kernel does not trust the answer for long: while it sends packets to the owner, it soon asks
-//! the owner itself. If the address has moved, and this host has missed that, the next question goes to the owner alone;
+//! the owner itself. If the address has moved, and this host has missed that, the next request goes to the owner alone;
 //! nobody answers it, and the one after it, a second later, is flooded.
 //!
-//! Always flooded are questions whether anybody has an address that the asker wants to use (RFC 5227, RFC 4862), and
+//! Always flooded are requests whether anybody has an address that the requester wants to use (RFC 5227, RFC 4862), and
 //! announcements.
 
 use core::mem::offset_of;
@@ -25,7 +25,7 @@ use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 /// No address.
 const NONE: Ipv6 = [0; 2];
 
-/// Is the frame a message of ARP or neighbour discovery? `outer` is the length of the headers around the frame.
+/// Returns whether the frame is ARP or neighbour discovery. `outer` is the length of the headers around the frame.
 #[inline(always)]
 pub fn is_message(ctx: &TcContext, eth: &EthHdr, outer: usize) -> bool {
     /// Next header and hop limit. Packets that a router has forwarded have a lower limit.
@@ -123,7 +123,7 @@ impl Message {
 
 /// Learns the owner of an address from a message of another peer.
 #[inline(never)]
-pub fn hear(ctx: &TcContext, eth: &EthHdr) {
+pub fn learn_owner(ctx: &TcContext, eth: &EthHdr) {
     if let Some(message) = Message::read(ctx, eth) {
         message.learn(eth.src_addr);
     }
@@ -152,7 +152,7 @@ pub fn ask(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
     } = unsafe { *owner };
     // SAFETY: plain helper call.
     let now = unsafe { bpf_ktime_get_ns() };
-    let is_silent = asked_ns != 0 && now - asked_ns < Owner::PATIENCE_NS;
+    let is_silent = asked_ns != 0 && now - asked_ns < Owner::RETRY_WINDOW_NS;
     if is_silent || mac == eth.src_addr || !is_reachable(mac) || !store(ctx, &mac) {
         return false;
     }
@@ -172,7 +172,7 @@ pub fn ask(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
     false
 }
 
-/// Is the MAC address known to be on this host, or at a peer to which there is a route?
+/// Returns whether the MAC address is known to be on this host, or at a reachable peer.
 #[inline(always)]
 fn is_reachable(address: [u8; 6]) -> bool {
     mac(address)

@@ -8,13 +8,13 @@ use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::programs::TcContext;
 use weave_common::{Config, LEAF_TAG, ROUTED, SleevePrefix};
 
-use crate::arrival::{self, Transport};
-use crate::departure;
 use crate::maps::{config, count};
 use crate::packet::{
     DROP, OK, eth, has_vlan_tag, ifindex, priority, redirect, set_priority, set_tc_index, store, tc_index,
     vni, vni_peers,
 };
+use crate::receive::{self, Transport};
+use crate::transmit;
 
 /// Sends a frame from peer `src` to userspace, which sends it to peer `dst`.
 #[inline(always)]
@@ -47,7 +47,7 @@ pub fn copy(ctx: &TcContext, neighbour: Option<u32>, origin: u32) -> bool {
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
     if tc_index(ctx) != u32::from(ROUTED) {
-        return departure::from_bridge(ctx);
+        return transmit::from_bridge(ctx);
     }
     let (dst, src) = vni_peers(priority(ctx));
     set_tc_index(ctx, 0);
@@ -97,8 +97,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let (Some(config), Some(eth)) = (config(), eth(ctx)) else {
         return DROP;
     };
-    if !arrival::accepts(ctx, config, src) {
+    if !receive::accepts(ctx, config, src) {
         return DROP;
     }
-    arrival::deliver(ctx, config, &eth, src, Transport::Sleeve { leaf })
+    receive::deliver(ctx, config, &eth, src, Transport::Sleeve { leaf })
 }

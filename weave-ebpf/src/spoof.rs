@@ -34,7 +34,7 @@ pub fn has_true_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
     is_true
 }
 
-/// Does the frame of a port have the source addresses of the container behind the port?
+/// Returns whether a port's frame has the source addresses of the container behind the port.
 #[inline(always)]
 pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
     if eth.src_addr != source.mac {
@@ -85,7 +85,7 @@ fn is_vlan(proto: u16) -> bool {
     matches!(proto, Q | AD | QINQ)
 }
 
-/// May the container send from this address?
+/// Returns whether the container may send from this address.
 #[inline(always)]
 pub fn has_ip(source: &Source, ip: [u8; 4]) -> bool {
     if source.count == Source::ANY {

@@ -59,7 +59,7 @@ enum Verdict {
     Router,
 }
 
-/// Has the IPv6 packet at this offset a source address of the container? Refusals are counted.
+/// Returns whether the IPv6 packet at this offset has a source address of the container. Refusals are counted.
 #[inline(always)]
 pub fn is_genuine(ctx: &TcContext, source: &Source, at: usize) -> bool {
     match check(ctx, source, at) {
@@ -88,7 +88,7 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
     check_payload(ctx, source, at, &ip, unspecified)
 }
 
-/// May the container send from this address?
+/// Returns whether the container may send from this address.
 #[inline(always)]
 pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
     let mut i = 0;
@@ -174,7 +174,7 @@ fn check_icmp(ctx: &TcContext, source: &Source, at: usize, unspecified: bool, is
     }
 }
 
-/// Has each option with a MAC address that of the container? Receivers believe the option, not the Ethernet header.
+/// Returns whether all MAC address options name the container. Receivers believe the option, not the Ethernet header.
 #[inline(always)]
 fn has_own_mac(ctx: &TcContext, source: &Source, options: usize) -> bool {
     const SOURCE_MAC: u8 = 1;

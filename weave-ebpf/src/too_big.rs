@@ -28,7 +28,7 @@ pub enum Fit {
     Refuse,
 }
 
-/// Must userspace relay a frame? Either the next hop is reached by sleeve, or the frame is longer than the narrow path
+/// Returns whether userspace must relay a frame. Either the next hop is reached by sleeve, or the frame is longer than the narrow path
 /// to it carries, so that userspace must fragment or answer it. `outer` is the length of the headers around the frame.
 #[inline(always)]
 pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextHop) -> bool {

@@ -18,7 +18,7 @@ use crate::packet::{
     DROP, ETH_P_IP, ETH_P_IPV6, NEXT, Size, at, eth_words, is_group, is_heartbeat, protocol, store,
     vni_peers, word,
 };
-use crate::{arrival, heartbeat, host_nat, learn, relay, resolve, too_big};
+use crate::{heartbeat, host_nat, learn, receive, relay, resolve, too_big};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -74,7 +74,7 @@ fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 
             }
         },
     };
-    // Answers to questions for an address, like ARP, are read behind the VXLAN device.
+    // Answers to requests for an address, like ARP, are read behind the VXLAN device.
     if resolve::is_message(ctx, &outer.inner, Outer::<I>::LEN as usize)
         || !host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, delivery.port)
     {
@@ -123,7 +123,7 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
             (dst, src),
         ));
     }
-    let Some(sender) = arrival::sender(ctx, config, &ip, src) else {
+    let Some(sender) = receive::sender(ctx, config, &ip, src) else {
         return Break(DROP);
     };
     // With ESP offload, decrypted packets arrive here once more. The host's stack checks them against the IPsec policy.
@@ -170,7 +170,7 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
     Break(NEXT)
 }
 
-/// Has the header a VNI, and otherwise zeros (RFC 7348 section 5)?
+/// Returns whether the header has a VNI, and otherwise zeros (RFC 7348 section 5).
 #[inline(always)]
 pub fn is_valid(vxlan: &VxlanHdr) -> bool {
     let [a, b, c] = vxlan._reserved1;

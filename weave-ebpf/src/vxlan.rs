@@ -5,12 +5,12 @@ use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
 use aya_ebpf::programs::TcContext;
 use weave_common::{Ipv6, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
 
-use crate::arrival::Transport;
 use crate::maps::{config, count, received};
 use crate::packet::{
     DROP, OK, Size, eth, is_heartbeat, mark, set_priority, set_tc_index, tc_index, vni, vni_peers,
 };
-use crate::{arrival, departure, encap, heartbeat, relay, sleeve, too_big};
+use crate::receive::Transport;
+use crate::{encap, heartbeat, receive, relay, sleeve, too_big, transmit};
 
 /// Handles a frame that the host's network stack has decapsulated: a flood, ARP, or one that only the device can
 /// receive.
@@ -27,7 +27,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     if is_heartbeat(&eth) {
         return heartbeat::report(ctx, &eth, 0, ip, (dst, src));
     }
-    let Some(neighbour) = arrival::sender(ctx, config, &ip, src) else {
+    let Some(neighbour) = receive::sender(ctx, config, &ip, src) else {
         return DROP;
     };
     // The mark must not influence routes and firewall rules for the inner packet.
@@ -52,7 +52,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         from: neighbour.short_id,
         ttl: key.tunnel_ttl,
     };
-    arrival::deliver(ctx, config, &eth, src, transport)
+    receive::deliver(ctx, config, &eth, src, transport)
 }
 
 /// Returns the tunnel key of a frame that the device has received, with the address of its sender.
@@ -84,5 +84,5 @@ pub fn egress(ctx: &TcContext) -> i32 {
         set_tc_index(ctx, 0);
         return OK;
     }
-    departure::from_bridge(ctx)
+    transmit::from_bridge(ctx)
 }

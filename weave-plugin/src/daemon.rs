@@ -1,4 +1,5 @@
-//! Requests to the daemon, over its control socket.
+//! Requests to the daemon, over its control socket. The plugin starts for each call of a runtime, so it writes its one
+//! request by hand instead of starting tokio and hyper.
 
 use std::env;
 use std::io::{self, Read as _, Write as _};

@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT};
 
-use crate::shell::{became_root, cargo, heading, run as run_command, target};
-use crate::{demo_docker, ebpf, setup};
+use crate::shell::{became_root, heading};
+use crate::{demo_docker, setup};
 
 /// Builds weave and runs the demo. Fails if any step fails.
 pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
@@ -22,8 +22,7 @@ pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
             xtask::setup_kubernetes::run(None)?;
         }
         heading("Build");
-        ebpf::build()?;
-        run_command(cargo().args(["build", "--release", "--package", "weave-ctl"]))?;
+        xtask::build::programs()?;
     }
     let mut args = vec!["demo".to_owned(), "--built".to_owned()];
     args.extend(docker.then(|| "--docker".to_owned()));
@@ -33,9 +32,7 @@ pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     }
 
     heading("Hosts");
-    let lab = Plan::mesh(if kubernetes { 3 } else { 2 })
-        .binary(target().join("release/weave-ctl"))
-        .build("demo")?;
+    let lab = Plan::mesh(if kubernetes { 3 } else { 2 }).build("demo")?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     for host in lab.hosts() {
         println!("{}  {}", host.name(), host.address());
@@ -89,17 +86,19 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
         &["ps"],
     ] {
         heading(&format!("weave-ctl {}, on h1", page.join(" ")));
-        say(first, page)?;
+        print_weave(first, page)?;
     }
 
     heading("BPF maps on h1, through bpftool");
     show_maps(first)?;
 
     heading("Clean up");
-    lab.hosts().iter().try_for_each(|host| say(host, &["reset"]))
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| print_weave(host, &["reset"]))
 }
 
-fn say(host: &Host, args: &[&str]) -> Result<()> {
+fn print_weave(host: &Host, args: &[&str]) -> Result<()> {
     print!("{}", host.weave(args)?.ok()?);
     Ok(())
 }

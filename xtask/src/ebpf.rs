@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::shell::{clean, root, run, target};
+use crate::shell::{clean, compile, root, run, target};
 use crate::static_programs;
 use crate::toolchain::{self, Compiler};
 
@@ -33,7 +33,7 @@ pub fn build() -> Result<PathBuf> {
         target().join("bpf"),
     );
     for (name, features) in OBJECTS {
-        run(command(&compiler, &linker).args(features))?;
+        compile(command(&compiler, &linker).args(features))?;
         let object = folder.join(name);
         place(&compiler, &built, &object)?;
         println!(
@@ -51,7 +51,6 @@ fn command(compiler: &Compiler, linker: &Path) -> Command {
     command
         .args([
             "build",
-            "--quiet",
             "--release",
             "--locked",
             "-Z",

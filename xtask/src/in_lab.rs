@@ -53,7 +53,7 @@ enum Task {
     Soak(soak::Args),
     /// Run the NetworkPolicy tests of Kubernetes against weave
     #[command(subcommand)]
-    Judge(kubernetes::judge::Judge),
+    Judge(kubernetes::judge::ConformanceSuite),
     /// Simulate many peers on a bad virtual network; fails if they do not agree in the end
     Sim(sim::Args),
     /// Measure against the native path, the kernel's VXLAN and wireguard-go; table and target/bench.json
@@ -67,7 +67,7 @@ enum Task {
         #[arg(long, hide = true)]
         built: bool,
         #[command(subcommand)]
-        instead: Option<BenchInstead>,
+        instead: Option<BenchCommand>,
     },
     #[command(hide = true)]
     PingpongServer { bind: SocketAddr },
@@ -86,7 +86,7 @@ enum Task {
 }
 
 #[derive(Subcommand)]
-enum BenchInstead {
+enum BenchCommand {
     /// Measure the control plane: allocations, joining, gossip, memory; table and target/bench-control.json
     Control(bench::control::Arguments),
     /// Count instructions per packet in an emulated machine: native, the kernel's VXLAN, veth, netkit
@@ -125,16 +125,16 @@ fn main() -> ExitCode {
             instead: Some(instead),
             ..
         } => match instead {
-            BenchInstead::Control(arguments) => bench::control::run(arguments),
-            BenchInstead::Kubernetes(arguments) => kubernetes::bench::run(&arguments),
-            BenchInstead::Instructions(arguments) => bench::instructions::run(&arguments),
-            BenchInstead::Programs(arguments) => bench::programs::run(&arguments),
-            BenchInstead::Cni(arguments) => bench::cni::run(&arguments),
-            BenchInstead::Metrics(arguments) => bench::metrics::run(&arguments),
-            BenchInstead::Policy(arguments) => bench::policy::run(&arguments),
-            BenchInstead::Dns(arguments) => bench::dns::run(&arguments),
-            BenchInstead::Services(arguments) => bench::services::run(&arguments),
-            BenchInstead::Docker(arguments) => bench::docker::run(&arguments),
+            BenchCommand::Control(arguments) => bench::control::run(arguments),
+            BenchCommand::Kubernetes(arguments) => kubernetes::bench::run(&arguments),
+            BenchCommand::Instructions(arguments) => bench::instructions::run(&arguments),
+            BenchCommand::Programs(arguments) => bench::programs::run(&arguments),
+            BenchCommand::Cni(arguments) => bench::cni::run(&arguments),
+            BenchCommand::Metrics(arguments) => bench::metrics::run(&arguments),
+            BenchCommand::Policy(arguments) => bench::policy::run(&arguments),
+            BenchCommand::Dns(arguments) => bench::dns::run(&arguments),
+            BenchCommand::Services(arguments) => bench::services::run(&arguments),
+            BenchCommand::Docker(arguments) => bench::docker::run(&arguments),
         },
         Task::Bench {
             rounds, quick, built, ..

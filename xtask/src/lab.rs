@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use weave_tests::lab::{Lab, Plan};
 
-use crate::shell::{became_root, cargo, heading, run as run_command, target};
-use crate::{ebpf, setup};
+use crate::setup;
+use crate::shell::{became_root, heading, target};
 
 /// Task of `cargo xtask lab`.
 #[derive(Debug, Subcommand)]
@@ -124,8 +124,7 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
 /// Builds weave for debugging.
 pub fn build() -> Result<()> {
     setup::run(setup::Detail::Changes)?;
-    ebpf::build()?;
-    run_command(cargo().args(["build", "--quiet", "--package", "weave-ctl"]))
+    xtask::build::programs()
 }
 
 /// Builds weave and creates the hosts. Returns `None` if another process has run the whole command, as root.

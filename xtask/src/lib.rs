@@ -1,6 +1,7 @@
 //! Project commands that do not depend on weave, so that they always build within seconds. Commands that run weave
 //! are in `in_lab.rs`.
 
+pub mod build;
 mod cnitool;
 pub mod ebpf;
 pub mod install;

@@ -1,14 +1,14 @@
 //! Project commands; `cargo xtask help` lists them.
 
 use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
-use xtask::shell::cargo;
 use xtask::vm::{self, Arch, Kernel};
-use xtask::{ebpf, install, setup, setup_kubernetes, test};
+use xtask::{build, ebpf, install, setup, setup_kubernetes, test};
 
 /// Commands of the other program, which defines their options.
 const IN_LAB: &str = "\
@@ -114,17 +114,30 @@ fn main() -> ExitCode {
             commands,
         } => vm::run(kernel, arch, &commands),
         Task::Install { prefix } => install::run(&prefix),
-        Task::InLab(words) => return in_lab(&words),
+        Task::InLab(words) => in_lab(&words),
     };
     report(result)
 }
 
 /// Builds the program with the other commands and replaces this process with it.
-fn in_lab(words: &[OsString]) -> ExitCode {
-    use std::os::unix::process::CommandExt as _;
-    let mut command = cargo();
-    command.args(["run", "--quiet", "--package", "xtask", "--bin", "xtask-lab", "--"]);
-    report(Err(command.args(words).exec().into()))
+fn in_lab(words: &[OsString]) -> Result<()> {
+    // A typing error is reported before the build, which may take minutes.
+    let name = words
+        .first()
+        .map(|word| word.to_string_lossy())
+        .unwrap_or_default();
+    let mut names = IN_LAB
+        .lines()
+        .skip(1)
+        .filter_map(|line| line.split_whitespace().next());
+    ensure!(
+        names.any(|known| known == name),
+        "unknown command `{name}`; `cargo xtask help` lists all commands"
+    );
+    Err(Command::new(build::program("xtask-lab")?)
+        .args(words)
+        .exec()
+        .into())
 }
 
 fn report(result: Result<()>) -> ExitCode {

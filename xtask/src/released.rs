@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::shell::{became_root, cargo, run, target};
+use crate::shell::{became_root, cargo, compile, run, target};
 use crate::{ebpf, setup};
 
 /// Returns true if this process is a release build and runs as root. Otherwise runs the same command again in that
@@ -22,9 +22,8 @@ pub fn is_released_and_root(built: bool) -> Result<bool> {
 pub fn build_and_rerun() -> Result<()> {
     setup::run(setup::Detail::Changes)?;
     ebpf::build()?;
-    run(cargo().args([
+    compile(cargo().args([
         "build",
-        "--quiet",
         "--release",
         "--package",
         "weave-ctl",

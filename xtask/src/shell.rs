@@ -1,10 +1,11 @@
 //! Helpers to run other programs, and paths of the project.
 
 use std::env;
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 
 /// Returns the root directory of the repository.
 pub fn root() -> &'static Path {
@@ -46,9 +47,26 @@ pub fn heading(text: &str) {
 pub fn run(command: &mut Command) -> Result<()> {
     let line = display(command);
     let status = command.status().with_context(|| format!("cannot run `{line}`"))?;
-    if !status.success() {
-        bail!("`{line}` failed: {status}");
+    ensure!(status.success(), "`{line}` failed: {status}");
+    Ok(())
+}
+
+/// Runs a command of cargo that compiles. Shows the progress, and prints nothing if everything is up to date.
+pub fn compile(command: &mut Command) -> Result<()> {
+    let line = display(command);
+    if io::stderr().is_terminal() {
+        command.env("CARGO_TERM_COLOR", "always");
     }
+    let child = command.stderr(Stdio::piped()).spawn();
+    let mut child = child.with_context(|| format!("cannot run `{line}`"))?;
+    let messages = BufReader::new(child.stderr.take().context("cargo has no standard error")?);
+    for message in messages.lines().map_while(Result::ok) {
+        if !(message.contains("Finished") && message.contains("target(s)")) {
+            eprintln!("{message}");
+        }
+    }
+    let status = child.wait()?;
+    ensure!(status.success(), "`{line}` failed: {status}");
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::fs;
 
 use anyhow::{Context, Result};
 
-use crate::shell::{ask, cargo, run, target};
+use crate::shell::{ask, cargo, compile, target};
 
 const PROGRAMS: [&str; 2] = ["weave-wait", "weave-plugin"];
 
@@ -19,7 +19,7 @@ pub fn build() -> Result<()> {
     let host = host.context("rustc does not tell its host")?;
     let folder = target().join("wait");
     let mut command = cargo();
-    command.args(["build", "--quiet", "--profile", "wait"]);
+    command.args(["build", "--profile", "wait"]);
     for program in PROGRAMS {
         command.args(["--package", program]);
     }
@@ -32,7 +32,7 @@ pub fn build() -> Result<()> {
             "CARGO_ENCODED_RUSTFLAGS",
             "-Ctarget-feature=+crt-static\x1f-Crelocation-model=static",
         );
-    run(&mut command)?;
+    compile(&mut command)?;
     fs::create_dir_all(target().join("bpf"))?;
     for program in PROGRAMS {
         let built = folder.join(host).join("wait").join(program);

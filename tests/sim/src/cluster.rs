@@ -11,10 +11,10 @@ use weave_ipam::mode::InitMode;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 
-use super::book::{Book, ClientRequest};
-use super::figures::{Figures, Phase, resident};
+use super::ledger::{AddressLedger, ClientRequest};
 use super::options::Options;
 use super::peer::Peer;
+use super::statistics::{Phase, RunStatistics, resident};
 use super::{Faults, Settings, Traffic, World, name};
 
 /// Maximum number of requests without a response at each peer.
@@ -36,7 +36,7 @@ pub struct Cluster {
     /// Simulated network and peers.
     pub world: World<Peer>,
     /// Record of all addresses.
-    pub book: Rc<RefCell<Book>>,
+    pub book: Rc<RefCell<AddressLedger>>,
     /// Number of peers that create the first address ring or vote on it. These are the first ones.
     pub founders: usize,
     /// Targets of each peer.
@@ -63,7 +63,7 @@ impl Cluster {
         let founders = peers.min(ELECTORS);
         let seeded = options.seed.is_multiple_of(3);
         let names: Vec<PeerName> = (0..founders).map(name).collect();
-        let book = Rc::<RefCell<Book>>::default();
+        let book = Rc::<RefCell<AddressLedger>>::default();
         let config = |node: usize| Config {
             name: name(node),
             nickname: format!("host{node}"),
@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     /// Switches faults of gossip messages on or off.
-    pub fn set_faults(&mut self, on: bool) {
+    pub(crate) fn set_faults(&mut self, on: bool) {
         self.world.faults = if on {
             Faults {
                 lost: 10,
@@ -131,7 +131,7 @@ impl Cluster {
     }
 
     /// Simulates the given time with active clients.
-    pub fn run_with_clients(&mut self, seconds: u64) {
+    pub(crate) fn run_with_clients(&mut self, seconds: u64) {
         let end = self.world.now + Duration::from_secs(seconds);
         while self.world.now < end {
             self.clients();
@@ -172,7 +172,7 @@ impl Cluster {
     }
 
     /// Returns a random peer.
-    pub fn random_peer(&mut self) -> usize {
+    pub(crate) fn random_peer(&mut self) -> usize {
         let peers = self.world.nodes.len();
         self.world.rng.random_range(0..peers)
     }
@@ -192,7 +192,7 @@ impl Cluster {
 
     /// Ends a phase: waits without faults and clients until all peers agree, and checks the result. The statistics
     /// cover the time since the previous phase.
-    pub fn wait_agreement(&mut self, what: &'static str) {
+    pub(crate) fn wait_agreement(&mut self, what: &'static str) {
         self.set_faults(false);
         let book = Rc::clone(&self.book);
         let agreed_after = self.world.until(what, AGREEMENT_LIMIT, |world| {
@@ -218,7 +218,7 @@ impl Cluster {
     }
 
     /// Ends a phase without checks.
-    pub fn end_phase(&mut self, what: &'static str, agreed_after: Duration) {
+    pub(crate) fn end_phase(&mut self, what: &'static str, agreed_after: Duration) {
         let (since, traffic) = std::mem::take(&mut self.before);
         self.phases.push(Phase {
             what,
@@ -271,9 +271,9 @@ impl Cluster {
 
     /// Returns the statistics of the run.
     #[must_use]
-    pub fn figures(self) -> Figures {
+    pub fn figures(self) -> RunStatistics {
         let book = self.book.borrow();
-        Figures {
+        RunStatistics {
             peers: self.options.peers,
             phases: self.phases,
             entries: self.world.nodes[0].site.ipam.sizes().entries,

@@ -1,36 +1,36 @@
 //! Simulator that runs the state machines of many peers in one process, on an unreliable network.
 //!
 //! [`World`] is the simulated network, with a mesh for each peer. A [`Site`] is everything else that a peer consists
-//! of: [`toy::Toys`] tests the mesh alone, [`Peer`] adds address allocation. [`run`] runs a scenario. Time is
+//! of: [`test_channel::TestChannels`] tests the mesh alone, [`Peer`] adds address allocation. [`run`] runs a scenario. Time is
 //! simulated, and runs with the same seed are identical.
 // The simulator may panic on its own errors.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-mod big;
-mod book;
 mod check;
 mod cluster;
-mod figures;
+mod ledger;
 mod link;
 mod options;
 mod peer;
+mod scenarios;
 mod soak;
-pub mod toy;
+mod statistics;
+pub mod test_channel;
 mod traffic;
 mod world;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use big::run;
-pub use book::{Book, ClientRequest};
-pub use figures::{Figures, Phase};
+pub use ledger::{AddressLedger, ClientRequest};
 pub use link::Faults;
 pub use options::{Options, Scenario};
 pub use peer::Peer;
+pub use scenarios::run;
 pub use soak::soak;
+pub use statistics::{Phase, RunStatistics};
 pub use traffic::{Kind, Sent, Traffic};
-use weave_mesh::channel::{Channels, Outlet};
+use weave_mesh::channel::{ChannelContext, Channels};
 use weave_types::Now;
 use weave_types::name::PeerName;
 pub use world::{CrashPoint, Node, World};
@@ -59,15 +59,15 @@ pub trait Site: Channels {
     /// Name of the channel that [`World::act`] uses.
     const CHANNEL: &'static str;
     /// Interval of [`Self::chore`], if there is one.
-    const CHORE: Option<Duration> = None;
-    /// Called at the interval [`Self::CHORE`].
-    fn chore(&mut self, _out: &mut dyn Outlet) {}
+    const TICK_INTERVAL: Option<Duration> = None;
+    /// Called at the interval [`Self::TICK_INTERVAL`].
+    fn on_tick(&mut self, _out: &mut dyn ChannelContext) {}
     /// Returns the time at which [`Self::on_deadline`] must be called, if any.
     fn next_deadline(&self) -> Option<Now> {
         None
     }
     /// Called at the time that [`Self::next_deadline`] returned.
-    fn on_deadline(&mut self, _out: &mut dyn Outlet) {}
+    fn on_deadline(&mut self, _out: &mut dyn ChannelContext) {}
     /// Saves the state that must survive a crash.
     fn save(&mut self) {}
     /// Sends responses to clients.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::RngExt;
 use weave_mesh::ConnId;
 use weave_mesh::channel::FEATURE_IMPLEMENTATION;
-use weave_mesh::core::{Input, Introduction};
+use weave_mesh::core::{CompletedHandshake, Input};
 use weave_mesh::handshake::Features;
 use weave_mesh::message::Message;
 use weave_mesh::reconcile::{FEATURE, FEATURE_VALUE};
@@ -146,7 +146,7 @@ impl<S: Site> World<S> {
         self.input(node, Input::Introduced(Box::new(introduction)));
     }
 
-    fn introduction(&self, number: usize, side: usize) -> Introduction {
+    fn introduction(&self, number: usize, side: usize) -> CompletedHandshake {
         let pipe = &self.pipes[&number];
         let (end, other) = (&pipe.ends[side], &pipe.ends[1 - side]);
         let theirs = self.nodes[other.node].mesh.own().unwrap();
@@ -157,7 +157,7 @@ impl<S: Site> World<S> {
             extra.insert(FEATURE.to_owned(), FEATURE_VALUE.to_owned());
             extra.insert(FEATURE_IMPLEMENTATION.to_owned(), "weave-ctl".to_owned());
         }
-        Introduction {
+        CompletedHandshake {
             conn: conn_id(number, side),
             outbound: side == 0,
             dialled: (side == 0).then_some(pipe.target),

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use weave_ipam::allocator::{Allocator, CHANNEL, Config, Persisted};
 use weave_ipam::operations::ClaimOptions;
-use weave_mesh::channel::{Channel, Channels, Outlet};
+use weave_mesh::channel::{Channel, ChannelContext, Channels};
 use weave_types::Now;
 use weave_types::address::{Address, Cidr};
 
-use super::book::{Book, ClientRequest};
+use super::ledger::{AddressLedger, ClientRequest};
 use super::{Site, World, name, node_of};
 
 /// State of a process, and its disk.
@@ -23,13 +23,13 @@ pub struct Peer {
     disk: Option<Persisted>,
     /// Allocated addresses that are saved on the disk.
     on_disk: BTreeSet<Address>,
-    book: Rc<RefCell<Book>>,
+    book: Rc<RefCell<AddressLedger>>,
 }
 
 impl Peer {
     /// Creates a peer with an empty disk.
     #[must_use]
-    pub fn new(config: Config, book: &Rc<RefCell<Book>>) -> Self {
+    pub fn new(config: Config, book: &Rc<RefCell<AddressLedger>>) -> Self {
         Self {
             ipam: Allocator::new(config.clone(), None),
             node: node_of(config.name),
@@ -108,9 +108,9 @@ impl Channels for Peer {
 
 impl Site for Peer {
     const CHANNEL: &'static str = CHANNEL;
-    const CHORE: Option<Duration> = Some(Duration::from_secs(5));
+    const TICK_INTERVAL: Option<Duration> = Some(Duration::from_secs(5));
 
-    fn chore(&mut self, out: &mut dyn Outlet) {
+    fn on_tick(&mut self, out: &mut dyn ChannelContext) {
         self.ipam.tick(out);
     }
 
@@ -118,7 +118,7 @@ impl Site for Peer {
         self.ipam.next_deadline()
     }
 
-    fn on_deadline(&mut self, out: &mut dyn Outlet) {
+    fn on_deadline(&mut self, out: &mut dyn ChannelContext) {
         self.ipam.on_deadline(out);
     }
 
@@ -178,7 +178,7 @@ impl World<Peer> {
     }
 
     /// Panics if the record of addresses contains a violation.
-    pub fn check_book(&self, book: &RefCell<Book>) {
+    pub fn check_book(&self, book: &RefCell<AddressLedger>) {
         if let Some(violation) = &book.borrow().violation {
             self.fail(violation);
         }
@@ -208,7 +208,7 @@ impl World<Peer> {
     }
 
     /// Checks that all running peers still know the addresses that their clients own.
-    pub fn addresses_kept(&self, book: &RefCell<Book>) -> Result<(), String> {
+    pub(crate) fn addresses_kept(&self, book: &RefCell<AddressLedger>) -> Result<(), String> {
         for node in self.up() {
             let owned = self.nodes[node].site.ipam.owned();
             let owned: BTreeSet<(Address, &str)> = owned

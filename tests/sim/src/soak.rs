@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 
-use super::big::run;
 use super::options::Options;
+use super::scenarios::run;
 
 /// Simulates clusters for the given time, starting with the seed `first`. Every tenth cluster is larger. Returns a
 /// summary. The error contains the command that repeats the failed run; the reason is printed to stderr.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::{Config, Input, Mesh, Output};
 use weave_mesh::targets::ResolvedPeer;
 use weave_types::Now;
@@ -51,7 +51,7 @@ pub enum CrashPoint {
 /// Scheduled event.
 pub(super) enum Event {
     Tick(usize),
-    Chore {
+    PeriodicTick {
         node: usize,
         incarnation: u64,
     },
@@ -168,9 +168,9 @@ impl<S: Site> World<S> {
 
     fn begin(&mut self, node: usize) {
         let incarnation = self.nodes[node].incarnation;
-        if let Some(every) = S::CHORE {
+        if let Some(every) = S::TICK_INTERVAL {
             let first = self.rng.random_range(0..every.as_millis() as u64);
-            self.after(first, Event::Chore { node, incarnation });
+            self.after(first, Event::PeriodicTick { node, incarnation });
         }
         self.schedule_tick(node);
     }
@@ -214,7 +214,7 @@ impl<S: Site> World<S> {
     }
 
     /// Makes a peer crash while it handles its next event.
-    pub fn crash_during_event(&mut self, node: usize, moment: CrashPoint) {
+    pub(crate) fn crash_during_event(&mut self, node: usize, moment: CrashPoint) {
         self.nodes[node].crash_point = Some(moment);
     }
 
@@ -334,11 +334,11 @@ impl<S: Site> World<S> {
                     }
                 }
             }
-            Event::Chore { node, incarnation } => {
+            Event::PeriodicTick { node, incarnation } => {
                 if self.nodes[node].up && self.nodes[node].incarnation == incarnation {
-                    self.act(node, |site, out| site.chore(out));
-                    let every = S::CHORE.unwrap_or(Duration::MAX);
-                    self.at(self.now + every, Event::Chore { node, incarnation });
+                    self.act(node, |site, out| site.on_tick(out));
+                    let every = S::TICK_INTERVAL.unwrap_or(Duration::MAX);
+                    self.at(self.now + every, Event::PeriodicTick { node, incarnation });
                 }
             }
             Event::Dialled {
@@ -369,7 +369,7 @@ impl<S: Site> World<S> {
     }
 
     /// Runs `act` on the other parts of a peer, and handles the results.
-    pub fn act<R>(&mut self, node: usize, act: impl FnOnce(&mut S, &mut dyn Outlet) -> R) -> R {
+    pub fn act<R>(&mut self, node: usize, act: impl FnOnce(&mut S, &mut dyn ChannelContext) -> R) -> R {
         let unix = self.unix(node);
         let entry = &mut self.nodes[node];
         let (result, outputs) = entry

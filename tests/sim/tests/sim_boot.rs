@@ -11,7 +11,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use weave_ipam::allocator::Config;
 use weave_ipam::mode::InitMode;
-use weave_sim::{Book, ClientRequest, Peer, Settings, World as AnyWorld, name, node_of};
+use weave_sim::{AddressLedger, ClientRequest, Peer, Settings, World as AnyWorld, name, node_of};
 
 type World = AnyWorld<Peer>;
 
@@ -55,7 +55,7 @@ impl Targets {
 
 struct Boot {
     world: World,
-    book: Rc<RefCell<Book>>,
+    book: Rc<RefCell<AddressLedger>>,
     /// Targets of each peer.
     targets: Vec<Vec<usize>>,
 }
@@ -69,7 +69,7 @@ impl Boot {
             conn_limit: 0,
             same_short_id: false,
         };
-        let book = Rc::<RefCell<Book>>::default();
+        let book = Rc::<RefCell<AddressLedger>>::default();
         let allocation_range = "10.32.0.0/24".parse().unwrap();
         let config = |node: usize| Config {
             name: name(node),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use rand::RngExt;
 use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
-use weave_sim::toy::Toys;
+use weave_sim::test_channel::TestChannels;
 use weave_sim::{Faults, Sent, Settings, Traffic, World as AnyWorld, name};
 
-type World = AnyWorld<Toys>;
+type World = AnyWorld<TestChannels>;
 
 /// Kinds of messages in the traffic statistics: gossip message type and channel.
 const TOPOLOGY: (u8, &str) = (4, "topology");
@@ -24,7 +24,7 @@ fn world(seed: u64, peers: usize, discovery: bool, original: impl Fn(usize) -> b
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::new(settings, |_| Toys::default());
+    let mut world = World::new(settings, |_| TestChannels::default());
     for (n, node) in world.nodes.iter_mut().enumerate() {
         node.original = original(n);
     }
@@ -107,7 +107,7 @@ fn meshes_with_originals_settle() {
             world.crash(node);
             let pause = world.rng.random_range(0..5);
             world.run(pause);
-            world.restart(node, Toys::default(), &[node - 1, (node + 1) % 15]);
+            world.restart(node, TestChannels::default(), &[node - 1, (node + 1) % 15]);
         }
         world.lose_connections(8);
         world.run(3);
@@ -137,7 +137,7 @@ fn meshes_settle_despite_lost_duplicated_and_reordered_messages() {
         world.until("a full mesh", 900, World::full_mesh);
         world.crash(3);
         world.run(20);
-        world.restart(3, Toys::default(), &[5]);
+        world.restart(3, TestChannels::default(), &[5]);
         world.lose_connections(10);
         world.run(3);
         world.until("a full mesh after a restart", 900, World::full_mesh);
@@ -167,7 +167,7 @@ fn peers_at_their_connection_limit_accept_isolated_peers() {
         let mut world = world(seed, 13, true, |n| seed % 2 == 1 && n % 4 == 3);
         world.settings.conn_limit = 4;
         for node in 0..13 {
-            world.restart(node, Toys::default(), &[]);
+            world.restart(node, TestChannels::default(), &[]);
         }
         for node in 1..12 {
             world.connect(node, &[node - 1]);
@@ -183,7 +183,7 @@ fn peers_at_their_connection_limit_accept_isolated_peers() {
         world.until("a settled mesh with the new peer", 120, World::settled);
         world.crash(4);
         world.run(60);
-        world.restart(4, Toys::default(), &[7]);
+        world.restart(4, TestChannels::default(), &[7]);
         world.until("a settled mesh with the restarted peer", 120, World::settled);
         for node in &world.nodes {
             assert!(node.mesh.own().unwrap().connections.len() <= 4);

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use weave_mesh::core::{Input, Introduction};
+use weave_mesh::core::{CompletedHandshake, Input};
 use weave_mesh::handshake::Features;
 use weave_mesh::message::{Envelope, Message};
 use weave_mesh::summary::{ConnectionSummary, PeerSummary, encode_topology};
 use weave_mesh::targets::ResolvedPeer;
-use weave_sim::toy::{Toy, Toys};
+use weave_sim::test_channel::{TestChannel, TestChannels};
 use weave_sim::{Settings, World, address, name};
 use weave_types::Now;
 use weave_types::name::ShortId;
@@ -66,7 +66,7 @@ fn false_input(rng: &mut SmallRng) -> Input {
     let conn = rng.random_range(0..12);
     let target = address(rng.random_range(0..20));
     match rng.random_range(0..14) {
-        0 | 1 => Input::Introduced(Box::new(Introduction {
+        0 | 1 => Input::Introduced(Box::new(CompletedHandshake {
             conn,
             outbound: rng.random(),
             dialled: rng.random::<bool>().then_some(target),
@@ -122,7 +122,7 @@ fn false_input(rng: &mut SmallRng) -> Input {
 }
 
 /// Checks conditions that must hold after every input.
-fn check_consistent(world: &mut World<Toys>) {
+fn check_consistent(world: &mut World<TestChannels>) {
     let mesh = &mut world.nodes[0].mesh;
     let own = mesh.own().unwrap().clone();
     assert_eq!((own.name, own.nickname.as_str()), (name(0), "host0"));
@@ -172,8 +172,8 @@ fn false_input_does_not_corrupt_the_state() {
             conn_limit: (seed % 3) as usize * 3,
             same_short_id: true,
         };
-        let mut world = World::new(settings, |_| Toys {
-            toy: Some(Toy::default()),
+        let mut world = World::new(settings, |_| TestChannels {
+            toy: Some(TestChannel::default()),
         });
         let mut rng = SmallRng::seed_from_u64(seed);
         for _ in 0..400 {

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use rand::RngExt;
 use rand::seq::SliceRandom;
-use weave_sim::toy::{self, Toy, Toys};
+use weave_sim::test_channel::{self, TestChannel, TestChannels};
 use weave_sim::{Settings, World as AnyWorld, name};
 
-type World = AnyWorld<Toys>;
+type World = AnyWorld<TestChannels>;
 
 /// Number of peers that a debug build can simulate within a few seconds.
 const LARGE_MESH: usize = 32;
@@ -24,7 +24,7 @@ fn settings(seed: u64, peers: usize) -> Settings {
 }
 
 fn world(settings: Settings) -> World {
-    World::new(settings, |_| Toys::default())
+    World::new(settings, |_| TestChannels::default())
 }
 
 /// Connects the peers to a random tree with some additional connections. Returns the targets of each peer.
@@ -84,7 +84,7 @@ fn disturb(world: &mut World, dials: &[Vec<usize>]) {
         world.crash(node);
         let pause = world.rng.random_range(0..5);
         world.run(pause);
-        world.restart(node, Toys::default(), &dials[node]);
+        world.restart(node, TestChannels::default(), &dials[node]);
     }
     world.lose_connections(10);
     world.run(3);
@@ -131,7 +131,7 @@ fn connection_limits_are_kept_without_isolating_peers() {
         let node = world.rng.random_range(1..16);
         world.crash(node);
         world.run(40);
-        world.restart(node, Toys::default(), &[node - 1]);
+        world.restart(node, TestChannels::default(), &[node - 1]);
         world.until(
             "a settled mesh with a connection limit after a restart",
             300,
@@ -173,7 +173,7 @@ fn restarted_peers_rejoin_the_mesh() {
             if world.rng.random() {
                 world.run(world.settings.seed % 7);
             }
-            world.restart(node, Toys::default(), &[(node + 1 + round) % 8]);
+            world.restart(node, TestChannels::default(), &[(node + 1 + round) % 8]);
         }
         world.until("a full mesh after restarts", 600, World::full_mesh);
     }
@@ -193,11 +193,11 @@ fn a_restarted_peer_replaces_its_remembered_topology_entry() {
         for _ in 0..4 {
             world.until("a settled line", 120, World::settled);
             world.crash(3);
-            world.restart(3, Toys::default(), &[2]);
+            world.restart(3, TestChannels::default(), &[2]);
         }
         world.until("a settled line", 120, World::settled);
         world.crash(2);
-        world.restart(2, Toys::default(), &[1, 3]);
+        world.restart(2, TestChannels::default(), &[1, 3]);
         world.until("a settled line after a restart", 120, World::settled);
     }
 }
@@ -207,7 +207,7 @@ fn all_peers_forget_a_stopped_peer() {
     for seed in 0..6 {
         let mut world = connected_world(settings(seed, 9));
         for node in &mut world.nodes {
-            node.site.toy = Some(Toy::default());
+            node.site.toy = Some(TestChannel::default());
         }
         world.until("a full mesh", 120, World::full_mesh);
         world.crash(3);
@@ -249,7 +249,7 @@ fn peers_relay_messages_of_unknown_channels() {
             ..settings(seed, peers)
         });
         for n in (0..peers).filter(|n| n % 3 != 2) {
-            world.nodes[n].site.toy = Some(Toy::default());
+            world.nodes[n].site.toy = Some(TestChannel::default());
         }
         connect_sparsely(&mut world);
         world.until("a settled sparse mesh", 120, World::settled);
@@ -262,7 +262,7 @@ fn peers_relay_messages_of_unknown_channels() {
                     out.unicast(name(to), vec![from as u8, to as u8]).unwrap()
                 });
             }
-            world.act(from, |_, out| out.broadcast(toy::data([from as u64])));
+            world.act(from, |_, out| out.broadcast(test_channel::data([from as u64])));
         }
         world.run(5);
         for &here in &with_toy {
@@ -300,13 +300,13 @@ fn peers_relay_gossip_of_unknown_channels() {
         }
         world.until("a settled line", 120, World::settled);
         for n in (0..peers).step_by(2) {
-            world.nodes[n].site.toy = Some(Toy {
+            world.nodes[n].site.toy = Some(TestChannel {
                 numbers: BTreeSet::from([n as u64]),
-                ..Toy::default()
+                ..TestChannel::default()
             });
         }
         world.until("all peers to know all numbers", 600, |w| {
-            let full = |t: &Toy| t.numbers.len() == peers / 2;
+            let full = |t: &TestChannel| t.numbers.len() == peers / 2;
             let lagging = w
                 .nodes
                 .iter()
@@ -326,11 +326,11 @@ fn peers_relay_gossip_of_unknown_channels() {
 fn a_channel_error_closes_the_connection_with_its_reason() {
     let mut world = world(settings(3, 2));
     for node in &mut world.nodes {
-        node.site.toy = Some(Toy::default());
+        node.site.toy = Some(TestChannel::default());
     }
     world.connect(0, &[1]);
     world.until("two connected peers", 60, World::full_mesh);
-    let poison = u64::from_be_bytes(toy::POISON.try_into().unwrap());
+    let poison = u64::from_be_bytes(test_channel::POISON.try_into().unwrap());
     world.nodes[1].site.toy.as_mut().unwrap().numbers.insert(poison);
     world.until("the reason in the status of connections", 60, |w| {
         let status = w.nodes[0].mesh.connections_status(w.now);

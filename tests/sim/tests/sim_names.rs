@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::RngExt;
 use weave_dns::entry::Id;
 use weave_dns::names::{CHANNEL, Filter, Names, TOMBSTONE_LIFE};
-use weave_mesh::channel::{Channel, Channels, Outlet};
+use weave_mesh::channel::{Channel, ChannelContext, Channels};
 use weave_sim::{Faults, Settings, Site, World as AnyWorld, name, node_of};
 
 const DOMAIN: &str = "weave.local.";
@@ -40,9 +40,9 @@ impl Channels for Dns {
 
 impl Site for Dns {
     const CHANNEL: &'static str = CHANNEL;
-    const CHORE: Option<Duration> = Some(Duration::from_secs(5));
+    const TICK_INTERVAL: Option<Duration> = Some(Duration::from_secs(5));
 
-    fn chore(&mut self, out: &mut dyn Outlet) {
+    fn on_tick(&mut self, out: &mut dyn ChannelContext) {
         self.names.tick(out);
     }
 }

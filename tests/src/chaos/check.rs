@@ -22,7 +22,7 @@ const CONVERGENCE: Duration = Duration::from_secs(240);
 ///
 /// # Errors
 /// With the last difference, if this does not happen within the time limit.
-pub fn converged(lab: &Lab) -> Result<Duration> {
+pub(crate) fn converged(lab: &Lab) -> Result<Duration> {
     let start = Instant::now();
     wait_for("all daemons to agree", CONVERGENCE, || {
         let reports: Vec<Report> = lab.hosts().iter().map(http::report).collect::<Result<_>>()?;
@@ -170,7 +170,7 @@ pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
 ///
 /// # Errors
 /// If a ping is not answered within the time limit.
-pub fn reachability(lab: &Lab, members: &[Member]) -> Result<usize> {
+pub(crate) fn reachability(lab: &Lab, members: &[Member]) -> Result<usize> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..lab.hosts().len())
             .map(|host| {

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
-use crate::ends::answered;
+use crate::endpoints::answered;
 use crate::lab::Container;
 use crate::process::{Background, LIMIT};
 
@@ -22,7 +22,7 @@ pub fn now() -> f64 {
 
 /// Running ping from a container on one host to a container on another.
 #[derive(Debug)]
-pub struct Ping {
+pub(crate) struct Ping {
     /// Indexes of the sending and the answering host.
     pub pair: (usize, usize),
     start: f64,
@@ -147,12 +147,12 @@ const SWITCH: f64 = 6.0;
 
 impl KnownFaults {
     /// Records the start of a fault that blocks all packets.
-    pub fn start_outage(&mut self, scope: Scope) {
+    pub(crate) fn start_outage(&mut self, scope: Scope) {
         self.add(scope, RECONNECT, false);
     }
 
     /// Records the start of a fault that blocks only the fast path.
-    pub fn start_fast_path_block(&mut self, scope: Scope) {
+    pub(crate) fn start_fast_path_block(&mut self, scope: Scope) {
         self.add(scope, SWITCH, true);
     }
 

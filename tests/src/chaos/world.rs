@@ -88,7 +88,7 @@ impl<'a> World<'a> {
     ///
     /// # Errors
     /// If ping cannot be run.
-    pub fn start_pings(&mut self) -> Result<()> {
+    pub(crate) fn start_pings(&mut self) -> Result<()> {
         let count = self.lab.hosts().len();
         let firsts: BTreeMap<usize, Member> = self
             .members
@@ -116,7 +116,7 @@ impl<'a> World<'a> {
     ///
     /// # Errors
     /// If a ping does not end.
-    pub fn end_pings(&mut self, which: impl Fn((usize, usize)) -> bool) -> Result<()> {
+    pub(crate) fn end_pings(&mut self, which: impl Fn((usize, usize)) -> bool) -> Result<()> {
         let (end, stay) = self.pings.drain(..).partition(|ping| which(ping.pair));
         self.pings = stay;
         let end: Vec<Ping> = end;

@@ -21,7 +21,7 @@ use crate::lab::{Host, Lab, netns};
 use crate::process::{self, wait_for};
 
 /// Time limit for each step. Kubernetes repeats failed steps with growing delays.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 /// Address of the nodes' router, from which clients outside the cluster connect: see [`Lab::underlay`].
 pub const OUTSIDE: &str = "172.30.0.254";
 /// Shell function that runs a program in the background and restarts it, like a service manager.
@@ -172,7 +172,7 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If it fails.
     pub fn kubectl(&self, line: &str) -> Result<String> {
-        process::run(self.client("kubectl")?.args(line.split_whitespace()), PATIENCE)?.ok()
+        process::run(self.client("kubectl")?.args(line.split_whitespace()), TIMEOUT)?.ok()
     }
 
     /// Returns the output of `kubectl get SELECTION` as JSON.
@@ -201,7 +201,7 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If the API server refuses an object.
     pub fn apply_file(&self, file: &Path) -> Result<()> {
-        process::run(self.client("kubectl")?.args(["apply", "-f"]).arg(file), PATIENCE)?
+        process::run(self.client("kubectl")?.args(["apply", "-f"]).arg(file), TIMEOUT)?
             .ok()
             .map(drop)
     }
@@ -218,7 +218,7 @@ impl<'a> Cluster<'a> {
     /// Waits until the DaemonSet is up to date, and all nodes are ready and connected to each other by the fast path.
     ///
     /// # Errors
-    /// After [`PATIENCE`].
+    /// After [`TIMEOUT`].
     pub fn wait_network(&self) -> Result<()> {
         self.kubectl("--namespace=kube-system rollout status daemonset/weave-net")?;
         for condition in ["Ready", "NetworkUnavailable=False"] {
@@ -242,7 +242,7 @@ impl<'a> Cluster<'a> {
             done 2>/dev/null | cut -c -300";
         let output = self.client("sh").and_then(|mut command| {
             command.args(["-c", script, "sh"]).arg(&self.folder);
-            process::run(command.args(self.lab.hosts().iter().map(disk)), PATIENCE)
+            process::run(command.args(self.lab.hosts().iter().map(disk)), TIMEOUT)
         });
         output.map_or_else(
             |error| format!("{error:#}"),
@@ -264,8 +264,8 @@ fn init_pid(host: &Host) -> Result<i32> {
 /// Repeats `attempt` until it succeeds, with pauses that leave the processors to the cluster.
 ///
 /// # Errors
-/// With the last error, after [`PATIENCE`].
+/// With the last error, after [`TIMEOUT`].
 pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let pause = |_: &anyhow::Error| std::thread::sleep(Duration::from_millis(500));
-    wait_for(what, PATIENCE, || attempt().inspect_err(pause).map(Some))
+    wait_for(what, TIMEOUT, || attempt().inspect_err(pause).map(Some))
 }

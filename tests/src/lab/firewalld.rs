@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-use super::{Host, usual};
+use super::{Host, host_firewall};
 use crate::engine::need;
 use crate::process::{Background, LIMIT, Output, wait_for};
 
@@ -50,7 +50,7 @@ impl<'a> Firewalld<'a> {
         for program in ["dbus-daemon", "firewalld", "firewall-cmd"] {
             need(program)?;
         }
-        usual::filter_bridged(host.netns())?;
+        host_firewall::filter_bridged(host.netns());
         let folder = folder(host);
         fs::create_dir_all(folder.join("etc"))?;
         let text = |path: &Path| path.display().to_string();
@@ -68,6 +68,8 @@ impl<'a> Firewalld<'a> {
             _bus: bus_daemon,
         };
         wait_for("firewalld", LIMIT, || {
+            // firewall-cmd takes much more processor time than this check.
+            host.exec(&["nft", "list", "table", "inet", "firewalld"])?.ok()?;
             Ok(firewalld.run(&["--state"])?.success().then_some(()))
         })?;
         Ok(firewalld)

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::{Container, Options, Underlay, firewalld, netns, sweep, underlay, usual};
+use super::{Container, Options, Underlay, firewalld, host_firewall, netns, sweep, underlay};
 use crate::process::{self, Background, LIMIT, Output};
 
 /// Virtual host: a network namespace with its own folders for runtime files, data and BPF pins.
@@ -224,7 +224,7 @@ impl Host {
     /// # Errors
     /// If iptables refuses.
     pub fn open_port(&self, protocol: &str, port: u16) -> Result<()> {
-        usual::open(&self.netns, protocol, port)
+        host_firewall::open(&self.netns, protocol, port)
     }
 
     /// Returns a command that will run on the host, with `weave-ctl` in its PATH, and with the host's folders in its

@@ -9,11 +9,11 @@ mod container;
 pub mod firewall;
 pub mod firewalld;
 mod host;
+pub mod host_firewall;
 pub mod netns;
 mod options;
 mod sweep;
 mod underlay;
-pub mod usual;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ impl Plan {
         self
     }
 
-    /// Leaves the hosts without a firewall. By default they have the rules in [`usual`].
+    /// Leaves the hosts without a firewall. By default they have the rules in [`host_firewall`].
     pub fn without_firewall(self) -> Self {
         Self { open: true, ..self }
     }
@@ -188,7 +188,7 @@ impl Lab {
                 host.plug_in(&underlay, segment, plan.mtu)?;
             }
             if !plan.open {
-                usual::set_up(host.netns())?;
+                host_firewall::set_up(host.netns())?;
             }
             lab.hosts.push(host);
         }
@@ -360,7 +360,7 @@ fn default_binary() -> Result<PathBuf> {
     match found {
         Some(path) => Ok(path),
         None => bail!(
-            "no weave-ctl beside {}; build it first: cargo build --package weave-ctl",
+            "no weave-ctl beside {}; build it first: cargo build",
             me.parent().unwrap_or(Path::new("/")).display()
         ),
     }

@@ -28,8 +28,15 @@ pub fn create(name: &str) -> Result<()> {
     ip(&["netns", "add", name])?;
     ip(&["-n", name, "link", "set", "lo", "up"])?;
     // New namespaces may inherit this setting from the machine, where Docker enables it.
-    run_in(name, &["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
-    Ok(())
+    sysctl(name, "net.ipv4.ip_forward", "0")
+}
+
+/// Changes a kernel setting of a network namespace.
+pub(super) fn sysctl(name: &str, setting: &str, value: &str) -> Result<()> {
+    let file = format!("/proc/sys/{}", setting.replace('.', "/"));
+    inside(name, || {
+        fs::write(&file, value).with_context(|| format!("cannot set {setting}"))
+    })
 }
 
 /// Runs `ip ARGS…` and returns its output.
@@ -37,7 +44,11 @@ pub fn create(name: &str) -> Result<()> {
 /// # Errors
 /// If `ip` fails.
 pub fn ip(args: &[&str]) -> Result<String> {
-    process::run(Command::new("ip").args(args), LIMIT)?.ok()
+    match args {
+        // `ip -n` would copy all mounts of the machine, which takes longer than the command itself.
+        ["-n", name, rest @ ..] => run_in(name, &[&["ip"], rest].concat())?.ok(),
+        _ => process::run(Command::new("ip").args(args), LIMIT)?.ok(),
+    }
 }
 
 /// Makes `command` run in a network namespace. The mount namespace stays the same: `ip netns exec` would mount /sys

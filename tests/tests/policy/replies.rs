@@ -92,7 +92,7 @@ fn replies(lab: &Lab) -> Result<()> {
     let (all_nodes, caller) = (bind(&server)?, bind(&stranger)?);
     is_dropped(lab, &all_nodes, || caller.send_to(&[0; 3000], "[ff02::1]:6000"))?;
 
-    // Nobody gets a container's rights by sending from its address.
+    // A forged source address does not give a container's rights.
     stranger
         .container
         .exec(&["sysctl", "-qw", "net.ipv4.ip_nonlocal_bind=1"])?

@@ -16,7 +16,16 @@ use weave_policy::request as policy;
 use weave_report::Report;
 use weave_types::address::{Address, Cidr, IpNetwork};
 
-use super::backend::{Backend, BackendError, Detail, DnsFacts, OwnedList, ServiceChange};
+use super::backend::{Backend, BackendError};
+use super::http::addresses::{AddressCalls, OwnedList};
+use super::http::attachments::AttachmentCalls;
+use super::http::cni::CniCalls;
+use super::http::expose::ExposeCalls;
+use super::http::names::{DnsFacts, NameCalls};
+use super::http::peers::PeerCalls;
+use super::http::policy::PolicyCalls;
+use super::http::services::{ServiceCalls, ServiceChange};
+use super::http::status::{Detail, StatusCalls};
 
 /// Double of the daemon. Clones share their state.
 #[derive(Clone)]
@@ -124,9 +133,13 @@ fn bad<T>(text: impl Into<String>) -> Result<T, BackendError> {
     Err(BackendError::BadRequest(text.into()))
 }
 
-impl Backend for Double {
+impl AddressCalls for Double {
     fn ipam_enabled(&self) -> bool {
         self.ipam
+    }
+
+    fn default_subnet(&self) -> Option<Cidr> {
+        self.report.ipam.as_ref()?.default_subnet.parse().ok()
     }
 
     async fn allocate(
@@ -223,16 +236,57 @@ impl Backend for Double {
             waiting: Vec::new(),
         })
     }
+}
 
-    fn default_subnet(&self) -> Option<Cidr> {
-        self.report.ipam.as_ref()?.default_subnet.parse().ok()
+impl PeerCalls for Double {
+    async fn connect(&self, peers: Vec<String>, replace: bool) -> Result<(), BackendError> {
+        self.call(format!("connect {peers:?} {replace}"));
+        let unknown: Vec<&str> = peers
+            .iter()
+            .map(String::as_str)
+            .filter(|p| p.contains("invalid"))
+            .collect();
+        if unknown.is_empty() {
+            Ok(())
+        } else {
+            bad(format!("unknown host {}", unknown.join("\nunknown host ")))
+        }
     }
 
-    fn proxy_addresses(&self) -> Option<Vec<String>> {
-        let proxy = self.report.proxy.as_ref();
-        proxy.map(|proxy| proxy.addresses.clone())
+    async fn forget(&self, peers: Vec<String>) -> Result<(), BackendError> {
+        self.call(format!("forget {peers:?}"));
+        Ok(())
     }
 
+    async fn depart(&self) -> Result<(), BackendError> {
+        self.call("depart".to_owned());
+        Ok(())
+    }
+
+    async fn remove_peer(&self, peer: String, _: bool) -> Result<Option<u32>, BackendError> {
+        self.call(format!("remove {peer}"));
+        Ok(self.ipam.then_some(match peer.as_str() {
+            "host3" => 65536,
+            "host2" => 196_608,
+            _ => 0,
+        }))
+    }
+
+    async fn change_password(&self, new: Password) -> Result<String, BackendError> {
+        self.call(format!("password {:?}", new.as_bytes()));
+        Ok("changed\n".to_owned())
+    }
+
+    async fn finish_password(&self, force: bool) -> Result<String, BackendError> {
+        self.call(format!("no previous password {force}"));
+        match force {
+            true => Ok("finished\n".to_owned()),
+            false => bad("others have it"),
+        }
+    }
+}
+
+impl NameCalls for Double {
     fn dns(&self) -> Option<DnsFacts> {
         self.dns.clone()
     }
@@ -262,53 +316,9 @@ impl Backend for Double {
     async fn names(&self) -> Result<Vec<(Id, State)>, BackendError> {
         Ok(self.names.lock().unwrap().clone())
     }
+}
 
-    async fn connect(&self, peers: Vec<String>, replace: bool) -> Result<(), BackendError> {
-        self.call(format!("connect {peers:?} {replace}"));
-        let unknown: Vec<&str> = peers
-            .iter()
-            .map(String::as_str)
-            .filter(|p| p.contains("invalid"))
-            .collect();
-        if unknown.is_empty() {
-            Ok(())
-        } else {
-            bad(format!("unknown host {}", unknown.join("\nunknown host ")))
-        }
-    }
-
-    async fn forget(&self, peers: Vec<String>) -> Result<(), BackendError> {
-        self.call(format!("forget {peers:?}"));
-        Ok(())
-    }
-
-    async fn depart(&self) -> Result<(), BackendError> {
-        self.call("depart".to_owned());
-        Ok(())
-    }
-
-    async fn change_password(&self, new: Password) -> Result<String, BackendError> {
-        self.call(format!("password {:?}", new.as_bytes()));
-        Ok("changed\n".to_owned())
-    }
-
-    async fn finish_password(&self, force: bool) -> Result<String, BackendError> {
-        self.call(format!("no previous password {force}"));
-        match force {
-            true => Ok("finished\n".to_owned()),
-            false => bad("others have it"),
-        }
-    }
-
-    async fn remove_peer(&self, peer: String, _: bool) -> Result<Option<u32>, BackendError> {
-        self.call(format!("remove {peer}"));
-        Ok(self.ipam.then_some(match peer.as_str() {
-            "host3" => 65536,
-            "host2" => 196_608,
-            _ => 0,
-        }))
-    }
-
+impl ExposeCalls for Double {
     async fn expose(&self, cidr: IpNetwork, masquerade: bool) -> Result<(), BackendError> {
         self.call(format!("expose {cidr} {masquerade}"));
         if cidr.prefix() == 32 {
@@ -317,16 +327,20 @@ impl Backend for Double {
         Ok(())
     }
 
-    async fn change_service(&self, change: ServiceChange) -> Result<(), BackendError> {
-        self.call(format!("service {change:?}"));
-        Ok(())
-    }
-
     async fn hide(&self, cidr: IpNetwork) -> Result<(), BackendError> {
         self.call(format!("hide {cidr}"));
         Ok(())
     }
+}
 
+impl ServiceCalls for Double {
+    async fn change_service(&self, change: ServiceChange) -> Result<(), BackendError> {
+        self.call(format!("service {change:?}"));
+        Ok(())
+    }
+}
+
+impl AttachmentCalls for Double {
     async fn attached(&self, id: String, attachment: Attachment) -> Result<(), BackendError> {
         let addrs: Vec<String> = attachment.addresses.iter().map(AttachedAddress::text).collect();
         let hosts = attachment.add_hosts.join(" ");
@@ -340,32 +354,45 @@ impl Backend for Double {
         Ok(())
     }
 
-    async fn vanished(&self, name: String) -> Result<Option<String>, BackendError> {
-        Ok((name == "pid:4711").then(|| "netns-1".to_owned()))
-    }
-
     async fn detached(&self, id: String, addrs: Vec<IpAddr>) -> Result<(), BackendError> {
         let addrs: Vec<String> = addrs.iter().map(IpAddr::to_string).collect();
         self.call(format!("detached {id} {}", addrs.join(" ")));
         Ok(())
     }
 
+    async fn vanished(&self, name: String) -> Result<Option<String>, BackendError> {
+        Ok((name == "pid:4711").then(|| "netns-1".to_owned()))
+    }
+}
+
+impl CniCalls for Double {
     async fn run_plugin(&self, call: Vec<u8>, _: Option<u32>) -> Result<String, String> {
         let text = String::from_utf8(call).unwrap();
         self.call(format!("plugin {text}"));
         if text == "bad" { Err(text) } else { Ok(text) }
     }
+}
 
+impl PolicyCalls for Double {
     async fn policy(&self, request: policy::Request) -> Result<policy::Reply, BackendError> {
         self.call(format!("policy {request:?}"));
         Ok(policy::Reply::default())
     }
+}
 
+impl StatusCalls for Double {
     async fn report(&self, _: Detail) -> Result<Report, BackendError> {
         Ok(self.report.clone())
+    }
+
+    fn proxy_addresses(&self) -> Option<Vec<String>> {
+        let proxy = self.report.proxy.as_ref();
+        proxy.map(|proxy| proxy.addresses.clone())
     }
 
     fn ready(&self) -> bool {
         self.ready.load(Ordering::SeqCst)
     }
 }
+
+impl Backend for Double {}

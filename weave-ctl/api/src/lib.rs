@@ -9,4 +9,4 @@ pub mod metrics;
 mod service_status;
 pub mod status;
 pub mod template;
-pub mod views;
+mod views;

@@ -57,9 +57,9 @@ impl Attachment {
     /// Returns whether the attachment belongs to `network` and is missing in the list of all that exist.
     #[must_use]
     pub fn is_left_over(&self, network: &str, valid: &[ValidAttachment]) -> bool {
-        let is_it =
+        let is_match =
             |valid: &ValidAttachment| valid.container == self.container && valid.ifname == self.ifname;
-        self.network == network && !valid.iter().any(is_it)
+        self.network == network && !valid.iter().any(is_match)
     }
 }
 

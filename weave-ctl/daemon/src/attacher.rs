@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
-use weave_api::backend::Backend;
+use weave_api::http::addresses::AddressCalls as _;
+use weave_api::http::names::NameCalls as _;
 use weave_docker::attach_tracker::Clients;
 use weave_docker::attach_tracker::{AttachTracker, Outcome};
 use weave_docker::attachment::{AttachedAddress, Attachment};
@@ -139,11 +140,23 @@ impl Attacher {
                 for id in ids {
                     self.start_task(id, Mode::Found);
                 }
-                // Their start and end events were missed.
+                // The start and end events of these containers were missed.
                 for id in self.context.tracker.started_with_clients() {
                     self.start_task(&id, Mode::Started);
                 }
                 tokio::spawn(self.clone().forget_removed());
+            }
+        }
+    }
+
+    /// Attaches containers that were started through the proxy, but whose start event does not arrive. Under load,
+    /// Docker drops events that it cannot pass on in time. Never returns.
+    pub(crate) async fn recover_lost_starts(&self) {
+        loop {
+            for id in self.context.tracker.overdue_starts().await {
+                tracing::info!("Attaching container {id} without a start event from Docker");
+                self.report_life(&id).await;
+                self.start_task(&id, Mode::Started);
             }
         }
     }

@@ -10,7 +10,7 @@ use weave_api::backend::BackendError;
 use weave_docker::attachment::Attachment;
 
 use super::core::Daemon;
-use super::event::{Events, When};
+use super::event::{CallPhase, Events};
 
 /// Maximum number of containers in the record.
 const MAX_CONTAINERS: usize = 65_536;
@@ -102,6 +102,6 @@ impl Attachments {
         let id = id.to_owned();
         let save =
             move |daemon: &mut Daemon, answer| daemon.save_attachment(&id, attachment.as_ref(), answer);
-        self.events.ask(When::AtOnce, save).await
+        self.events.ask(CallPhase::AtOnce, save).await
     }
 }

@@ -1,15 +1,18 @@
 //! Attaches containers for runtimes that call weave's plugin: CNI and netavark (control.md 5).
 
 mod check;
+mod locks;
 mod saved;
-mod turns;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, oneshot};
-use weave_api::backend::{Backend as _, BackendError};
+use weave_api::backend::BackendError;
+use weave_api::http::addresses::AddressCalls as _;
+use weave_api::http::cni::CniCalls;
+use weave_api::http::expose::ExposeCalls as _;
 use weave_cni::attachment::Attachment;
 use weave_cni::call::Call;
 use weave_cni::config::{Ipam, Route};
@@ -22,7 +25,7 @@ use weave_cni::version::Version;
 use weave_ipam::operations::{EXPOSE, IpamError};
 use weave_net::attach::{AttachRequest, PodInterface};
 use weave_net::bandwidth::{Limit, Limits};
-use weave_net::{NetError, Netlink, Netns, arrival, ipv6, mac_text, parse_mac, pod};
+use weave_net::{NetError, Netlink, Netns, ipv6, mac_text, parse_mac, pod, restore_guard};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::handle::Handle;
@@ -47,7 +50,7 @@ pub(crate) struct Cni {
     pending: PathBuf,
     /// Held while saved requests are executed.
     catching_up: Mutex<()>,
-    turns: turns::Turns,
+    turns: locks::AttachmentLocks,
     /// Held while the bridge gets its first address.
     exposing: Mutex<()>,
 }
@@ -61,7 +64,7 @@ impl Cni {
             is_kubernetes: options.policy.kubernetes,
             pending: options.paths.saved_requests(),
             catching_up: Mutex::default(),
-            turns: turns::Turns::default(),
+            turns: locks::AttachmentLocks::default(),
             exposing: Mutex::default(),
         }
     }
@@ -80,15 +83,16 @@ fn bandwidth(request: &Request) -> Result<Limits, CniError> {
     })
 }
 
-impl Handle {
-    /// Executes a call of the plugin. Returns what the plugin prints: the result, or the error.
-    pub(super) async fn run_plugin_call(&self, body: &[u8], process: Option<u32>) -> Result<String, String> {
+impl CniCalls for Handle {
+    async fn run_plugin(&self, call: Vec<u8>, process: Option<u32>) -> Result<String, String> {
         self.detach_pending().await;
         // The runtime may be in a container, where paths lead elsewhere.
         let root = process.map_or_else(|| "/".into(), |pid| PathBuf::from(format!("/proc/{pid}/root")));
-        self.execute(body, &root).await
+        self.execute(&call, &root).await
     }
+}
 
+impl Handle {
     /// `root`: root directory of the plugin's process.
     async fn execute(&self, body: &[u8], root: &Path) -> Result<String, String> {
         let Some(call) = Call::parse(body) else {
@@ -195,7 +199,7 @@ impl Handle {
     /// Ends the reservation of a container that `weave move` restores, and holds back its packets. Does nothing for other
     /// containers.
     async fn receive_moved(&self, container: &str, ns: &Netns) -> Result<(), CniError> {
-        let reservation = arrival::owner(container);
+        let reservation = restore_guard::owner(container);
         if self
             .owned()
             .await
@@ -203,7 +207,7 @@ impl Handle {
             .iter()
             .any(|(id, _)| *id == reservation)
         {
-            arrival::block(ns).await.map_err(other)?;
+            restore_guard::block(ns).await.map_err(other)?;
             self.free_all(reservation).await.map_err(other)?;
         }
         Ok(())
@@ -213,7 +217,7 @@ impl Handle {
     async fn attach_with(
         &self,
         request: &Request,
-        taken: Taken,
+        taken: AssignedAddresses,
         gateways: Vec<IpAddr>,
         ns: Option<Netns>,
     ) -> Result<Outcome, CniError> {
@@ -254,12 +258,12 @@ impl Handle {
     }
 
     /// Claims the chosen addresses, or allocates one.
-    async fn take(&self, request: &Request, subnet: Cidr) -> Result<Taken, CniError> {
+    async fn take(&self, request: &Request, subnet: Cidr) -> Result<AssignedAddresses, CniError> {
         let owner = request.attachment.to_string();
         let refused = |error: BackendError| failed("unable to allocate IP address", &error);
         if request.addresses.is_empty() {
             let allocated = self.allocate_early(owner, subnet).await.map_err(refused)?;
-            return Ok(Taken {
+            return Ok(AssignedAddresses {
                 addresses: vec![allocated.cidr.into()],
                 saved: Some(allocated.saved),
             });
@@ -276,7 +280,7 @@ impl Handle {
                 addresses.push(address);
             }
         }
-        Ok(Taken {
+        Ok(AssignedAddresses {
             addresses,
             saved: None,
         })
@@ -467,13 +471,13 @@ impl Handle {
 }
 
 /// Addresses of a container, without the IPv6 addresses that are derived from them.
-struct Taken {
+struct AssignedAddresses {
     addresses: Vec<IpNetwork>,
     /// Receives the result if the addresses are still being saved.
     saved: Option<oneshot::Receiver<Result<(), BackendError>>>,
 }
 
-impl Taken {
+impl AssignedAddresses {
     /// Waits until the addresses are saved: until then, another container could get them after a crash.
     async fn saved(self) -> Result<(), CniError> {
         let Some(saved) = self.saved else { return Ok(()) };

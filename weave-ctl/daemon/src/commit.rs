@@ -3,7 +3,7 @@
 use weave_ipam::allocator::Allocator;
 use weave_mesh::core::Input;
 
-use super::core::{Daemon, Ending, unix_now};
+use super::core::{Daemon, ExitReason, unix_now};
 use super::saver::PendingOutput;
 use super::start::STOPPED;
 
@@ -73,7 +73,7 @@ impl Daemon {
     }
 
     /// Saves all state, answers pending calls, and leaves or stops the data path.
-    pub(super) async fn shut_down(mut self, ending: Ending) -> anyhow::Result<()> {
+    pub(super) async fn shut_down(mut self, ending: ExitReason) -> anyhow::Result<()> {
         self.finish_writes().await;
         if let Err(error) = self.storage.store.set_flag(STOPPED, "yes") {
             tracing::warn!(
@@ -82,7 +82,7 @@ impl Daemon {
         }
         self.mesh_input(Input::Shutdown);
         // After a change of name, clients repeat their calls to the next daemon instead of failing.
-        if ending != Ending::Renamed {
+        if ending != ExitReason::Renamed {
             self.with_ipam(|ipam, _| ipam.stop());
         }
         let answers = self.answers();
@@ -100,7 +100,7 @@ impl Daemon {
         }
         let answers = previous.answers.into_iter().chain(answers);
         answers.for_each(|answer| answer(result.is_ok()));
-        if ending == Ending::HandOver {
+        if ending == ExitReason::HandOver {
             return Ok(());
         }
         if let Ok(datapath) = &mut self.overlays.fastdp {

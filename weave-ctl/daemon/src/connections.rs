@@ -14,7 +14,7 @@ use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
 use weave_mesh::passwords::Proofs;
-use weave_mesh::transport::{self, Connected, IntroError, Reader, Writer};
+use weave_mesh::transport::{self, Connected, HandshakeFailure, Reader, Writer};
 
 use super::admission::{Admission, Admitted, Ticket};
 use super::encryption::Encryption;
@@ -38,7 +38,7 @@ pub(crate) type LocalFeatures = Arc<Mutex<Features>>;
 pub(crate) struct Connections {
     next: ConnId,
     introduced: BTreeMap<ConnId, Connected>,
-    live: BTreeMap<ConnId, Live>,
+    live: BTreeMap<ConnId, ActiveConnection>,
     events: Events,
     local_features: LocalFeatures,
     encryption: Arc<Encryption>,
@@ -55,7 +55,7 @@ pub(crate) struct Started {
     pub(crate) trusted_by_us: bool,
 }
 
-struct Live {
+struct ActiveConnection {
     writer: mpsc::Sender<Vec<u8>>,
     /// Round-trip time in microseconds; 0 until measured.
     round_trip: Arc<AtomicU32>,
@@ -66,7 +66,7 @@ struct Live {
     tasks: [JoinHandle<()>; 2],
 }
 
-impl Drop for Live {
+impl Drop for ActiveConnection {
     fn drop(&mut self) {
         // Dropping both halves resets the connection, as Weave Net does.
         for task in &self.tasks {
@@ -76,7 +76,7 @@ impl Drop for Live {
 }
 
 /// New connection, the peer's features, and the ID that this host chose for the connection (wire.md 1.6).
-type Introduced = (Connected, Features, u64);
+type HandshakeDone = (Connected, Features, u64);
 
 /// Returns the features to send to `remote`.
 fn features_for(remote: SocketAddr, local_features: &LocalFeatures, encryption: &Encryption) -> Features {
@@ -98,7 +98,7 @@ async fn dial_and_introduce(
     host: Option<IpAddr>,
     local_features: &LocalFeatures,
     encryption: &Encryption,
-) -> Result<Introduced, (String, bool)> {
+) -> Result<HandshakeDone, (String, bool)> {
     let passwords = encryption.passwords();
     let mut password = passwords.as_ref().map(|passwords| &passwords.current);
     let mut previous = passwords
@@ -112,7 +112,7 @@ async fn dial_and_introduce(
             Ok((connected, remote_features)) => {
                 return Ok((connected, remote_features, local_features.conn_id));
             }
-            Err(IntroError::Password { .. }) if previous.is_some() => password = previous.take(),
+            Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
             Err(error) => return Err((error.to_string(), true)),
         }
     }
@@ -164,7 +164,7 @@ impl Connections {
             }
             let event = match dial_and_introduce(target, host, &local_features, &encryption).await {
                 Err((error, connected)) => failed(error, connected),
-                Ok((connected, features, our_conn_id)) => Event::Introduced {
+                Ok((connected, features, our_conn_id)) => Event::HandshakeDone {
                     dialled: Some(target),
                     connected: Box::new(connected),
                     features: Box::new(features),
@@ -212,7 +212,7 @@ impl Connections {
             tokio::spawn(read(conn, reader, self.events.clone(), round_trip.clone())),
             tokio::spawn(write(conn, writer, bodies, self.events.clone())),
         ];
-        let live = Live {
+        let live = ActiveConnection {
             writer: queue,
             round_trip,
             proofs,
@@ -388,13 +388,13 @@ pub(crate) async fn accept(
     }
 }
 
-fn accepted_event(remote: SocketAddr, introduced: Result<Introduced, IntroError>) -> Event {
+fn accepted_event(remote: SocketAddr, introduced: Result<HandshakeDone, HandshakeFailure>) -> Event {
     match introduced {
         Err(error) => Event::AcceptFailed {
             remote: transport::canonical(remote),
             error: error.to_string(),
         },
-        Ok((connected, features, our_conn_id)) => Event::Introduced {
+        Ok((connected, features, our_conn_id)) => Event::HandshakeDone {
             dialled: None,
             connected: Box::new(connected),
             features: Box::new(features),
@@ -454,7 +454,7 @@ mod tests {
                 .unwrap();
             let introduced = async {
                 loop {
-                    if let Some(Event::Introduced { features, .. }) = happened.recv().await {
+                    if let Some(Event::HandshakeDone { features, .. }) = happened.recv().await {
                         return features.uid;
                     }
                 }
@@ -530,7 +530,7 @@ mod tests {
             assert_eq!(of_us.trusted, trusted, "dialled {host}");
 
             for _ in 0..2 {
-                let Some(Event::Introduced { connected, .. }) = happened.recv().await else {
+                let Some(Event::HandshakeDone { connected, .. }) = happened.recv().await else {
                     panic!("not introduced");
                 };
                 assert_eq!((connected.remote.ip(), connected.trusted_by_us), (host, trusted));

@@ -18,8 +18,8 @@ use weave_dns::names::{self, Names};
 use weave_docker::events::ContainerEvent;
 use weave_ipam::allocator::{Allocator, CHANNEL};
 use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
-use weave_mesh::channel::{Channel, Channels, Outlet};
-use weave_mesh::core::{Input, Introduction, Mesh, Output};
+use weave_mesh::channel::{Channel, ChannelContext, Channels};
+use weave_mesh::core::{CompletedHandshake, Input, Mesh, Output};
 use weave_mesh::message::Message;
 use weave_net::watch::Watcher;
 use weave_overlay::fastdp::datapath::Datapath;
@@ -81,7 +81,7 @@ impl Channels for GossipChannels {
 
 /// Reason why the daemon ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum ExitReason {
     /// The overlay stops; containers on this host still reach each other.
     Stop,
     /// The kernel keeps forwarding until the next daemon takes over.
@@ -230,7 +230,7 @@ impl Daemon {
     }
 
     /// Runs the loop until `stop` completes or the host has to take a new peer name.
-    pub async fn run(mut self, stop: impl Future<Output = Ending>) -> anyhow::Result<Ending> {
+    pub async fn run(mut self, stop: impl Future<Output = ExitReason>) -> anyhow::Result<ExitReason> {
         let mut inbox = self.inbox.take().context("the daemon runs once")?;
         let mut watcher = Watcher::open(self.host.nl.ns()).await?;
         let mut ring = match self.overlays.programs() {
@@ -288,7 +288,7 @@ impl Daemon {
             }
             self.commit()?;
             if self.local.renamed {
-                break Ending::Renamed;
+                break ExitReason::Renamed;
             }
         };
         self.shut_down(ending).await?;
@@ -305,10 +305,10 @@ impl Daemon {
     /// Runs `act` on the allocator with access to its gossip channel. Returns `None` if address allocation is disabled.
     pub(super) fn with_ipam<R>(
         &mut self,
-        act: impl FnOnce(&mut Allocator, &mut dyn Outlet) -> R,
+        act: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> R,
     ) -> Option<R> {
         let now = self.started.elapsed();
-        let act = |channels: &mut GossipChannels, out: &mut dyn Outlet| {
+        let act = |channels: &mut GossipChannels, out: &mut dyn ChannelContext| {
             channels.ipam.as_mut().map(|ipam| act(ipam, out))
         };
         let (result, outputs) = self
@@ -338,7 +338,7 @@ impl Daemon {
             return;
         }
         let now = self.started.elapsed();
-        let act = |_: &mut GossipChannels, out: &mut dyn Outlet| {
+        let act = |_: &mut GossipChannels, out: &mut dyn ChannelContext| {
             for (to, message) in messages {
                 match to {
                     None => out.broadcast(Arc::new(message.encode())),
@@ -369,7 +369,7 @@ impl Daemon {
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Introduced {
+            Event::HandshakeDone {
                 dialled,
                 connected,
                 features,
@@ -380,7 +380,7 @@ impl Daemon {
                     return self.reject_handshake(dialled, remote);
                 }
                 let conn = self.transport.connections.add(*connected);
-                self.mesh_input(Input::Introduced(Box::new(Introduction {
+                self.mesh_input(Input::Introduced(Box::new(CompletedHandshake {
                     conn,
                     outbound: dialled.is_some(),
                     dialled,

@@ -8,7 +8,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core::Input;
 use weave_mesh::crypto::Password;
 use weave_mesh::passwords::{Passwords, Proofs};
-use weave_report::password::{PasswordChange, Standing};
+use weave_report::password::{PasswordChange, PasswordMatch};
 use weave_types::trusted::TrustedSubnets;
 
 use super::core::Daemon;
@@ -115,7 +115,7 @@ impl Daemon {
             ));
         }
         let others = self.neighbours_by_password();
-        let others = others.filter(|(_, _, standing)| *standing != Standing::Same);
+        let others = others.filter(|(_, _, standing)| *standing != PasswordMatch::Same);
         let others: Vec<ConnId> = others.map(|(conn, ..)| conn).collect();
         self.encryption.replace(passwords.finished());
         tracing::info!("the previous password is no longer accepted");
@@ -153,7 +153,7 @@ impl Daemon {
     }
 
     /// Returns neighbours with their names, and whether they have the same password; none without a password.
-    fn neighbours_by_password(&self) -> impl Iterator<Item = (ConnId, String, Standing)> {
+    fn neighbours_by_password(&self) -> impl Iterator<Item = (ConnId, String, PasswordMatch)> {
         let all = self.mesh.connections_status(self.now()).into_iter();
         all.filter_map(|status| {
             let (conn, (name, nickname)) = status.conn.zip(status.remote)?;
@@ -162,16 +162,16 @@ impl Daemon {
     }
 
     /// Compares a neighbour's password with that of this host.
-    pub(super) fn password_of(&self, conn: ConnId) -> Option<Standing> {
+    pub(super) fn password_of(&self, conn: ConnId) -> Option<PasswordMatch> {
         let (passwords, proofs) = self
             .encryption
             .passwords()
             .zip(self.transport.connections.proofs(conn))?;
         let previous = passwords.previous.as_ref();
         Some(match proofs.remote_has(&passwords.current) {
-            true => Standing::Same,
-            false if previous.is_some_and(|password| proofs.remote_has(password)) => Standing::Previous,
-            false => Standing::Different,
+            true => PasswordMatch::Same,
+            false if previous.is_some_and(|password| proofs.remote_has(password)) => PasswordMatch::Previous,
+            false => PasswordMatch::Different,
         })
     }
 
@@ -183,9 +183,9 @@ impl Daemon {
         };
         for (_, name, standing) in self.neighbours_by_password() {
             match standing {
-                Standing::Same => {}
-                Standing::Previous => change.previous.push(name),
-                Standing::Different => change.different.push(name),
+                PasswordMatch::Same => {}
+                PasswordMatch::Previous => change.previous.push(name),
+                PasswordMatch::Different => change.different.push(name),
             }
         }
         (change.begun || !change.is_complete()).then_some(change)

@@ -23,7 +23,7 @@ const DEPTH: usize = 1024;
 /// Event from a background task, a connection, or the API.
 pub(crate) enum Event {
     /// A handshake has succeeded.
-    Introduced {
+    HandshakeDone {
         /// Dialled address; `None` for an accepted connection.
         dialled: Option<SocketAddr>,
         connected: Box<Connected>,
@@ -65,7 +65,7 @@ pub(crate) enum Event {
     /// Open vSwitch has received a heartbeat.
     Heartbeat(weave_common::Heartbeat),
     /// A call from the API or a background task.
-    Call(When, Call),
+    Call(CallPhase, Call),
     /// Names and peers have been written to disk.
     WritesDone,
     /// The initial peers are set.
@@ -103,7 +103,7 @@ pub type Answer<T> = oneshot::Sender<Result<T, BackendError>>;
 
 /// Earliest time at which the loop may run a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum When {
+pub enum CallPhase {
     /// Immediately.
     AtOnce,
     /// After the daemon has set its initial peers and found all attached containers, because the reply depends on them.
@@ -136,7 +136,7 @@ impl Events {
     /// The error of the call, or [`BackendError::Stopping`] if the loop ends first.
     pub async fn ask<T: Send + 'static>(
         &self,
-        when: When,
+        when: CallPhase,
         call: impl FnOnce(&mut Daemon, Answer<T>) + Send + 'static,
     ) -> Result<T, BackendError> {
         let (answer, result) = oneshot::channel();

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use weave_api::backend::BackendError;
+use weave_api::http::expose::ExposeCalls;
 use weave_net::expose::{self, Bridges, Exposed};
 use weave_net::{NetError, Netlink, ipv6};
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::event::{Events, When};
+use super::event::{CallPhase, Events};
+use super::handle::Handle;
 use super::repairs::Repairs;
 use super::traffic_rules::TrafficRules;
 
@@ -27,6 +29,18 @@ pub(crate) struct Exposure {
     local: Arc<Mutex<Vec<Cidr>>>,
     /// Firewall rules as the kernel listed them after they were installed.
     rules: Arc<Mutex<Option<String>>>,
+}
+
+impl ExposeCalls for Handle {
+    async fn expose(&self, cidr: IpNetwork, masquerade: bool) -> Result<(), BackendError> {
+        self.exposure
+            .expose(Exposed { cidr, masquerade }, &self.events)
+            .await
+    }
+
+    async fn hide(&self, cidr: IpNetwork) -> Result<(), BackendError> {
+        self.exposure.hide(cidr, &self.events).await
+    }
 }
 
 impl Exposure {
@@ -208,7 +222,7 @@ fn internal(error: NetError) -> BackendError {
 async fn save(list: &[Exposed], events: &Events) -> Result<(), BackendError> {
     let list = list.to_vec();
     events
-        .ask(When::AtOnce, move |daemon, answer| {
+        .ask(CallPhase::AtOnce, move |daemon, answer| {
             daemon.save_exposed(&list, answer)
         })
         .await

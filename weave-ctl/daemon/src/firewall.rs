@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use weave_net::Netlink;
 use weave_net::firewall::subscription::Subscription;
 
-use super::border::Border;
 use super::event::{Event, Events};
 use super::exposure::Exposure;
 use super::port_rules::PortRules;
 use super::repairs::Repairs;
+use super::service::ServiceManager;
 use super::traffic_rules::TrafficRules;
 
 /// Delay between a notification and the check, as rules usually change in groups.
@@ -29,7 +29,7 @@ pub(crate) async fn watch(
     exposure: Exposure,
     port_rules: PortRules,
     traffic_rules: TrafficRules,
-    border: Border,
+    services: ServiceManager,
     events: Events,
 ) {
     let mut subscription = None;
@@ -49,7 +49,7 @@ pub(crate) async fn watch(
         let mut repairs = Repairs::default();
         traffic_rules.repair(by_clock, &mut repairs).await;
         if !by_clock {
-            border.check_rules();
+            services.check_rules();
             exposure.repair_rules(&mut repairs).await;
             port_rules.repair(&mut repairs).await;
         }

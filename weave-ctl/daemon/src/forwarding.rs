@@ -201,8 +201,8 @@ impl Daemon {
         }
         self.send_password_proof(conn);
         // The MTU may have changed since the handshake.
-        let told = self.neighbours.mtu_messages(Some(conn), self.mtu.bytes);
-        self.apply_actions(told);
+        let mtu_updates = self.neighbours.mtu_messages(Some(conn), self.mtu.bytes);
+        self.apply_actions(mtu_updates);
         self.resolve(Some(conn)).await
     }
 

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use futures_util::StreamExt as _;
 use nix::sys::signal::{Signal, raise};
 use tokio::sync::oneshot;
-use weave_api::backend::Backend as _;
+use weave_api::http::addresses::AddressCalls as _;
 use weave_kube::agent::{self, RingIsLost};
 use weave_kube::api::Api;
 use weave_kube::settings::Settings;

@@ -3,26 +3,30 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use weave_api::backend::{BackendError, Detail};
+use weave_api::backend::BackendError;
+use weave_api::http::status::Detail;
 use weave_dns::entry::{Id, State};
 use weave_dns::names::{CHANNEL, ChangedAnswers, Names};
 use weave_dns::zone::Answer;
 use weave_docker::events::ContainerEvent;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_net::{Netlink, ipv6, ps};
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
+use super::calls::is_docker_id;
 use super::core::{Daemon, GossipChannels, unix_now};
 use super::handle::Handle;
-use super::requests::is_docker_id;
 
 impl Daemon {
     /// Runs `act` on the name table with access to its gossip channel. Returns `None` if WeaveDNS is disabled.
-    pub(super) fn with_names<R>(&mut self, act: impl FnOnce(&mut Names, &mut dyn Outlet) -> R) -> Option<R> {
+    pub(super) fn with_names<R>(
+        &mut self,
+        act: impl FnOnce(&mut Names, &mut dyn ChannelContext) -> R,
+    ) -> Option<R> {
         let now = self.now();
-        let act = |channels: &mut GossipChannels, out: &mut dyn Outlet| {
+        let act = |channels: &mut GossipChannels, out: &mut dyn ChannelContext| {
             channels.names.as_mut().map(|names| act(names, out))
         };
         let (result, outputs) = self

@@ -29,9 +29,9 @@ pub(crate) const FEATURE_MTU: &str = "MTU";
 pub(crate) const FEATURE_IPV6: &str = "IPv6Prefix";
 /// Feature key: heartbeat rate. If both ends send `quick`, a failed path in use is detected within two seconds, and
 /// both ends report whether they receive heartbeats and use the path.
-pub(crate) const FEATURE_PACE: &str = "Pace";
-/// Value of [`FEATURE_PACE`] for fast heartbeats.
-pub(crate) const PACE_QUICK: &str = "quick";
+pub(crate) const FEATURE_HEARTBEAT_RATE: &str = "Pace";
+/// Value of [`FEATURE_HEARTBEAT_RATE`] for fast heartbeats.
+pub(crate) const HEARTBEAT_RATE_QUICK: &str = "quick";
 /// Feature key: cipher that sleeve uses if both peers announce it (wire.md 6.3).
 pub(crate) const FEATURE_CIPHER: &str = "SleeveCipher";
 /// Value of [`FEATURE_CIPHER`] on processors with instructions for AES.
@@ -301,7 +301,9 @@ impl Neighbours {
                     ipv6: remote.is_ipv6(),
                     sealed: new.sealed == Some(true),
                 },
-                quick: extra.get(FEATURE_PACE).is_some_and(|pace| pace == PACE_QUICK),
+                quick: extra
+                    .get(FEATURE_HEARTBEAT_RATE)
+                    .is_some_and(|pace| pace == HEARTBEAT_RATE_QUICK),
             },
         )
         .map_err(|error| error.to_string())?;

@@ -147,8 +147,11 @@ pub(super) fn one_line(error: &anyhow::Error) -> String {
             .get(at..at + 2)
             .is_some_and(|pair| pair[0].ends_with(&pair[1]))
     };
-    let told = causes.iter().enumerate().filter(|(at, _)| !repeated(*at));
-    let text = told.map(|(_, text)| text.as_str()).collect::<Vec<_>>().join(": ");
+    let distinct = causes.iter().enumerate().filter(|(at, _)| !repeated(*at));
+    let text = distinct
+        .map(|(_, text)| text.as_str())
+        .collect::<Vec<_>>()
+        .join(": ");
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default().to_owned();
     if lines.next().is_some() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use weave_api::backend::Backend as _;
+use weave_api::http::addresses::AddressCalls as _;
 use weave_api::http::{Listener, serve};
 use weave_docker::plugin::container_dns::ContainerDns;
 use weave_docker::plugin::containers::ContainerWatcher;
@@ -24,7 +24,7 @@ use weave_docker::plugin::{network, server};
 use weave_net::Netlink;
 use weave_types::unix_socket::{self, Access};
 
-use super::core::{Daemon, Ending};
+use super::core::{Daemon, ExitReason};
 use super::handle::Handle;
 use super::inherited;
 use crate::options::{LaunchOptions, PluginOptions, driver_name};
@@ -96,7 +96,7 @@ pub(super) struct Service {
 }
 
 /// Running plugin.
-pub(super) struct Serving {
+pub(super) struct RunningPlugin {
     service: Service,
     servers: Vec<JoinHandle<()>>,
     starting: JoinHandle<()>,
@@ -233,8 +233,8 @@ impl Service {
         self,
         handle: &Handle,
         mut sockets: Sockets,
-        stopped: &watch::Receiver<Option<Ending>>,
-    ) -> anyhow::Result<Serving> {
+        stopped: &watch::Receiver<Option<ExitReason>>,
+    ) -> anyhow::Result<RunningPlugin> {
         for addr in take_released(&self.data_dir) {
             let addr = std::net::Ipv4Addr::from(addr).to_string();
             if let Err(error) = handle.free_all(addr).await {
@@ -293,7 +293,7 @@ impl Service {
                 network::NAME
             );
         }
-        Ok(Serving {
+        Ok(RunningPlugin {
             service: self,
             servers,
             starting,
@@ -330,7 +330,7 @@ async fn stand_by(
     }
 }
 
-impl Serving {
+impl RunningPlugin {
     /// Stops serving. The standby process takes over if Docker has networks of this plugin, and ends otherwise.
     pub(super) async fn stop(self) {
         for server in self.servers {

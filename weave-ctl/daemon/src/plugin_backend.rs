@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use weave_api::backend::{Backend, BackendError};
+use weave_api::backend::BackendError;
+use weave_api::http::addresses::AddressCalls;
+use weave_api::http::names::NameCalls;
 use weave_dns::names::Filter;
 use weave_docker::plugin::containers::NameBackend;
 use weave_docker::plugin::ipam::AddressBackend;
@@ -15,7 +17,7 @@ use super::policy::Description;
 
 impl AddressBackend for Handle {
     fn default_subnet(&self) -> Option<Cidr> {
-        Backend::default_subnet(self)
+        AddressCalls::default_subnet(self)
     }
 
     fn ipv6_range(&self) -> Option<Ipv6Range> {
@@ -30,12 +32,12 @@ impl AddressBackend for Handle {
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), String> {
-        let claimed = Backend::claim(self, ANONYMOUS.to_owned(), cidr, false, false).await;
+        let claimed = AddressCalls::claim(self, ANONYMOUS.to_owned(), cidr, false, false).await;
         claimed.map_err(|e| over_http("Unable to claim: ", &e))
     }
 
     async fn allocate(&self, range: Cidr) -> Result<Cidr, String> {
-        let allocated = Backend::allocate(self, ANONYMOUS.to_owned(), Some(range), false).await;
+        let allocated = AddressCalls::allocate(self, ANONYMOUS.to_owned(), Some(range), false).await;
         allocated.map_err(|e| over_http("", &e))
     }
 
@@ -47,11 +49,11 @@ impl AddressBackend for Handle {
 
 impl NameBackend for Handle {
     fn domain(&self) -> Option<String> {
-        Backend::dns(self).map(|dns| dns.domain)
+        NameCalls::dns(self).map(|dns| dns.domain)
     }
 
     async fn add_name(&self, container: &str, addr: IpAddr, name: &str) -> Result<(), String> {
-        let added = Backend::add_name(self, container.to_owned(), addr, name.to_owned(), false).await;
+        let added = NameCalls::add_name(self, container.to_owned(), addr, name.to_owned(), false).await;
         added.map_err(|e| e.to_string())
     }
 
@@ -60,7 +62,7 @@ impl NameBackend for Handle {
             container: Some(container.to_owned()),
             ..Filter::default()
         };
-        Backend::remove_names(self, filter)
+        NameCalls::remove_names(self, filter)
             .await
             .map_err(|e| e.to_string())
     }

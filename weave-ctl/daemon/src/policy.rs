@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_overlay::heartbeat_timing::next_multiple;
 use weave_overlay::policy::pins;
 use weave_policy::document::Document;
@@ -34,7 +34,7 @@ use ports::Ports;
 use waiting::Waiter;
 
 use super::core::{Daemon, GossipChannels, unix_now};
-use super::event::{Event, When};
+use super::event::{CallPhase, Event};
 use crate::options::LaunchOptions;
 use crate::store::{self, Store, StoreError};
 
@@ -237,8 +237,9 @@ impl Daemon {
         self.storage.pending.updates.append(&mut self.policy.unsaved);
     }
 
-    fn with_policy(&mut self, act: impl FnOnce(&mut PolicyChannel, &mut dyn Outlet)) {
-        let act = |channels: &mut GossipChannels, out: &mut dyn Outlet| act(&mut channels.policy, out);
+    fn with_policy(&mut self, act: impl FnOnce(&mut PolicyChannel, &mut dyn ChannelContext)) {
+        let act =
+            |channels: &mut GossipChannels, out: &mut dyn ChannelContext| act(&mut channels.policy, out);
         let ((), outputs) = self.mesh.with_outlet(
             self.started.elapsed(),
             unix_now(),
@@ -268,7 +269,7 @@ impl Daemon {
         self.policies().next().is_some()
     }
 
-    /// Returns whether the sources of documents have been heard. Until then the kernel keeps the rules that it has.
+    /// Returns whether the sources have delivered their documents. Until then the kernel keeps the rules that it has.
     fn knows_documents(&mut self, now: Now) -> bool {
         if self.calls.starting.is_some()
             || self.policy.folder_problems.is_none()
@@ -281,7 +282,7 @@ impl Daemon {
             .policy
             .known_from
             .get_or_insert_with(|| if is_alone() { now } else { now + HEARING });
-        self.channels.policy.has_heard || *known_from <= now
+        self.channels.policy.has_received || *known_from <= now
     }
 
     /// Returns a snapshot of everything that verdicts depend on.
@@ -348,7 +349,9 @@ impl Daemon {
         tokio::spawn(async move {
             attempt.outcome = kernel.enforce(&nl, Arc::clone(&attempt.world), ports).await;
             let report = move |daemon: &mut Daemon| daemon.on_enforced(attempt, receipts);
-            events.send(Event::Call(When::AtOnce, Box::new(report))).await;
+            events
+                .send(Event::Call(CallPhase::AtOnce, Box::new(report)))
+                .await;
         });
     }
 

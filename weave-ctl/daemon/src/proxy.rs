@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
-use weave_api::backend::Backend as _;
+use weave_api::http::names::NameCalls as _;
 use weave_docker::attach_tracker::AttachTracker;
 use weave_docker::endpoint::Endpoint;
 use weave_docker::proxy::{ContainerAddress, DnsSettings, InheritedSocket, Proxy, ProxyListeners, Settings};
@@ -18,7 +18,7 @@ use weave_docker::tls::acceptor;
 use weave_docker::wait_folders::WaitFolders;
 use weave_net::{Netlink, Netns, bridge, mac_text, ps};
 
-use super::core::Ending;
+use super::core::ExitReason;
 use super::handle::Handle;
 use super::inherited::is_awaited;
 use crate::options::{LaunchOptions, Run};
@@ -162,7 +162,7 @@ impl Prepared {
         self,
         options: &LaunchOptions,
         context: ProxyContext,
-        mut stopped: watch::Receiver<Option<Ending>>,
+        mut stopped: watch::Receiver<Option<ExitReason>>,
     ) -> anyhow::Result<JoinHandle<()>> {
         let addresses = context.addresses.clone();
         let listening = self.listening;

@@ -10,7 +10,7 @@ use weave_net::identity::Identity;
 use weave_types::address::IpNetwork;
 
 use super::core::Daemon;
-use super::event::{Event, Events, When};
+use super::event::{CallPhase, Event, Events};
 use super::policy::{self, Description};
 use super::repairs::Repairs;
 
@@ -125,7 +125,7 @@ async fn addresses(
     had: &Identity,
     recorded: Option<&Attachment>,
 ) -> Vec<IpNetwork> {
-    let Ok(owned) = events.ask(When::Started, Daemon::owned).await else {
+    let Ok(owned) = events.ask(CallPhase::Started, Daemon::owned).await else {
         return Vec::new();
     };
     let own = owned.into_iter().filter(|(id, _)| *id == container.id);

@@ -7,14 +7,14 @@ use std::time::SystemTime;
 
 use nix::sys::resource::Resource;
 use serde_json::{Value, json};
-use weave_api::backend::Detail;
+use weave_api::http::status::Detail;
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_mesh::channel_traffic::ChannelTraffic;
 use weave_mesh::events::Sent;
 use weave_mesh::gossip::TOPOLOGY;
-use weave_mesh::status::{ConnectionState, ConnectionStatus, Retry};
+use weave_mesh::status::{ConnectionStatus, Retry};
 use weave_net::bridge::TAP;
 use weave_net::mac_text;
 use weave_net::openvswitch::devices::DATAPATH;
@@ -24,10 +24,10 @@ use weave_overlay::switch::FASTDP;
 use weave_report::{Attempt, Connection, Process, Remote, Report, Router, State};
 use weave_types::name::{PeerName, ShortId};
 
-use super::absent::absent_addresses;
 use super::core::unix_now;
 use super::core::{Daemon, GossipChannels};
 use super::neighbours::Neighbour;
+use super::option_warnings::absent_addresses;
 
 /// Supported version of the mesh protocol (wire.md 1.7).
 const PROTOCOL: u8 = 2;
@@ -43,7 +43,7 @@ fn overlay_in_use(neighbour: &Neighbour) -> &'static str {
 impl Daemon {
     pub(super) fn report(&mut self, detail: Detail) -> Report {
         let now = self.now();
-        let report = |channels: &mut GossipChannels, out: &mut dyn Outlet| {
+        let report = |channels: &mut GossipChannels, out: &mut dyn ChannelContext| {
             channels.ipam.as_ref().map(|ipam| ipam.report(out))
         };
         // The report sends no messages, so its outputs are empty.
@@ -208,18 +208,17 @@ impl Daemon {
             let sealed = neighbour.and_then(|neighbour| neighbour.sealed);
             Connection::peer_info(sealed, overlay, &format!("{name}({nick})"))
         };
-        let (state, info) = match (state, &remote) {
-            (ConnectionState::Established, Some(peer)) => (State::Established, info(peer)),
-            (ConnectionState::Pending, Some(peer)) => (State::Pending, info(peer)),
-            (ConnectionState::Failed, _) => {
+        let info = match state {
+            State::Established | State::Pending => remote.as_ref().map(info).unwrap_or_default(),
+            State::Failed => {
                 let at = match retry {
                     Some(Retry::In(wait)) => Some(SystemTime::now() + wait),
                     _ => None,
                 };
-                (State::Failed, Connection::failed_info(&error, at))
+                Connection::failed_info(&error, at)
             }
-            (ConnectionState::Retrying, _) => (State::Retrying, error),
-            _ => (State::Connecting, String::new()),
+            State::Retrying => error,
+            State::Connecting => String::new(),
         };
         let mut attrs = neighbour.map(|neighbour| self.attrs(neighbour, overlay));
         let password = conn.and_then(|conn| self.password_of(conn)?.as_str());

@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use serde_json::Value;
 use weave_dns::names::Filter;
 
+use super::calls::is_docker_id;
 use super::core::Daemon;
-use super::requests::is_docker_id;
 use crate::store;
 
 /// Saved names that need special treatment.
@@ -97,8 +97,8 @@ impl Daemon {
 
     /// Forgets removed names of containers that have ended.
     pub(super) fn forget_removed(&mut self, has_ended: impl Fn(&str) -> bool) {
-        let of_it = |name: &String| decode(name).is_none_or(|(container, ..)| has_ended(container));
-        let gone: Vec<String> = self.dns.saved_names.removed.extract_if(.., of_it).collect();
+        let is_obsolete = |name: &String| decode(name).is_none_or(|(container, ..)| has_ended(container));
+        let gone: Vec<String> = self.dns.saved_names.removed.extract_if(.., is_obsolete).collect();
         for name in gone {
             self.storage.pending.updates.insert(store::name_key(&name), None);
         }

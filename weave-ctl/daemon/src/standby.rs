@@ -17,13 +17,13 @@ use weave_docker::plugin::standby::StandbyBackend;
 use weave_net::Netlink;
 use weave_types::address::Cidr;
 
-use crate::companion::Companion;
+use crate::helper_process::HelperProcess;
 
 /// Hidden subcommand, called by the daemon only.
 pub const COMMAND: &str = "plugin-standby";
 /// Argument if systemd owns the sockets.
 const SYSTEMD: &str = "systemd";
-const STANDBY: Companion = Companion {
+const STANDBY: HelperProcess = HelperProcess {
     process: c"weave-standby",
     pid_file: "weave-standby.pid",
 };

@@ -7,14 +7,15 @@ mod services;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
-use weave_api::backend::{Backend, BackendError};
+use weave_api::backend::BackendError;
+use weave_api::http::peers::PeerCalls as _;
 use weave_api::launched::Launched;
 use weave_dns::server::Server;
 use weave_net::link::Link;
@@ -28,19 +29,18 @@ pub(super) use saved_state::STOPPED;
 use saved_state::{InitialPeers, SavedState};
 use services::{Context, Services};
 
-use super::absent::{absent_addresses, absent_resolv_conf};
 use super::attachments::Attachments;
-use super::border::Border;
 use super::cni::Cni;
-use super::core::{Daemon, Ending, Parts};
+use super::core::{Daemon, ExitReason, Parts};
 use super::encryption::Encryption;
 use super::event::{Event, Events};
 use super::exposure::Exposure;
 use super::handle::{Handle, Shared};
 use super::host;
 use super::known_addresses::KnownAddresses;
+use super::option_warnings::{absent_addresses, absent_resolv_conf};
 use super::port_rules::PortRules;
-use super::proxy::Addresses;
+use super::service::ServiceManager;
 use super::state::{Dns, Host};
 use super::traffic_rules::TrafficRules;
 use crate::options::LaunchOptions;
@@ -68,7 +68,8 @@ pub fn run(options: LaunchOptions) -> anyhow::Result<()> {
         let password = options.password.take();
         let encryption = Arc::new(Encryption::new(password, options.trusted_subnets.clone()));
         // A change of the peer name ends the daemon and starts another one in this process.
-        while start(options.clone(), &encryption, Arc::clone(&store), &mut signals).await? == Ending::Renamed
+        while start(options.clone(), &encryption, Arc::clone(&store), &mut signals).await?
+            == ExitReason::Renamed
         {
             tracing::info!("=== restarting with another peer name ===");
             options.resume = true;
@@ -95,7 +96,7 @@ struct Signals {
     interrupt: Signal,
     terminate: Signal,
     /// Meaning of SIGTERM. Kubernetes sends it for every update, during which the pods keep running.
-    terminated: Ending,
+    terminated: ExitReason,
 }
 
 impl Signals {
@@ -105,17 +106,17 @@ impl Signals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             terminated: match options.kubernetes {
-                Some(_) => Ending::HandOver,
-                None => Ending::Stop,
+                Some(_) => ExitReason::HandOver,
+                None => ExitReason::Stop,
             },
         })
     }
 
-    async fn next(&mut self) -> Ending {
+    async fn next(&mut self) -> ExitReason {
         tokio::select! {
-            _ = self.interrupt.recv() => Ending::Stop,
+            _ = self.interrupt.recv() => ExitReason::Stop,
             _ = self.terminate.recv() => self.terminated,
-            _ = self.hand_over.recv() => Ending::HandOver,
+            _ = self.hand_over.recv() => ExitReason::HandOver,
         }
     }
 }
@@ -126,7 +127,7 @@ async fn start(
     encryption: &Arc<Encryption>,
     store: Arc<Store>,
     signals: &mut Signals,
-) -> anyhow::Result<Ending> {
+) -> anyhow::Result<ExitReason> {
     tracing::info!("weave  {}", weave_types::VERSION);
     // A full disk must not prevent the start.
     store.set_strict(false);
@@ -165,21 +166,18 @@ async fn start(
     let host = restore_host(&options, nl, &store, resources.port_rules, exposed).await?;
     let events = resources.events.0.clone();
     let attachments = Attachments::restore(std::mem::take(&mut stored.attached), events.clone());
-    let (border, border_task) = Border::new(&options, &host, &events, std::mem::take(&mut stored.services));
+    let (service_manager, service_task) =
+        ServiceManager::new(&options, &host, &events, std::mem::take(&mut stored.services));
     let dns_server = resources.dns.as_ref().map(Server::handle);
-    let ready = Arc::new(AtomicBool::new(false));
-    let proxy_addresses = Addresses::default();
     let handle = Handle::new(
         &options,
         Shared {
             events: events.clone(),
-            ready: ready.clone(),
             exposure: host.exposure.clone(),
-            border,
+            services: service_manager,
             attachments: attachments.clone(),
             cni: Cni::new(&options, host.nl.clone()),
             dns_server: dns_server.clone(),
-            proxy: proxy_addresses.clone(),
             store: Arc::clone(&store),
         },
     );
@@ -190,7 +188,6 @@ async fn start(
         encryption,
         local: &local,
         host: &host,
-        attachments: &attachments,
         known_addresses: &known_addresses,
         events: &events,
         handle: &handle,
@@ -201,9 +198,8 @@ async fn start(
         resources.dns,
         resources.plugin_sockets,
         resources.proxy,
-        proxy_addresses,
     )?;
-    services.spawn(border_task);
+    services.spawn(service_task);
     let daemon = Daemon::new(Parts {
         dns: Dns::new(local.name, resources.zone, dns_server, stored.names),
         options,
@@ -224,19 +220,23 @@ async fn start(
     match set_initial_peers(&initial, &handle, &events, &store).await {
         Ok(()) => {
             services.serve_plugin(&handle).await?;
-            store.set_strict(true);
-            ready.store(true, Ordering::Release);
-            // Ignored unless systemd is listening.
-            let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-            write_restart_sentinel();
-            let handle = handle.clone();
-            tokio::spawn(async move { handle.detach_pending().await });
+            announce_ready(handle, &store);
         }
         // The loop has ended by itself and returns the reason.
         Err(BackendError::Stopping) => {}
         Err(error) => return Err(error).context("cannot set the initial peers"),
     }
     run_until_stopped(running, services, signals).await
+}
+
+/// Tells clients and systemd that the start is complete, and resumes work that waited for this.
+fn announce_ready(handle: Handle, store: &Store) {
+    store.set_strict(true);
+    handle.ready.store(true, Ordering::Release);
+    // Ignored unless systemd is listening.
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    write_restart_sentinel();
+    tokio::spawn(async move { handle.detach_pending().await });
 }
 
 /// Sets the initial peers, and waits until the daemon answers requests about addresses and names.
@@ -254,17 +254,17 @@ async fn set_initial_peers(
 
 /// Waits for a signal or the end of the event loop, then stops the loop and all services, in this order.
 async fn run_until_stopped(
-    mut running: JoinHandle<anyhow::Result<Ending>>,
+    mut running: JoinHandle<anyhow::Result<ExitReason>>,
     services: Services,
     signals: &mut Signals,
-) -> anyhow::Result<Ending> {
+) -> anyhow::Result<ExitReason> {
     let ended = tokio::select! {
         ended = &mut running => Err(ended),
         ending = signals.next() => Ok(ending),
     };
     let result = match ended {
         Err(ended) => {
-            services.begin_stop(Ending::Stop);
+            services.begin_stop(ExitReason::Stop);
             ended
         }
         Ok(ending) => {

@@ -7,7 +7,7 @@ use weave_ipam::operations::MAX_PENDING;
 use weave_types::Now;
 
 use super::core::Daemon;
-use super::event::{Call, When};
+use super::event::{Call, CallPhase};
 
 /// Maximum time to wait for the first connection attempts. A peer with the same name may force this host to restart
 /// with another one.
@@ -27,10 +27,10 @@ pub(crate) struct Starting {
 
 impl Daemon {
     /// Runs a call now, or delays it until the start is complete.
-    pub(super) fn receive_call(&mut self, when: When, call: Call) {
+    pub(super) fn receive_call(&mut self, when: CallPhase, call: Call) {
         match &mut self.calls.starting {
             // Dropping a call beyond the limit reports to its client that the daemon does not answer.
-            Some(starting) if when == When::Started => {
+            Some(starting) if when == CallPhase::Started => {
                 if starting.delayed.len() < MAX_PENDING {
                     starting.delayed.push(call);
                 }

@@ -16,6 +16,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
 use super::attachments::Attachments;
+use super::calls::PendingCalls;
 use super::connections::{Connections, LocalFeatures};
 use super::disk_failure::DiskFailure;
 use super::exposure::Exposure;
@@ -25,7 +26,6 @@ use super::pending_writes::PendingWrites;
 use super::port_rules::PortRules;
 use super::reattach::LostInterfaces;
 use super::repairs::RepairLog;
-use super::requests::PendingCalls;
 use super::saved_names::SavedNames;
 use super::saver::Saver;
 use super::send_quota::SendQuota;

@@ -89,12 +89,12 @@ struct Memory {
     all: Content,
     /// Keys of changes that could not be saved.
     delayed: BTreeSet<String>,
-    trouble: Option<Trouble>,
+    trouble: Option<WriteFailure>,
 }
 
 /// Reason why nothing can be saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trouble {
+pub(crate) struct WriteFailure {
     /// Error message with a solution.
     pub why: String,
     /// Time of the first failure.
@@ -200,7 +200,7 @@ impl Store {
             strict: AtomicBool::new(false),
         };
         if let Some(error) = trouble {
-            store.memory().set_trouble(&error);
+            store.memory().set_write_failure(&error);
         }
         store.check_version()?;
         Ok(store)
@@ -212,12 +212,12 @@ impl Store {
     }
 
     /// Returns the reason why nothing can be saved, if so.
-    pub(crate) fn trouble(&self) -> Option<Trouble> {
+    pub(crate) fn trouble(&self) -> Option<WriteFailure> {
         self.memory().trouble.clone()
     }
 
     /// Tries to save delayed changes after a disk failure. Blocks for as long as the disk takes.
-    pub(crate) fn recover(&self) -> Result<(), Trouble> {
+    pub(crate) fn recover(&self) -> Result<(), WriteFailure> {
         let asked = Instant::now();
         let mut disk = self.lock();
         // Another thread has tried while this one waited for the lock.
@@ -508,17 +508,17 @@ impl Memory {
     fn record(&mut self, result: &Result<(), StoreError>) {
         match result {
             Ok(()) => self.trouble = None,
-            Err(error) => self.set_trouble(error),
+            Err(error) => self.set_write_failure(error),
         }
     }
 
-    fn set_trouble(&mut self, error: &StoreError) {
+    fn set_write_failure(&mut self, error: &StoreError) {
         let since = self
             .trouble
             .take()
             .map_or_else(Instant::now, |before| before.since);
         let why = error.to_string();
-        self.trouble = Some(Trouble { why, since });
+        self.trouble = Some(WriteFailure { why, since });
     }
 }
 

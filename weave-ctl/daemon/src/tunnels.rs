@@ -39,7 +39,7 @@ struct Tunnel {
 
 /// Result of [`Tunnels::check`].
 #[derive(Default)]
-pub(crate) struct Checked {
+pub(crate) struct TunnelCheck {
     /// New keys to announce.
     pub(crate) offers: Vec<(ConnId, Message)>,
     /// Connections whose states were deleted by another program. A key must not be installed twice, because its sequence
@@ -168,7 +168,7 @@ impl Tunnels {
         now: Now,
         lifetime: KeyLifetime,
         in_use: &BTreeSet<SocketAddr>,
-    ) -> Result<Checked, NetError> {
+    ) -> Result<TunnelCheck, NetError> {
         // Entries that belong to a tunnel are taken out of these two; the rest is deleted.
         let mut states = BTreeMap::from_iter(self.xfrm.states()?);
         let mut policies = BTreeMap::from_iter(self.xfrm.policies()?);
@@ -178,7 +178,7 @@ impl Tunnels {
             }
             now < tunnel.needed_at + GRACE
         });
-        let mut checked = Checked::default();
+        let mut checked = TunnelCheck::default();
         for (remote, tunnel) in &mut self.tunnels {
             let changed = tunnel
                 .policies

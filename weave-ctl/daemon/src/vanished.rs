@@ -16,9 +16,9 @@ use weave_net::{NetError, Netns, container, ps};
 use weave_types::Now;
 use weave_types::address::Address;
 
+use super::calls::is_docker_id;
 use super::core::Daemon;
 use super::event::Event;
-use super::requests::is_docker_id;
 
 /// Delay before addresses are released, so that a restarted container gets the same ones.
 const GRACE: Duration = Duration::from_secs(30);
@@ -35,7 +35,7 @@ struct Port {
 
 /// Container without an interface.
 #[derive(Debug, PartialEq, Eq)]
-struct Unplugged {
+struct ContainerWithoutInterface {
     /// Time of the next check, after which the addresses are released.
     due: Now,
     /// Name of the deleted interface; `None` if it was already missing when the daemon started.
@@ -46,7 +46,7 @@ struct Unplugged {
 #[derive(Debug, Default)]
 pub(super) struct Vanished {
     ports: BTreeMap<u32, Port>,
-    unplugged: BTreeMap<String, Unplugged>,
+    unplugged: BTreeMap<String, ContainerWithoutInterface>,
     /// Whether Docker has reported its running containers.
     pub(crate) docker_tells: bool,
 }
@@ -168,7 +168,7 @@ impl Daemon {
                 self.containers
                     .vanished
                     .unplugged
-                    .insert(id, Unplugged { due, port });
+                    .insert(id, ContainerWithoutInterface { due, port });
             }
         }
     }
@@ -198,7 +198,7 @@ impl Daemon {
         let unplugged: Vec<String> = unplugged.map(|record| record.id.clone()).collect();
         for id in unplugged {
             let entry = self.containers.vanished.unplugged.entry(id);
-            entry.or_insert(Unplugged { due, port: None });
+            entry.or_insert(ContainerWithoutInterface { due, port: None });
         }
     }
 
@@ -311,7 +311,7 @@ mod tests {
         let due = Duration::from_secs(30);
         vanished
             .unplugged
-            .insert("netns-1".to_owned(), Unplugged { due, port });
+            .insert("netns-1".to_owned(), ContainerWithoutInterface { due, port });
         assert_eq!(vanished.of_process("4711"), Some("netns-1"));
         assert_eq!(vanished.of_process("471"), None);
         assert_eq!(vanished.next_deadline(), Some(due));

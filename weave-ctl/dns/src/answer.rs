@@ -118,13 +118,13 @@ pub(crate) enum Verdict {
 
 /// Generator of responses; reuses its buffers.
 #[derive(Debug)]
-pub(crate) struct Answerer<R> {
+pub(crate) struct ResponseBuilder<R> {
     local: LocalDomain,
     rng: R,
     chosen: Vec<Answer>,
 }
 
-impl<R: Rng> Answerer<R> {
+impl<R: Rng> ResponseBuilder<R> {
     /// Creates a generator. `rng` only shuffles addresses and need not be secure.
     pub(crate) fn new(local: LocalDomain, rng: R) -> Self {
         Self {

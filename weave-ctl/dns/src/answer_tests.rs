@@ -1,3 +1,5 @@
+//! Tests of the answers to DNS queries, without sockets.
+
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 //! Tests of the responses, parsed by another implementation (hickory), and of malformed queries.
 
@@ -11,7 +13,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use weave_types::name::PeerName;
 
-use super::answer::{Access, Answerer, Client, LocalDomain, Verdict, failure};
+use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, failure};
 use super::cache::put_answer;
 use super::zone::{Answer, Zone};
 
@@ -38,8 +40,8 @@ fn query(name: &str, kind: RecordType) -> Message {
     message
 }
 
-fn answerer(seed: u64) -> Answerer<StdRng> {
-    Answerer::new(
+fn answerer(seed: u64) -> ResponseBuilder<StdRng> {
+    ResponseBuilder::new(
         LocalDomain::new("Weave.local", 1).unwrap(),
         StdRng::seed_from_u64(seed),
     )
@@ -138,7 +140,7 @@ fn ipv6_addresses_of_names() {
 #[test]
 fn unknown_names_are_forwarded_beside_docker() {
     let local = LocalDomain::new("Weave.local", 1).unwrap().beside_docker();
-    let mut answerer = Answerer::new(local, StdRng::seed_from_u64(1));
+    let mut answerer = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
     let longest = ["a"; 125].join(".");
     for (name, verdict) in [
         ("seven.", Verdict::Local),
@@ -411,7 +413,7 @@ fn local_domains() {
     );
     // The domain makes this bare name too long.
     let domain = format!("{0}.{0}.{0}", "d".repeat(63));
-    let mut answerer = Answerer::new(LocalDomain::new(&domain, 1).unwrap(), StdRng::seed_from_u64(1));
+    let mut answerer = ResponseBuilder::new(LocalDomain::new(&domain, 1).unwrap(), StdRng::seed_from_u64(1));
     let request = query(&"x".repeat(63), RecordType::A).to_vec().unwrap();
     let verdict = answerer.answer(&request, &zone(), UDP, &mut Vec::new());
     assert_eq!(verdict, Verdict::Missing);

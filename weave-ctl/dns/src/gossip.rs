@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_mesh::channel::{Channel, GossipData, Neighbour, Outlet, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
 use weave_mesh::gob::{Decoder, Fields, GobError, Value, put_uint};
 use weave_mesh::reconcile::Reconcile;
 use weave_types::name::PeerName;
@@ -129,7 +129,12 @@ fn read(entry: &Value<'_>) -> Result<Option<(Id, State)>, GobError> {
 impl Names {
     /// Merges a message. Returns `None` if it cannot be decoded. `directly` is true if the message comes from the
     /// neighbour itself, so that its timestamp shows the neighbour's clock.
-    fn receive(&mut self, out: &mut dyn Outlet, payload: &[u8], directly: bool) -> Option<MergeResult> {
+    fn receive(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        payload: &[u8],
+        directly: bool,
+    ) -> Option<MergeResult> {
         let decoded = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -183,7 +188,7 @@ impl Names {
     }
 
     /// Logs unusable gossip. The connection stays open, as the next one would deliver the same.
-    pub(super) fn warn(&mut self, out: &dyn Outlet, what: &str) {
+    pub(super) fn warn(&mut self, out: &dyn ChannelContext, what: &str) {
         let now = out.now();
         if self
             .last_warning
@@ -198,13 +203,13 @@ impl Names {
 }
 
 impl Channel for Names {
-    fn on_unicast(&mut self, _: &mut dyn Outlet, _: PeerName, _: &[u8]) -> Result<(), Rejected> {
+    fn on_unicast(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Result<(), Rejected> {
         Ok(())
     }
 
     fn on_broadcast(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         _: PeerName,
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
@@ -212,12 +217,16 @@ impl Channel for Names {
         Ok((!result.present.is_empty()).then(|| some(result.present)))
     }
 
-    fn on_gossip(&mut self, out: &mut dyn Outlet, payload: &[u8]) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
         let result = self.receive(out, payload, true).unwrap_or_default();
         Ok((!result.merged.is_empty()).then(|| some(result.merged)))
     }
 
-    fn full_state(&mut self, _: &mut dyn Outlet) -> Option<GossipData> {
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
         Some(everything())
     }
 
@@ -248,7 +257,7 @@ impl Channel for Names {
         Some(self)
     }
 
-    fn on_peer_removed(&mut self, _: &mut dyn Outlet, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
         self.forget(peer);
     }
 }

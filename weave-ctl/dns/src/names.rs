@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::{Cidr, Ipv6Network};
 use weave_types::ipv6_range::Ipv6Range;
@@ -145,7 +145,7 @@ pub struct Names {
 }
 
 /// Returns the deletion time for a new tombstone.
-fn tombstone(out: &dyn Outlet) -> i64 {
+fn tombstone(out: &dyn ChannelContext) -> i64 {
     out.unix_now().max(1)
 }
 
@@ -263,7 +263,7 @@ impl Names {
     /// See [`NameError`].
     pub fn register(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         container: &str,
         addr: IpAddr,
         name: &str,
@@ -284,7 +284,11 @@ impl Names {
     ///
     /// # Errors
     /// If this host has too many names.
-    pub fn register_range(&mut self, out: &mut dyn Outlet, range: Ipv6Range) -> Result<(), NameError> {
+    pub fn register_range(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        range: Ipv6Range,
+    ) -> Result<(), NameError> {
         let prefix = range.prefix().ip().into();
         self.insert(out, &range.range().to_string(), prefix, RANGE_NAME)
     }
@@ -303,7 +307,7 @@ impl Names {
 
     fn insert(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         container: &str,
         addr: IpAddr,
         hostname: &str,
@@ -331,7 +335,7 @@ impl Names {
     }
 
     /// Deletes the matching names of this host and returns their number.
-    pub fn remove(&mut self, out: &mut dyn Outlet, filter: &Filter) -> usize {
+    pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
         let name = match &filter.name {
             None => None,
             Some(name) => match self.qualified(name) {
@@ -347,7 +351,7 @@ impl Names {
     }
 
     /// Deletes the names of a container that has stopped.
-    pub fn remove_container(&mut self, out: &mut dyn Outlet, container: &str) {
+    pub fn remove_container(&mut self, out: &mut dyn ChannelContext, container: &str) {
         self.delete_where(out, |id| id.container() == container);
     }
 
@@ -355,7 +359,7 @@ impl Names {
     /// containers.
     pub fn remove_stopped_containers(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         running: &[String],
         is_docker: impl Fn(&str) -> bool,
     ) {
@@ -365,7 +369,7 @@ impl Names {
         });
     }
 
-    fn delete_where(&mut self, out: &mut dyn Outlet, which: impl Fn(&Id) -> bool) -> usize {
+    fn delete_where(&mut self, out: &mut dyn ChannelContext, which: impl Fn(&Id) -> bool) -> usize {
         let ours = |(id, stored): &(&Arc<Id>, &Stored)| {
             id.origin() == self.us && stored.state.is_live() && !is_range(id) && which(id)
         };
@@ -388,7 +392,7 @@ impl Names {
     }
 
     /// Broadcasts changed entries to all peers.
-    pub(super) fn announce(&mut self, out: &mut dyn Outlet, ids: Ids) {
+    pub(super) fn announce(&mut self, out: &mut dyn ChannelContext, ids: Ids) {
         if !ids.is_empty() {
             self.changed.extend(ids.iter().map(|id| id.key()));
             out.broadcast(super::gossip::some(ids));
@@ -482,7 +486,12 @@ impl Names {
     }
 
     /// Merges a received entry (control.md 2.2, steps 2 to 4).
-    pub(super) fn merge_entry(&mut self, out: &dyn Outlet, received: Received, result: &mut MergeResult) {
+    pub(super) fn merge_entry(
+        &mut self,
+        out: &dyn ChannelContext,
+        received: Received,
+        result: &mut MergeResult,
+    ) {
         let Received {
             id,
             mut state,
@@ -567,7 +576,7 @@ impl Names {
     }
 
     /// Merges pending entries of peers that have joined the topology.
-    pub fn merge_pending(&mut self, out: &mut dyn Outlet) {
+    pub fn merge_pending(&mut self, out: &mut dyn ChannelContext) {
         let now = out.now();
         self.pending.retain(|_, pending| pending.until > now);
         let known = |id: &Arc<Id>, _: &mut Pending| out.is_known(id.origin());
@@ -585,7 +594,7 @@ impl Names {
         self.announce(out, result.corrected);
     }
 
-    fn gossip_changes(&mut self, out: &mut dyn Outlet, ids: Ids) {
+    fn gossip_changes(&mut self, out: &mut dyn ChannelContext, ids: Ids) {
         if !ids.is_empty() {
             self.changed.extend(ids.iter().map(|id| id.key()));
             out.gossip(super::gossip::some(ids));
@@ -593,7 +602,7 @@ impl Names {
     }
 
     /// Periodic task: merges pending entries and removes expired tombstones.
-    pub fn tick(&mut self, out: &mut dyn Outlet) {
+    pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         self.merge_pending(out);
         let now = out.now();
         self.latest = now;

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_mesh::channel::{GossipData, Outlet};
+use weave_mesh::channel::{ChannelContext, GossipData};
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
 use weave_mesh::reconcile::{Reconcile, Stamp, Stamps};
 use weave_mesh::sanitize::printable;
@@ -81,7 +81,7 @@ impl Reconcile for Names {
         out.0
     }
 
-    fn apply(&mut self, out: &mut dyn Outlet, _: PeerName, payload: &[u8]) -> Option<BTreeSet<u64>> {
+    fn apply(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Option<BTreeSet<u64>> {
         let (received, skipped) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {

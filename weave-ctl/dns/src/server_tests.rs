@@ -1,3 +1,5 @@
+//! Tests of the DNS server, over real sockets.
+
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 //! Tests of the whole server on loopback addresses, with simulated upstream servers.
 

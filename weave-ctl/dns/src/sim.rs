@@ -10,7 +10,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use weave_mesh::channel::{Channel, GossipData, Membership, Neighbour, Outlet, UnicastError};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Membership, Neighbour, UnicastError};
 use weave_mesh::reconcile::{Reconcile, Stamps};
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -36,7 +36,7 @@ pub(super) struct FakeOutlet {
     pub(crate) gossip: Vec<GossipData>,
 }
 
-impl Outlet for FakeOutlet {
+impl ChannelContext for FakeOutlet {
     fn now(&self) -> Now {
         self.now
     }

@@ -26,7 +26,7 @@ pub(crate) struct PooledSocket {
 
 /// Pool of sockets for queries of one DNS server.
 #[derive(Default)]
-pub struct SocketPool {
+pub(crate) struct SocketPool {
     /// Idle sockets, the last used at the end.
     idle: Mutex<Vec<PooledSocket>>,
     /// Socket in the container whose Docker server is asked; `None` if queries leave from the host.
@@ -77,7 +77,7 @@ impl SocketPool {
     }
 
     /// Returns a socket to the pool after use.
-    pub fn put_back(&self, used: PooledSocket) {
+    pub(crate) fn put_back(&self, used: PooledSocket) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() < MAX_IDLE && used.made.elapsed() < MAX_AGE {
             idle.push(used);

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use weave_types::sockopt;
 
-use super::answer::{Answerer, Verdict, failure};
+use super::answer::{ResponseBuilder, Verdict, failure};
 use super::cache::{put_answer, put_key};
 use super::counters::ForwardOutcome;
 use super::quota::Quota;
@@ -79,7 +79,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         IpAddr::V6(_) => None,
     };
     let client = shared.networks().client(true, from, asked);
-    let mut answerer = Answerer::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
+    let mut answerer = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
     let mut read = Vec::new();
     let mut until = Instant::now() + IDLE_TIMEOUT;

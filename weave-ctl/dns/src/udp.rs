@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use weave_types::sockopt;
 
-use super::answer::{Answerer, LocalDomain, Verdict, failure};
+use super::answer::{LocalDomain, ResponseBuilder, Verdict, failure};
 use super::batch::{Batch, Endpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
 use super::counters::ForwardOutcome;
@@ -72,7 +72,7 @@ pub(crate) fn serve(
 }
 
 /// Answers queries on a socket with little traffic, as a task without a thread of its own. Ends when aborted.
-pub async fn serve_task(
+pub(crate) async fn serve_task(
     shared: Arc<Shared>,
     socket: Arc<tokio::net::UdpSocket>,
     address: Ipv4Addr,
@@ -93,8 +93,8 @@ pub async fn serve_task(
 }
 
 /// Buffers for a batch of queries and their responses.
-pub struct Responder {
-    answerer: Answerer<StdRng>,
+pub(crate) struct Responder {
+    answerer: ResponseBuilder<StdRng>,
     batch: Batch,
     outs: Vec<Vec<u8>>,
     endpoints: Vec<Endpoints>,
@@ -106,7 +106,7 @@ impl Responder {
     /// Creates buffers for a server that answers for this domain.
     pub fn new(local: LocalDomain) -> Self {
         Self {
-            answerer: Answerer::new(local, StdRng::seed_from_u64(rand::random())),
+            answerer: ResponseBuilder::new(local, StdRng::seed_from_u64(rand::random())),
             batch: Batch::default(),
             outs: vec![Vec::new(); MAX_BATCH],
             endpoints: Vec::with_capacity(MAX_BATCH),

@@ -5,8 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
+
+/// Time after the start of a container from which on its start event counts as lost.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Result of an attachment; the error is a text for the client.
 pub type Outcome = Result<(), String>;
@@ -22,6 +26,8 @@ struct Inner {
     ended: Notify,
     /// Notified when the events of Docker are needed at once.
     events_needed: Notify,
+    /// Notified when a client has waited for [`EVENT_TIMEOUT`] without an attempt.
+    overdue: Notify,
 }
 
 #[derive(Default)]
@@ -52,7 +58,7 @@ struct Attempt {
 }
 
 /// Start of a container that a client is about to request from Docker. Dropping it withdraws the client.
-pub struct PendingStart {
+pub(crate) struct PendingStart {
     tracker: AttachTracker,
     id: String,
     number: u64,
@@ -184,6 +190,12 @@ impl AttachTracker {
         started.map(|(id, _)| id.clone()).collect()
     }
 
+    /// Waits until a start event is overdue, then returns [`Self::started_with_clients`].
+    pub async fn overdue_starts(&self) -> Vec<String> {
+        self.0.overdue.notified().await;
+        self.started_with_clients()
+    }
+
     /// Waits until the container has neither a pending start nor an attempt, except an attempt that pauses.
     pub(crate) async fn wait_until_idle(&self, id: &str) {
         loop {
@@ -226,8 +238,22 @@ impl PendingStart {
         {
             client.started = true;
         }
-        let outcome = (&mut self.receiver).await;
+        let outcome = match tokio::time::timeout(EVENT_TIMEOUT, &mut self.receiver).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                if self.has_no_attempt() {
+                    self.tracker.0.overdue.notify_one();
+                }
+                (&mut self.receiver).await
+            }
+        };
         outcome.unwrap_or_else(|_| Err("weave is stopping".to_owned()))
+    }
+
+    fn has_no_attempt(&self) -> bool {
+        let table = self.tracker.lock();
+        let entry = table.entries.get(&self.id);
+        entry.is_some_and(|entry| entry.pending.contains_key(&self.number))
     }
 }
 

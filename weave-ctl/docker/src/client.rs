@@ -1,22 +1,20 @@
-//! HTTP client for the Docker engine, over its Unix socket or TCP.
+//! Requests to the Docker engine, over its Unix socket or TCP.
 //!
 //! Requests use the engine's own API version, which `/_ping` reports: old engines refuse newer versions, and new
 //! engines refuse old ones.
 
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::{Body, Bytes, Incoming};
-use hyper::client::conn::http1::{Builder, SendRequest};
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::Builder;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::task::JoinHandle;
-use weave_types::stream::Stream;
 
 use super::endpoint::Endpoint;
+use super::http::{ConnectionTask, TransportError, exchange, handshake, read_body};
 
 const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 /// API version of engines that do not report theirs in `/_ping` (before Docker 1.13).
@@ -48,29 +46,6 @@ pub(crate) enum Failure {
     Unreachable(TransportError),
 }
 
-/// Error between the request and a usable response.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum TransportError {
-    /// No connection.
-    #[error("{0}")]
-    Connect(String),
-    /// Broken connection, or no HTTP response.
-    #[error("{0}")]
-    Request(String),
-    /// Body longer than this limit, in bytes.
-    #[error("length limit exceeded")]
-    TooLong(usize),
-    /// Incomplete body.
-    #[error("{0}")]
-    Body(String),
-    /// Body that is not the expected JSON.
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
-    /// No response within the timeout.
-    #[error(transparent)]
-    Timeout(#[from] tokio::time::error::Elapsed),
-}
-
 impl Failure {
     /// Returns the engine's message or the transport error.
     pub(super) fn reason(self) -> String {
@@ -85,33 +60,6 @@ impl<E: Into<TransportError>> From<E> for Failure {
     fn from(error: E) -> Self {
         Self::Unreachable(error.into())
     }
-}
-
-/// Background task that drives a connection; dropping it closes the connection.
-pub(crate) struct ConnectionTask(JoinHandle<()>);
-
-impl Drop for ConnectionTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// Starts HTTP/1.1 on a connected stream.
-pub(crate) async fn handshake<B>(
-    http: &Builder,
-    stream: impl Stream + 'static,
-) -> Result<(SendRequest<B>, ConnectionTask), TransportError>
-where
-    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
-{
-    let handshake = http.handshake(TokioIo::new(stream)).await;
-    let (sender, connection) = handshake.map_err(|e| TransportError::Connect(e.to_string()))?;
-    let task = tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!("connection to Docker: {error}");
-        }
-    });
-    Ok((sender, ConnectionTask(task)))
 }
 
 /// Sends a GET request and parses the JSON response. `path` starts after the API version.
@@ -182,16 +130,6 @@ fn json_request(
     request.map_err(|e| TransportError::Request(e.to_string()))
 }
 
-/// Sends one request over a connection.
-pub(crate) async fn exchange(
-    sender: &mut SendRequest<Full<Bytes>>,
-    request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, TransportError> {
-    let failed = |e: hyper::Error| TransportError::Request(e.to_string());
-    sender.ready().await.map_err(failed)?;
-    sender.send_request(request).await.map_err(failed)
-}
-
 /// Reads the API version from the response to `/_ping`.
 async fn read_version(ping: Response<Incoming>) -> Result<String, TransportError> {
     let version = ping.headers().get("Api-Version").and_then(|v| v.to_str().ok());
@@ -222,13 +160,4 @@ pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Respons
 /// Parses the JSON body of a response.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, TransportError> {
     Ok(serde_json::from_slice(body)?)
-}
-
-/// Reads a whole body of at most `limit` bytes.
-pub(crate) async fn read_body(body: Incoming, limit: usize) -> Result<Bytes, TransportError> {
-    match Limited::new(body, limit).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(TransportError::TooLong(limit)),
-        Err(error) => Err(TransportError::Body(error.to_string())),
-    }
 }

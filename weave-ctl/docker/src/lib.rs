@@ -7,6 +7,7 @@ pub mod container;
 pub mod endpoint;
 pub mod events;
 pub mod hosts;
+pub mod http;
 mod inspect;
 mod lookup;
 pub mod plugin;
@@ -18,6 +19,5 @@ pub mod wait_folders;
 
 pub use inspect::{DockerContainer, WAIT_PROGRAM};
 pub use lookup::{
-    ContainerState, ask_default, container_state, find_at, has_ended, kill, list_all_at, list_running,
-    resolve, resolve_at,
+    ContainerState, ask_default, container_state, find_at, has_ended, kill, list_all_at, resolve, resolve_at,
 };

@@ -22,18 +22,13 @@ pub enum ContainerState {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ContainerSummary {
     id: String,
 }
 
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
 pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
     resolve_at(&default_host(), name_or_id).await
-}
-
-/// Returns the full IDs of the running containers.
-pub async fn list_running() -> Result<Vec<String>, NetError> {
-    list_running_at(&default_host()).await
 }
 
 /// Sends a GET request to the engine at `DOCKER_HOST` or the default socket. `path` starts after the API version.
@@ -73,7 +68,7 @@ pub async fn kill(host: &str, id: &str) -> Result<(), NetError> {
 }
 
 /// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
-async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, Failure> {
+pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, Failure> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
     if name_or_id.bytes().all(|b| b == b'.') || !name_or_id.bytes().all(plain) {
         return Err(Failure::NotFound("no such container".to_owned()));
@@ -118,7 +113,7 @@ pub async fn list_all_at(host: &str) -> Result<Vec<String>, NetError> {
 
 async fn list(host: &str, path: &str) -> Result<Vec<String>, NetError> {
     let response = client::get(host, path).await;
-    let all: Vec<Listed> = response.map_err(|failure| unreachable(host, failure.reason()))?;
+    let all: Vec<ContainerSummary> = response.map_err(|failure| unreachable(host, failure.reason()))?;
     Ok(all.into_iter().map(|c| c.id).collect())
 }
 

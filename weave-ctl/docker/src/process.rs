@@ -14,7 +14,7 @@ pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_it: impl FnOnce() ->
     let process = match i32::try_from(opened) {
         // SAFETY: the descriptor is new, and this is its only owner.
         Ok(fd) if fd >= 0 => unsafe { OwnedFd::from_raw_fd(fd) },
-        _ => return gone_is_fine(io::Error::last_os_error()),
+        _ => return ignore_missing(io::Error::last_os_error()),
     };
     if !is_it().await {
         return Ok(());
@@ -33,10 +33,10 @@ pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_it: impl FnOnce() ->
     if sent == 0 {
         return Ok(());
     }
-    gone_is_fine(io::Error::last_os_error())
+    ignore_missing(io::Error::last_os_error())
 }
 
-fn gone_is_fine(error: io::Error) -> io::Result<()> {
+fn ignore_missing(error: io::Error) -> io::Result<()> {
     if error.raw_os_error() == Some(libc::ESRCH) {
         return Ok(());
     }

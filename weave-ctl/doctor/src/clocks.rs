@@ -16,7 +16,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let others = all.len();
     all.push(0);
     all.sort_unstable();
-    // Of an even number, the median closer to this host's clock is used: of two hosts, the other one is reported.
+    // With an even count, the median closer to this host's clock is used: of two hosts, the other one is reported.
     let middle = |at: usize| all.get(at).copied().unwrap_or_default();
     let (low, high) = (middle((all.len() - 1) / 2), middle(all.len() / 2));
     let right = if low.unsigned_abs() <= high.unsigned_abs() {

@@ -171,7 +171,7 @@ fn refused(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
     } else if [clocks::is_skew, ring::is_conflict, |e: &str| e.contains("peer names collision")]
         .iter()
         .any(|elsewhere| elsewhere(error))
-        // Of two connections that were made at the same time, one is closed.
+        // One of two simultaneous connections is closed.
         || error.contains("Multiple connections")
     {
         return Some(None);

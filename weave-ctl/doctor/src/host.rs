@@ -29,7 +29,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     found.extend(port_rules(&facts.port_rules));
     found.extend(facts.blocking_chains.iter().map(obstacle));
     if let Some(repairs) = report.and_then(|report| report.repairs.as_ref()) {
-        upkeep(repairs, &mut found);
+        check_repairs(repairs, &mut found);
     }
     for (container, addresses) in &facts.detached {
         let addresses = addresses.join(" ");
@@ -175,7 +175,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 }
 
 /// Checks for other programs that change weave's interfaces, and for failed repairs.
-fn upkeep(repairs: &Repairs, found: &mut Vec<Finding>) {
+fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     /// Age in seconds after which a repair is not reported any more.
     const RECENT: u64 = 600;
     if !repairs.trouble.is_empty() {

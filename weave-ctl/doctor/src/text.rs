@@ -98,7 +98,7 @@ fn summary(findings: &[Finding]) -> String {
 /// # Errors None in practice, as the object has only strings and numbers.
 pub fn for_scripts(findings: &[Finding], fixed: Option<&[String]>) -> Result<String, serde_json::Error> {
     #[derive(Serialize)]
-    struct Whole<'a> {
+    struct JsonOutput<'a> {
         problems: usize,
         warnings: usize,
         notes: usize,
@@ -106,7 +106,7 @@ pub fn for_scripts(findings: &[Finding], fixed: Option<&[String]>) -> Result<Str
         #[serde(skip_serializing_if = "Option::is_none")]
         fixed: Option<&'a [String]>,
     }
-    let whole = Whole {
+    let whole = JsonOutput {
         problems: count(findings, Severity::Problem),
         warnings: count(findings, Severity::Warning),
         notes: count(findings, Severity::Note),

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use tracing::info;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::Cidr;
 
@@ -42,7 +42,7 @@ impl Allocator {
     /// Replaces this peer's ring by that of `peer`, and claims the addresses in use on this host from their
     /// new owners. `peer` is a name or nickname, and optional if only one conflict exists. Replies with
     /// [`Reply::Adopted`] when all claims are decided, after 20 s at the latest.
-    pub fn adopt(&mut self, out: &mut dyn Outlet, request: RequestId, peer: Option<&str>) {
+    pub fn adopt(&mut self, out: &mut dyn ChannelContext, request: RequestId, peer: Option<&str>) {
         match self.choose_conflict(peer) {
             Ok(_) if self.lifecycle.read_only => self.outbox.fail(request, IpamError::NotSaved),
             Ok(conflict) => self.adopt_ring(out, request, &conflict),
@@ -83,7 +83,7 @@ impl Allocator {
         Ok(conflict.clone())
     }
 
-    fn adopt_ring(&mut self, out: &mut dyn Outlet, request: RequestId, conflict: &Conflict) {
+    fn adopt_ring(&mut self, out: &mut dyn ChannelContext, request: RequestId, conflict: &Conflict) {
         let us = self.config.name;
         info!(
             "[allocator {us}] replacing the address ring by that of {}",

@@ -10,7 +10,7 @@
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tracing::{debug, info};
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 
@@ -249,7 +249,7 @@ impl Allocator {
     }
 
     /// Retries pending operations and releases expired reservations. Must be called every 5 s.
-    pub fn tick(&mut self, out: &mut dyn Outlet) {
+    pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         if self.bootstrap.ring_needed {
             self.propose(out);
         }
@@ -269,7 +269,7 @@ impl Allocator {
     }
 
     /// Reacts to a new or changed ring.
-    pub(super) fn ring_updated(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn ring_updated(&mut self, out: &mut dyn ChannelContext) {
         self.finish_bootstrap();
         if self.lifecycle.departed {
             self.hand_over(out);

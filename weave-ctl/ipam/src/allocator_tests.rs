@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use weave_mesh::channel::{Channel, Outlet};
+use weave_mesh::channel::{Channel, ChannelContext};
 use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
 
@@ -69,7 +69,11 @@ impl Net {
     }
 
     /// Runs one operation on peer `n` and delivers all resulting messages.
-    pub(crate) fn at<R>(&mut self, n: usize, run: impl FnOnce(&mut Allocator, &mut dyn Outlet) -> R) -> R {
+    pub(crate) fn at<R>(
+        &mut self,
+        n: usize,
+        run: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> R,
+    ) -> R {
         let result = run(&mut self.allocators[n], &mut self.out);
         let mut queue: VecDeque<(usize, Sent)> = self.out.sent.drain(..).map(|s| (n, s)).collect();
         while let Some((from, sent)) = queue.pop_front() {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tracing::info;
-use weave_mesh::channel::{Membership, Outlet};
+use weave_mesh::channel::{ChannelContext, Membership};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -31,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const ROUNDS_PER_SECOND: u64 = 1 << 20;
 
 /// Returns the highest round accepted at the current time.
-fn last_round(out: &dyn Outlet) -> u64 {
+fn last_round(out: &dyn ChannelContext) -> u64 {
     u64::try_from(out.unix_now())
         .unwrap_or_default()
         .max(1)
@@ -70,7 +70,7 @@ impl Bootstrap {
 
 impl Allocator {
     /// Starts the creation of a ring, unless a ring exists or its creation has started.
-    pub(super) fn start_bootstrap(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn start_bootstrap(&mut self, out: &mut dyn ChannelContext) {
         if !self.ring.is_empty() || self.bootstrap.ring_needed || self.lifecycle.stopping {
             return;
         }
@@ -83,7 +83,7 @@ impl Allocator {
     }
 
     /// Returns the number of votes that Weave Net requires: a majority of the expected number of peers.
-    fn expected_quorum(&self, out: &dyn Outlet) -> usize {
+    fn expected_quorum(&self, out: &dyn ChannelContext) -> usize {
         match self.config.mode {
             InitMode::Consensus(Some(peers)) => quorum(peers),
             _ => quorum(out.active_targets().saturating_add(1)),
@@ -91,7 +91,7 @@ impl Allocator {
     }
 
     /// Proposes a ring as soon as the topology is complete. An observer asks other peers for their ring.
-    pub(super) fn propose(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn propose(&mut self, out: &mut dyn ChannelContext) {
         if self.bootstrap.paxos.is_some() && !self.may_vote(out) {
             return;
         }
@@ -105,7 +105,7 @@ impl Allocator {
     }
 
     /// Handles the state of the vote received from another peer.
-    pub(super) fn on_paxos(&mut self, out: &mut dyn Outlet, sender: Option<PeerName>, nodes: Nodes) {
+    pub(super) fn on_paxos(&mut self, out: &mut dyn ChannelContext, sender: Option<PeerName>, nodes: Nodes) {
         self.bootstrap.voters.extend(sender);
         let last = last_round(out);
         let paxos = self.bootstrap.paxos.as_mut();
@@ -118,7 +118,7 @@ impl Allocator {
     }
 
     /// Takes part in the vote. Returns false if the vote had to be postponed.
-    fn vote(&mut self, out: &mut dyn Outlet) -> bool {
+    fn vote(&mut self, out: &mut dyn ChannelContext) -> bool {
         if !self.may_vote(out) {
             return false;
         }
@@ -137,7 +137,7 @@ impl Allocator {
 
     /// Returns whether this peer may vote. A vote before the topology is complete could help to create a
     /// second ring.
-    fn may_vote(&mut self, out: &dyn Outlet) -> bool {
+    fn may_vote(&mut self, out: &dyn ChannelContext) -> bool {
         if self.lifecycle.read_only {
             // A vote must be saved, so check again later.
             self.bootstrap.next_attempt = Some(out.now() + CHECK_INTERVAL * 20);
@@ -161,7 +161,7 @@ impl Allocator {
     }
 
     /// Resumes a postponed proposal or vote.
-    pub(super) fn resume_vote(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn resume_vote(&mut self, out: &mut dyn ChannelContext) {
         if self.bootstrap.next_attempt.is_none_or(|at| at > out.now()) {
             return;
         }
@@ -177,7 +177,7 @@ impl Allocator {
     }
 
     /// Sets the peers and the number of votes required for a decision.
-    fn update_required_votes(&mut self, out: &dyn Outlet) {
+    fn update_required_votes(&mut self, out: &dyn ChannelContext) {
         if !self.bootstrap.ring_needed {
             return;
         }
@@ -204,7 +204,7 @@ impl Allocator {
     }
 
     /// Creates the ring if the vote is decided.
-    fn create_decided_ring(&mut self, out: &mut dyn Outlet) {
+    fn create_decided_ring(&mut self, out: &mut dyn ChannelContext) {
         let Some(peers) = self.bootstrap.paxos.as_ref().and_then(Paxos::consensus) else {
             return;
         };

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use tracing::{info, warn};
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
@@ -59,7 +59,7 @@ pub struct Conflict {
 }
 
 impl Conflict {
-    /// Returns what an administrator can do about the conflict.
+    /// Returns advice for the administrator on the conflict.
     #[must_use]
     pub(crate) fn remedy(&self) -> String {
         match self.kind {
@@ -94,7 +94,13 @@ impl Allocator {
     }
 
     /// Records that the ring `theirs` could not be merged.
-    pub(super) fn on_conflict(&mut self, out: &dyn Outlet, theirs: &Ring, error: &RingError, kind: Kind) {
+    pub(super) fn on_conflict(
+        &mut self,
+        out: &dyn ChannelContext,
+        theirs: &Ring,
+        error: &RingError,
+        kind: Kind,
+    ) {
         let text = self.explain(theirs, error);
         let (us, peer) = (self.config.name, theirs.peer);
         if peer == us {
@@ -155,7 +161,7 @@ impl Allocator {
     }
 
     /// Forgets conflicts with peers that have been unreachable for long.
-    pub(super) fn expire_conflicts(&mut self, out: &dyn Outlet) {
+    pub(super) fn expire_conflicts(&mut self, out: &dyn ChannelContext) {
         let now = out.now();
         for conflict in &mut self.conflicts.rings {
             if out.is_known(conflict.peer) {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use tracing::info;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::{Address, Cidr};
 
@@ -26,7 +26,7 @@ pub(super) struct Containers {
 
 impl Allocator {
     /// Handles the death of a container. Its addresses stay reserved for 30 s.
-    pub fn container_died(&mut self, out: &dyn Outlet, id: &str) {
+    pub fn container_died(&mut self, out: &dyn ChannelContext, id: &str) {
         if self.owned.is_container(id) {
             // Zero marks containers whose addresses are released without delay.
             self.containers
@@ -81,7 +81,7 @@ impl Allocator {
     /// Marks all containers that are not in `running` as dead, after a time without contact to Docker. Their
     /// addresses stay reserved as after any death: Docker may have restarted and be about to start the
     /// containers again.
-    pub fn containers_died_except(&mut self, out: &dyn Outlet, running: &[String]) {
+    pub fn containers_died_except(&mut self, out: &dyn ChannelContext, running: &[String]) {
         for id in self.containers_except(running) {
             if !self.containers.dead.contains_key(&id) {
                 self.container_died(out, &id);

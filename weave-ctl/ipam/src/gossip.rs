@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{debug, warn};
-use weave_mesh::channel::{Channel, GossipData, Neighbour, Outlet, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
 use weave_mesh::reconcile::Reconcile;
 use weave_types::Now;
 use weave_types::address::Range;
@@ -54,7 +54,12 @@ impl Allocator {
         state
     }
 
-    pub(super) fn send(&self, out: &mut dyn Outlet, to: PeerName, message: &Unicast) -> Result<(), String> {
+    pub(super) fn send(
+        &self,
+        out: &mut dyn ChannelContext,
+        to: PeerName,
+        message: &Unicast,
+    ) -> Result<(), String> {
         let payload = message.encode(out.unix_now());
         out.unicast(to, payload).map_err(|error| {
             debug!("[allocator {}] sending to {to}: {error}", self.config.name);
@@ -62,7 +67,7 @@ impl Allocator {
         })
     }
 
-    pub(super) fn send_state(&mut self, out: &mut dyn Outlet, to: PeerName) {
+    pub(super) fn send_state(&mut self, out: &mut dyn ChannelContext, to: PeerName) {
         if self.in_conflict(to) {
             return;
         }
@@ -74,7 +79,7 @@ impl Allocator {
 
     /// Handles a received state. `sender` is known for broadcasts and unicasts only. Returns whether the
     /// whole state was usable.
-    fn on_state(&mut self, out: &mut dyn Outlet, sender: Option<PeerName>, state: State) -> bool {
+    fn on_state(&mut self, out: &mut dyn ChannelContext, sender: Option<PeerName>, state: State) -> bool {
         if let Some(Err(error)) = state.ring.as_ref().map(Ring::check) {
             self.skip(out, &error.to_string());
             return false;
@@ -112,7 +117,7 @@ impl Allocator {
 
     /// Merges another peer's ring, or records the conflict with that peer. Returns whether the ring was
     /// merged.
-    pub(super) fn on_ring(&mut self, out: &mut dyn Outlet, theirs: &Ring) -> bool {
+    pub(super) fn on_ring(&mut self, out: &mut dyn ChannelContext, theirs: &Ring) -> bool {
         match self.merged(out, theirs) {
             Ok(merged) => {
                 let Merged {
@@ -149,7 +154,7 @@ impl Allocator {
 
     /// Counts and logs an unusable message, which is not forwarded and does not close the connection (wire.md
     /// 12.1).
-    fn skip(&mut self, out: &dyn Outlet, why: &str) {
+    fn skip(&mut self, out: &dyn ChannelContext, why: &str) {
         let now = out.now();
         self.gossip.skipped.messages += 1;
         if self
@@ -168,7 +173,7 @@ impl Allocator {
     }
 
     /// Decodes gossip; returns `None` if the payload is invalid.
-    fn read(&mut self, out: &dyn Outlet, payload: &[u8]) -> Option<State> {
+    fn read(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> Option<State> {
         match State::decode_with_clock(payload) {
             Ok((state, clock)) => {
                 if let Some(neighbour) = out.neighbour() {
@@ -189,7 +194,7 @@ impl Allocator {
         self.gossip.skipped.messages
     }
 
-    fn on_space_request(&mut self, out: &mut dyn Outlet, from: PeerName, range: Range) {
+    fn on_space_request(&mut self, out: &mut dyn ChannelContext, from: PeerName, range: Range) {
         // During a conflict, the requester has a different ring. While allocation is paused, the space may
         // already belong to another peer. In read-only mode, no grant can be saved. The requester asks again
         // later.
@@ -234,7 +239,12 @@ impl Allocator {
 }
 
 impl Channel for Allocator {
-    fn on_unicast(&mut self, out: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Result<(), Rejected> {
+    fn on_unicast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Result<(), Rejected> {
         match Unicast::decode(payload) {
             Ok(Unicast::SpaceRequest(range)) => self.on_space_request(out, from, range),
             Ok(Unicast::RingUpdate(state)) => {
@@ -249,7 +259,7 @@ impl Channel for Allocator {
 
     fn on_broadcast(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
@@ -259,7 +269,11 @@ impl Channel for Allocator {
         Ok(used.then(current_state))
     }
 
-    fn on_gossip(&mut self, out: &mut dyn Outlet, payload: &[u8]) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
         let had_ring = self.has_ring();
         if let Some(state) = self.read(out, payload) {
             self.on_state(out, None, state);
@@ -273,7 +287,7 @@ impl Channel for Allocator {
         Ok((!had_ring && self.has_ring()).then(current_state))
     }
 
-    fn full_state(&mut self, _: &mut dyn Outlet) -> Option<GossipData> {
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
         Some(current_state())
     }
 
@@ -298,7 +312,7 @@ impl Channel for Allocator {
         (!self.ring.is_empty() && merged).then_some(self)
     }
 
-    fn on_peer_removed(&mut self, _: &mut dyn Outlet, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
         self.peers.clock_offsets.remove(&peer);
         self.on_peer_unreachable(peer);
         if peer != self.config.name && !self.ring.owns(peer) {
@@ -311,6 +325,6 @@ fn current_state() -> GossipData {
     Arc::new(CurrentState)
 }
 
-pub(super) fn broadcast(out: &mut dyn Outlet) {
+pub(super) fn broadcast(out: &mut dyn ChannelContext) {
     out.broadcast(current_state());
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weave_mesh::channel::{Membership, Outlet};
+use weave_mesh::channel::{ChannelContext, Membership};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -41,7 +41,7 @@ impl InitialSync {
 
 impl Allocator {
     /// Returns whether addresses can be allocated. Once true, the result stays true.
-    pub(super) fn is_synchronised(&mut self, out: &dyn Outlet) -> bool {
+    pub(super) fn is_synchronised(&mut self, out: &dyn ChannelContext) -> bool {
         if self.gossip.initial_sync.done {
             return true;
         }
@@ -60,7 +60,7 @@ impl Allocator {
     }
 
     /// Retries the requests that waited for the neighbours.
-    pub(super) fn check_initial_sync(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn check_initial_sync(&mut self, out: &mut dyn ChannelContext) {
         if self
             .gossip
             .initial_sync

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use tracing::warn;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::{Address, Cidr, CidrError, Range};
 use weave_types::name::PeerName;
@@ -158,7 +158,7 @@ impl Allocator {
     /// container is alive, if requested.
     pub fn allocate(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         request: RequestId,
         id: &str,
         subnet: Cidr,
@@ -176,7 +176,12 @@ impl Allocator {
         self.finish();
     }
 
-    fn attempt_allocate(&mut self, out: &mut dyn Outlet, allocate: Allocate, requested: &mut BTreeSet<Cidr>) {
+    fn attempt_allocate(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        allocate: Allocate,
+        requested: &mut BTreeSet<Cidr>,
+    ) {
         match self.try_allocate(out, &allocate, requested) {
             Some(reply) => self.outbox.reply(allocate.request, reply),
             None => self.pending.allocates.push(allocate),
@@ -187,7 +192,7 @@ impl Allocator {
     /// unless `requested` shows that a request for the same subnet has just been sent.
     fn try_allocate(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         allocate: &Allocate,
         requested: &mut BTreeSet<Cidr>,
     ) -> Option<Reply> {
@@ -251,7 +256,7 @@ impl Allocator {
     /// Assigns the address `cidr` to `id`. The request stays pending until the owner of the address is known.
     pub fn claim(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         request: RequestId,
         id: &str,
         cidr: Cidr,
@@ -271,7 +276,7 @@ impl Allocator {
         self.finish();
     }
 
-    fn attempt_claim(&mut self, out: &mut dyn Outlet, mut claim: Claim) {
+    fn attempt_claim(&mut self, out: &mut dyn ChannelContext, mut claim: Claim) {
         match self.try_claim(out, &mut claim) {
             Some(result) => self.answer_claim(&mut claim, result),
             None => self.pending.claims.push(claim),
@@ -288,7 +293,11 @@ impl Allocator {
         }
     }
 
-    fn try_claim(&mut self, out: &mut dyn Outlet, claim: &mut Claim) -> Option<Result<(), IpamError>> {
+    fn try_claim(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        claim: &mut Claim,
+    ) -> Option<Result<(), IpamError>> {
         claim.tries = claim.tries.saturating_add(1);
         let owner = self.owned.owner(claim.cidr.addr);
         if self.lifecycle.read_only
@@ -390,7 +399,7 @@ impl Allocator {
     }
 
     /// Replies as soon as a ring exists.
-    pub fn prime(&mut self, out: &mut dyn Outlet, request: RequestId) {
+    pub fn prime(&mut self, out: &mut dyn ChannelContext, request: RequestId) {
         if self.lifecycle.stopping {
             self.outbox.reply(request, Reply::Done);
         } else if self.admit(request) {
@@ -400,7 +409,7 @@ impl Allocator {
         self.finish();
     }
 
-    fn try_primes(&mut self, out: &mut dyn Outlet) {
+    fn try_primes(&mut self, out: &mut dyn ChannelContext) {
         if !self.pending.primes.is_empty() && self.is_synchronised(out) {
             self.start_bootstrap(out);
         }
@@ -411,7 +420,7 @@ impl Allocator {
         }
     }
 
-    pub(super) fn retry_pending(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn retry_pending(&mut self, out: &mut dyn ChannelContext) {
         self.try_primes(out);
         self.recover_orphans(out);
         for claim in std::mem::take(&mut self.pending.claims) {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tracing::{info, warn};
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
@@ -69,7 +69,7 @@ impl Allocator {
     }
 
     /// Requests orphaned addresses from their new owners.
-    pub(super) fn recover_orphans(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn recover_orphans(&mut self, out: &mut dyn ChannelContext) {
         if !self.orphans.exist || self.lifecycle.stopping {
             self.orphans.requests.clear();
             return;

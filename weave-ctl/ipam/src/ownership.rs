@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tracing::{info, warn};
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_mesh::token_bucket::{Rate, TokenBucket};
 use weave_types::Now;
 use weave_types::address::Range;
@@ -98,7 +98,7 @@ impl Ownership {
 }
 
 impl Allocator {
-    fn merge_policy(&self, out: &dyn Outlet) -> MergePolicy<'_> {
+    fn merge_policy(&self, out: &dyn ChannelContext) -> MergePolicy<'_> {
         let owner_returned = self.ownership.unreachable.iter().any(|peer| out.is_known(*peer));
         let takeover_possible = self
             .ownership
@@ -119,7 +119,7 @@ impl Allocator {
     }
 
     /// Returns the result of merging another peer's ring into this peer's, without applying it.
-    pub(super) fn merged(&self, out: &dyn Outlet, theirs: &Ring) -> Result<Merged, RingError> {
+    pub(super) fn merged(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
         let (us, merge_policy) = (self.config.name, self.merge_policy(out));
         let mut ring = self.ring.clone();
@@ -148,7 +148,7 @@ impl Allocator {
     }
 
     /// Publishes the corrected ring at once, before other peers use the wrong owner, and logs the correction.
-    pub(super) fn publish_corrections(&mut self, out: &mut dyn Outlet, by: PeerName, count: usize) {
+    pub(super) fn publish_corrections(&mut self, out: &mut dyn ChannelContext, by: PeerName, count: usize) {
         super::gossip::broadcast(out);
         let now = out.now();
         self.ownership.corrections.take(now, CORRECTIONS);
@@ -171,7 +171,7 @@ impl Allocator {
     }
 
     /// Tracks which owners become unreachable or return. Called on every tick.
-    pub(super) fn track_returning_owners(&mut self, out: &dyn Outlet) {
+    pub(super) fn track_returning_owners(&mut self, out: &dyn ChannelContext) {
         let (now, us, ownership) = (out.now(), self.config.name, &mut self.ownership);
         if ownership
             .unreachable

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
@@ -34,7 +34,7 @@ impl Peers {
 impl Allocator {
     /// Adds the nicknames of ring owners from the topology. Reconciliation omits the nicknames of owners
     /// whose entries have not changed.
-    pub(super) fn learn_owner_nicknames(&mut self, out: &dyn Outlet) {
+    pub(super) fn learn_owner_nicknames(&mut self, out: &dyn ChannelContext) {
         let owners = self.ring.owners().into_iter();
         let named = owners.filter_map(|peer| Some((peer, out.nickname(peer)?)));
         let named = named.filter(|(_, nickname)| !nickname.is_empty()).collect();
@@ -68,7 +68,7 @@ impl Allocator {
         }
     }
 
-    pub(super) fn prune_nicknames(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn prune_nicknames(&mut self, out: &mut dyn ChannelContext) {
         let owners = self.ring.owners();
         let us = self.config.name;
         self.peers

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use tracing::{info, warn};
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::hash;
 use weave_types::Now;
 use weave_types::address::Range;
@@ -116,7 +116,7 @@ impl Allocator {
 
     /// Updates the reachability of all ring owners and proposes a takeover if one is due. Called on every
     /// tick.
-    pub(super) fn track_absent_owners(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn track_absent_owners(&mut self, out: &mut dyn ChannelContext) {
         self.track_returning_owners(out);
         let (now, us) = (out.now(), self.config.name);
         let owners = self.ring.owners();
@@ -174,7 +174,7 @@ impl Allocator {
         absent.min(now.saturating_sub(since)).checked_sub(after)
     }
 
-    fn propose_takeover(&mut self, out: &mut dyn Outlet, owners: &BTreeSet<PeerName>) {
+    fn propose_takeover(&mut self, out: &mut dyn ChannelContext, owners: &BTreeSet<PeerName>) {
         let (now, us) = (out.now(), self.config.name);
         if self.takeovers.automatic.proposal.is_some()
             || self.lifecycle.stopping
@@ -229,7 +229,12 @@ impl Allocator {
     }
 
     /// Handles a message of the takeover channel.
-    pub fn on_takeover_message(&mut self, out: &mut dyn Outlet, from: PeerName, message: TakeoverMessage) {
+    pub fn on_takeover_message(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        message: TakeoverMessage,
+    ) {
         match message {
             TakeoverMessage::Intend { peer } => self.on_intend(out, from, peer),
             TakeoverMessage::Object { peer } => self.on_object(from, peer),
@@ -246,7 +251,12 @@ impl Allocator {
         self.finish();
     }
 
-    fn on_ask(&mut self, out: &dyn Outlet, from: PeerName, (peer, number, entries): (PeerName, u64, u64)) {
+    fn on_ask(
+        &mut self,
+        out: &dyn ChannelContext,
+        from: PeerName,
+        (peer, number, entries): (PeerName, u64, u64),
+    ) {
         let (now, us) = (out.now(), self.config.name);
         let other = |(by, at): &(PeerName, Now)| *by != from && now.saturating_sub(*at) < VOTE_VALIDITY;
         let bound = self.takeovers.automatic.votes.get(&peer).is_some_and(other);
@@ -260,7 +270,7 @@ impl Allocator {
         }
     }
 
-    fn on_vote(&mut self, out: &mut dyn Outlet, from: PeerName, peer: PeerName, number: u64) {
+    fn on_vote(&mut self, out: &mut dyn ChannelContext, from: PeerName, peer: PeerName, number: u64) {
         let owners = self.ring.owners();
         let now = out.now();
         let proposal = self.takeovers.automatic.proposal.as_mut();

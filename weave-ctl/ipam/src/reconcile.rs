@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
 use weave_mesh::reconcile::{Reconcile, Stamp, Stamps, hash, mix};
 use weave_mesh::sanitize::printable;
@@ -98,7 +98,12 @@ impl Reconcile for Allocator {
         encode(&entries, &self.peers.nicknames)
     }
 
-    fn apply(&mut self, out: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Option<BTreeSet<u64>> {
+    fn apply(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Option<BTreeSet<u64>> {
         let (entries, nicknames) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use tracing::warn;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -81,7 +81,13 @@ impl Allocator {
     /// Takes over all ranges of the peer with the given nickname or name. Replies with [`Reply::Removed`]
     /// after one second, in which other peers can object. `forced` allows the takeover of a peer that is
     /// still reachable.
-    pub fn remove_peer(&mut self, out: &mut dyn Outlet, request: RequestId, text: &str, forced: bool) {
+    pub fn remove_peer(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        request: RequestId,
+        text: &str,
+        forced: bool,
+    ) {
         match self.check_removal(out, text, forced) {
             Ok(Some(_)) if self.lifecycle.read_only => self.outbox.fail(request, IpamError::NotSaved),
             Ok(Some(peer)) => {
@@ -103,7 +109,7 @@ impl Allocator {
     /// Returns the peer to take over from, `None` if it owns nothing.
     fn check_removal(
         &mut self,
-        out: &dyn Outlet,
+        out: &dyn ChannelContext,
         text: &str,
         forced: bool,
     ) -> Result<Option<PeerName>, IpamError> {
@@ -130,7 +136,7 @@ impl Allocator {
         Ok(Some(peer))
     }
 
-    pub(super) fn on_intend(&mut self, out: &dyn Outlet, by: PeerName, peer: PeerName) {
+    pub(super) fn on_intend(&mut self, out: &dyn ChannelContext, by: PeerName, peer: PeerName) {
         let us = self.config.name;
         if by == us {
             return;
@@ -175,7 +181,7 @@ impl Allocator {
     }
 
     /// Runs the actions that are due at [`Self::next_deadline`].
-    pub fn on_deadline(&mut self, out: &mut dyn Outlet) {
+    pub fn on_deadline(&mut self, out: &mut dyn ChannelContext) {
         self.check_initial_sync(out);
         self.resume_vote(out);
         self.finish_removals(out);
@@ -183,7 +189,7 @@ impl Allocator {
     }
 
     /// Completes the takeovers without objections.
-    fn finish_removals(&mut self, out: &mut dyn Outlet) {
+    fn finish_removals(&mut self, out: &mut dyn ChannelContext) {
         let now = out.now();
         for Removal { request, peer, .. } in self.takeovers.manual.take(|r| r.until <= now) {
             let gained = self.take_over(out, peer);

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use weave_mesh::channel::{Channel, GossipData, Membership, Neighbour, Outlet, Rejected, UnicastError};
+use weave_mesh::channel::{
+    Channel, ChannelContext, GossipData, Membership, Neighbour, Rejected, UnicastError,
+};
 use weave_types::Now;
 use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
@@ -39,7 +41,7 @@ pub(super) struct FakeOutlet {
     pub(crate) sent: Vec<Sent>,
 }
 
-impl Outlet for FakeOutlet {
+impl ChannelContext for FakeOutlet {
     fn now(&self) -> Now {
         self.now
     }
@@ -265,7 +267,11 @@ impl World {
     }
 
     /// Runs one step of an allocator: operation, save, output. The peer can crash in between.
-    fn step(&mut self, n: usize, run: impl FnOnce(&mut Allocator, &mut dyn Outlet) -> Result<(), Rejected>) {
+    fn step(
+        &mut self,
+        n: usize,
+        run: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> Result<(), Rejected>,
+    ) {
         let mut out = FakeOutlet {
             now: self.now,
             known: self.reachable(n).into_iter().map(peer).collect(),

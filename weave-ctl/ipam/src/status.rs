@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
@@ -11,14 +11,14 @@ use super::paxos::Paxos;
 
 impl Allocator {
     /// Returns the nickname from gossip, else from the topology.
-    fn nickname(&self, out: &dyn Outlet, peer: PeerName) -> String {
+    fn nickname(&self, out: &dyn ChannelContext, peer: PeerName) -> String {
         let nickname = self.peers.nicknames.get(&peer).cloned();
         nickname.or_else(|| out.nickname(peer)).unwrap_or_default()
     }
 
     /// Returns the number of free addresses in the default subnet. Other peers report only the number of free
     /// addresses of a range, so as many of these as possible are assumed to lie in the subnet.
-    fn default_subnet_free(&self, out: &dyn Outlet) -> Option<u64> {
+    fn default_subnet_free(&self, out: &dyn ChannelContext) -> Option<u64> {
         let subnet = self.config.default_subnet;
         let part = |range: Range, of: Range| Range {
             start: range.start.max(of.start),
@@ -39,7 +39,7 @@ impl Allocator {
 
     /// Returns the IPAM section of the report.
     #[must_use]
-    pub fn report(&self, out: &dyn Outlet) -> weave_report::Ipam {
+    pub fn report(&self, out: &dyn ChannelContext) -> weave_report::Ipam {
         let entries = self.ring.ranges().map(|(range, entry)| weave_report::RingEntry {
             token: Ipv4Addr::from(range.start).to_string(),
             size: range.size().into(),

@@ -2,7 +2,7 @@
 //! (control.md 1.13).
 
 use tracing::info;
-use weave_mesh::channel::Outlet;
+use weave_mesh::channel::ChannelContext;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
@@ -22,7 +22,7 @@ pub(super) struct Takeovers {
 
 impl Allocator {
     /// Takes over all ranges of `peer`. Returns the number of free addresses gained.
-    pub(super) fn take_over(&mut self, out: &mut dyn Outlet, peer: PeerName) -> u32 {
+    pub(super) fn take_over(&mut self, out: &mut dyn ChannelContext, peer: PeerName) -> u32 {
         let us = self.config.name;
         let before = self.space.total_free();
         let moved = self.ring.transfer(peer, us);
@@ -41,7 +41,7 @@ impl Allocator {
 
     /// Finds a peer by nickname, else by name. Of several peers with the same nickname (after a reset of the
     /// host), prefers one that owns a range, then one that is unreachable.
-    pub(super) fn find_peer(&mut self, out: &dyn Outlet, text: &str) -> Option<PeerName> {
+    pub(super) fn find_peer(&mut self, out: &dyn ChannelContext, text: &str) -> Option<PeerName> {
         self.learn_owner_nicknames(out);
         let owners = self.ring.owners();
         let named = self
@@ -57,7 +57,7 @@ impl Allocator {
 
     /// Cancels all operations and gives this peer's address space away (`weave reset`). The caller stops the
     /// daemon afterwards.
-    pub fn depart(&mut self, out: &mut dyn Outlet) {
+    pub fn depart(&mut self, out: &mut dyn ChannelContext) {
         self.stop();
         self.lifecycle.departed = true;
         let peer = self.config.name;
@@ -68,7 +68,7 @@ impl Allocator {
     }
 
     /// Gives all ranges of this peer to a successor. Also called for ranges received after the departure.
-    pub(super) fn hand_over(&mut self, out: &mut dyn Outlet) {
+    pub(super) fn hand_over(&mut self, out: &mut dyn ChannelContext) {
         let us = self.config.name;
         let Some(successor) = self.successor(out) else {
             return;
@@ -84,7 +84,7 @@ impl Allocator {
         broadcast(out);
     }
 
-    fn successor(&self, out: &dyn Outlet) -> Option<PeerName> {
+    fn successor(&self, out: &dyn ChannelContext) -> Option<PeerName> {
         let us = self.config.name;
         let named = || self.peers.nicknames.keys().copied().filter(|p| *p != us);
         let known = self.ring.successor(|p| out.is_known(p));

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::channel::{Channel, GossipData, Outlet, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected};
 use weave_mesh::sanitize::printable;
 use weave_types::name::PeerName;
 
@@ -114,14 +114,19 @@ impl TakeoverChannel {
 }
 
 impl Channel for TakeoverChannel {
-    fn on_unicast(&mut self, _: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Result<(), Rejected> {
+    fn on_unicast(
+        &mut self,
+        _: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Result<(), Rejected> {
         self.receive(from, payload);
         Ok(())
     }
 
     fn on_broadcast(
         &mut self,
-        _: &mut dyn Outlet,
+        _: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
@@ -129,11 +134,11 @@ impl Channel for TakeoverChannel {
         Ok(pass_on.then(|| Arc::new(payload.to_vec()) as GossipData))
     }
 
-    fn on_gossip(&mut self, _: &mut dyn Outlet, _: &[u8]) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(&mut self, _: &mut dyn ChannelContext, _: &[u8]) -> Result<Option<GossipData>, Rejected> {
         Ok(None)
     }
 
-    fn full_state(&mut self, _: &mut dyn Outlet) -> Option<GossipData> {
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
         None
     }
 
@@ -148,5 +153,5 @@ impl Channel for TakeoverChannel {
         data.downcast_ref::<Vec<u8>>().cloned().unwrap_or_default()
     }
 
-    fn on_peer_removed(&mut self, _: &mut dyn Outlet, _: PeerName) {}
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, _: PeerName) {}
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, sleep_until};
-use weave_api::backend::{Backend, Detail};
+use weave_api::backend::Backend;
+use weave_api::http::status::Detail;
 use weave_policy::kubernetes::Change;
 
 use crate::api::{Api, CONFLICT, NODES, cause, status};

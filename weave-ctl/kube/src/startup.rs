@@ -12,7 +12,7 @@ use crate::peer_list::PeerList;
 use crate::settings::Settings;
 
 /// Time after which a node with running pods starts without the API server.
-const PATIENCE: Duration = Duration::from_secs(10);
+const API_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between two attempts.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -25,7 +25,7 @@ pub struct Local {
     pub has_pods: bool,
 }
 
-/// Way in which the daemon starts.
+/// Start mode of the daemon.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Start {
     /// Whether the saved data must be removed first, because the cluster has reclaimed the addresses in them.
@@ -38,7 +38,7 @@ pub struct Start {
 
 /// Asks the API server how to start. A node without pods waits until the server responds. `warn` receives each error.
 pub async fn prepare(api: &Api, settings: &Settings, local: Local, warn: impl Fn(&str)) -> Start {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + API_SERVER_TIMEOUT;
     loop {
         match attempt(api, settings, local).await {
             Ok(start) => return start,

@@ -22,7 +22,7 @@ const COARSE: i64 = DAY / 4;
 
 /// Permission to dial a peer at its former addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum DialPermission {
     /// The peer may be dialled.
     #[default]
     Wanted,
@@ -44,7 +44,7 @@ pub struct KnownPeer {
     /// True if this host had a connection with the peer; false if it is known only from other peers.
     pub(crate) met: bool,
     /// Permission to dial the peer.
-    pub(crate) standing: Standing,
+    pub(crate) standing: DialPermission,
 }
 
 /// All remembered peers.
@@ -71,8 +71,11 @@ impl AddressBook {
     }
 
     /// Addresses of all peers that were connected; with `hearsay`, also of those known only from other peers.
-    pub(crate) fn peer_addresses(&self, hearsay: bool) -> impl Iterator<Item = IpAddr> {
-        let known = self.peers.values().filter(move |peer| peer.met || hearsay);
+    pub(crate) fn peer_addresses(&self, include_indirect: bool) -> impl Iterator<Item = IpAddr> {
+        let known = self
+            .peers
+            .values()
+            .filter(move |peer| peer.met || include_indirect);
         known.flat_map(|peer| &peer.addresses).map(SocketAddr::ip)
     }
 
@@ -80,16 +83,17 @@ impl AddressBook {
     #[must_use]
     pub(crate) fn wants(&self, name: PeerName) -> bool {
         let peer = self.peers.get(&name);
-        peer.is_some_and(|peer| peer.standing == Standing::Wanted)
+        peer.is_some_and(|peer| peer.standing == DialPermission::Wanted)
     }
 
     /// Records a new connection. `asked`: the user has requested a connection to this address.
     pub fn met(&mut self, name: PeerName, nickname: &str, addr: SocketAddr, asked: bool, unix_now: i64) {
         self.update(name, nickname, &[addr], true, unix_now);
         if let Some(peer) = self.peers.get_mut(&name) {
-            let back = peer.standing == Standing::Left || asked && peer.standing == Standing::Forgotten;
+            let back =
+                peer.standing == DialPermission::Left || asked && peer.standing == DialPermission::Forgotten;
             if back {
-                peer.standing = Standing::Wanted;
+                peer.standing = DialPermission::Wanted;
                 self.changed = true;
             }
         }
@@ -127,7 +131,7 @@ impl AddressBook {
             addresses: Vec::new(),
             seen: unix_now,
             met,
-            standing: Standing::Wanted,
+            standing: DialPermission::Wanted,
         });
         let known = match met {
             // Addresses seen on a connection take precedence over those reported by other peers.
@@ -171,7 +175,7 @@ impl AddressBook {
     #[must_use]
     pub(crate) fn away(&self, in_sight: impl Fn(PeerName) -> bool) -> BTreeSet<SocketAddr> {
         let peers = self.peers.values();
-        let away = peers.filter(|peer| peer.standing == Standing::Wanted && !in_sight(peer.name));
+        let away = peers.filter(|peer| peer.standing == DialPermission::Wanted && !in_sight(peer.name));
         away.flat_map(|peer| &peer.addresses).copied().collect()
     }
 
@@ -194,25 +198,26 @@ impl AddressBook {
     /// Handles `weave connect`: allows dialling all peers that are or were at that address.
     pub(crate) fn want(&mut self, ip: IpAddr) {
         let was_there = |peer: &KnownPeer| peer.addresses.iter().any(|addr| addr.ip() == ip);
-        self.set(Standing::Wanted, was_there);
+        self.set(DialPermission::Wanted, was_there);
     }
 
     /// Handles `weave forget`: no longer dials the peer at that address. Peers that have moved since only
     /// lose the address.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
         let is_there = |peer: &KnownPeer| peer.addresses.first().is_some_and(|addr| addr.ip() == ip);
-        self.set(Standing::Forgotten, is_there);
+        self.set(DialPermission::Forgotten, is_there);
         self.drop_address(|peer, addr| addr.ip() == ip && !is_there(peer));
     }
 
     /// Records that a peer, given by name or nickname, has left for good.
     pub(crate) fn has_left(&mut self, called: &str) {
-        self.set(Standing::Left, |peer| {
-            peer.standing == Standing::Wanted && (peer.name.to_string() == called || peer.nickname == called)
+        self.set(DialPermission::Left, |peer| {
+            peer.standing == DialPermission::Wanted
+                && (peer.name.to_string() == called || peer.nickname == called)
         });
     }
 
-    fn set(&mut self, standing: Standing, which: impl Fn(&KnownPeer) -> bool) {
+    fn set(&mut self, standing: DialPermission, which: impl Fn(&KnownPeer) -> bool) {
         for peer in self.peers.values_mut().filter(|peer| which(peer)) {
             self.changed |= peer.standing != standing;
             peer.standing = standing;

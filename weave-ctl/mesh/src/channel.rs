@@ -58,7 +58,7 @@ pub struct Membership {
 }
 
 /// Services of the mesh that a channel can use during a call.
-pub trait Outlet {
+pub trait ChannelContext {
     /// Monotonic time.
     fn now(&self) -> Now;
     /// Unix time in seconds.
@@ -83,21 +83,30 @@ pub trait Outlet {
     fn gossip(&mut self, data: GossipData);
 }
 
-/// Named gossip channel (wire.md 4.1). Pure: time comes from the [`Outlet`].
+/// Named gossip channel (wire.md 4.1). Pure: time comes from the [`ChannelContext`].
 pub trait Channel {
     /// Handles a unicast (tag 5) addressed to this peer.
-    fn on_unicast(&mut self, out: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Result<(), Rejected>;
+    fn on_unicast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Result<(), Rejected>;
     /// Handles a broadcast (tag 6) and returns the data to forward along the tree of its originator `from`.
     fn on_broadcast(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected>;
     /// Handles gossip (tag 4) from a neighbour and returns the new data in it, to forward to random neighbours.
-    fn on_gossip(&mut self, out: &mut dyn Outlet, payload: &[u8]) -> Result<Option<GossipData>, Rejected>;
+    fn on_gossip(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected>;
     /// Returns the full state, which is sent every 30 s and to a new neighbour.
-    fn full_state(&mut self, out: &mut dyn Outlet) -> Option<GossipData>;
+    fn full_state(&mut self, out: &mut dyn ChannelContext) -> Option<GossipData>;
     /// Merges two queued items.
     fn merge(&self, old: GossipData, new: GossipData) -> GossipData;
     /// Encodes a queued item when it is sent. `unix_now` is in seconds.
@@ -119,7 +128,7 @@ pub trait Channel {
         None
     }
     /// Handles the removal of a peer from the topology (wire.md 4.2.6).
-    fn on_peer_removed(&mut self, out: &mut dyn Outlet, peer: PeerName);
+    fn on_peer_removed(&mut self, out: &mut dyn ChannelContext, peer: PeerName);
 }
 
 /// Channels of one peer, by name. Messages on unknown channels are relayed (see `surrogate`).

@@ -15,7 +15,7 @@ use weave_types::name::PeerName;
 use super::ConnId;
 use super::connection_table::Connection;
 use super::connections::Refusal;
-use super::core::{Call, Introduction, Mesh};
+use super::core::{Call, CompletedHandshake, Mesh};
 use super::routes::Edges;
 use super::targets::canonical;
 
@@ -29,7 +29,11 @@ fn trial_connections(limit: usize) -> usize {
 
 impl Mesh {
     /// Enforces the connection limit for a new connection; may close one that is not established.
-    pub(super) fn make_room(&mut self, call: &mut Call<'_>, intro: &Introduction) -> Result<(), Refusal> {
+    pub(super) fn make_room(
+        &mut self,
+        call: &mut Call<'_>,
+        intro: &CompletedHandshake,
+    ) -> Result<(), Refusal> {
         let limit = self.config.conn_limit;
         if limit == 0 || self.connections.len() < limit {
             return Ok(());

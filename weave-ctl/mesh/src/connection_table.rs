@@ -21,7 +21,7 @@ pub(super) struct Connection {
     /// Start of the connection, in Unix seconds.
     pub(super) since: u64,
     /// Time of the latest message.
-    pub(super) heard_at: Now,
+    pub(super) last_received: Now,
     /// Time at which another peer with the same name first connected.
     pub(super) contested_at: Option<Now>,
     /// UID of the process whose connection this one has replaced.

@@ -11,7 +11,7 @@ use weave_types::socket_address::is_link_local;
 use super::ConnId;
 use super::channel::FEATURE_IMPLEMENTATION;
 use super::connection_table::Connection;
-use super::core::{Call, GARBAGE_DELAY, HEARTBEAT, Introduction, Mesh, Output};
+use super::core::{Call, CompletedHandshake, GARBAGE_DELAY, HEARTBEAT, Mesh, Output};
 use super::gossip::{PendingGossip, TOPOLOGY};
 use super::message::Message;
 use super::name_claim::{Claim, NameHolder, Standing};
@@ -44,7 +44,7 @@ pub(super) enum Refusal {
 }
 
 impl Mesh {
-    pub(super) fn introduced(&mut self, call: &mut Call<'_>, intro: Introduction) {
+    pub(super) fn introduced(&mut self, call: &mut Call<'_>, intro: CompletedHandshake) {
         let conn = intro.conn;
         let dialled = intro.dialled.map(targets::canonical);
         let remote = intro.features.name;
@@ -78,7 +78,7 @@ impl Mesh {
     fn admit(
         &mut self,
         call: &mut Call<'_>,
-        intro: &Introduction,
+        intro: &CompletedHandshake,
         dialled: Option<SocketAddr>,
     ) -> Result<(), Refusal> {
         let theirs = &intro.features;
@@ -137,7 +137,7 @@ impl Mesh {
     /// Returns whether the remote has the name of a neighbour that is alive. The leftover connection of an
     /// earlier process of the same peer looks similar, but that process has the same instance and does not
     /// connect again.
-    fn is_contested(&self, intro: &Introduction) -> bool {
+    fn is_contested(&self, intro: &CompletedHandshake) -> bool {
         let theirs = &intro.features;
         let Some((_, old)) = self.connections.with_peer(theirs.name) else {
             return false;
@@ -150,7 +150,7 @@ impl Mesh {
 
     /// Tells both peers with the same name about each other, so that both come to the same decision (see
     /// `claim`). The first one stays connected until then.
-    fn report_collision(&mut self, now: Now, intro: &Introduction) {
+    fn report_collision(&mut self, now: Now, intro: &CompletedHandshake) {
         let theirs = &intro.features;
         let full = self.peers.get(theirs.name).map(|p| p.nickname.clone());
         let Some((old_conn, old)) = self.connections.with_peer(theirs.name) else {
@@ -160,7 +160,7 @@ impl Mesh {
             let port = if dialled { addr.port() } else { self.config.port };
             Some(targets::canonical(SocketAddr::new(addr.ip(), port)))
         };
-        let told = |holder| Message::NameTaken(Box::new(holder)).encode();
+        let name_taken = |holder| Message::NameTaken(Box::new(holder)).encode();
         // The claim sent at the start of the connection is out of date: the peer belongs to this cluster by
         // now.
         let held = old.claim.map(|claim| Claim {
@@ -171,7 +171,7 @@ impl Mesh {
         let newcomer_yields = new.is_some_and(|new| new.yields_to(held.as_ref()));
         let first = held.map(|claim| NameHolder {
             yields: newcomer_yields,
-            alive: old.contested_at.is_some_and(|at| old.heard_at > at),
+            alive: old.contested_at.is_some_and(|at| old.last_received > at),
             name: theirs.name,
             nickname: full.unwrap_or_default(),
             address: dialled(old.remote_addr, old.outbound),
@@ -186,7 +186,7 @@ impl Mesh {
             claim,
         });
         if let Some((first, second)) = first.zip(second) {
-            let body = told(first);
+            let body = name_taken(first);
             self.out.push(Output::SendAndClose {
                 conn: intro.conn,
                 body,
@@ -194,7 +194,7 @@ impl Mesh {
             if let Some(connection) = self.connections.get_mut(old_conn) {
                 connection.contested_at.get_or_insert(now);
             }
-            self.send(old_conn, told(second));
+            self.send(old_conn, name_taken(second));
         }
     }
 
@@ -225,11 +225,11 @@ impl Mesh {
     fn add_connection(
         &mut self,
         call: &mut Call<'_>,
-        intro: Introduction,
+        intro: CompletedHandshake,
         dialled: Option<SocketAddr>,
         replaced_uid: Option<u64>,
     ) {
-        let Introduction {
+        let CompletedHandshake {
             conn,
             outbound,
             features,
@@ -276,7 +276,7 @@ impl Mesh {
                 remote_uid: features.uid,
                 claim: Claim::of(&features),
                 since: unix,
-                heard_at: call.now,
+                last_received: call.now,
                 contested_at: None,
                 replaced_uid,
                 outbound,

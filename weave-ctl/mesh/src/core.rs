@@ -16,7 +16,7 @@ use super::address_book::{AddressBook, KnownPeer};
 use super::channel::Channels;
 use super::channel_traffic::ChannelCounters;
 use super::connection_table::ConnectionTable;
-pub use super::events::{Config, Counters, Input, Introduction, Output};
+pub use super::events::{CompletedHandshake, Config, Counters, Input, Output};
 use super::gossip::PendingGossip;
 use super::message::Message;
 use super::name_collisions::NameConflict;
@@ -372,7 +372,7 @@ impl Mesh {
 
     /// Handles the first topology received. If another peer has the local short ID, this peer takes another one at
     /// once, whatever the names: before it dials others, so that no established member has to change (wire.md 12.12).
-    pub(super) fn topology_heard(&mut self, now: Now) {
+    pub(super) fn on_topology_received(&mut self, now: Now) {
         if std::mem::replace(&mut self.lifecycle.has_topology, true) {
             return;
         }

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use weave_types::connection::ConnectionState;
 use weave_types::name::ShortId;
 
-use super::super::channel::{Channel, GossipData, NoChannels, Outlet, Rejected, UnicastError};
+use super::super::channel::{Channel, ChannelContext, GossipData, NoChannels, Rejected, UnicastError};
 use super::super::handshake::Features;
 use super::super::message::Envelope;
 use super::super::queue::{MAX_MESSAGES, MAX_RELAYED};
-use super::super::status::{ConnectionState, Retry};
+use super::super::status::Retry;
 use super::super::summary::{ConnectionSummary, decode_topology, encode_topology};
 use super::super::targets::ResolvedPeer;
 use super::*;
@@ -65,7 +66,12 @@ struct Note {
 }
 
 impl Channel for Note {
-    fn on_unicast(&mut self, out: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Result<(), Rejected> {
+    fn on_unicast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Result<(), Rejected> {
         self.heard.push((from, payload.to_vec()));
         if payload == b"ping" {
             let _ = out.unicast(from, b"pong".to_vec());
@@ -74,21 +80,25 @@ impl Channel for Note {
     }
     fn on_broadcast(
         &mut self,
-        _: &mut dyn Outlet,
+        _: &mut dyn ChannelContext,
         from: PeerName,
         p: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
         self.heard.push((from, p.to_vec()));
         Ok(Some(Arc::new(p.to_vec())))
     }
-    fn on_gossip(&mut self, _: &mut dyn Outlet, payload: &[u8]) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(
+        &mut self,
+        _: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
         if payload == b"bad" {
             Err(Rejected("no such note".to_owned()))
         } else {
             Ok(None)
         }
     }
-    fn full_state(&mut self, _: &mut dyn Outlet) -> Option<GossipData> {
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
         Some(Arc::new(b"all".to_vec()))
     }
     fn merge(&self, _: GossipData, new: GossipData) -> GossipData {
@@ -98,7 +108,7 @@ impl Channel for Note {
         let text = data.downcast_ref::<Vec<u8>>().unwrap();
         [text.as_slice(), unix_now.to_string().as_bytes()].concat()
     }
-    fn on_peer_removed(&mut self, _: &mut dyn Outlet, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
         self.heard.push((peer, b"gone".to_vec()));
     }
 }
@@ -161,8 +171,8 @@ impl Bench {
         outputs
     }
 
-    fn introduction(conn: ConnId, peer: u64, uid: u64, conn_uid: u64) -> Introduction {
-        Introduction {
+    fn introduction(conn: ConnId, peer: u64, uid: u64, conn_uid: u64) -> CompletedHandshake {
+        CompletedHandshake {
             conn,
             outbound: false,
             dialled: None,
@@ -187,7 +197,7 @@ impl Bench {
     }
 
     fn dial(&mut self, conn: ConnId, n: u64, uid: u64, target: SocketAddr) -> Vec<Output> {
-        let intro = Introduction {
+        let intro = CompletedHandshake {
             outbound: true,
             dialled: Some(target),
             remote: target,

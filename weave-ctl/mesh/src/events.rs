@@ -33,7 +33,7 @@ pub struct Config {
 
 /// Connection that has completed its handshake (wire.md 2.2 to 2.5).
 #[derive(Debug, Clone)]
-pub struct Introduction {
+pub struct CompletedHandshake {
     /// Number assigned by the driver.
     pub conn: ConnId,
     /// True if this peer dialled.
@@ -55,7 +55,7 @@ pub enum Input {
     Tick,
     /// A connection has completed its handshake. Answered by [`Output::Added`], or by [`Output::Close`] with the
     /// reason for the refusal.
-    Introduced(Box<Introduction>),
+    Introduced(Box<CompletedHandshake>),
     /// A message was received and decoded.
     Received { conn: ConnId, message: Message },
     /// The connection has ended, or its overlay has failed. Ignored if the mesh closed the connection itself.

@@ -8,7 +8,9 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::ConnId;
-use super::channel::{Channel, Channels, GossipData, Membership, Neighbour, Outlet, Rejected, UnicastError};
+use super::channel::{
+    Channel, ChannelContext, Channels, GossipData, Membership, Neighbour, Rejected, UnicastError,
+};
 use super::core::{Call, GARBAGE_DELAY, Mesh, Output, UPDATE_DELAY};
 use super::message::{Envelope, Message};
 use super::peers::Applied;
@@ -25,7 +27,7 @@ const MAX_PENDING: usize = 16 << 20;
 /// Forwarding rule of a gossip item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Relay {
-    /// To random neighbours except this one.
+    /// Gossip to random neighbours except this one.
     Gossip { except: PeerName },
     /// Along the broadcast tree of this originator.
     Broadcast { origin: PeerName },
@@ -64,7 +66,7 @@ struct Outgoing {
     gossip: Vec<GossipData>,
 }
 
-/// [`Outlet`] that a channel gets during one call.
+/// [`ChannelContext`] that a channel gets during one call.
 struct ChannelOutlet<'a> {
     mesh: &'a Mesh,
     now: Now,
@@ -73,7 +75,7 @@ struct ChannelOutlet<'a> {
     sent: Outgoing,
 }
 
-impl Outlet for ChannelOutlet<'_> {
+impl ChannelContext for ChannelOutlet<'_> {
     fn now(&self) -> Now {
         self.now
     }
@@ -117,7 +119,7 @@ impl Mesh {
         unix_now: i64,
         channel: &str,
         channels: &mut C,
-        act: impl FnOnce(&mut C, &mut dyn Outlet) -> R,
+        act: impl FnOnce(&mut C, &mut dyn ChannelContext) -> R,
     ) -> (R, Vec<Output>) {
         let mut outlet = ChannelOutlet {
             mesh: self,
@@ -143,7 +145,7 @@ impl Mesh {
         &mut self,
         call: &mut Call<'_>,
         name: &str,
-        act: impl FnOnce(&mut dyn Channel, &mut dyn Outlet) -> R,
+        act: impl FnOnce(&mut dyn Channel, &mut dyn ChannelContext) -> R,
     ) -> Option<R> {
         let channel = call.channels.get(name)?;
         let (now, unix_now, sender) = (call.now, call.unix_now, call.sender);
@@ -216,7 +218,7 @@ impl Mesh {
         let Some(connection) = self.connections.get_mut(conn) else {
             return;
         };
-        connection.heard_at = call.now;
+        connection.last_received = call.now;
         let from = connection.remote;
         call.sender = Some(conn);
         self.statistics.traffic.count_received(&message);
@@ -449,7 +451,7 @@ impl Mesh {
         }
         self.statistics.counters.topology_entries_refused += applied.refused as u64;
         self.short_ids_changed(now, &applied.short_ids);
-        self.topology_heard(now);
+        self.on_topology_received(now);
         if let Some((version, uid)) = applied.foreign_record {
             tracing::info!(version, "overtaking a record of this peer that it has not made");
             self.peers.change_own(|own| own.version = version);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use super::core::{Introduction, Mesh, Output};
+use super::core::{CompletedHandshake, Mesh, Output};
 use super::name_claim::{Claim, NameHolder, Stake, Standing};
 use super::targets;
 
@@ -51,7 +51,7 @@ struct Detection {
 
 /// Another process whose topology records replace the local ones.
 #[derive(Debug, Clone, Copy)]
-struct Rival {
+struct ConflictingPeer {
     uid: u64,
     first: Now,
     last: Now,
@@ -64,7 +64,7 @@ const RIVAL_RECORDS: u32 = 4;
 /// State of the name collisions.
 #[derive(Debug, Default)]
 pub(super) struct NameConflict {
-    rival: Option<Rival>,
+    rival: Option<ConflictingPeer>,
     /// Local claim to the name; `None` if the driver cannot change the name.
     ours: Option<Claim>,
     seen: BTreeMap<Option<IpAddr>, Collision>,
@@ -99,7 +99,7 @@ impl Mesh {
             let recent = now.saturating_sub(r.last) < FORGOTTEN_AFTER;
             r.uid == uid && recent
         });
-        let mut rival = rival.unwrap_or(Rival {
+        let mut rival = rival.unwrap_or(ConflictingPeer {
             uid,
             first: now,
             last: now,
@@ -141,7 +141,7 @@ impl Mesh {
     }
 
     /// Handles a connection from a peer with the same name and another UID.
-    pub(super) fn on_collision(&mut self, now: Now, intro: &Introduction) {
+    pub(super) fn on_collision(&mut self, now: Now, intro: &CompletedHandshake) {
         let claim = Claim::of(&intro.features);
         let port = if intro.outbound {
             intro.remote.port()

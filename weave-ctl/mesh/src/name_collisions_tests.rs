@@ -61,7 +61,7 @@ fn address(uid: u64) -> SocketAddr {
 fn introduction(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> Input {
     let extra = claim.map_or_else(BTreeMap::new, |claim| BTreeMap::from(claim.features()));
     let remote = address(uid);
-    Input::Introduced(Box::new(Introduction {
+    Input::Introduced(Box::new(CompletedHandshake {
         conn,
         outbound: dialled,
         dialled: dialled.then_some(remote),

@@ -134,7 +134,7 @@ impl Peers {
     }
 
     /// Changes the short ID in the local record.
-    pub fn change_own_short_id(&mut self, id: weave_types::name::ShortId) -> Vec<Effect> {
+    pub(crate) fn change_own_short_id(&mut self, id: weave_types::name::ShortId) -> Vec<Effect> {
         let mut effects = Vec::new();
         if let Some(old) = self.get(self.own).and_then(|p| p.short_id) {
             effects.push(self.short_ids.release(old, self.own));

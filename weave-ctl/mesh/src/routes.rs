@@ -234,7 +234,7 @@ impl Routes {
 }
 
 /// Result of [`search`].
-struct Found {
+struct SearchResult {
     hops: Hops,
     /// True if the search ended at the stop peer.
     stopped: bool,
@@ -243,7 +243,7 @@ struct Found {
 }
 
 /// Breadth-first search from a peer, each level in order of names, until the stop peer is reached.
-fn search(graph: &Graph, from: u32, stop: Option<u32>) -> Found {
+fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     let mut hops: Hops = vec![None; graph.len()];
     let mut before_stop = None;
     let mut level = vec![from];
@@ -255,7 +255,7 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> Found {
         if reached == graph.len() {
             // All peers are reached: in a full mesh this happens after the first one.
             let stopped = stop.is_some();
-            return Found {
+            return SearchResult {
                 hops,
                 stopped,
                 before_stop,
@@ -266,7 +266,7 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> Found {
         for peer in level {
             if stop == Some(peer) {
                 let stopped = true;
-                return Found {
+                return SearchResult {
                     hops,
                     stopped,
                     before_stop,
@@ -287,7 +287,7 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> Found {
         level = next;
     }
     let stopped = false;
-    Found {
+    SearchResult {
         hops,
         stopped,
         before_stop,

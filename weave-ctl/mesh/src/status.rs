@@ -1,11 +1,11 @@
 //! Queries about the state of the mesh: peers, routes, short IDs, connections.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weave_types::Now;
+use weave_types::connection::ConnectionState;
 use weave_types::name::{PeerName, ShortId};
 
 use super::ConnId;
@@ -18,41 +18,6 @@ use super::targets::State;
 /// Time after which all peers know a peer that was added to the topology: one update, and one recalculation
 /// of routes at each peer on the way.
 const SETTLING: Duration = Duration::from_millis(300);
-
-/// State of a connection or an attempt, as shown by `status connections`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ConnectionState {
-    /// Data can flow.
-    Established,
-    /// The overlay has not received an acknowledgement of its heartbeat yet.
-    Pending,
-    /// A further attempt after a failure is running.
-    Retrying,
-    /// The latest attempt has failed; the next one is scheduled.
-    Failed,
-    /// The first attempt is running.
-    Connecting,
-}
-
-impl ConnectionState {
-    /// Returns the text shown by `status connections`.
-    #[must_use]
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Established => "established",
-            Self::Pending => "pending",
-            Self::Retrying => "retrying",
-            Self::Failed => "failed",
-            Self::Connecting => "connecting",
-        }
-    }
-}
-
-impl fmt::Display for ConnectionState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
 
 /// Time of the next attempt after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

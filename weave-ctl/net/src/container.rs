@@ -38,10 +38,15 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
 /// # Errors
 /// If the process has ended, or if that process ID belongs to another process on this host.
 pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, NetError> {
+    let is_exhausted = |code| matches!(code, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM));
+    let ns = Netns::of_pid(pid).map_err(|error| match &error {
+        NetError::NoNamespace { source, .. } if is_exhausted(source.raw_os_error()) => error,
+        _ => NetError::Died(display.to_owned()),
+    })?;
     let container = Container {
         display: display.chars().take(12).collect(),
         id7: id7_of_pid(pid),
-        ns: Netns::of_pid(pid).map_err(|_| NetError::Died(display.to_owned()))?,
+        ns,
         pid: Some(pid),
         id,
     };

@@ -4,7 +4,6 @@
 //! the calling thread has no influence.
 
 pub(crate) mod arp;
-pub mod arrival;
 pub mod attach;
 pub mod bandwidth;
 pub mod bridge;
@@ -37,6 +36,7 @@ pub mod ps;
 pub mod range_change;
 pub mod redirect;
 pub mod resolv_conf;
+pub mod restore_guard;
 pub mod routes;
 pub mod service;
 #[cfg(test)]

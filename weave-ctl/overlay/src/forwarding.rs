@@ -1,5 +1,5 @@
 //! Forwarding tables: computes the contents of the BPF maps from the mesh topology and the state of the
-//! paths. Pure.
+//! paths. No I/O.
 //!
 //! A peer whose daemon has died or restarts disappears from the topology at once, but its kernel goes on
 //! forwarding. Its next hop is therefore retained for a while. Next hops on sleeve are not retained, because

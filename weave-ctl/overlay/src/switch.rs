@@ -1,5 +1,5 @@
 //! Overlay switch of one neighbour (wire.md 7): runs the fast path and sleeve side by side, and selects the
-//! preferred overlay that works. Pure.
+//! preferred overlay that works. No I/O.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::sleeve::{PathEvent, SLEEVE, SpecialFrame};
 pub const FASTDP: &str = "fastdp";
 /// Tag of the control message that reports whether the other end's heartbeats arrive: one byte. Only for
 /// peers that support it: Weave Net 2 would crash (wire.md 12.2).
-pub const CONTROL_HEARING: u8 = 0x40;
+pub(crate) const CONTROL_HEARTBEAT_STATUS: u8 = 0x40;
 /// Tag of the control message that reports whether the sender sends frames on the path: one byte. Heartbeats
 /// are frequent while either end does. True until the first report.
 pub(crate) const CONTROL_TRAFFIC: u8 = 0x41;
@@ -72,7 +72,7 @@ pub struct SwitchConfig<'a> {
     pub sleeve: Result<Option<SocketAddr>, String>,
     /// Kind of the headers on sleeve. If sleeve is encrypted, so is the fast path.
     pub headers: Headers,
-    /// The remote supports frequent heartbeats and [`CONTROL_HEARING`].
+    /// The remote supports frequent heartbeats and [`CONTROL_HEARTBEAT_STATUS`].
     pub quick: bool,
 }
 
@@ -321,7 +321,7 @@ impl Switch {
                     let actions = path.on_ack();
                     self.apply(now, actions, Vec::new())
                 }
-                (CONTROL_HEARING, Some(hears)) if self.quick => self.on_hearing(now, *hears != 0),
+                (CONTROL_HEARTBEAT_STATUS, Some(hears)) if self.quick => self.on_hearing(now, *hears != 0),
                 (CONTROL_TRAFFIC, Some(traffic)) => {
                     path.on_peer_traffic(now, *traffic != 0);
                     Vec::new()
@@ -369,7 +369,11 @@ impl Switch {
                 heartbeat::Action::SendHeartbeat => actions.push(Action::FastdpHeartbeat),
                 heartbeat::Action::SendAck => actions.push(control(fastdp_index, CONTROL_ACK, Vec::new())),
                 heartbeat::Action::ReportHearing(hears) => {
-                    actions.push(control(fastdp_index, CONTROL_HEARING, vec![hears.into()]));
+                    actions.push(control(
+                        fastdp_index,
+                        CONTROL_HEARTBEAT_STATUS,
+                        vec![hears.into()],
+                    ));
                 }
                 heartbeat::Action::ReportTraffic(traffic) => {
                     actions.push(control(fastdp_index, CONTROL_TRAFFIC, vec![traffic.into()]));

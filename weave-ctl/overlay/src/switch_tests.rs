@@ -69,7 +69,7 @@ fn running(quick: bool) -> Switch {
 }
 
 fn hearing(index: u8, hears: bool) -> Action {
-    let (tag, data) = (CONTROL_HEARING, vec![hears.into()]);
+    let (tag, data) = (CONTROL_HEARTBEAT_STATUS, vec![hears.into()]);
     Action::Control { index, tag, data }
 }
 
@@ -137,14 +137,14 @@ fn frames_leave_a_blocked_idle_path_within_two_seconds_of_the_first_frame() {
 #[test]
 fn sleeve_is_used_when_heartbeats_do_not_reach_the_peer() {
     let mut switch = running(true);
-    let actions = switch.on_control(at(150), 0, CONTROL_HEARING, &[0]);
+    let actions = switch.on_control(at(150), 0, CONTROL_HEARTBEAT_STATUS, &[0]);
     assert!(actions.contains(&Action::Sleeve(SpecialFrame::Heartbeat { conn_uid: UID })));
     assert_eq!(
         switch.overlay(),
         Some(Overlay::Sleeve),
         "one direction is blocked, so both ends use sleeve"
     );
-    switch.on_control(at(160), 0, CONTROL_HEARING, &[1]);
+    switch.on_control(at(160), 0, CONTROL_HEARTBEAT_STATUS, &[1]);
     assert_eq!(switch.overlay(), Some(Overlay::Fastdp));
 }
 
@@ -155,7 +155,7 @@ fn weave_net_2_has_a_timeout_of_one_minute_and_gets_no_reports() {
     assert!(!actions.iter().any(|a| matches!(
         a,
         Action::Control {
-            tag: CONTROL_HEARING,
+            tag: CONTROL_HEARTBEAT_STATUS,
             ..
         }
     )));
@@ -244,7 +244,7 @@ fn invalid_control_messages_are_ignored() {
     for (index, tag, data) in [
         (0, 9, &[][..]),
         (7, 1, &[]),
-        (0, CONTROL_HEARING, &[]),
+        (0, CONTROL_HEARTBEAT_STATUS, &[]),
         (1, 3, &[1]),
         (0, 1, &[0; 64]),
     ] {

@@ -11,7 +11,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
-use weave_common::policy::{MAX_ADDRESSES, MAX_RULES, Party, PortRules, Verdict};
+use weave_common::policy::{AddressIdentity, MAX_ADDRESSES, MAX_RULES, PortRules, Verdict};
 use weave_mesh::reconcile::hash;
 
 use crate::Direction;
@@ -20,7 +20,7 @@ use crate::document::{Action, DocumentId};
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
 use crate::workload::{Port, Workload};
 use crate::world::{Remote, World};
-use identities::{Identities, Traits};
+use identities::{Identities, IdentityProperties};
 use numbering::Numbering;
 use ranges::Decisions;
 
@@ -29,7 +29,7 @@ use ranges::Decisions;
 pub struct Tables {
     /// Rule sets by the interface index of a port. Ports of containers with unknown labels are missing.
     pub ports: BTreeMap<u32, PortRules>,
-    pub addresses: BTreeMap<Block, Party>,
+    pub addresses: BTreeMap<Block, AddressIdentity>,
     pub verdicts: BTreeMap<PortPrefix, Verdict>,
     /// Names of the rules, by [`Verdict::rule`].
     pub rules: BTreeMap<u32, RuleName>,
@@ -68,7 +68,7 @@ type RuleSetKey = (Direction, BTreeSet<DocumentId>, BTreeSet<(String, Port)>);
 /// Compiler. It keeps the numbers of identities and rule sets, so that a small change touches few entries.
 #[derive(Default)]
 pub struct Compiler {
-    identities: Numbering<Traits>,
+    identities: Numbering<IdentityProperties>,
     rule_sets: Numbering<RuleSetKey>,
 }
 
@@ -112,10 +112,13 @@ impl Compiler {
         }
         tables.addresses = identities.addresses;
         // Any container may use its link-local address, and would escape a rule that denies it by its labels.
-        tables.addresses.entry(Block::LINK_LOCAL).or_insert(Party {
-            identity: Party::UNREADABLE,
-            owner: 0,
-        });
+        tables
+            .addresses
+            .entry(Block::LINK_LOCAL)
+            .or_insert(AddressIdentity {
+                identity: AddressIdentity::UNREADABLE,
+                owner: 0,
+            });
         if tables.addresses.len() > MAX_ADDRESSES as usize {
             return Err(TooLarge);
         }
@@ -176,7 +179,7 @@ impl Tables {
 
         // Any rule that denies may be meant for a frame that cannot be read.
         add(
-            Party::UNREADABLE,
+            AddressIdentity::UNREADABLE,
             ALL_PORTS,
             set.first_match(with(|placed| placed.rule.action == Action::Deny), false),
         )?;
@@ -184,9 +187,9 @@ impl Tables {
         let for_anyone: Vec<usize> = with(|placed| placed.rule.peers.is_empty()).collect();
         let anyone = Decisions::new(set, &Remote::outside(Block::IPV6), for_anyone.iter().copied());
         let otherwise = anyone.at(ALL_PORTS.start);
-        add(Party::ANYONE, ALL_PORTS, otherwise)?;
+        add(AddressIdentity::ANYONE, ALL_PORTS, otherwise)?;
         for (ports, decision) in anyone.differences(&Decisions::uniform(otherwise)) {
-            add(Party::ANYONE, ports, decision)?;
+            add(AddressIdentity::ANYONE, ports, decision)?;
         }
 
         for (identity, positions) in identities.named_by(set) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::channel::{Channel, GossipData, Neighbour, Outlet, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
 use weave_mesh::reconcile::{Reconcile, Stamp, Stamps};
 use weave_mesh::serial;
 use weave_types::name::PeerName;
@@ -32,7 +32,7 @@ impl Receipts {
     }
 
     /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the records.
-    pub fn send(self, out: &mut dyn Outlet, enforced: bool) {
+    pub fn send(self, out: &mut dyn ChannelContext, enforced: bool) {
         for (origin, versions) in self.0 {
             // An origin that cannot be reached does not wait for this host.
             let _ = out.unicast(
@@ -73,7 +73,7 @@ pub struct PolicyChannel {
     /// Whether this host's records have been sent since documents exist.
     has_introduced: bool,
     /// Whether a neighbour has sent its records, or had none that are newer.
-    pub has_heard: bool,
+    pub has_received: bool,
     /// Whether documents exist that do not come by gossip.
     pub has_other_documents: bool,
     /// Number of records that were refused.
@@ -89,7 +89,7 @@ impl PolicyChannel {
             confirmed,
             is_contradicted,
             has_introduced,
-            has_heard,
+            has_received,
             has_other_documents,
             refused,
         ) = Default::default();
@@ -100,7 +100,7 @@ impl PolicyChannel {
             confirmed,
             is_contradicted,
             has_introduced,
-            has_heard,
+            has_received,
             has_other_documents,
             refused,
         }
@@ -123,7 +123,7 @@ impl PolicyChannel {
     }
 
     /// Sends this host's changes to all others.
-    pub fn send_changes(&mut self, out: &mut dyn Outlet) {
+    pub fn send_changes(&mut self, out: &mut dyn ChannelContext) {
         let mut keys = std::mem::take(&mut self.records.unsent);
         if self.is_in_use() && !std::mem::replace(&mut self.has_introduced, true) {
             // Hosts behind Weave Net peers have not heard of them so far.
@@ -202,13 +202,13 @@ impl PolicyChannel {
     }
 
     /// Removes records that are no longer needed.
-    pub fn expire(&mut self, out: &dyn Outlet) {
+    pub fn expire(&mut self, out: &dyn ChannelContext) {
         self.records.expire(now_ms(out), |host| out.is_known(host));
     }
 
     /// Merges the records of a message. Returns the keys of the valid ones, and of those among them that were new.
-    fn receive(&mut self, out: &dyn Outlet, payload: &[u8]) -> (Keys, Keys) {
-        self.has_heard = true;
+    fn receive(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
+        self.has_received = true;
         let (mut valid, mut new) = (Keys::new(), Keys::new());
         for line in str::from_utf8(payload).unwrap_or("?").lines() {
             let merged = Entry::decode(line).and_then(|entry| {
@@ -258,7 +258,7 @@ impl PolicyChannel {
     }
 }
 
-fn now_ms(out: &dyn Outlet) -> u64 {
+fn now_ms(out: &dyn ChannelContext) -> u64 {
     out.unix_now().unsigned_abs().saturating_mul(1000)
 }
 
@@ -267,7 +267,12 @@ fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
 }
 
 impl Channel for PolicyChannel {
-    fn on_unicast(&mut self, out: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Result<(), Rejected> {
+    fn on_unicast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Result<(), Rejected> {
         if out.is_known(from)
             && let Ok(Confirmation { versions, enforced }) = serde_json::from_slice(payload)
         {
@@ -284,7 +289,7 @@ impl Channel for PolicyChannel {
 
     fn on_broadcast(
         &mut self,
-        out: &mut dyn Outlet,
+        out: &mut dyn ChannelContext,
         _: PeerName,
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
@@ -293,12 +298,16 @@ impl Channel for PolicyChannel {
         Ok(self.forward(valid))
     }
 
-    fn on_gossip(&mut self, out: &mut dyn Outlet, payload: &[u8]) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
         let (_, new) = self.receive(out, payload);
         Ok(self.forward(new))
     }
 
-    fn full_state(&mut self, _: &mut dyn Outlet) -> Option<GossipData> {
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
         Some(Arc::new(self.records.entries.keys().copied().collect::<Keys>()))
     }
 
@@ -329,7 +338,7 @@ impl Channel for PolicyChannel {
     }
 
     /// Containers outlive their host's daemon, and so do their records.
-    fn on_peer_removed(&mut self, _: &mut dyn Outlet, _: PeerName) {}
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, _: PeerName) {}
 }
 
 impl Reconcile for PolicyChannel {
@@ -370,7 +379,7 @@ impl Reconcile for PolicyChannel {
         self.lines(std::iter::from_fn(|| Some(wanted.pop_first()?.0)), MAX_MESSAGE)
     }
 
-    fn apply(&mut self, out: &mut dyn Outlet, _: PeerName, payload: &[u8]) -> Option<Keys> {
+    fn apply(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Option<Keys> {
         Some(self.receive(out, payload).1)
     }
 
@@ -379,6 +388,6 @@ impl Reconcile for PolicyChannel {
     }
 
     fn up_to_date(&mut self, _: PeerName) {
-        self.has_heard = true;
+        self.has_received = true;
     }
 }

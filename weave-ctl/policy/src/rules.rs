@@ -164,7 +164,7 @@ impl<'a> RuleSet<'a> {
         remote: Remote<'a>,
         port: Port,
     ) -> (Decision, Remote<'a>, Port) {
-        let judge = |remote: Remote<'a>, port: Port| {
+        let evaluate = |remote: Remote<'a>, port: Port| {
             let applies = |placed: &PlacedRule<'_>| {
                 let peers = &placed.rule.peers;
                 (peers.is_empty() || peers.iter().any(|peer| self.world.matches(peer, &remote)))
@@ -178,11 +178,11 @@ impl<'a> RuleSet<'a> {
         };
         match self.direction {
             Direction::Ingress if remote.is_host => (Decision::Host, remote, port),
-            Direction::Ingress => judge(remote, port),
+            Direction::Ingress => evaluate(remote, port),
             Direction::Egress => (self.world.backends(address, port).iter())
-                .map(|backend| judge(self.world.backend(backend), backend.port))
+                .map(|backend| evaluate(self.world.backend(backend), backend.port))
                 .max_by_key(|(decision, ..)| *decision)
-                .unwrap_or_else(|| judge(remote, port)),
+                .unwrap_or_else(|| evaluate(remote, port)),
         }
     }
 

@@ -12,7 +12,7 @@ use weave_mesh::sanitize::printable;
 pub type Labels = BTreeMap<String, String>;
 
 /// Namespace of containers and documents that name none.
-pub const DEFAULT_NAMESPACE: &str = "default";
+pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 /// Label with the namespace of a container.
 pub const NAMESPACE_LABEL: &str = "weave.namespace";
 const COMPOSE_LABEL: &str = "com.docker.compose.project";

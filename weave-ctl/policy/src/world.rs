@@ -78,7 +78,7 @@ impl World {
     /// Completes the snapshot once its fields are filled: orders the documents, and gives each namespace its labels.
     #[must_use]
     pub fn finish(mut self) -> Self {
-        // Of two documents with one name, the one that was added last counts.
+        // The document added last wins if two have the same name.
         self.documents.reverse();
         self.documents.sort_by(|a, b| a.id.cmp(&b.id));
         self.documents.dedup_by(|a, b| a.id == b.id);
@@ -146,7 +146,7 @@ impl World {
 
     /// Returns whether a document's rules apply to a container.
     #[must_use]
-    pub fn is_subject(&self, document: &Document, workload: &Workload) -> bool {
+    pub(crate) fn is_subject(&self, document: &Document, workload: &Workload) -> bool {
         document
             .policy
             .as_ref()

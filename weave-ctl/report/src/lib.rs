@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 pub use sleeve::Sleeve;
 pub use traffic::{Channel, Gossip, MapFill, MapRepairs, Traffic, Volume};
+pub use weave_types::connection::ConnectionState as State;
 
 use crate::password::PasswordChange;
 
@@ -308,46 +309,6 @@ impl Connection {
     pub fn failed_info(error: &str, retry: Option<std::time::SystemTime>) -> String {
         let retry = retry.map_or_else(|| "never".to_owned(), weave_types::calendar::with_zone);
         format!("{error}, retry: {retry}")
-    }
-}
-
-/// State of a connection, in the order of the summary.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    /// Connection confirmed by both peers, with a working overlay.
-    Established,
-    /// Completed handshake.
-    Pending,
-    /// New attempt after an error.
-    Retrying,
-    /// Pause before the next attempt.
-    Failed,
-    /// First attempt.
-    #[default]
-    Connecting,
-}
-
-impl State {
-    /// All states, in the order of the summary.
-    pub const ALL: [State; 5] = [
-        Self::Established,
-        Self::Pending,
-        Self::Retrying,
-        Self::Failed,
-        Self::Connecting,
-    ];
-
-    /// Returns the state as shown in the report.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Established => "established",
-            Self::Pending => "pending",
-            Self::Retrying => "retrying",
-            Self::Failed => "failed",
-            Self::Connecting => "connecting",
-        }
     }
 }
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Comparison of a neighbour's password with this peer's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum PasswordMatch {
     Same,
     /// Password that this peer's current one has replaced.
     Previous,
@@ -12,7 +12,7 @@ pub enum Standing {
     Different,
 }
 
-impl Standing {
+impl PasswordMatch {
     /// Returns the text for `weave status connections`, `None` for the same password.
     #[must_use]
     pub fn as_str(self) -> Option<&'static str> {

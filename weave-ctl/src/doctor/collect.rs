@@ -24,7 +24,7 @@ use weave_overlay::fastdp::{loader, object};
 use weave_report::Report;
 use weave_types::address::Cidr;
 
-use crate::client::{AskError, Client};
+use crate::client::{Client, RequestError};
 use crate::owner::Owners;
 use crate::{Context, Paths, restart};
 
@@ -118,11 +118,11 @@ async fn ask(client: &Client) -> (Option<Report>, Answer) {
     let asked = client.ask_accepting("GET", "/report", &[], Some("application/json"));
     match tokio::time::timeout(TIMEOUT, asked).await {
         Err(_) => (None, Answer::Timeout),
-        Ok(Err(AskError::Connect { source, .. })) if source.kind() == std::io::ErrorKind::TimedOut => {
+        Ok(Err(RequestError::Connect { source, .. })) if source.kind() == std::io::ErrorKind::TimedOut => {
             (None, Answer::Timeout)
         }
-        Ok(Err(error @ AskError::Connect { .. })) => (None, Answer::NoConnection(error.to_string())),
-        Ok(Err(AskError::Answer { reason, .. })) => (None, Answer::Other(reason)),
+        Ok(Err(error @ RequestError::Connect { .. })) => (None, Answer::NoConnection(error.to_string())),
+        Ok(Err(RequestError::Answer { reason, .. })) => (None, Answer::Other(reason)),
         Ok(Ok(reply)) if reply.status / 100 != 2 => (
             None,
             Answer::Other(format!("the response has HTTP status {}", reply.status)),

@@ -16,7 +16,7 @@ use super::{Context, Failure, Outcome, out};
 use collect::Observations;
 
 /// Delay before the second look at findings that may be temporary.
-const SECOND_LOOK: Duration = Duration::from_secs(3);
+const RECHECK_DELAY: Duration = Duration::from_secs(3);
 /// Interval and maximum number of checks whether repairs have taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CHECKS: usize = 10;
@@ -93,7 +93,7 @@ async fn checked_twice(context: &Context) -> (Observations, Vec<Finding>) {
     if temporary.is_empty() {
         return (seen, findings);
     }
-    tokio::time::sleep(SECOND_LOOK).await;
+    tokio::time::sleep(RECHECK_DELAY).await;
     let (seen, mut again) = check(context).await;
     again.retain(|finding| !finding.temporary || temporary.contains(finding.id));
     (seen, again)

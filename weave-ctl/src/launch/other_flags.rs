@@ -7,7 +7,7 @@ use clap::{Arg, Command};
 use super::flags::boolean;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Takes {
+enum ArgumentKind {
     /// `--x` or `--x=true|false`
     Boolean,
     /// `--x value`
@@ -15,20 +15,20 @@ enum Takes {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Then {
+enum FlagAction {
     /// Ignore the flag with a warning.
     Note(&'static str),
     /// Refuse to launch, unless the flag is false or empty.
     Refuse(&'static str),
 }
 
-use Takes::{Boolean, Value};
-use Then::{Note, Refuse};
+use ArgumentKind::{Boolean, Value};
+use FlagAction::{Note, Refuse};
 
-const NO_DISCOVERY: Then = Note("there is no discovery service any more");
-const NO_CONTAINER: Then = Note("weave runs on the host itself");
+const NO_DISCOVERY: FlagAction = Note("there is no discovery service any more");
+const NO_CONTAINER: FlagAction = Note("weave runs on the host itself");
 
-const FLAGS: &[(&str, Takes, Then)] = &[
+const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
     ("advertise-address", Value, NO_DISCOVERY),
     (
         "awsvpc",

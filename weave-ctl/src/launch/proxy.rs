@@ -226,10 +226,10 @@ fn tls(
 ) -> (Option<TlsOptions>, Vec<String>) {
     let files = [&args.tlscacert, &args.tlscert, &args.tlskey];
     let files = files.iter().any(|file| file.is_some());
-    let said = args.tls.is_some() || args.tlsverify.is_some();
-    if said || files || args.no_detect_tls.unwrap_or(false) {
+    let has_tls_flag = args.tls.is_some() || args.tlsverify.is_some();
+    if has_tls_flag || files || args.no_detect_tls.unwrap_or(false) {
         let note = "WARNING: certificates were given, but neither --tls nor --tlsverify: the proxy does not use TLS, and every client that reaches it has root access to this host.";
-        let notes = (files && !said).then(|| note.to_owned());
+        let notes = (files && !has_tls_flag).then(|| note.to_owned());
         return (tls_from_flags(args, env), notes.into_iter().collect());
     }
     match daemons().into_iter().next() {

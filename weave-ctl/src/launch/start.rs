@@ -11,7 +11,6 @@ use weave_daemon::options::LaunchOptions;
 use weave_daemon::{absent_addresses, absent_resolv_conf};
 use weave_net::firewall::blocking_chains;
 use weave_net::{NetError, Netlink, overlap};
-use weave_report::Report;
 use weave_report::fastdp::UNCHECKED;
 
 use super::flags::LaunchArgs;
@@ -231,13 +230,7 @@ async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
     if options.no_fastdp || options.http_addr.is_empty() {
         return;
     }
-    let Ok(reply) = client
-        .ask_accepting("GET", "/report", &[], Some("application/json"))
-        .await
-    else {
-        return;
-    };
-    let report = serde_json::from_str::<Report>(&reply.body);
+    let report = client.report().await;
     if let Some(fastdp) = report.ok().and_then(|report| report.fast_datapath)
         && !fastdp.program.loaded
     {

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 
-use weave_net::{Netlink, arrival, bandwidth, ps};
+use weave_net::{Netlink, bandwidth, ps, restore_guard};
 
 use super::podman::{self, podman};
 use super::{Archive, CRIU_OPTIONS, Manifest, READY};
@@ -83,7 +83,8 @@ pub(super) async fn restore(
     context: &Context,
 ) -> Outcome {
     let nl = Netlink::current().await?;
-    let reservation = Owner::new(context.env.client(), &arrival::owner(&manifest.id), false).attaching();
+    let reservation =
+        Owner::new(context.env.client(), &restore_guard::owner(&manifest.id), false).attaching();
     let restored = async {
         let wanted = manifest
             .addresses
@@ -95,7 +96,7 @@ pub(super) async fn restore(
         prepare.await?;
         podman(&[&["container", "restore"][..], &CRIU_OPTIONS, source].concat()).await?;
         let (_, container) = podman::inspect(&manifest.id).await?;
-        arrival::unblock(&container.ns).await?;
+        restore_guard::unblock(&container.ns).await?;
         Ok::<_, Failure>(container)
     };
     let container = match restored.await {

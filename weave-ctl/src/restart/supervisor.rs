@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use weave_daemon::companion::Companion;
+use weave_daemon::helper_process::HelperProcess;
 use weave_types::calendar::log_time;
 
 use crate::launch::RUNNING;
@@ -22,7 +22,7 @@ use crate::{Failure, Outcome, Paths, block_on};
 
 /// Internal command that only `weave launch` runs.
 pub(crate) const COMMAND: &str = "supervise";
-const SUPERVISOR: Companion = Companion {
+const SUPERVISOR: HelperProcess = HelperProcess {
     process: c"weave-supervise",
     pid_file: "weave-supervise.pid",
 };

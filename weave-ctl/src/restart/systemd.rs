@@ -39,7 +39,7 @@ const VARIABLES: [&str; 11] = [
     "PATH",
 ];
 /// Variables that the daemon does not get.
-const NOT_KEPT: [&str; 3] = [DETACHED, "WEAVE_FOREGROUND", "WEAVE_PASSWORD"];
+const EXCLUDED_VARIABLES: [&str; 3] = [DETACHED, "WEAVE_FOREGROUND", "WEAVE_PASSWORD"];
 
 /// Returns whether this process can install the service. It cannot in another mount namespace than that of systemd, or
 /// within the service itself.
@@ -149,8 +149,9 @@ fn without_socket(template: &str) -> String {
 }
 
 fn variables(launch: &str) -> Vec<(String, String)> {
-    let kept =
-        |name: &str| !NOT_KEPT.contains(&name) && (name.starts_with("WEAVE_") || VARIABLES.contains(&name));
+    let kept = |name: &str| {
+        !EXCLUDED_VARIABLES.contains(&name) && (name.starts_with("WEAVE_") || VARIABLES.contains(&name))
+    };
     let mut variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| kept(name))

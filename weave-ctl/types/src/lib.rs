@@ -3,6 +3,7 @@
 pub mod address;
 pub mod artifact;
 pub mod calendar;
+pub mod connection;
 pub mod ipv6_range;
 pub mod name;
 pub mod paths;

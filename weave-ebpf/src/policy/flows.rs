@@ -20,7 +20,7 @@ fn lifetime_s(flow: &Flow) -> u32 {
 
 /// Beginning of a flow according to the table, compared with a packet's direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Began {
+enum FlowOrigin {
     Unknown,
     SameWay,
     OtherWay,
@@ -29,22 +29,22 @@ enum Began {
 /// Looks a packet's flow up. `owner` is that of the remote address now, or 0 if it does not matter. An entry's life is
 /// extended if the result is `renew`.
 #[inline(never)]
-fn began(packet: &Packet, owner: u32, renew: Began) -> Began {
+fn began(packet: &Packet, owner: u32, renew: FlowOrigin) -> FlowOrigin {
     // SAFETY: fields are integers that are read and written one by one; the memory of an evicted entry stays valid.
     let Some(state) = POLICY_FLOWS
         .get_ptr_mut(&packet.flow)
         .map(|state| unsafe { &mut *state })
     else {
-        return Began::Unknown;
+        return FlowOrigin::Unknown;
     };
     let now = now_s();
     if state.expires_s < now || state.owner != owner && state.owner != 0 && owner != 0 {
-        return Began::Unknown;
+        return FlowOrigin::Unknown;
     }
     let began = if state.direction == packet.direction as u32 {
-        Began::SameWay
+        FlowOrigin::SameWay
     } else {
-        Began::OtherWay
+        FlowOrigin::OtherWay
     };
     if began == renew {
         state.expires_s = now + lifetime_s(&packet.flow);
@@ -63,13 +63,13 @@ fn remember(packet: &Packet, owner: u32) {
     let _ = POLICY_FLOWS.insert(&packet.flow, state, 0);
 }
 
-/// Does a packet that may not begin a connection belong to one that is allowed?
+/// Returns whether a packet that may not begin a connection belongs to an allowed one.
 #[inline(never)]
 pub fn belongs_to_connection(ctx: &TcContext, job: &mut Job) -> bool {
     match job.packet.kind {
         Kind::Request => false,
         Kind::Error => quotes_known_flow(ctx, job),
-        Kind::Fragment => began(fragments(job), 0, Began::Unknown) == Began::SameWay,
+        Kind::Fragment => began(fragments(job), 0, FlowOrigin::Unknown) == FlowOrigin::SameWay,
         _ => is_reply(ctx, job),
     }
 }
@@ -81,7 +81,7 @@ fn is_reply(ctx: &TcContext, job: &mut Job) -> bool {
     if !rules::allow_reverse(job) {
         // The controller ends connections that a change forbids, and the other end should hear of it.
         return packet.kind == Kind::Reset
-            && (socket == Socket::Connected || began(packet, 0, Began::Unknown) != Began::Unknown);
+            && (socket == Socket::Connected || began(packet, 0, FlowOrigin::Unknown) != FlowOrigin::Unknown);
     }
     match (packet.direction, packet.kind, socket) {
         (_, _, Socket::Connected) if packet.is(TCP) => return true,
@@ -91,14 +91,14 @@ fn is_reply(ctx: &TcContext, job: &mut Job) -> bool {
         | (Direction::Egress, Kind::Reset, _) => return true,
         _ => {}
     }
-    match began(packet, job.party.owner, Began::OtherWay) {
-        Began::OtherWay => {
+    match began(packet, job.party.owner, FlowOrigin::OtherWay) {
+        FlowOrigin::OtherWay => {
             job.is_in_table = true;
             true
         }
-        Began::SameWay => false,
+        FlowOrigin::SameWay => false,
         // Connecting a UDP socket takes no packet, so it proves nothing about packets that the container sends.
-        Began::Unknown => packet.direction == Direction::Ingress && socket == Socket::Connected,
+        FlowOrigin::Unknown => packet.direction == Direction::Ingress && socket == Socket::Connected,
     }
 }
 
@@ -109,13 +109,13 @@ fn quotes_known_flow(ctx: &TcContext, job: &mut Job) -> bool {
     if matches!(quoted.kind, Kind::Unreadable | Kind::Fragment) {
         return false;
     }
-    let began = began(quoted, 0, Began::Unknown);
+    let began = began(quoted, 0, FlowOrigin::Unknown);
     match error.direction {
-        Direction::Egress => began != Began::Unknown && quoted.flow.remote == error.flow.remote,
+        Direction::Egress => began != FlowOrigin::Unknown && quoted.flow.remote == error.flow.remote,
         // Any router on the way may send the error.
         Direction::Ingress => {
             let socket = socket::find(ctx, quoted, job.port.netns_id, &mut job.tuple);
-            began != Began::Unknown || matches!(socket, Socket::Connected | Socket::Connecting)
+            began != FlowOrigin::Unknown || matches!(socket, Socket::Connected | Socket::Connecting)
         }
     }
 }
@@ -139,14 +139,14 @@ pub fn expect_replies(ctx: &TcContext, job: &mut Job) {
         return;
     }
     job.is_in_table = true;
-    let is_new =
-        packet.kind == Kind::Request || began(packet, job.party.owner, Began::SameWay) == Began::Unknown;
+    let is_new = packet.kind == Kind::Request
+        || began(packet, job.party.owner, FlowOrigin::SameWay) == FlowOrigin::Unknown;
     if is_new && !is_old_reply(job) {
         remember(&job.packet, job.party.owner);
     }
 }
 
-/// Does the packet look like a server's reply to a request from before the port had rules? Remembering it as a request
+/// Returns whether the packet looks like a reply to a request older than the port's rules. Remembering it as a request
 /// would let the client go on, although the rules may forbid that now.
 #[inline(always)]
 fn is_old_reply(job: &Job) -> bool {

@@ -6,8 +6,8 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use aya_ebpf::macros::btf_map;
 use weave_common::MAX_SOURCES;
 use weave_common::policy::{
-    AddressKey, DEFAULT_FLOWS, DENIAL_RING, Denial, Flow, FlowState, MAX_ADDRESSES, MAX_COUNTED_PORTS,
-    MAX_COUNTED_RULES, MAX_RULES, Party, PortKey, PortRules, RuleKey, Settings, Verdict,
+    AddressIdentity, AddressKey, DEFAULT_FLOWS, DENIAL_RING, Denial, Flow, FlowState, MAX_ADDRESSES,
+    MAX_COUNTED_PORTS, MAX_COUNTED_RULES, MAX_RULES, PortKey, PortRules, RuleKey, Settings, Verdict,
 };
 
 use super::parse::Packet;
@@ -25,7 +25,8 @@ pub static POLICY_PORTS: HashMap<PortKey, PortRules, { 2 * MAX_SOURCES as usize 
 
 /// Identity of each address and address block.
 #[btf_map]
-pub static POLICY_ADDRS: LpmTrie<AddressKey, Party, { 2 * MAX_ADDRESSES as usize }> = LpmTrie::new();
+pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSES as usize }> =
+    LpmTrie::new();
 
 /// Verdicts of all rule sets.
 #[btf_map]
@@ -64,7 +65,7 @@ pub struct Job {
     pub settings: Settings,
     pub port: PortRules,
     /// Other end of the packet's flow.
-    pub party: Party,
+    pub party: AddressIdentity,
     pub verdict: Verdict,
     /// Second in which this CPU has reported `samples` denials.
     pub sampled_s: u32,

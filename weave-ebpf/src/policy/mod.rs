@@ -34,7 +34,7 @@ const TEST: u32 = 2;
 const DRY: u32 = 4;
 const TRUSTED: u32 = 8;
 
-/// May the frame pass the container's port `port`? For the fast path, whose redirections skip the port's filters.
+/// Returns whether the frame may pass the container's `port`. For the fast path, whose redirections skip the port's filters.
 #[inline(always)]
 pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
     settings().is_none_or(|settings| verdict(ctx, settings, port, direction as u32).action != Verdict::DENY)
@@ -125,13 +125,13 @@ unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u3
     };
     job.is_dry = flags & DRY != 0;
     job.is_trusted = flags & TRUSTED != 0;
-    judge(&TcContext::new(skb), job);
+    set_verdict(&TcContext::new(skb), job);
     bytemuck::cast(job.verdict)
 }
 
 /// Sets `job.verdict`.
 #[inline(always)]
-fn judge(ctx: &TcContext, job: &mut Job) {
+fn set_verdict(ctx: &TcContext, job: &mut Job) {
     job.verdict = Verdict::OPEN;
     parse::frame(ctx, &mut job.packet);
     if job.packet.kind == Kind::Exempt || cache::allows(job) {
@@ -161,7 +161,7 @@ fn evaluate(ctx: &TcContext, job: &mut Job) {
         None if job.settings.flags & Settings::CLOSE_UNKNOWN != 0 => return job.verdict = Verdict::CLOSED,
         _ => return,
     }
-    rules::judge_as_request(job);
+    rules::evaluate_as_request(job);
     if job.is_dry || job.packet.kind == Kind::Unreadable {
         return;
     }

@@ -294,7 +294,7 @@ fn icmp(packet: &mut Packet) -> Kind {
     }
 }
 
-/// Is the destination a multicast group?
+/// Returns whether the destination is a multicast group.
 #[inline(always)]
 pub fn is_multicast(packet: &Packet) -> bool {
     let [high, low] = packet.destination();

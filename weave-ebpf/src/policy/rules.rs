@@ -2,17 +2,17 @@
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use weave_common::ip_bytes;
-use weave_common::policy::{AddressKey, Direction, Party, PortRules, RuleKey, Settings, Verdict};
+use weave_common::policy::{AddressIdentity, AddressKey, Direction, PortRules, RuleKey, Settings, Verdict};
 
 use super::maps::{Job, POLICY_ADDRS, POLICY_RULES};
 use super::parse::{Kind, Packet, is_multicast};
 
 /// Sets `job.party`, and `job.verdict` as if the packet began a connection.
 #[inline(never)]
-pub fn judge_as_request(job: &mut Job) {
+pub fn evaluate_as_request(job: &mut Job) {
     if job.packet.kind == Kind::Unreadable {
-        job.party = Party {
-            identity: Party::UNREADABLE,
+        job.party = AddressIdentity {
+            identity: AddressIdentity::UNREADABLE,
             owner: 0,
         };
     } else {
@@ -28,7 +28,7 @@ pub fn judge_as_request(job: &mut Job) {
     // IPv6 fragments forget where they arrived when the host's firewall reassembles and divides them again.
     let is_whole =
         !job.packet.has_more_fragments && !matches!(job.packet.kind, Kind::Fragment | Kind::Unreadable);
-    job.verdict = if job.is_trusted && (is_whole || job.party.owner == Party::HOST) {
+    job.verdict = if job.is_trusted && (is_whole || job.party.owner == AddressIdentity::HOST) {
         Verdict::HOST
     } else {
         verdict(job, job.packet.direction)
@@ -39,7 +39,7 @@ pub fn judge_as_request(job: &mut Job) {
 #[inline(never)]
 pub fn allow_reverse(job: &Job) -> bool {
     let direction = job.packet.direction.reverse();
-    direction == Direction::Ingress && job.party.owner == Party::HOST
+    direction == Direction::Ingress && job.party.owner == AddressIdentity::HOST
         || verdict(job, direction).action != Verdict::DENY
 }
 
@@ -64,7 +64,7 @@ fn verdict(job: &Job, direction: Direction) -> Verdict {
     if let Some(verdict) = POLICY_RULES.get(&key.0) {
         return *verdict;
     }
-    key.0.data.identity = Party::ANYONE;
+    key.0.data.identity = AddressIdentity::ANYONE;
     POLICY_RULES.get(&key.0).copied().unwrap_or(Verdict::CLOSED)
 }
 
@@ -77,7 +77,7 @@ fn whole<K>(key: K) -> Aligned<K> {
     Aligned(Key::new(8 * size_of::<K>() as u32, key))
 }
 
-/// Is the destination a multicast group that receivers have chosen to join? Each interface is a member of 224.0.0.1, of
+/// Returns whether the destination is a multicast group joined by choice. Each interface is a member of 224.0.0.1, of
 /// all-nodes, all-routers and its solicited-node groups (RFC 4291 section 2.7.1), which therefore reach any UDP socket.
 #[inline(always)]
 fn is_optional_group(packet: &Packet) -> bool {

@@ -28,7 +28,7 @@ const OURS: &str = "127.0.0.1";
 const DNSMASQ: &str = "127.0.0.2";
 const UPSTREAM: &str = "127.0.0.3";
 /// Limit for a run of dnsperf beyond its planned duration.
-const PATIENCE: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Queries per second at which latencies are measured: the maximum of Weave Net.
 const STEADY: u32 = 30_000;
 
@@ -193,7 +193,7 @@ fn dnsmasq(host: &Host, listen: &str, more: &[&str]) -> Result<Background> {
         &listen,
     ];
     let started = host.spawn(&[&usual[..], more].concat())?;
-    wait_for("dnsmasq to listen", PATIENCE, || {
+    wait_for("dnsmasq to listen", GRACE_PERIOD, || {
         let sockets = host.exec(&["ss", "-Hlnup"])?.ok()?;
         Ok(sockets.contains(&format!("pid={},", started.pid())).then_some(()))
     })?;
@@ -240,7 +240,12 @@ fn put(number: u32) -> Request {
 fn register(host: &Host, names: u32) -> Result<f64> {
     let script: Vec<Request> = (0..names).map(put).collect();
     let done = netns::inside(host.netns(), || {
-        load::run(CONTROL.parse()?, &[script], 10 * PATIENCE, &AtomicUsize::new(0))
+        load::run(
+            CONTROL.parse()?,
+            &[script],
+            10 * GRACE_PERIOD,
+            &AtomicUsize::new(0),
+        )
     })?;
     let answers = done.answers.into_iter().flatten();
     let good = answers
@@ -255,7 +260,7 @@ fn change(host: &Host, other: &Host, number: u32) -> Result<f64> {
     let start = Instant::now();
     let request = put(number);
     netns::inside(host.netns(), || {
-        load::ask(CONTROL.parse()?, request.method, &request.path, PATIENCE)
+        load::ask(CONTROL.parse()?, request.method, &request.path, GRACE_PERIOD)
     })?;
     let mut question = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
     for label in local(number).split('.') {
@@ -266,9 +271,9 @@ fn change(host: &Host, other: &Host, number: u32) -> Result<f64> {
     netns::inside(other.netns(), || {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect((OURS, 53))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(GRACE_PERIOD))?;
         let mut answer = [0; 512];
-        while start.elapsed() < PATIENCE {
+        while start.elapsed() < GRACE_PERIOD {
             socket.send(&question)?;
             socket.recv(&mut answer)?;
             // The response has no error and one answer.
@@ -299,7 +304,7 @@ fn measure(host: &Host, server: &str, questions: &str, seconds: u64) -> Result<S
             "4",
         ]);
         command.args(["-l", &seconds.to_string()]).args(more);
-        process::run(&mut command, PATIENCE + Duration::from_secs(seconds))?.ok()
+        process::run(&mut command, GRACE_PERIOD + Duration::from_secs(seconds))?.ok()
     };
     let fast = run(&[])?;
     let steady = run(&["-v", "-Q", &STEADY.to_string()])?;

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use weave_tests::lab::{Options, Plan, netns};
 use weave_tests::netkit::{interface, wait_linked};
 use weave_tests::process::LIMIT;
-use xtask::test::programs;
+use xtask::build::programs;
 use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 use super::paths;

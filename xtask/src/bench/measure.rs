@@ -62,7 +62,7 @@ pub struct Times {
 
 impl Times {
     /// Durations for figures that are published.
-    pub const USUAL: Self = Self {
+    pub const PUBLISHED: Self = Self {
         tcp: 3,
         pingpong: 2000,
         udp: 400,

@@ -14,7 +14,7 @@ use crate::released::is_released_and_root;
 use crate::shell::heading;
 
 /// Limit for all steps whose duration grows with the number of peers or names.
-const PATIENCE: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of simultaneous launches.
 const AT_ONCE: usize = 4;
 
@@ -49,7 +49,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     register(asked, arguments.names)?;
     println!("{} names registered", arguments.names);
     launch(others, &asked.address().to_string())?;
-    wait_for("the connections", PATIENCE, || {
+    wait_for("the connections", STEP_TIMEOUT, || {
         let page = asked.weave(&["status", "connections"])?.ok()?;
         let count = page.matches(" established ").count();
         ensure!(count == others.len(), "{count} of {}", others.len());
@@ -63,10 +63,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         path: "/metrics".to_owned(),
     };
     let kept = scrapes(asked, vec![vec![request.clone(); arguments.scrapes]])?;
-    tell("one after the other on one connection", kept)?;
+    print_results("one after the other on one connection", kept)?;
     let new = (0..arguments.scrapes).map(|_| scrapes(asked, vec![vec![request.clone()]]));
     let new: Vec<Vec<Answer>> = new.collect::<Result<_>>()?;
-    tell("each on a connection of its own", new.concat())?;
+    print_results("each on a connection of its own", new.concat())?;
     lab.remove()
 }
 
@@ -103,13 +103,13 @@ fn register(host: &Host, names: u32) -> Result<()> {
 /// Sends the requests and returns the responses, all of which must be successful.
 fn scrapes(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<Answer>> {
     let done = netns::inside(host.netns(), || {
-        load::run(CONTROL.parse()?, &scripts, PATIENCE, &AtomicUsize::new(0))
+        load::run(CONTROL.parse()?, &scripts, STEP_TIMEOUT, &AtomicUsize::new(0))
     })?;
     let answers = done.answers.into_iter().flatten();
     Ok(answers.filter(|a| (200..300).contains(&a.status)).collect())
 }
 
-fn tell(how: &str, answers: Vec<Answer>) -> Result<()> {
+fn print_results(how: &str, answers: Vec<Answer>) -> Result<()> {
     let bytes = answers.last().context("no answers")?.body.len();
     let mut took: Vec<f64> = answers
         .into_iter()

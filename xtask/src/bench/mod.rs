@@ -107,7 +107,7 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
             udp: 200,
         }
     } else {
-        Times::USUAL
+        Times::PUBLISHED
     };
     let series = measure_in_turns(&paths, rounds, times)?;
     for memory in &mut memory {

@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::Result;
-use weave_tests::ends::in_family_of;
+use weave_tests::endpoints::in_family_of;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 
 use super::measure::{Path, warm_up};

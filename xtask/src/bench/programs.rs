@@ -69,7 +69,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         paths::kernel_vxlan(&plain)?,
         overlay,
     ];
-    let series = measure_in_turns(&paths, arguments.rounds.max(1), Times::USUAL)?;
+    let series = measure_in_turns(&paths, arguments.rounds.max(1), Times::PUBLISHED)?;
     println!("\n{}", table(&series));
     drop(paths);
     plain.remove()?;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use weave_tests::kubernetes::{Cluster, PATIENCE};
+use weave_tests::kubernetes::{Cluster, TIMEOUT};
 use weave_tests::lab::Plan;
 use weave_tests::process::{self, Output};
 use xtask::setup_kubernetes::{self, Source};
@@ -20,7 +20,7 @@ const AT_ONCE: usize = 8;
 
 /// Test suite of another project.
 #[derive(Debug, clap::Subcommand)]
-pub enum Judge {
+pub enum ConformanceSuite {
     /// NetworkPolicy tests of Kubernetes 1.20 on three nodes; the first run builds Kubernetes
     Netpol {
         /// Run only the tests whose names contain this text
@@ -33,7 +33,7 @@ pub enum Judge {
 }
 
 /// Runs a suite. Fails if one of its tests fails.
-pub fn run(Judge::Netpol { focus, built }: Judge) -> Result<()> {
+pub fn run(ConformanceSuite::Netpol { focus, built }: ConformanceSuite) -> Result<()> {
     if let Some(programs) = built {
         return netpol(&programs, &focus);
     }
@@ -107,7 +107,7 @@ fn e2e(cluster: &Cluster, pattern: &str, options: &[&str]) -> Result<Output> {
         "--ginkgo.focus",
         pattern,
     ]);
-    process::run(command.args(options), 4 * PATIENCE)
+    process::run(command.args(options), 4 * TIMEOUT)
 }
 
 /// Returns the names of the passed tests in the output of `e2e.test`, which has a line of JSON for each result.

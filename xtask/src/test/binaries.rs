@@ -64,7 +64,7 @@ pub fn tests(options: &[String]) -> Result<Vec<Test>> {
 pub fn build(options: &[String], arch: Arch) -> Result<Vec<Rc<Binary>>> {
     let mut command = cargo_for(arch, "test");
     command
-        .args(["--no-run", "--quiet", "--locked"])
+        .args(["--no-run", "--locked"])
         .arg("--message-format=json-render-diagnostics")
         .args(options)
         .stderr(Stdio::inherit());
@@ -166,6 +166,8 @@ impl Test {
             sudo
         };
         command.args(self.options()).current_dir(&self.binary.folder);
+        // Set by `cargo run`: each program that a test starts would search the compiler's folders for its libraries.
+        command.env_remove("LD_LIBRARY_PATH");
         command
     }
 }

@@ -40,7 +40,7 @@ pub fn cargo_for(arch: Arch, subcommand: &str) -> Command {
 /// Builds the programs that end-to-end tests start, and returns their folder.
 pub fn programs(arch: Arch) -> Result<PathBuf> {
     if arch == Arch::HOST {
-        return super::programs().map(|()| target().join("debug"));
+        return crate::build::programs().map(|()| target().join("debug"));
     }
     let processor = arch.processor();
     setup::need(&[

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 
 use super::binaries::{self, Test};
-use super::runner::{Done, Outcome, TIMEOUT};
+use super::runner::{FinishedTest, Outcome, TIMEOUT};
 use super::selection::Selection;
 use super::{Results, cross, two_machines};
 use crate::setup;
@@ -47,14 +47,14 @@ pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> E
         }
         results.0.extend(run.done);
     }
-    results.tell(start.elapsed())
+    results.summarize(start.elapsed())
 }
 
 /// Results on one kernel.
 struct Run {
     /// Kernel and architecture, as on the command line.
     label: String,
-    done: Vec<Done>,
+    done: Vec<FinishedTest>,
     /// Cells of the kernel's row in the table, with the heading of each.
     features: Vec<(String, String)>,
 }
@@ -116,7 +116,7 @@ impl Run {
             self.test(&mut machine, test)?;
         }
         // On a host without ESP, nothing else would notice that ESP is no longer tested.
-        let is_skipped = |done: &Done| matches!(done.outcome, Outcome::Skipped(_));
+        let is_skipped = |done: &FinishedTest| matches!(done.outcome, Outcome::Skipped(_));
         ensure!(
             name != Some(SMOKE) || !self.done.iter().any(is_skipped),
             "a test of the smoke group was skipped, although Debian's kernels have all that it needs"
@@ -140,7 +140,7 @@ impl Run {
         }
         let (name, time) = (format!("{}: {}", self.label, test.name()), start.elapsed());
         println!("{:8}{outcome}, after {:.1} s", "", time.as_secs_f64());
-        self.done.push(Done { name, outcome, time });
+        self.done.push(FinishedTest { name, outcome, time });
         code.map(drop)
     }
 

@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::shell::{cargo, heading, root, run as run_command, target};
-use crate::{ebpf, setup, setup_kubernetes};
+use crate::build::programs;
+use crate::shell::{cargo, compile, heading, root, run as run_command, target};
+use crate::{setup, setup_kubernetes};
 use binaries::Test;
-use runner::{Done, Outcome};
+use runner::{FinishedTest, Outcome};
 use selection::Selection;
 
 /// Number of slow tests listed at the end.
@@ -40,7 +41,7 @@ pub enum Scope<'a> {
 
 /// Results of all checks and tests.
 #[derive(Default)]
-struct Results(Vec<Done>);
+struct Results(Vec<FinishedTest>);
 
 /// Runs checks and tests. A failure does not stop the run. The last line printed is the summary.
 pub fn run(scope: Scope) -> ExitCode {
@@ -56,7 +57,7 @@ pub fn run(scope: Scope) -> ExitCode {
         }
         Scope::Named(name) => results.selected(name),
     }
-    results.tell(start.elapsed())
+    results.summarize(start.elapsed())
 }
 
 impl Results {
@@ -67,9 +68,8 @@ impl Results {
             format_of(Some("fuzz"))
         });
         self.check("Lints: workspace", || {
-            run_command(cargo().args([
+            compile(cargo().args([
                 "clippy",
-                "--quiet",
                 "--workspace",
                 "--all-targets",
                 "--locked",
@@ -105,7 +105,7 @@ impl Results {
         let (kubernetes, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(needs_cluster);
         self.tests(others);
         if !is_complete {
-            self.0.extend(kubernetes.iter().map(|test| Done {
+            self.0.extend(kubernetes.iter().map(|test| FinishedTest {
                 name: test.name(),
                 outcome: Outcome::Skipped("needs Kubernetes: cargo xtask test --kubernetes".to_owned()),
                 time: Duration::ZERO,
@@ -158,7 +158,7 @@ impl Results {
             }
         };
         let passed = outcome == Outcome::Passed;
-        self.0.push(Done {
+        self.0.push(FinishedTest {
             name: name.to_owned(),
             outcome,
             time: start.elapsed(),
@@ -175,14 +175,14 @@ impl Results {
     }
 
     /// Prints the slowest tests, skipped and failed ones, and finally the summary.
-    fn tell(mut self, time: Duration) -> ExitCode {
+    fn summarize(mut self, time: Duration) -> ExitCode {
         heading(&format!("Summary, after {} s", time.as_secs()));
         self.0.sort_by_key(|done| std::cmp::Reverse(done.time));
-        for Done { name, time, .. } in self.0.iter().take(SLOWEST) {
+        for FinishedTest { name, time, .. } in self.0.iter().take(SLOWEST) {
             println!("{:>6.1} s  {name}", time.as_secs_f64());
         }
         let (mut passed, mut failed, mut skipped) = (0, 0, 0);
-        for Done { name, outcome, .. } in &self.0 {
+        for FinishedTest { name, outcome, .. } in &self.0 {
             match outcome {
                 Outcome::Passed => passed += 1,
                 Outcome::Skipped(reason) => {
@@ -202,12 +202,6 @@ impl Results {
             ExitCode::FAILURE
         }
     }
-}
-
-/// Builds all programs that end-to-end tests start.
-pub fn programs() -> Result<()> {
-    ebpf::build()?;
-    run_command(cargo().args(["build", "--quiet", "--workspace", "--bins", "--locked"]))
 }
 
 fn format_of(part: Option<&str>) -> Result<()> {

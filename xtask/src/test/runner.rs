@@ -17,6 +17,10 @@ use crate::shell::{as_root, run as run_command, target};
 const PER_PROCESSOR: usize = 4;
 /// Parts of the names of tests that measure speed or must lose no packet. They run one by one after all others.
 const SEQUENTIAL: [&str; 2] = ["sleeve::engine_tests::", "kubernetes::traffic::"];
+/// Beginnings of the names of the longest tests.
+const LONG: [&str; 8] = [
+    "chaos", "compose", "docker", "firewall", "plugin", "policy", "proxy", "sim::",
+];
 /// Time after which a test counts as hanging; all limits inside tests are shorter.
 pub const TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Time without a result after which the running tests are listed.
@@ -56,7 +60,7 @@ impl fmt::Display for Outcome {
 
 /// Finished test.
 #[derive(Debug)]
-pub struct Done {
+pub struct FinishedTest {
     pub name: String,
     pub outcome: Outcome,
     pub time: Duration,
@@ -72,7 +76,7 @@ struct Running {
 }
 
 /// Runs the tests and prints their progress.
-pub fn run(tests: Vec<Test>) -> Result<Vec<Done>> {
+pub fn run(tests: Vec<Test>) -> Result<Vec<FinishedTest>> {
     let count = tests.len();
     let processors = std::thread::available_parallelism()?.get();
     let alone = |test: &Test| SEQUENTIAL.iter().any(|part| test.name().contains(part));
@@ -82,8 +86,10 @@ pub fn run(tests: Vec<Test>) -> Result<Vec<Done>> {
     let times_file = folder.join("times.json");
     let known = fs::read(&times_file).unwrap_or_default();
     let mut times: HashMap<String, u64> = serde_json::from_slice(&known).unwrap_or_default();
-    // Long tests start first, so that none runs alone at the end. Tests without a known duration count as long.
-    others.sort_by_key(|test| Reverse(times.get(&test.name()).copied().unwrap_or(u64::MAX)));
+    // Long tests start first, so that none runs alone at the end.
+    others.sort_by_cached_key(|test| {
+        Reverse(times.get(&test.name()).copied().unwrap_or_else(|| estimate(test)))
+    });
     let mut done = Vec::new();
     run_some(others, PER_PROCESSOR * processors, count, &mut done)?;
     run_some(alone, 1, count, &mut done)?;
@@ -92,8 +98,17 @@ pub fn run(tests: Vec<Test>) -> Result<Vec<Done>> {
     Ok(done)
 }
 
+/// Returns the likely duration of a test that has not run on this machine yet, in seconds.
+fn estimate(test: &Test) -> u64 {
+    match test.name() {
+        name if LONG.iter().any(|start| name.starts_with(start)) => 60,
+        _ if test.is_end_to_end() => 10,
+        _ => 1,
+    }
+}
+
 /// Runs the tests in order, `at_once` of them at a time.
-fn run_some(tests: Vec<Test>, at_once: usize, count: usize, done: &mut Vec<Done>) -> Result<()> {
+fn run_some(tests: Vec<Test>, at_once: usize, count: usize, done: &mut Vec<FinishedTest>) -> Result<()> {
     let folder = target().join("tests");
     let mut queue = VecDeque::from(tests);
     let mut running: Vec<Running> = Vec::new();
@@ -120,7 +135,7 @@ fn run_some(tests: Vec<Test>, at_once: usize, count: usize, done: &mut Vec<Done>
                 println!("{number:>5}/{count} {seconds:>6.1} s  {name}  {outcome}");
                 last_output = Instant::now();
             }
-            done.push(Done { name, outcome, time });
+            done.push(FinishedTest { name, outcome, time });
         }
         if last_output.elapsed() > PROGRESS_INTERVAL {
             let names: Vec<&str> = running.iter().map(|test| test.name.as_str()).collect();

@@ -108,16 +108,17 @@ impl Target {
         self.kind.iter().any(|own| own == kind)
     }
 
+    /// Returns the options with which Cargo builds only this target, and reuses the libraries of [`crate::build`].
     fn options(&self, package: &Package) -> Vec<String> {
-        // With a single package, Cargo would choose other features for the libraries, and build them a second time.
-        let options = if self.is("test") {
-            ["--workspace", "--test", &self.name]
+        let options: &[&str] = if self.is("test") {
+            &["--workspace", "--test", &self.name]
         } else if self.is("bin") {
-            ["--workspace", "--bin", &self.name]
+            &["--workspace", "--bin", &self.name]
         } else {
-            ["--package", &package.name, "--lib"]
+            // `--workspace` would build all libraries' tests. weave-ctl has no library, but selects the same features.
+            &["--package", "weave-ctl", "--package", &package.name, "--lib"]
         };
-        options.map(str::to_owned).into()
+        options.iter().copied().map(str::to_owned).collect()
     }
 
     /// Returns true if the target's sources contain the text. A file in `tests` includes the directory of its name;

@@ -4,15 +4,24 @@ use std::net::IpAddr;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::response::Response;
 use axum::routing::{get, put};
 use weave_docker::attachment::{AttachedAddress, Attachment, Limits};
 
 use super::params::Params;
 use super::reply;
-use crate::backend::{Backend, BackendError};
+use super::routes::RouteResult;
+use crate::backend::{Backend, BackendError, Call};
 
-type RouteResult = Result<Response, BackendError>;
+/// Calls to the daemon about attached containers.
+pub trait AttachmentCalls {
+    /// `PUT /attachment/{id}`: records how a Docker container was attached, to attach it again after a restart.
+    fn attached(&self, id: String, attachment: Attachment) -> impl Call<()>;
+    /// `DELETE /attachment/{id}`: removes addresses from the record of a container.
+    fn detached(&self, id: String, addrs: Vec<IpAddr>) -> impl Call<()>;
+    /// `GET /vanished/{name}`: returns the ID of a container whose network interface no longer exists. `name` is the
+    /// name that the user gave at the attachment.
+    fn vanished(&self, name: String) -> impl Call<Option<String>>;
+}
 
 pub(super) fn routes<B: Backend>() -> Router<B> {
     Router::new()

@@ -14,6 +14,17 @@ use crate::backend::Backend;
 /// Maximum size of a call, in bytes. It may list all containers of the host.
 const CALL_LIMIT: usize = 16 * 1024 * 1024;
 
+/// Calls to the daemon about container runtimes.
+pub trait CniCalls {
+    /// `POST /cni`: executes a call of the plugin for container runtimes (control.md 5). Returns what the plugin prints:
+    /// the result, or the error. `process` is the process ID of the plugin, if known.
+    fn run_plugin(
+        &self,
+        call: Vec<u8>,
+        process: Option<u32>,
+    ) -> impl Future<Output = Result<String, String>> + Send;
+}
+
 pub(super) fn routes<B: Backend>() -> Router<B> {
     Router::new().route("/cni", post(run::<B>).layer(DefaultBodyLimit::max(CALL_LIMIT)))
 }

@@ -2,15 +2,22 @@
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::response::Response;
 use axum::routing::post;
 use weave_types::address::{self, IpNetwork};
 
 use super::params::Params;
 use super::reply;
-use crate::backend::{Backend, BackendError};
+use super::routes::RouteResult;
+use crate::backend::{Backend, BackendError, Call};
 
-type RouteResult = Result<Response, BackendError>;
+/// Calls to the daemon about addresses of the bridge.
+pub trait ExposeCalls {
+    /// `POST /expose/{cidr}`: adds an address to the bridge. The route puts `unable to expose: ` before the text of an
+    /// `Internal`.
+    fn expose(&self, cidr: IpNetwork, masquerade: bool) -> impl Call<()>;
+    /// `DELETE /expose/{ip}/{len}`: removes an address from the bridge; a missing address is no error.
+    fn hide(&self, cidr: IpNetwork) -> impl Call<()>;
+}
 
 pub(super) fn routes<B: Backend>() -> Router<B> {
     Router::new().route("/expose/{ip}/{len}", post(expose::<B>).delete(hide::<B>))

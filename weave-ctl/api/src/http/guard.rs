@@ -82,8 +82,8 @@ fn ip(storage: SockaddrStorage) -> Option<IpAddr> {
 
 /// True for an address of this host.
 fn is_own(address: IpAddr) -> bool {
-    let is_it = |found: InterfaceAddress| found.address.and_then(ip) == Some(address);
-    address.is_loopback() || getifaddrs().is_ok_and(|mut found| found.any(is_it))
+    let is_match = |found: InterfaceAddress| found.address.and_then(ip) == Some(address);
+    address.is_loopback() || getifaddrs().is_ok_and(|mut found| found.any(is_match))
 }
 
 /// True if the address is in a subnet of this interface.

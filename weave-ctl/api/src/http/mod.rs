@@ -1,18 +1,21 @@
 //! HTTP listeners for control, status and metrics, over TCP or Unix sockets (control.md 3.1).
 
-mod attachments;
+pub mod addresses;
+pub mod attachments;
 mod caller;
-mod cni;
-mod expose;
+pub mod cni;
+pub mod expose;
 mod guard;
-mod names;
+pub mod names;
 mod params;
-mod policy;
+pub mod peers;
+pub mod policy;
 mod quota;
 mod reply;
 mod routes;
 mod serve;
-mod services;
+pub mod services;
+pub mod status;
 #[cfg(test)]
 mod tests;
 

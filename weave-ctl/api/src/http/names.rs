@@ -1,6 +1,6 @@
 //! Routes of WeaveDNS (control.md 3.2), which do not exist if WeaveDNS is off.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use axum::Router;
 use axum::extract::{Path, State};
@@ -14,7 +14,7 @@ use weave_dns::names::Filter;
 use super::params::Params;
 use super::reply;
 use super::routes::{RouteResult, internal, parse_ip};
-use crate::backend::Backend;
+use crate::backend::{Backend, Call};
 
 /// Entry of `GET /name` (control.md 2.1).
 #[derive(Serialize)]
@@ -40,6 +40,29 @@ impl<'a> Entry<'a> {
             tombstone: state.tombstone,
         }
     }
+}
+
+/// Domain and address of WeaveDNS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnsFacts {
+    /// Local domain, with its final dot.
+    pub domain: String,
+    /// Address that WeaveDNS listens on at present; 0.0.0.0 stands for the addresses of the weave bridge. `None` if
+    /// there is none.
+    pub address: Option<SocketAddr>,
+}
+
+/// Calls to the daemon about WeaveDNS.
+pub trait NameCalls {
+    /// Returns domain and address of WeaveDNS. If `None`, its routes do not exist (404).
+    fn dns(&self) -> Option<DnsFacts>;
+    /// `PUT /name/{id}/{ip}`: registers a name. `check_alive` removes the name again if Docker says that the container
+    /// does not run.
+    fn add_name(&self, id: String, addr: IpAddr, name: String, check_alive: bool) -> impl Call<()>;
+    /// `DELETE /name[/{id}[/{ip}]]`: removes the matching names that were registered on this host.
+    fn remove_names(&self, filter: Filter) -> impl Call<()>;
+    /// `GET /name`: returns all entries in storage order, including tombstones.
+    fn names(&self) -> impl Call<Vec<(Id, entry::State)>>;
 }
 
 pub(super) fn routes<B: Backend>() -> Router<B> {

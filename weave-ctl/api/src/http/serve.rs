@@ -251,6 +251,6 @@ async fn connection(
         }
     };
     if let Err(e) = ended {
-        tracing::debug!("HTTP connection: {e}");
+        tracing::debug!("HTTP connection failed: {e}");
     }
 }

@@ -3,13 +3,29 @@
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::put;
-use weave_net::service::{Kind, Service, Target};
+use weave_net::service::{Kind, Listen, Service, Target};
 
 use super::params::Params;
 use super::reply;
 use super::routes::RouteResult;
 use crate::backend::BackendError::{self, BadRequest};
-use crate::backend::{Backend, ServiceChange};
+use crate::backend::{Backend, Call};
+
+/// Change of the services of this host (control.md 7.6).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServiceChange {
+    /// Adds a service; an identical one is no error.
+    Add(Service),
+    /// Replaces the targets of a service.
+    Bind(Listen, Vec<Target>),
+    Remove(Listen),
+}
+
+/// Calls to the daemon about services.
+pub trait ServiceCalls {
+    /// `PUT`, `POST` and `DELETE /service/{port}`: adds, binds or removes a service.
+    fn change_service(&self, change: ServiceChange) -> impl Call<()>;
+}
 
 pub(super) fn routes<B: Backend>() -> Router<B> {
     Router::new().route(

@@ -15,7 +15,7 @@ use weave_testkit::golden;
 use super::*;
 use crate::double::Double;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Server {
     addr: SocketAddr,
@@ -71,7 +71,7 @@ async fn ask_on(
 ) -> Answer {
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
-    tokio::time::timeout(PATIENCE, stream.read_to_string(&mut text))
+    tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut text))
         .await
         .unwrap()
         .unwrap();
@@ -371,11 +371,11 @@ async fn a_disconnect_cancels_the_request() {
         .write_all(b"POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n")
         .await
         .unwrap();
-    tokio::time::timeout(PATIENCE, double.waiting.notified())
+    tokio::time::timeout(TIMEOUT, double.waiting.notified())
         .await
         .unwrap();
     drop(stream);
-    tokio::time::timeout(PATIENCE, double.dropped.notified())
+    tokio::time::timeout(TIMEOUT, double.dropped.notified())
         .await
         .unwrap();
 }
@@ -387,16 +387,13 @@ async fn a_pending_request_may_end_after_the_stop_signal() {
     let request = "POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n";
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let asked = tokio::spawn(async move { ask_on(stream, request).await });
-    tokio::time::timeout(PATIENCE, double.waiting.notified())
+    tokio::time::timeout(TIMEOUT, double.waiting.notified())
         .await
         .unwrap();
     server.stop.send(()).unwrap();
     double.release.notify_one();
     assert_eq!(asked.await.unwrap().body, "10.32.0.9/12");
-    tokio::time::timeout(PATIENCE, server.task)
-        .await
-        .unwrap()
-        .unwrap();
+    tokio::time::timeout(TIMEOUT, server.task).await.unwrap().unwrap();
     assert!(TcpStream::connect(server.addr).await.is_err());
 }
 
@@ -416,7 +413,7 @@ async fn unix_socket_replaces_a_stale_one() {
     let request = "GET /ipinfo/defaultsubnet HTTP/1.1\r\nHost: weave\r\nConnection: close\r\n\r\n";
     assert_eq!(ask_on(stream, request).await.body, "10.32.0.0/12");
     stop.send(()).unwrap();
-    tokio::time::timeout(PATIENCE, task).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, task).await.unwrap().unwrap();
     assert!(!path.exists());
 
     std::fs::write(&path, "precious").unwrap();

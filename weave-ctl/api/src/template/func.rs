@@ -34,7 +34,6 @@ pub(crate) enum Function {
 
 /// Comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub(crate) enum Op {
     Eq,
     Ne,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use weave_api::backend::Backend as _;
+use weave_api::http::addresses::AddressCalls as _;
 use weave_cni::attachment::Attachment;
 use weave_cni::error::{CniError, Code};
 use weave_cni::outcome::Expected;

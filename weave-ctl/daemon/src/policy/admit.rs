@@ -10,9 +10,9 @@ use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload, check_name};
 
 use super::{Description, unix_ms};
+use crate::calls::send;
 use crate::core::Daemon;
-use crate::event::{Events, When};
-use crate::requests::send;
+use crate::event::{CallPhase, Events};
 
 impl Description {
     /// Describes a container by its labels; without any, it keeps those that it has.
@@ -73,11 +73,11 @@ pub(super) async fn admit(
     description: Description,
 ) -> Result<Vec<String>, BackendError> {
     let new = description.clone();
-    let lost = events.ask(When::AtOnce, move |daemon, answer| {
+    let lost = events.ask(CallPhase::AtOnce, move |daemon, answer| {
         send(answer, Ok(daemon.policy.ports.lost_labels(port.index, &new)))
     });
     let lost = if port.up { lost.await? } else { None };
-    let admitted = events.ask(When::Started, move |daemon, answer| {
+    let admitted = events.ask(CallPhase::Started, move |daemon, answer| {
         daemon.set_namespace(port.index, port.peer_nsid);
         daemon.add_port(&port.name, port.index, port.alias.as_deref());
         daemon

@@ -12,9 +12,9 @@ use weave_types::Now;
 use weave_types::address::IpNetwork;
 
 use super::{Description, PolicyState};
+use crate::calls::is_docker_id;
 use crate::core::Daemon;
-use crate::event::{Event, When};
-use crate::requests::is_docker_id;
+use crate::event::{CallPhase, Event};
 
 /// Longest pause between searches for the same containers.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -71,7 +71,7 @@ impl Daemon {
             let found = search(&nl, &bridge, &docker, ports).await;
             events
                 .send(Event::Call(
-                    When::AtOnce,
+                    CallPhase::AtOnce,
                     Box::new(|daemon| daemon.on_discovered(found)),
                 ))
                 .await;

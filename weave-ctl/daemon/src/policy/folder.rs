@@ -12,7 +12,7 @@ use weave_policy::yaml;
 
 use super::unix_ms;
 use crate::core::Daemon;
-use crate::event::{Event, Events, When};
+use crate::event::{CallPhase, Event, Events};
 use crate::options::POLICY_DIR;
 
 /// Interval at which the folder is listed. Notifications would miss links, mounts, and a folder that appears later.
@@ -43,7 +43,7 @@ pub(crate) async fn watch(dir: PathBuf, events: Events) {
             published = Some(listing);
             events
                 .send(Event::Call(
-                    When::AtOnce,
+                    CallPhase::AtOnce,
                     Box::new(|daemon| daemon.on_folder(contents)),
                 ))
                 .await;

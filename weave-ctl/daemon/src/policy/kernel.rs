@@ -20,11 +20,11 @@ use weave_policy::request::Reply;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 
-use crate::event::{Event, Events, When};
+use crate::event::{CallPhase, Event, Events};
 use crate::options::LaunchOptions;
 use crate::overlays::one_line;
 use crate::repairs::Repairs;
-use denials::Recent;
+use denials::RecentDenials;
 
 /// Minimum interval at which maps and filters are checked.
 const CHECK: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ struct State {
     tables: Tables,
     /// Flags in the kernel; `None` if the maps have to be written in any case.
     flags: Option<u32>,
-    recent: Recent,
+    recent: RecentDenials,
     next_check: Option<Instant>,
 }
 
@@ -149,7 +149,7 @@ impl Kernel {
             events.send(Event::Repaired(repairs)).await;
             events
                 .send(Event::Call(
-                    When::AtOnce,
+                    CallPhase::AtOnce,
                     Box::new(|daemon| daemon.policy.touch()),
                 ))
                 .await;

@@ -1,4 +1,4 @@
-//! Ports of this host's containers, each with the labels of its container. Pure.
+//! Ports of this host's containers, each with the labels of its container. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,9 +13,9 @@ use weave_policy::records::Endpoint;
 use weave_types::Now;
 
 /// Time for which the labels of a deleted port are kept, in case its container is attached again.
-const KEPT: Duration = Duration::from_secs(300);
+const LABEL_RETENTION: Duration = Duration::from_secs(300);
 /// Maximum number of deleted ports whose labels are kept.
-const MAX_KEPT: usize = 256;
+const MAX_DELETED_PORTS: usize = 256;
 
 /// Knowledge about the container behind a port that is being attached.
 #[derive(Clone)]
@@ -183,10 +183,10 @@ impl Ports {
 
     pub(super) fn expire(&mut self, now: Now) {
         // Where containers come and go quickly, only the latest are kept.
-        let kept = if self.deleted.len() > MAX_KEPT {
-            KEPT / 30
+        let kept = if self.deleted.len() > MAX_DELETED_PORTS {
+            LABEL_RETENTION / 30
         } else {
-            KEPT
+            LABEL_RETENTION
         };
         self.deleted.retain(|_, (_, at)| now < *at + kept);
     }

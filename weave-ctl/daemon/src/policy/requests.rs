@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::task::block_in_place;
 use weave_api::backend::BackendError::{self, BadRequest};
+use weave_api::http::policy::PolicyCalls;
 use weave_net::bridge::is_port;
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::kubernetes::{Change, Kind, Update};
@@ -15,13 +16,13 @@ use weave_policy::{explain, yaml};
 
 use super::admit::admit;
 use super::{Description, unix_ms};
+use crate::calls::send;
 use crate::core::Daemon;
-use crate::event::When;
+use crate::event::CallPhase;
 use crate::handle::Handle;
-use crate::requests::send;
 
-impl Handle {
-    pub(crate) async fn run_policy_request(&self, request: Request) -> Result<Reply, BackendError> {
+impl PolicyCalls for Handle {
+    async fn policy(&self, request: Request) -> Result<Reply, BackendError> {
         let kernel = || self.with_daemon(|daemon| daemon.policy.kernel.clone());
         let world = || self.with_daemon(|daemon| daemon.world());
         match request {
@@ -34,7 +35,7 @@ impl Handle {
             Request::Check { from, to, port } => {
                 let warnings = self
                     .events
-                    .ask(When::Started, |daemon, answer| {
+                    .ask(CallPhase::Started, |daemon, answer| {
                         daemon.answer_when_enforced(None, answer)
                     })
                     .await?;
@@ -48,14 +49,16 @@ impl Handle {
             Request::Admit { port, name, labels } => self.admit_attached(&port, &name, labels).await,
         }
     }
+}
 
+impl Handle {
     /// Runs a function in the loop.
     pub(super) async fn with_daemon<T: Send + 'static>(
         &self,
         act: impl FnOnce(&mut Daemon) -> T + Send + 'static,
     ) -> Result<T, BackendError> {
         self.events
-            .ask(When::AtOnce, |daemon, answer| send(answer, Ok(act(daemon))))
+            .ask(CallPhase::AtOnce, |daemon, answer| send(answer, Ok(act(daemon))))
             .await
     }
 
@@ -114,7 +117,7 @@ impl Handle {
         mut text: String,
         change: impl FnOnce(&mut Records) -> Result<(), String> + Send + 'static,
     ) -> Result<Reply, BackendError> {
-        let enforced = self.events.ask(When::Started, |daemon, answer| {
+        let enforced = self.events.ask(CallPhase::Started, |daemon, answer| {
             match change(&mut daemon.channels.policy.records) {
                 Ok(()) => daemon.answer_when_enforced(None, answer),
                 Err(why) => send(answer, Err(BadRequest(why))),
@@ -131,7 +134,7 @@ impl Handle {
 
     /// Waits for the disk; returns a warning if it fails.
     async fn save_policy(&self) -> Option<String> {
-        let saved = self.events.ask(When::AtOnce, |daemon, answer| {
+        let saved = self.events.ask(CallPhase::AtOnce, |daemon, answer| {
             daemon.queue_policy();
             daemon.answer_when_written(answer);
         });
@@ -236,7 +239,7 @@ impl Handle {
                 .with_daemon(|daemon| daemon.policy.cluster.is_listed())
                 .await?
             {
-                let warnings = self.events.ask(When::Started, |daemon, answer| {
+                let warnings = self.events.ask(CallPhase::Started, |daemon, answer| {
                     daemon.answer_when_enforced(None, answer)
                 });
                 if warnings.await?.is_empty() {

@@ -6,9 +6,9 @@ use weave_api::backend::BackendError;
 use weave_policy::gossip::Delivery;
 use weave_types::Now;
 
+use crate::calls::send;
 use crate::core::Daemon;
 use crate::event::Answer;
-use crate::requests::send;
 
 /// Maximum wait for other hosts to learn of a new container. After that, its first packets to them may be dropped.
 const CONTAINER_TIME: Duration = Duration::from_secs(3);

@@ -19,7 +19,8 @@ use crate::core::GossipChannels;
 use crate::esp::{ESP_LANES, FEATURE_ESP};
 use crate::identity;
 use crate::neighbours::{
-    CIPHER_AES, FEATURE_CIPHER, FEATURE_IMPLEMENTATION, FEATURE_IPV6, FEATURE_MTU, FEATURE_PACE, PACE_QUICK,
+    CIPHER_AES, FEATURE_CIPHER, FEATURE_HEARTBEAT_RATE, FEATURE_IMPLEMENTATION, FEATURE_IPV6, FEATURE_MTU,
+    HEARTBEAT_RATE_QUICK,
 };
 use crate::options::{IpamOptions, LaunchOptions};
 use crate::state::LocalPeer;
@@ -46,7 +47,7 @@ pub(super) fn local_peer(
             (reconcile::FEATURE.to_owned(), reconcile::FEATURE_VALUE.to_owned()),
             (FEATURE_MTU.to_owned(), resources.mtu.bytes.to_string()),
             (FEATURE_ESP.to_owned(), ESP_LANES.to_owned()),
-            (FEATURE_PACE.to_owned(), PACE_QUICK.to_owned()),
+            (FEATURE_HEARTBEAT_RATE.to_owned(), HEARTBEAT_RATE_QUICK.to_owned()),
             (
                 FEATURE_IMPLEMENTATION.to_owned(),
                 format!("weave-ctl {}", weave_types::VERSION),

@@ -29,7 +29,7 @@ pub(super) struct Listeners {
 }
 
 /// Results of the checks that change nothing on the host but firewall rules.
-struct Checked {
+struct Preflight {
     listeners: Listeners,
     plugin_sockets: inherited::Sockets,
     proxy: Option<proxy::Prepared>,
@@ -60,7 +60,7 @@ impl Resources {
     ) -> anyhow::Result<Self> {
         // Installed before any port is opened.
         let port_rules = PortRules::install(nl, options, is_encrypted).await;
-        let checked = match Checked::new(options, nl, is_encrypted).await {
+        let checked = match Preflight::new(options, nl, is_encrypted).await {
             Ok(checked) => checked,
             Err(error) => {
                 if !has_bridge {
@@ -84,7 +84,7 @@ impl Resources {
         nl: &Netlink,
         local: (PeerName, ShortId),
         port_rules: PortRules,
-        mut checked: Checked,
+        mut checked: Preflight,
     ) -> anyhow::Result<Self> {
         let events = Events::new();
         let overlays = Overlays::make(options, nl, &events.0, local, checked.mtu.bytes).await?;
@@ -106,7 +106,7 @@ impl Resources {
     }
 }
 
-impl Checked {
+impl Preflight {
     async fn new(options: &LaunchOptions, nl: &Netlink, is_encrypted: bool) -> anyhow::Result<Self> {
         let listeners = listen(options).await?;
         let mut inherited = inherited::Sockets::passed()?;

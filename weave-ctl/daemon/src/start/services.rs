@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use weave_api::backend::Backend as _;
+use weave_api::http::names::NameCalls as _;
 use weave_api::http::{Listener, control_router, metrics_router, serve, status_router};
 use weave_api::launched::Launched;
 use weave_dns::server::Server;
@@ -14,8 +14,7 @@ use weave_docker::events::ContainerEvent;
 use super::resources::Listeners;
 use super::write_launch_file;
 use crate::attacher::{AttachOptions, Attacher, AttacherContext};
-use crate::attachments::Attachments;
-use crate::core::Ending;
+use crate::core::ExitReason;
 use crate::encryption::Encryption;
 use crate::event::{Event, Events};
 use crate::handle::Handle;
@@ -31,7 +30,6 @@ pub(super) struct Context<'a> {
     pub(super) encryption: &'a Arc<Encryption>,
     pub(super) local: &'a LocalPeer,
     pub(super) host: &'a Host,
-    pub(super) attachments: &'a Attachments,
     pub(super) known_addresses: &'a Arc<KnownAddresses>,
     pub(super) events: &'a Events,
     pub(super) handle: &'a Handle,
@@ -40,7 +38,7 @@ pub(super) struct Context<'a> {
 /// Running services.
 pub(super) struct Services {
     /// Set to the reason when the daemon has to stop.
-    stop: watch::Sender<Option<Ending>>,
+    stop: watch::Sender<Option<ExitReason>>,
     /// HTTP servers and the Docker API proxy, which end by themselves.
     servers: Vec<JoinHandle<()>>,
     plugin: Plugin,
@@ -53,7 +51,7 @@ pub(super) struct Services {
 enum Plugin {
     Disabled,
     Ready(plugin::Service, plugin::Sockets),
-    Serving(plugin::Serving),
+    Serving(plugin::RunningPlugin),
 }
 
 impl Services {
@@ -64,7 +62,6 @@ impl Services {
         dns: Option<Server>,
         plugin_sockets: plugin::Sockets,
         proxy: Option<proxy::Prepared>,
-        proxy_addresses: proxy::Addresses,
     ) -> anyhow::Result<Self> {
         let Context {
             options,
@@ -86,7 +83,7 @@ impl Services {
             host.exposure.clone(),
             host.port_rules.clone(),
             host.traffic_rules.clone(),
-            handle.border.clone(),
+            handle.services.clone(),
             events.clone(),
         ));
         let folder = tokio::spawn(crate::policy::folder::watch(
@@ -111,7 +108,7 @@ impl Services {
                 tracker,
                 nl: host.nl.clone(),
                 handle: handle.clone(),
-                addresses: proxy_addresses,
+                addresses: handle.proxy.clone(),
             };
             servers.push(proxy.start(options, proxy_context, stopped)?);
         }
@@ -137,11 +134,11 @@ impl Services {
     }
 
     /// Completes with the reason when the daemon has to stop.
-    pub(super) fn stopped(&self) -> impl Future<Output = Ending> + Send + use<> {
+    pub(super) fn stopped(&self) -> impl Future<Output = ExitReason> + Send + use<> {
         let mut stopped = self.stop.subscribe();
         async move {
             let ending = stopped.wait_for(Option::is_some).await;
-            ending.ok().and_then(|ending| *ending).unwrap_or(Ending::Stop)
+            ending.ok().and_then(|ending| *ending).unwrap_or(ExitReason::Stop)
         }
     }
 
@@ -157,7 +154,7 @@ impl Services {
     }
 
     /// Tells the event loop and the servers to stop.
-    pub(super) fn begin_stop(&self, ending: Ending) {
+    pub(super) fn begin_stop(&self, ending: ExitReason) {
         self.stop.send_replace(Some(ending));
     }
 
@@ -207,7 +204,7 @@ fn follow_docker(
         bridge: bridge.clone(),
         handle: handle.clone(),
         events: events.clone(),
-        attachments: context.attachments.clone(),
+        attachments: handle.attachments.clone(),
         options: AttachOptions {
             default_ipalloc: options.proxy.default_ipalloc,
             rewrite_hosts: options.proxy.rewrite_hosts,
@@ -216,7 +213,7 @@ fn follow_docker(
         },
     });
     Some(tokio::spawn(async move {
-        weave_docker::events::watch(&host, tracker.events_needed(), |event| {
+        let watching = weave_docker::events::watch(&host, tracker.events_needed(), |event| {
             if has_names && matches!(event, ContainerEvent::Running { first: true, .. }) {
                 let (nl, bridge, docker) = (nl.clone(), bridge.clone(), host.clone());
                 tokio::spawn(names::repopulate(handle.clone(), nl, bridge, docker));
@@ -230,8 +227,8 @@ fn follow_docker(
                 events.send(Event::Container(event.clone())).await;
                 attacher.on_event(&event);
             }
-        })
-        .await;
+        });
+        tokio::join!(watching, attacher.recover_lost_starts());
     }))
 }
 
@@ -239,7 +236,7 @@ fn follow_docker(
 fn serve_http(
     listeners: [Vec<Listener>; 3],
     handle: &Handle,
-    stopped: &watch::Receiver<Option<Ending>>,
+    stopped: &watch::Receiver<Option<ExitReason>>,
 ) -> Vec<JoinHandle<()>> {
     let routers = [
         control_router(handle.clone()),

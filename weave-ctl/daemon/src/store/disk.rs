@@ -172,7 +172,7 @@ fn transact(db: &Database, writes: &[Write]) -> Result<(), redb::Error> {
 }
 
 fn from_io(path: &Path, error: &io::Error) -> StoreError {
-    let way_out = match error.kind() {
+    let remedy = match error.kind() {
         ErrorKind::PermissionDenied => return StoreError::Permission(path.to_owned()),
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
             return StoreError::Corrupt(path.to_owned(), error.to_string());
@@ -181,7 +181,7 @@ fn from_io(path: &Path, error: &io::Error) -> StoreError {
         ErrorKind::ReadOnlyFilesystem => "mount that file system for writing",
         _ => "look into the kernel's log (dmesg) for errors of that disk",
     };
-    StoreError::Io(path.to_owned(), format!("{error}: {way_out}"))
+    StoreError::Io(path.to_owned(), format!("{error}: {remedy}"))
 }
 
 fn explain(path: &Path, error: redb::Error) -> StoreError {

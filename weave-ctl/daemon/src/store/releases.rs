@@ -6,6 +6,8 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
+use weave_docker::plugin::options::{self, Networks};
+
 use super::{Store, Stored};
 
 /// Opens a copy of `testdata/NAME.redb.gz`.
@@ -43,4 +45,31 @@ fn a_file_of_3_0_0_alpha_1() {
     assert!(ipam.ring.owns(identity.name));
     let owners: Vec<&str> = ipam.owned.values().map(|record| record.id.as_str()).collect();
     assert_eq!(owners, ["netns:fxc1", "weave:expose"]);
+}
+
+/// Checks the parts of a whole data directory that no command shows; `tests/tests/upgrade.rs` checks the others.
+#[test]
+fn a_directory_of_3_0_0_alpha_1() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../tests/data/weave-3.0.0-alpha.1.tar.gz"
+    );
+    let unpacked = Command::new("tar")
+        .args(["-xzf", archive])
+        .current_dir(&dir)
+        .status();
+    assert!(unpacked.unwrap().success());
+    let stored = Store::open(dir.path().join(super::FILE_NAME))
+        .unwrap()
+        .load()
+        .unwrap();
+    let attached = stored
+        .attached
+        .values()
+        .flat_map(|attachment| &attachment.addresses);
+    let attached: Vec<String> = attached.map(|address| address.cidr.to_string()).collect();
+    assert_eq!(attached, ["10.32.0.1/12"]);
+    assert_eq!(stored.remembered.len(), 1, "{:?}", stored.remembered);
+    assert!(!Networks::load(dir.path().join(options::FILE_NAME)).is_empty());
 }

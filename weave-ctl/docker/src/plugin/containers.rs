@@ -14,7 +14,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use super::driver::{Context, Plugin};
 use super::ipam::AddressBackend;
 use super::network;
-use crate::client::{self, Failure};
+use crate::client::Failure;
 use crate::events::ContainerEvent;
 use crate::inspect::{DockerContainer, NetworkEndpoint};
 
@@ -186,12 +186,8 @@ impl<B: NameBackend> ContainerWatcher<B> {
 
     /// Returns the container once its process ID is known, or `None` if it does not run.
     async fn inspect(&self, id: &str) -> Result<Option<DockerContainer>, String> {
-        if !id.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Ok(None);
-        }
         for _ in 0..MAX_POLLS {
-            let path = format!("/containers/{id}/json");
-            match client::get::<DockerContainer>(&self.plugin.inner().docker, &path).await {
+            match crate::lookup::inspect(&self.plugin.inner().docker, id).await {
                 Ok(found) if !found.running && !found.restarting => return Ok(None),
                 Ok(found) if found.pid.is_some() => return Ok(Some(found)),
                 Ok(_) => {}

@@ -17,7 +17,7 @@ use super::options::{self, Networks};
 
 /// Time limit for Docker to describe a network that was created before this daemon started. Docker waits for the
 /// response meanwhile.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -240,7 +240,7 @@ impl<A: AddressBackend> Plugin<A> {
             return Err(failed("Docker cannot be asked"));
         }
         let ours: Vec<&str> = drivers.iter().map(String::as_str).collect();
-        let asked = tokio::time::timeout(PATIENCE, network::multicast(docker, network, &ours)).await;
+        let asked = tokio::time::timeout(TIMEOUT, network::multicast(docker, network, &ours)).await;
         let response = asked.map_err(|_| failed("Docker does not answer"))?;
         let multicast = response.map_err(|why| failed(&why))?;
         networks.add(network, multicast);

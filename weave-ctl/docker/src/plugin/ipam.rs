@@ -8,12 +8,12 @@ use weave_types::address::{Address, Cidr};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::ipv6_pool::Ipv6Pool;
-use super::messages::{AddressGiven, PoolData, PoolGiven, Request};
+use super::messages::{PoolData, Request, RequestAddressResponse, RequestPoolResponse};
 
 /// ID of the only pool before Weave Net 1.2.
 const OLD_POOL: &str = "weavepool";
 /// Time limit for an allocation. The engine blocks other requests meanwhile.
-const PATIENCE: Duration = Duration::from_secs(60);
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Address allocator for Docker networks. Its errors are texts that Docker shows to the user.
 pub trait AddressBackend: Clone + Send + Sync + 'static {
@@ -88,8 +88,8 @@ impl Pool {
 
     /// Returns the response to `RequestPool`.
     #[must_use]
-    pub(crate) fn given(&self) -> PoolGiven {
-        PoolGiven {
+    pub(crate) fn given(&self) -> RequestPoolResponse {
+        RequestPoolResponse {
             error: "",
             pool_id: self.id(),
             pool: self.subnet.to_string(),
@@ -107,10 +107,10 @@ impl Pool {
 pub(crate) async fn request<A: AddressBackend>(
     backend: &A,
     request: &Request,
-) -> Result<AddressGiven, String> {
+) -> Result<RequestAddressResponse, String> {
     if let Some(pool) = Ipv6Pool::of_id(&request.pool_id) {
         let asked = pool.request(backend, address(&request.address)?);
-        return tokio::time::timeout(PATIENCE, asked)
+        return tokio::time::timeout(ALLOCATION_TIMEOUT, asked)
             .await
             .map_err(|_| too_late(&request.pool_id))?;
     }
@@ -135,9 +135,9 @@ pub(crate) async fn request<A: AddressBackend>(
             }
         }
     };
-    let taken = tokio::time::timeout(PATIENCE, taking).await;
+    let taken = tokio::time::timeout(ALLOCATION_TIMEOUT, taking).await;
     let taken = taken.map_err(|_| too_late(&pool.range))??;
-    Ok(AddressGiven {
+    Ok(RequestAddressResponse {
         error: "",
         address: taken.to_string(),
         data: None,
@@ -145,7 +145,7 @@ pub(crate) async fn request<A: AddressBackend>(
 }
 
 fn too_late(range: &dyn std::fmt::Display) -> String {
-    let seconds = PATIENCE.as_secs();
+    let seconds = ALLOCATION_TIMEOUT.as_secs();
     format!("no address of {range} within {seconds} s; see 'weave status ipam'")
 }
 

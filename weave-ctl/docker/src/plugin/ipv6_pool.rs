@@ -7,7 +7,7 @@ use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::ipam::AddressBackend;
-use super::messages::{AddressGiven, PoolData, PoolGiven, Request};
+use super::messages::{PoolData, Request, RequestAddressResponse, RequestPoolResponse};
 
 /// Start of the pool's ID; the allocation range and the prefix follow.
 const ID: &str = "weave6-";
@@ -58,9 +58,9 @@ impl Ipv6Pool {
     }
 
     /// Returns the response to `RequestPool`.
-    pub(crate) fn given(self) -> PoolGiven {
+    pub(crate) fn given(self) -> RequestPoolResponse {
         let pool = self.0.prefix().to_string();
-        PoolGiven {
+        RequestPoolResponse {
             error: "",
             pool_id: self.id(),
             data: PoolData {
@@ -78,7 +78,7 @@ impl Ipv6Pool {
         self,
         backend: &A,
         wanted: Option<Ipv6Addr>,
-    ) -> Result<AddressGiven, String> {
+    ) -> Result<RequestAddressResponse, String> {
         let range = self.0.range();
         let taken = match wanted {
             Some(wanted) => {
@@ -107,7 +107,7 @@ impl Ipv6Pool {
         };
         let address = self.0.implied(taken);
         let address = address.ok_or_else(|| format!("{taken} is outside {range}"))?;
-        Ok(AddressGiven {
+        Ok(RequestAddressResponse {
             error: "",
             address: address.to_string(),
             data: None,

@@ -47,7 +47,7 @@ pub(crate) struct Interface {
 /// Response to `/Plugin.Activate`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Activated {
+pub(crate) struct ActivateResponse {
     pub(crate) implements: Vec<&'static str>,
 }
 
@@ -147,7 +147,7 @@ pub(crate) struct AddressSpaces {
 /// Response to `/IpamDriver.RequestPool`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct PoolGiven {
+pub(crate) struct RequestPoolResponse {
     pub(crate) error: &'static str,
     /// ID for later requests.
     #[serde(rename = "PoolID")]
@@ -167,7 +167,7 @@ pub(crate) struct PoolData {
 /// Response to `/IpamDriver.RequestAddress`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct AddressGiven {
+pub(crate) struct RequestAddressResponse {
     pub(crate) error: &'static str,
     /// Address with prefix length.
     pub(crate) address: String,
@@ -183,4 +183,4 @@ pub(crate) struct Refusal {
 
 /// Response `{}`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Nothing {}
+pub(crate) struct EmptyResponse {}

@@ -11,7 +11,8 @@ use super::driver::{Driver, Plugin};
 use super::ipam::{self, AddressBackend, Pool};
 use super::ipv6_pool::Ipv6Pool;
 use super::messages::{
-    Activated, AddressSpaces, Allocated, Capabilities, IpamCapabilities, Nothing, OperInfo, Refusal, Request,
+    ActivateResponse, AddressSpaces, Allocated, Capabilities, EmptyResponse, IpamCapabilities, OperInfo,
+    Refusal, Request,
 };
 use super::standby::NOT_RUNNING;
 
@@ -46,7 +47,7 @@ async fn serve<A: AddressBackend>(
     } else if path == "/Plugin.Activate" {
         let ipam = driver.ipam.then_some("IpamDriver");
         let implements = ["NetworkDriver"].into_iter().chain(ipam).collect();
-        json(&Activated { implements })
+        json(&ActivateResponse { implements })
     } else {
         not_found()
     }
@@ -90,11 +91,11 @@ async fn network<A: AddressBackend>(
         "CreateNetwork" => answer(
             plugin
                 .create_network(&request.network_id, request.options.as_ref())
-                .map(|()| Nothing {}),
+                .map(|()| EmptyResponse {}),
         ),
         "DeleteNetwork" => {
             plugin.delete_network(&request.network_id);
-            json(&Nothing {})
+            json(&EmptyResponse {})
         }
         "AllocateNetwork" => json(&Allocated {
             err: "",
@@ -104,7 +105,7 @@ async fn network<A: AddressBackend>(
         "CreateEndpoint" => answer(plugin.create_endpoint(&request).await),
         "DeleteEndpoint" => {
             plugin.delete_endpoint(&request.endpoint_id).await;
-            json(&Nothing {})
+            json(&EmptyResponse {})
         }
         "EndpointOperInfo" => json(&OperInfo {
             err: "",
@@ -114,7 +115,7 @@ async fn network<A: AddressBackend>(
         // Leave
         _ => {
             plugin.leave(&request.endpoint_id);
-            json(&Nothing {})
+            json(&EmptyResponse {})
         }
     }
 }
@@ -154,9 +155,9 @@ async fn addresses<A: AddressBackend>(plugin: &Plugin<A>, call: &str, body: &Byt
             answer(pool)
         }
         "RequestAddress" => answer(ipam::request(backend, &request).await),
-        "ReleaseAddress" => answer(ipam::release(backend, &request).await.map(|()| Nothing {})),
+        "ReleaseAddress" => answer(ipam::release(backend, &request).await.map(|()| EmptyResponse {})),
         // ReleasePool
-        _ => json(&Nothing {}),
+        _ => json(&EmptyResponse {}),
     }
 }
 

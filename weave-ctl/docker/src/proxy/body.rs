@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::Failure;
 use super::shared::SharedStream;
-use crate::client::ConnectionTask;
+use crate::http::ConnectionTask;
 
 /// Body of any kind.
 pub(super) type AnyBody = UnsyncBoxBody<Bytes, hyper::Error>;

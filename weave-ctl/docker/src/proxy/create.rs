@@ -1,4 +1,4 @@
-//! Rewrites requests that create a container to be attached (control.md 4.3, "create"). Pure.
+//! Rewrites requests that create a container to be attached (control.md 4.3, "create"). No I/O.
 
 use serde::Deserialize;
 

@@ -1,5 +1,5 @@
 //! Rewrites exec requests, so that the command waits for the container's interface (control.md 4.3, "exec create").
-//! Pure.
+//! No I/O.
 
 use super::Failure;
 use super::object::Object;

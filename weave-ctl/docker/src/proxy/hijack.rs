@@ -14,7 +14,7 @@ use weave_types::stream::Stream;
 
 use super::Failure;
 use super::shared::SharedStream;
-use crate::client::ConnectionTask;
+use crate::http::ConnectionTask;
 
 /// Buffer size per direction, in bytes.
 const BUFFER: usize = 64 << 10;

@@ -1,5 +1,5 @@
 //! Rewrites Docker's response to an inspection, so that it shows the address on the weave network (control.md 4.3,
-//! "inspect"). Pure.
+//! "inspect"). No I/O.
 
 use serde::Deserialize;
 use weave_types::address::Ipv6Network;

@@ -14,7 +14,8 @@ use super::route::{Route, parameter};
 use super::upstream::is_type;
 use super::{Failure, Proxy, Settings, exec, start};
 use crate::attach_tracker::PendingStart;
-use crate::client::{MAX_RESPONSE, read_body};
+use crate::client::MAX_RESPONSE;
+use crate::http::read_body;
 
 /// Maximum size of a request body that the proxy changes, in bytes.
 const REQUEST_LIMIT: usize = 16 << 20;

@@ -19,7 +19,7 @@ const SOCKET_MODE: u32 = 0o660;
 /// File name in the run directory.
 const SOCKET: &str = "weave.sock";
 /// Run directory that clients use by default.
-const USUAL: &str = "/var/run/weave";
+const DEFAULT_RUN_DIR: &str = "/var/run/weave";
 
 /// Failure to listen on an address.
 #[derive(Debug, thiserror::Error)]
@@ -165,7 +165,7 @@ impl ProxyListeners {
                 listening.addresses.push(format!("unix://{}", path.display()));
             }
         }
-        let usual = Path::new(USUAL).join(SOCKET);
+        let usual = Path::new(DEFAULT_RUN_DIR).join(SOCKET);
         let shown = if same_file(&usual, &socket) { usual } else { socket };
         listening.addresses.push(format!("unix://{}", shown.display()));
         Ok(listening)

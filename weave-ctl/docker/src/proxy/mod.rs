@@ -35,8 +35,8 @@ pub use listen::{InheritedSocket, ListenError, ProxyListeners};
 pub use listen_address::{InvalidListenAddress, ListenAddress};
 
 use super::attach_tracker::AttachTracker;
-use super::client::TransportError;
 use super::endpoint::Endpoint;
+use super::http::TransportError;
 use super::wait_folders::WaitFolders;
 
 /// Settings for the changes to containers.

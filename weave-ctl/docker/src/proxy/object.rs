@@ -24,7 +24,7 @@ pub(crate) struct WrongType {
 /// String or list of strings.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Texts {
+enum StringOrList {
     One(String),
     Some(Vec<String>),
 }
@@ -106,11 +106,11 @@ impl Object {
 
     /// Returns a string or list of strings as a list. A missing or empty string gives an empty list.
     pub(crate) fn one_or_more(&self, key: &str) -> Result<Vec<String>, WrongType> {
-        let found: Option<Texts> = self.read(key, "string or array of strings")?;
+        let found: Option<StringOrList> = self.read(key, "string or array of strings")?;
         Ok(match found {
             None => Vec::new(),
-            Some(Texts::One(text)) => Some(text).filter(|text| !text.is_empty()).into_iter().collect(),
-            Some(Texts::Some(texts)) => texts,
+            Some(StringOrList::One(text)) => Some(text).filter(|text| !text.is_empty()).into_iter().collect(),
+            Some(StringOrList::Some(texts)) => texts,
         })
     }
 

@@ -1,4 +1,4 @@
-//! Rewrites the host configuration that old clients send when they start a container (control.md 4.3, "start"). Pure.
+//! Rewrites the host configuration that old clients send when they start a container (control.md 4.3, "start"). No I/O.
 
 use super::create::mount_wait_folder;
 use super::hostname::{add_nameserver, search_domain};

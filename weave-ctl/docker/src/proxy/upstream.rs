@@ -10,8 +10,9 @@ use serde::de::DeserializeOwned;
 use super::Failure;
 use super::create::Image;
 use super::shared::SharedStream;
-use crate::client::{self, ConnectionTask, MAX_RESPONSE, check_status, exchange, handshake, read_body};
+use crate::client::{self, MAX_RESPONSE, check_status};
 use crate::endpoint::Endpoint;
+use crate::http::{ConnectionTask, exchange, handshake, read_body};
 use crate::inspect::DockerContainer;
 
 /// HTTP connection to the Docker engine.

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_types::name::PeerName;
 
-use super::channel::{GossipData, Outlet};
+use super::channel::{ChannelContext, GossipData};
 use super::serial;
 
 /// Feature with which a peer announces support for reconciliation.
@@ -78,7 +78,12 @@ pub trait Reconcile {
     fn records(&mut self, wanted: &mut Stamps, limit: usize) -> Vec<u8>;
     /// Applies records received from a neighbour and returns the keys of those that were new. Returns `None`
     /// if the records contradict the local state; the neighbour's full state is then requested.
-    fn apply(&mut self, out: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Option<BTreeSet<u64>>;
+    fn apply(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Option<BTreeSet<u64>>;
     /// Data for Weave Net when these records are forwarded; `None` for the full state.
     fn news(&self, _keys: &BTreeSet<u64>) -> Option<GossipData> {
         None

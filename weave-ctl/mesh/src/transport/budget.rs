@@ -36,12 +36,12 @@ struct Budget {
 #[derive(Debug)]
 struct State {
     held: usize,
-    unfinished: BTreeMap<u64, Unfinished>,
+    unfinished: BTreeMap<u64, PartialMessage>,
     latest: u64,
 }
 
 #[derive(Debug)]
-struct Unfinished {
+struct PartialMessage {
     bytes: usize,
     since: Instant,
     /// Notifies the reader that the memory was reclaimed.
@@ -80,7 +80,7 @@ impl Budget {
         let bytes = 0;
         state.unfinished.insert(
             number,
-            Unfinished {
+            PartialMessage {
                 bytes,
                 since,
                 reclaimed,
@@ -107,7 +107,7 @@ impl Budget {
                 message.bytes = bytes;
                 return Growth::Granted;
             }
-            let age = |m: &Unfinished| now.saturating_duration_since(m.since);
+            let age = |m: &PartialMessage| now.saturating_duration_since(m.since);
             let late = unfinished
                 .iter()
                 .filter(|(_, m)| m.bytes > 0 && age(m) >= MAX_AGE);

@@ -34,7 +34,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Error that ends a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum IntroError {
+pub enum HandshakeFailure {
     /// Invalid header (wire.md 2.2).
     #[error(transparent)]
     Header(#[from] HeaderError),
@@ -99,8 +99,10 @@ pub async fn introduce(
     ours: &Features,
     password: Option<&Password>,
     outbound: bool,
-) -> Result<(Connected, Features), IntroError> {
-    Introduction::new(ours, password, outbound).with(stream).await
+) -> Result<(Connected, Features), HandshakeFailure> {
+    HandshakeParameters::new(ours, password, outbound)
+        .with(stream)
+        .await
 }
 
 /// Performs the handshake on an accepted connection. During a change of the password, the remote may use
@@ -109,16 +111,16 @@ pub async fn accept(
     stream: TcpStream,
     ours: &Features,
     passwords: Option<&Passwords>,
-) -> Result<(Connected, Features), IntroError> {
-    let introduction = Introduction {
+) -> Result<(Connected, Features), HandshakeFailure> {
+    let introduction = HandshakeParameters {
         previous: passwords.and_then(|passwords| passwords.previous.as_ref()),
-        ..Introduction::new(ours, passwords.map(|passwords| &passwords.current), false)
+        ..HandshakeParameters::new(ours, passwords.map(|passwords| &passwords.current), false)
     };
     introduction.with(stream).await
 }
 
 /// Local parameters of a handshake.
-pub(super) struct Introduction<'a> {
+pub(super) struct HandshakeParameters<'a> {
     pub(super) ours: &'a Features,
     pub(super) secret: Option<(KeyPair, &'a Password)>,
     /// Previous password, which the dialling peer may still use.
@@ -128,7 +130,7 @@ pub(super) struct Introduction<'a> {
     pub(super) read_timeout: Duration,
 }
 
-impl<'a> Introduction<'a> {
+impl<'a> HandshakeParameters<'a> {
     fn new(ours: &'a Features, password: Option<&'a Password>, outbound: bool) -> Self {
         let private = || KeyPair::new(Zeroizing::new(rand::random()));
         Self {
@@ -141,7 +143,7 @@ impl<'a> Introduction<'a> {
         }
     }
 
-    pub(super) async fn with(&self, stream: TcpStream) -> Result<(Connected, Features), IntroError> {
+    pub(super) async fn with(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
         let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
         socket::configure(&stream).map_err(io_error)?;
         let local = canonical(stream.local_addr().map_err(io_error)?);
@@ -190,7 +192,7 @@ impl<'a> Introduction<'a> {
                 Ok((connected, theirs))
             }
             Err(error) => {
-                if matches!(error, IntroError::Password { .. }) {
+                if matches!(error, HandshakeFailure::Password { .. }) {
                     close_gracefully(&mut reader, &mut writer).await;
                 }
                 Err(error)
@@ -205,8 +207,8 @@ impl<'a> Introduction<'a> {
         reader: &mut Reader,
         writer: &mut Writer,
         remote: SocketAddr,
-    ) -> Result<Option<(SessionKey, Proofs)>, IntroError> {
-        let differs = |cause: &dyn ToString, theirs| IntroError::Password {
+    ) -> Result<Option<(SessionKey, Proofs)>, HandshakeFailure> {
+        let differs = |cause: &dyn ToString, theirs| HandshakeFailure::Password {
             cause: cause.to_string(),
             remote,
             theirs,
@@ -230,7 +232,7 @@ impl<'a> Introduction<'a> {
         check_flag(flag, self.secret.is_some()).map_err(|error| match error {
             FlagError::Plain => differs(&error, "has no password, but this host has one"),
             FlagError::Encrypted => differs(&error, "has a password, but this host has none"),
-            FlagError::Bad(_) => IntroError::Flag(error),
+            FlagError::Bad(_) => HandshakeFailure::Flag(error),
         })?;
         let Some((pair, password)) = &self.secret else {
             return Ok(None);
@@ -239,7 +241,8 @@ impl<'a> Introduction<'a> {
         let theirs = reader.buffer.first_chunk().copied().unwrap_or_default();
         reader.buffer.clear();
         let derive = |password| {
-            SessionKey::derive(pair, theirs, password).map_err(|error| IntroError::Key { error, remote })
+            SessionKey::derive(pair, theirs, password)
+                .map_err(|error| HandshakeFailure::Key { error, remote })
         };
         let (mut session, mut password) = (derive(password)?, *password);
         if let Some(previous) = self.previous {
@@ -263,14 +266,14 @@ impl<'a> Introduction<'a> {
         reader: &mut Reader,
         writer: &mut Writer,
         remote: SocketAddr,
-    ) -> Result<Features, IntroError> {
+    ) -> Result<Features, HandshakeFailure> {
         let differs = |error: TransportError| {
             let theirs = match &error {
                 TransportError::Undecryptable(_) => "has another password",
                 TransportError::Ended(_) if self.secret.is_some() => "probably has another password",
                 _ => return error.into(),
             };
-            IntroError::Password {
+            HandshakeFailure::Password {
                 cause: error.to_string(),
                 remote,
                 theirs,
@@ -286,7 +289,7 @@ impl<'a> Introduction<'a> {
     }
 }
 
-async fn exchange_headers(reader: &mut Reader, writer: &mut Writer) -> Result<(), IntroError> {
+async fn exchange_headers(reader: &mut Reader, writer: &mut Writer) -> Result<(), HandshakeFailure> {
     writer.write(&HEADER).await?;
     let header = reader.fill_in_time(HEADER.len()).await;
     let got = std::mem::take(&mut reader.buffer);

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use budget::MessageMemory;
 pub use budget::Reservation;
-pub use introduction::{Connected, IntroError, accept, introduce};
+pub use introduction::{Connected, HandshakeFailure, accept, introduce};
 pub use socket::{canonical, dial, listen, listen_on};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

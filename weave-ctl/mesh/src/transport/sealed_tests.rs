@@ -9,7 +9,7 @@ use super::super::crypto::{KeyPair, Password, SessionKey};
 use super::super::gob::{Decoder, Value};
 use super::super::handshake::{FLAG_ENCRYPTED, Features, HEADER};
 use super::super::passwords::Passwords;
-use super::introduction::Introduction;
+use super::introduction::HandshakeParameters;
 use super::tests::{features, pair};
 use super::*;
 
@@ -20,7 +20,7 @@ const SAME: &str = "(WEAVE_PASSWORD or --password must be the same on all hosts)
 async fn between(
     password: Option<&str>,
     dialler: Option<&str>,
-) -> [(Result<(Connected, Features), IntroError>, String); 2] {
+) -> [(Result<(Connected, Features), HandshakeFailure>, String); 2] {
     let (a, b) = pair().await;
     let addresses = [&a, &b].map(|stream| stream.local_addr().unwrap().to_string());
     let [a, b] =
@@ -140,8 +140,8 @@ async fn both_passwords_are_accepted_during_a_change() {
             introduce(b, &theirs, Some(dialler), true)
         );
         if !accepted {
-            assert!(matches!(a, Err(IntroError::Password { .. })));
-            assert!(matches!(b, Err(IntroError::Password { .. })));
+            assert!(matches!(a, Err(HandshakeFailure::Password { .. })));
+            assert!(matches!(b, Err(HandshakeFailure::Password { .. })));
             continue;
         }
         let ((mut a, of_b), (mut b, of_a)) = (a.unwrap(), b.unwrap());
@@ -274,7 +274,7 @@ async fn captured_connections_of_weave_net_decrypt() {
             let (stream, mut remote) = pair().await;
             let (bytes, _) = captured(pcap, &secret, true);
             let (ours, password) = (features(1), secret.password.parse().unwrap());
-            let introduction = Introduction {
+            let introduction = HandshakeParameters {
                 ours: &ours,
                 secret: Some((key_pair(&secret), &password)),
                 previous: None,

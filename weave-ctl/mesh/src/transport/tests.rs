@@ -11,7 +11,7 @@ use weave_types::name::ShortId;
 
 use super::super::handshake::{Features, HEADER};
 use super::super::message::Envelope;
-use super::introduction::Introduction;
+use super::introduction::HandshakeParameters;
 use super::*;
 
 pub(super) fn features(number: u64) -> Features {
@@ -48,7 +48,7 @@ async fn connected() -> (Connected, Connected) {
 }
 
 /// Performs a handshake with a remote that sends `bytes` and then closes its sending half.
-async fn against(bytes: &[u8]) -> (Result<(Connected, Features), IntroError>, TcpStream) {
+async fn against(bytes: &[u8]) -> (Result<(Connected, Features), HandshakeFailure>, TcpStream) {
     let (stream, mut remote) = pair().await;
     remote.write_all(bytes).await.unwrap();
     remote.shutdown().await.unwrap();
@@ -202,7 +202,7 @@ async fn silent_remotes_time_out() {
     let soon = Duration::from_millis(20);
     let late = Duration::from_secs(600);
     let ours = features(1);
-    let within = |header_timeout, read_timeout| Introduction {
+    let within = |header_timeout, read_timeout| HandshakeParameters {
         ours: &ours,
         secret: None,
         previous: None,

@@ -61,7 +61,7 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
 ///
 /// # Errors
 /// If `firewall-cmd` fails.
-pub async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetError> {
+pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     if nft::run_program(ns, "nft", &ZONE_RULES, String::new())
         .await
         .is_err()

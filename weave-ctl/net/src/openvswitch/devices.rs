@@ -40,7 +40,7 @@ pub(crate) async fn change(
 
 /// Returns whether a device is that of weave's datapath.
 #[must_use]
-pub fn is_datapath(link: &Link) -> bool {
+pub(crate) fn is_datapath(link: &Link) -> bool {
     link.name == DATAPATH && link.kind.as_deref() == Some(KIND)
 }
 

@@ -73,21 +73,21 @@ impl fmt::Display for Protocol {
 
 /// Addresses of this host at which a service accepts clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Place {
+pub enum ListenScope {
     /// Addresses of the weave bridge; written as a port alone.
     Bridge,
     /// All other addresses; written as `*`.
     Everywhere,
     /// Addresses that the interface with this name has at any time.
     Interface(String),
-    /// One address. The unspecified address is [`Place::Everywhere`] for one address family.
+    /// One address. The unspecified address is [`ListenScope::Everywhere`] for one address family.
     Address(IpAddr),
 }
 
 /// Listening side of a service, which also identifies it: `[PLACE:]PORT[/PROTOCOL]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listen {
-    pub place: Place,
+    pub place: ListenScope,
     pub port: u16,
     /// `None` for both protocols.
     pub protocol: Option<Protocol>,
@@ -122,12 +122,12 @@ impl FromStr for Listen {
                 None => (text, None),
             };
             let (place, number) = match rest.rsplit_once(':') {
-                None => (Place::Bridge, rest),
-                Some(("*", number)) => (Place::Everywhere, number),
+                None => (ListenScope::Bridge, rest),
+                Some(("*", number)) => (ListenScope::Everywhere, number),
                 Some((name, number)) => match rest.parse::<SocketAddr>() {
-                    Ok(address) => (Place::Address(address.ip()), number),
+                    Ok(address) => (ListenScope::Address(address.ip()), number),
                     Err(_) if is_safe_name(name) && check_name(name).is_ok() => {
-                        (Place::Interface(name.to_owned()), number)
+                        (ListenScope::Interface(name.to_owned()), number)
                     }
                     Err(_) => return None,
                 },
@@ -147,10 +147,10 @@ impl FromStr for Listen {
 impl fmt::Display for Listen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.place {
-            Place::Bridge => write!(f, "{}", self.port),
-            Place::Everywhere => write!(f, "*:{}", self.port),
-            Place::Interface(name) => write!(f, "{name}:{}", self.port),
-            Place::Address(ip) => write!(f, "{}", SocketAddr::new(*ip, self.port)),
+            ListenScope::Bridge => write!(f, "{}", self.port),
+            ListenScope::Everywhere => write!(f, "*:{}", self.port),
+            ListenScope::Interface(name) => write!(f, "{name}:{}", self.port),
+            ListenScope::Address(ip) => write!(f, "{}", SocketAddr::new(*ip, self.port)),
         }?;
         self.protocol.map_or(Ok(()), |protocol| write!(f, "/{protocol}"))
     }

@@ -5,7 +5,7 @@ mod definition;
 pub mod reply_route;
 pub mod rules;
 
-pub use definition::{Kind, Listen, Place, Protocol, Service, Target};
+pub use definition::{Kind, Listen, ListenScope, Protocol, Service, Target};
 
 use crate::{NetError, Netlink, Netns};
 

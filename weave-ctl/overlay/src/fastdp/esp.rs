@@ -1,5 +1,5 @@
 //! Keys of the encrypted fast path (wire.md 8.9): the messages that announce them, and the order in which the states of
-//! one neighbour are used and retired. Pure.
+//! one neighbour are used and retired. No I/O.
 //!
 //! ```text
 //! receiver                                     sender

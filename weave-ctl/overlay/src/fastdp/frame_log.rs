@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 /// Task that forwards the messages to `tracing`. Dropping this value ends the task.
 #[derive(Debug)]
-pub struct FrameLog(JoinHandle<()>);
+pub(crate) struct FrameLog(JoinHandle<()>);
 
 impl FrameLog {
     /// Starts the task. Returns `None` if the programs write no messages.

@@ -1,4 +1,4 @@
-//! Fast path of one connection: a state machine driven by heartbeats (wire.md 8.6). Pure.
+//! Fast path of one connection: a state machine driven by heartbeats (wire.md 8.6). No I/O.
 
 use std::net::IpAddr;
 use std::time::Duration;

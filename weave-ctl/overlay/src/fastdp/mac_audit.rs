@@ -1,4 +1,4 @@
-//! Audit of the MAC address map: finds entries that another process has changed, deleted or added. Pure.
+//! Audit of the MAC address map: finds entries that another process has changed, deleted or added. No I/O.
 //!
 //! The BPF programs learn addresses by themselves, so that the right contents are not known in advance.
 //! However, the programs count the addresses they learn, write timestamps, and delete nothing. Any other

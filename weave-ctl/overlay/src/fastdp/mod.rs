@@ -4,7 +4,7 @@ pub mod attach;
 mod backend;
 pub mod datapath;
 pub mod esp;
-pub mod frame_log;
+mod frame_log;
 pub mod heartbeat;
 pub mod loader;
 pub(crate) mod mac_audit;

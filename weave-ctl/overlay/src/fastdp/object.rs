@@ -9,7 +9,7 @@ pub(crate) use weave_types::artifact::NotFound;
 pub(crate) const FILE_NAME: &str = "weave.bpf.o";
 
 /// File name of the debug object, whose programs also log the frames that they drop or relay.
-pub const DEBUG_FILE_NAME: &str = "weave-debug.bpf.o";
+pub(crate) const DEBUG_FILE_NAME: &str = "weave-debug.bpf.o";
 
 /// Returns the path in `WEAVE_BPF_OBJECT` if set, else the path of the object installed with this program.
 ///

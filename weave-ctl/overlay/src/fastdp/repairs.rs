@@ -1,4 +1,4 @@
-//! Statistics of repaired BPF maps, for the log, the status and the metrics. Pure.
+//! Statistics of repaired BPF maps, for the log, the status and the metrics. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Keys, masks and actions of flows as netlink attributes (linux/openvswitch.h). Pure.
+//! Keys, masks and actions of flows as netlink attributes (linux/openvswitch.h). No I/O.
 
 use std::net::IpAddr;
 

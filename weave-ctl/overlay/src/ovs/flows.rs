@@ -1,5 +1,5 @@
 //! Flow table: the flows that the kernel should have. Misses add flows and teach MAC addresses; changed rules replace
-//! or delete flows; the kernel's counters keep flows and addresses alive. Pure.
+//! or delete flows; the kernel's counters keep flows and addresses alive. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -101,12 +101,12 @@ impl Flows {
         }
         // The learnt address may be the destination as well.
         let decision = self.rules.decide(&key);
-        // Strangers must not reach the socket for heartbeats.
-        let is_from_stranger = decision.to_daemon && decision.from.is_none();
+        // Unknown hosts must not reach the socket for heartbeats.
+        let is_from_unknown_host = decision.to_daemon && decision.from.is_none();
         if self.flows.contains_key(&key) {
             // Another program may have deleted the flow.
             self.changed.insert(key);
-        } else if !is_from_stranger {
+        } else if !is_from_unknown_host {
             self.insert(
                 key,
                 Flow {

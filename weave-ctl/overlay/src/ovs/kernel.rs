@@ -15,7 +15,7 @@ use super::flows::Flows;
 use super::rules::{Ingress, Key, Outer};
 use crate::sleeve::packet::ETHERNET;
 
-/// Limit of heartbeats that are passed to the daemon's loop: of each neighbour, and of all strangers together.
+/// Limit of heartbeats that are passed to the daemon's loop: of each neighbour, and of all unknown hosts together.
 const HEARTBEATS: Rate = Rate {
     burst: 100,
     every: Duration::from_millis(10),

@@ -1,5 +1,5 @@
 //! Forwarding rules: the decision for a frame, from the tables and the known MAC addresses (wire.md 6.9, 8.11). The
-//! rules are those of the BPF programs. Pure.
+//! rules are those of the BPF programs. No I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;

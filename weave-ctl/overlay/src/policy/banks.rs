@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use aya::Pod;
 use aya::maps::lpm_trie::Key;
 use aya::maps::{Array, LpmTrie, MapData};
-use weave_common::policy::{AddressKey, Party, PortKey, PortRules, RuleKey, Settings, Verdict};
+use weave_common::policy::{AddressIdentity, AddressKey, PortKey, PortRules, RuleKey, Settings, Verdict};
 use weave_policy::compile::Tables;
 
 use super::pins;
@@ -24,7 +24,7 @@ pub(super) struct Banks {
     settings: Settings,
     switched: Instant,
     ports: Table<PortKey, PortRules>,
-    addresses: Trie<AddressKey, Party>,
+    addresses: Trie<AddressKey, AddressIdentity>,
     rules: Trie<RuleKey, Verdict>,
 }
 

@@ -28,7 +28,7 @@ fn discovery(kind: u8, src: [u8; 6], source: &str, dst: [u8; 6], target: &str) -
 
 /// Treatment of a question by the program of a container's port.
 #[derive(Debug, PartialEq)]
-enum Fate {
+enum Treatment {
     /// Passed on to the bridge.
     Flooded,
     /// Sent to the owner of the address only.
@@ -97,16 +97,16 @@ fn questions_for_a_known_address_are_not_flooded() {
             let counted = bench.counted(&before);
             if counted.contains(&(answered, 1)) {
                 assert_eq!(out, reply(frame), "{answered}");
-                return Fate::Answered;
+                return Treatment::Answered;
             }
             if counted.contains(&(to_owner, 1)) {
                 // Behind the VXLAN header of an IPv6 packet. The device adds that of ARP.
                 let inner = &out[out.len() - frame.len()..];
                 assert_eq!(inner, [&THERE, &frame[6..]].concat(), "{to_owner}");
-                return Fate::ToOwner;
+                return Treatment::ToOwner;
             }
             assert_eq!((verdict, &out), (OK, frame), "{to_owner}");
-            Fate::Flooded
+            Treatment::Flooded
         };
         let speaks = |bench: &mut Bench| {
             // As the VXLAN device delivers it. The program of a port learns in the same way.
@@ -119,8 +119,8 @@ fn questions_for_a_known_address_are_not_flooded() {
             bench.tc("weave_port", &answer);
             bench.remote(THERE, THEIRS);
         };
-        // Nobody has said yet who the owner is.
-        assert_eq!(handle(&mut bench, &question), Fate::Flooded, "{to_owner}");
+        // The owner of the address is not known yet.
+        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
         speaks(&mut bench);
         let owner = || {
             let entries = owners.entries().unwrap();
@@ -130,26 +130,26 @@ fn questions_for_a_known_address_are_not_flooded() {
         for frame in &for_all {
             assert_eq!(
                 handle(&mut bench, frame),
-                Fate::Flooded,
+                Treatment::Flooded,
                 "{to_owner}: a message for everybody"
             );
         }
-        assert_eq!(handle(&mut bench, &question), Fate::Answered, "{to_owner}");
+        assert_eq!(handle(&mut bench, &question), Treatment::Answered, "{to_owner}");
         // The answer may be outdated, so the owner itself is asked next, and then everybody.
-        assert_eq!(handle(&mut bench, &question), Fate::ToOwner, "{to_owner}");
+        assert_eq!(handle(&mut bench, &question), Treatment::ToOwner, "{to_owner}");
         assert_ne!(owner().asked_ns, 0);
-        assert_eq!(handle(&mut bench, &question), Fate::Flooded, "{to_owner}");
+        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
         speaks(&mut bench);
-        assert_eq!(handle(&mut bench, &question), Fate::Answered, "{to_owner}");
+        assert_eq!(handle(&mut bench, &question), Treatment::Answered, "{to_owner}");
 
         // The owner's MAC address is no longer known, or there is no route to its peer.
         speaks(&mut bench);
         bench.maps.set_mac(MacKey::new(THERE), None).unwrap();
-        assert_eq!(handle(&mut bench, &question), Fate::Flooded, "{to_owner}");
+        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
         bench.remote(THERE, 0x999);
-        assert_eq!(handle(&mut bench, &question), Fate::Flooded, "{to_owner}");
+        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
         bench.remote(THERE, THEIRS);
-        assert_eq!(handle(&mut bench, &question), Fate::Answered, "{to_owner}");
+        assert_eq!(handle(&mut bench, &question), Treatment::Answered, "{to_owner}");
     }
 }
 

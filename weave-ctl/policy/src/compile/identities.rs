@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use weave_common::policy::Party;
+use weave_common::policy::AddressIdentity;
 use weave_mesh::reconcile::mix;
 
 use super::numbering::Numbering;
@@ -16,7 +16,7 @@ use crate::world::{Remote, World};
 
 /// Properties that all addresses of an identity share.
 #[derive(PartialEq, Eq, Hash)]
-pub(super) struct Traits {
+pub(super) struct IdentityProperties {
     /// Smallest block of the rules that contains the addresses. The address of a Service is a block of its own.
     block: Block,
     /// Container without its name, and without labels that no rule asks for.
@@ -27,7 +27,7 @@ pub(super) struct Traits {
 
 pub(super) struct Identities<'a> {
     world: &'a World,
-    pub(super) addresses: BTreeMap<Block, Party>,
+    pub(super) addresses: BTreeMap<Block, AddressIdentity>,
     /// One member of each identity.
     pub(super) examples: BTreeMap<u32, Remote<'a>>,
     /// Identities of containers, nodes and this host.
@@ -40,7 +40,7 @@ impl<'a> Identities<'a> {
     pub(super) fn new(
         world: &'a World,
         sets: impl Iterator<Item = &'a RuleSet<'a>>,
-        numbering: &mut Numbering<Traits>,
+        numbering: &mut Numbering<IdentityProperties>,
     ) -> Self {
         let mut blocks = BTreeSet::from([Block::IPV4, Block::IPV6]);
         blocks.extend(world.services.keys().map(|address| Block::from(*address)));
@@ -66,7 +66,7 @@ impl<'a> Identities<'a> {
                 .range(..=remote.addresses.len)
                 .rev()
                 .map(|len| remote.addresses.widen(*len));
-            Traits {
+            IdentityProperties {
                 block: around.find(|block| blocks.contains(block)).unwrap_or(Block::IPV6),
                 workload: remote.workload.map(|workload| Workload {
                     name: String::new(),
@@ -81,7 +81,7 @@ impl<'a> Identities<'a> {
         let (mut addresses, mut examples) = (BTreeMap::new(), BTreeMap::new());
         let mut add = |remote: Remote<'a>, owner| {
             let identity = numbering.number(traits(&remote));
-            addresses.insert(remote.addresses, Party { identity, owner });
+            addresses.insert(remote.addresses, AddressIdentity { identity, owner });
             examples.entry(identity).or_insert(remote);
             identity
         };
@@ -137,11 +137,11 @@ impl<'a> Identities<'a> {
     }
 }
 
-/// Returns [`Party::owner`] of an address.
+/// Returns [`AddressIdentity::owner`] of an address.
 fn owner(world: &World, address: IpAddr) -> u32 {
     match world.holders.get(&address) {
-        Some(holder) => (mix(holder.instance) as u32).max(Party::HOST + 1),
-        None if world.host.contains(&address) => Party::HOST,
+        Some(holder) => (mix(holder.instance) as u32).max(AddressIdentity::HOST + 1),
+        None if world.host.contains(&address) => AddressIdentity::HOST,
         None => 0,
     }
 }

@@ -16,7 +16,7 @@ const CONVERGED: Duration = Duration::from_secs(300);
 
 /// Load of all peers at rest.
 #[derive(Debug, Clone, Copy)]
-pub struct Rest {
+pub struct IdleLoad {
     /// Bytes per minute that one peer sends on its control connections, with TCP and IP headers; mean of all peers.
     pub sent: f64,
     /// CPU seconds per minute of all daemons.
@@ -27,7 +27,7 @@ pub struct Rest {
     pub memory_most: f64,
 }
 
-impl fmt::Display for Rest {
+impl fmt::Display for IdleLoad {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -107,7 +107,7 @@ fn ring_when_connected(host: &Host, connections: usize) -> Result<Vec<(String, S
 const SETTLE: Duration = Duration::from_secs(20);
 
 /// Measures the load of the cluster at rest for the given number of seconds.
-pub fn rest(lab: &Lab, seconds: u64) -> Result<Rest> {
+pub fn rest(lab: &Lab, seconds: u64) -> Result<IdleLoad> {
     for host in lab.hosts() {
         count_control_traffic(host)?;
     }
@@ -123,7 +123,7 @@ pub fn rest(lab: &Lab, seconds: u64) -> Result<Rest> {
         .iter()
         .map(|pid| Ok(sample(*pid)?.memory))
         .collect::<Result<Vec<f64>>>()?;
-    Ok(Rest {
+    Ok(IdleLoad {
         sent: sent / minutes / lab.hosts().len() as f64,
         cpu: cpu / minutes,
         memory_mean: memory.iter().sum::<f64>() / memory.len() as f64,

@@ -91,12 +91,12 @@ fn rates() -> Result<Vec<Row>> {
         let what = |text: &str| format!("{text}, {addresses} over {connections} connections");
         let against = |figure| (connections == 1).then_some(figure);
         if rows.is_empty() {
-            rows.push(Row::less(
+            rows.push(Row::lower_is_better(
                 "launch to HTTP up, s",
                 found.launch,
                 Some(original::LAUNCH),
             ));
-            rows.push(Row::less(
+            rows.push(Row::lower_is_better(
                 "memory of a daemon alone, MB",
                 found.memory_before,
                 Some(original::MEMORY),
@@ -108,22 +108,22 @@ fn rates() -> Result<Vec<Row>> {
                 found.allocate.rate,
                 Some(original::ALLOCATIONS),
             ),
-            Row::less(
+            Row::lower_is_better(
                 &what("allocation p50, us"),
                 found.allocate.p50,
                 against(original::P50),
             ),
-            Row::less(
+            Row::lower_is_better(
                 &what("allocation p99, us"),
                 found.allocate.p99,
                 against(original::P99),
             ),
             Row::more(&what("frees a second"), found.free.rate, Some(original::FREES)),
-            Row::less(&what("free p50, us"), found.free.p50, None),
-            Row::less(&what("free p99, us"), found.free.p99, None),
-            Row::fact("disk meanwhile: fdatasync of 4 KB p50, us", found.disk.p50),
-            Row::fact("disk meanwhile: fdatasync of 4 KB p99, us", found.disk.p99),
-            Row::less(
+            Row::lower_is_better(&what("free p50, us"), found.free.p50, None),
+            Row::lower_is_better(&what("free p99, us"), found.free.p99, None),
+            Row::without_baseline("disk meanwhile: fdatasync of 4 KB p50, us", found.disk.p50),
+            Row::without_baseline("disk meanwhile: fdatasync of 4 KB p99, us", found.disk.p99),
+            Row::lower_is_better(
                 &what("memory with the addresses, MB"),
                 found.memory_full,
                 (addresses == 1000).then_some(original::MEMORY_1000),
@@ -146,7 +146,7 @@ fn three_peers() -> Result<Vec<Row>> {
     }
     seconds.sort_by(f64::total_cmp);
     let median = seconds.get(seconds.len() / 2).copied().unwrap_or(f64::NAN);
-    Ok(vec![Row::less(
+    Ok(vec![Row::lower_is_better(
         "3 peers from launch to converged, s",
         median,
         Some(original::THREE_PEERS),
@@ -164,23 +164,23 @@ fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
     println!("{idle}");
     let peers = f64::from(peers);
     let rows = vec![
-        Row::fact(&what("from launch to converged, s"), seconds),
-        Row::fact(
+        Row::without_baseline(&what("from launch to converged, s"), seconds),
+        Row::without_baseline(
             &what("control traffic a peer at rest, KB a minute"),
             idle.sent / 1024.0,
         ),
-        Row::less(
+        Row::lower_is_better(
             &what("CPU a peer at rest, s a minute"),
             idle.cpu / peers,
             Some(original::IDLE_CPU),
         ),
-        Row::fact(&what("CPU of all at rest, % of a core"), idle.cpu / 60.0 * 100.0),
-        Row::less(
+        Row::without_baseline(&what("CPU of all at rest, % of a core"), idle.cpu / 60.0 * 100.0),
+        Row::lower_is_better(
             &what("memory of a daemon, MB, the largest"),
             idle.memory_most,
             Some(original::MEMORY),
         ),
-        Row::less(
+        Row::lower_is_better(
             &what("memory of a daemon, MB, mean"),
             idle.memory_mean,
             Some(original::MEMORY),

@@ -26,8 +26,8 @@ pub fn rows(peers: usize) -> Result<Vec<Row>> {
     let sent = each(rest.traffic.total().bytes) / 1024.0 / minutes;
     let what = |text: &str| format!("{peers} simulated peers: {text}");
     Ok(vec![
-        Row::fact(&what("gossip a peer at rest, KB a minute"), sent),
-        Row::fact(
+        Row::without_baseline(&what("gossip a peer at rest, KB a minute"), sent),
+        Row::without_baseline(
             &what("memory a peer, MB"),
             each(figures.memory) / f64::from(1 << 20),
         ),

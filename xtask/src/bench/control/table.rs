@@ -21,12 +21,12 @@ impl Row {
     }
 
     /// Creates a row in which a lower figure is better.
-    pub fn less(what: &str, ours: f64, original: Option<f64>) -> Self {
+    pub fn lower_is_better(what: &str, ours: f64, original: Option<f64>) -> Self {
         Self::new(what, ours, original, original.map(|o| o / ours))
     }
 
     /// Creates a row without a figure of Weave Net.
-    pub fn fact(what: &str, ours: f64) -> Self {
+    pub fn without_baseline(what: &str, ours: f64) -> Self {
         Self::new(what, ours, None, None)
     }
 
@@ -77,8 +77,8 @@ mod tests {
     fn ratios_say_how_much_better() {
         let rows = [
             Row::more("rate, /s", 14_700.0, Some(1470.0)),
-            Row::less("time, s", 0.07, Some(0.28)),
-            Row::fact("disk, us", 91.26),
+            Row::lower_is_better("time, s", 0.07, Some(0.28)),
+            Row::without_baseline("disk, us", 91.26),
         ];
         let text = render(&rows);
         assert!(text.contains("| rate, /s | 14700 | 1470 | **10.0** |"), "{text}");

@@ -16,14 +16,14 @@ use weave_types::calendar;
 use super::{Kernel, State};
 
 /// Number of lines that are kept for `weave policy watch`.
-const KEPT: usize = 1000;
+const MAX_LINES: usize = 1000;
 /// Maximum number of denials in the log per [`LOG_PERIOD`].
 const LOGGED: usize = 30;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Latest denials.
 #[derive(Default)]
-pub(super) struct Recent {
+pub(super) struct RecentDenials {
     lines: VecDeque<String>,
     /// Number of lines since the start.
     count: u64,
@@ -36,7 +36,7 @@ impl Kernel {
     pub(in crate::policy) async fn denials_since(&self, cursor: Option<u64>) -> Reply {
         let mut state = self.0.lock().await;
         state.read_samples();
-        let Recent { lines, count, .. } = &state.recent;
+        let RecentDenials { lines, count, .. } = &state.recent;
         let new = count.saturating_sub(cursor.unwrap_or(*count)) as usize;
         let text: String = lines
             .iter()
@@ -159,7 +159,7 @@ impl State {
             }
             tracing::info!("network policy: {line}");
         }
-        if recent.lines.len() == KEPT {
+        if recent.lines.len() == MAX_LINES {
             recent.lines.pop_front();
         }
         recent

@@ -1,3 +1,5 @@
+//! Tests of the plugin's HTTP server.
+
 #![allow(clippy::unwrap_used)]
 
 use std::net::Ipv4Addr;

@@ -223,8 +223,8 @@ fn check_short_lived_containers(
         done"#;
     let mut command = host.command("sh")?;
     command.args(["-c", script, "sh", &held.folder, SMALL_SUBNET]);
-    let said = process::run(&mut command, 2 * CONTAINER_LIMIT)?.ok()?;
-    ensure!(said.is_empty(), "{said}");
+    let printed_text = process::run(&mut command, 2 * CONTAINER_LIMIT)?.ok()?;
+    ensure!(printed_text.is_empty(), "{printed_text}");
     wait_for("the addresses to be released", CONTAINER_LIMIT, || {
         let owned = engine.owned()?;
         ensure!(!owned.contains("10.32.200."), "{owned}");

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::ends::both_families;
+use weave_tests::endpoints::both_families;
 use weave_tests::lab::{Container, Lab, Plan};
 use weave_tests::runtime::{Runtime, address, at_once, config};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::ends::{
+use weave_tests::endpoints::{
     End, attach_all, bulk_tcp_both_ways, connection_address, first_and_last, wait_all_pings, wait_large_ping,
 };
 use weave_tests::impair::{Impairments, Relay};

@@ -28,7 +28,7 @@ struct PendingRequest {
 
 /// Record of addresses that all simulated peers share.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct AddressLedger {
     /// Peer and ID that own each address, according to responses and releases.
     users: BTreeMap<Address, (usize, String)>,
     /// Peer whose disk contains the allocation of each address.
@@ -45,7 +45,7 @@ pub struct Book {
     pub violation: Option<String>,
 }
 
-impl Book {
+impl AddressLedger {
     fn report_violation(&mut self, what: String) {
         self.violation.get_or_insert(what);
     }
@@ -59,7 +59,7 @@ impl Book {
 
     /// Returns the number of requests at this peer that have no response.
     #[must_use]
-    pub fn waiting_at(&self, node: usize) -> usize {
+    pub(crate) fn waiting_at(&self, node: usize) -> usize {
         self.open.values().filter(|q| q.node == node).count()
     }
 
@@ -118,7 +118,7 @@ impl Book {
     }
 
     /// Records that a peer's process has ended, so its clients get no response.
-    pub fn drop_requests(&mut self, node: usize) {
+    pub(crate) fn drop_requests(&mut self, node: usize) {
         self.open.retain(|_, question| question.node != node);
     }
 

@@ -20,7 +20,7 @@ pub struct Phase {
 
 /// Statistics of a successful run.
 #[derive(Debug, Clone)]
-pub struct Figures {
+pub struct RunStatistics {
     /// Number of peers.
     pub peers: usize,
     /// Phases in their order.
@@ -39,7 +39,7 @@ pub struct Figures {
     pub memory: u64,
 }
 
-impl Figures {
+impl RunStatistics {
     /// Returns the average number of bytes that each peer sent.
     #[must_use]
     pub fn bytes_per_peer(&self) -> u64 {
@@ -49,7 +49,7 @@ impl Figures {
 }
 
 /// Compares only results that depend on the seed, without real time and memory.
-impl PartialEq for Figures {
+impl PartialEq for RunStatistics {
     fn eq(&self, other: &Self) -> bool {
         let deterministic = |figures: &Self| {
             let phases = figures.phases.iter();
@@ -60,7 +60,7 @@ impl PartialEq for Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for RunStatistics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peers = self.peers as f64;
         let each = |n: u64| n as f64 / peers;

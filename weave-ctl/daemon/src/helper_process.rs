@@ -15,14 +15,14 @@ use nix::unistd::Pid;
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Kind of auxiliary process. A host runs at most one of each kind.
-pub struct Companion {
+pub struct HelperProcess {
     /// Process name, at most 15 bytes.
     pub process: &'static CStr,
     /// Name of the PID file in the run directory.
     pub pid_file: &'static str,
 }
 
-impl Companion {
+impl HelperProcess {
     /// Sets the name of the calling process.
     pub fn begin(&self) {
         // SAFETY: the name is a NUL-terminated constant.
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_process_with_another_name_is_not_terminated() {
-        let companion = Companion {
+        let companion = HelperProcess {
             process: c"weave-test",
             pid_file: "weave-test.pid",
         };

@@ -11,7 +11,7 @@ use weave_types::sockopt;
 
 use super::relay::connect_udp;
 
-/// Time limit of a probe. The kernel needs 3 s to report that nobody has an address.
+/// Time limit of a probe. The kernel needs 3 s to report that an address is unreachable.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
 
 /// Reasons why an address is down for each protocol. The default is "up".

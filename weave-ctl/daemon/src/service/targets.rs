@@ -15,9 +15,9 @@ use weave_net::{NetError, Netlink, container, ps};
 use weave_types::address::IpNetwork;
 
 use super::probe::{self, Health};
-use crate::event::{Events, When};
+use crate::calls::send;
+use crate::event::{CallPhase, Events};
 use crate::options::LaunchOptions;
-use crate::requests::send;
 
 /// Interval of probes, and of lookups outside WeaveDNS, whose changes are reported at once.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -51,13 +51,13 @@ impl Findings {
 }
 
 /// Service whose targets are followed until this value is dropped.
-pub(super) struct Watched {
+pub(super) struct WatchedService {
     pub(super) service: Service,
     findings: watch::Sender<Findings>,
     _tasks: JoinSet<()>,
 }
 
-impl Watched {
+impl WatchedService {
     pub(super) fn start(service: Service, resolver: Arc<Resolver>) -> Self {
         let (findings, mut tasks) = (watch::Sender::<Findings>::default(), JoinSet::new());
         for (position, target) in service.targets.iter().cloned().enumerate() {
@@ -140,7 +140,7 @@ impl Resolver {
         if let Ok(ip) = target.host.parse() {
             return publish(Ok(vec![ip]));
         }
-        let subscribed = self.events.ask(When::Started, |daemon, answer| {
+        let subscribed = self.events.ask(CallPhase::Started, |daemon, answer| {
             send(answer, Ok(daemon.dns.changed.subscribe()))
         });
         let Ok(mut zone_changed) = subscribed.await else {
@@ -177,7 +177,7 @@ impl Resolver {
             return Vec::new();
         };
         let names = [host.to_owned(), format!("{host}.{domain}")];
-        let asked = self.events.ask(When::Started, move |daemon, reply| {
+        let asked = self.events.ask(CallPhase::Started, move |daemon, reply| {
             let current: Vec<Answer> = names
                 .iter()
                 .flat_map(|name| daemon.dns.zone.lookup(name))

@@ -9,9 +9,9 @@ use weave_cni::attachment::Attachment;
 
 /// Locks of the attachments for which requests are running.
 #[derive(Default)]
-pub(super) struct Turns(Mutex<BTreeMap<String, Weak<Mutex<()>>>>);
+pub(super) struct AttachmentLocks(Mutex<BTreeMap<String, Weak<Mutex<()>>>>);
 
-impl Turns {
+impl AttachmentLocks {
     /// Waits for earlier requests for an attachment. Later ones wait until the result is dropped.
     pub(super) async fn wait(&self, attachment: &Attachment) -> OwnedMutexGuard<()> {
         let mut locks = self.0.lock().await;

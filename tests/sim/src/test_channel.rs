@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_mesh::channel::{Channel, Channels, GossipData, Outlet, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, Channels, GossipData, Rejected};
 use weave_types::name::PeerName;
 
 use super::Site;
 
 /// Name of the test channel.
-pub const TOY: &str = "toy";
+pub(crate) const TOY: &str = "toy";
 /// Payload that the channel rejects, which closes the connection.
 pub const POISON: &[u8] = b"poison!!";
 
 /// State of the test channel, and received messages.
 #[derive(Default)]
-pub struct Toy {
+pub struct TestChannel {
     /// Known numbers.
     pub numbers: BTreeSet<u64>,
     /// Received unicast messages, with their senders.
@@ -28,9 +28,9 @@ pub struct Toy {
 
 /// Channels of a simulated peer. Without the test channel, the peer only relays its messages.
 #[derive(Default)]
-pub struct Toys {
+pub struct TestChannels {
     /// State of the test channel, if the peer has it.
-    pub toy: Option<Toy>,
+    pub toy: Option<TestChannel>,
 }
 
 fn decode(payload: &[u8]) -> BTreeSet<u64> {
@@ -49,21 +49,30 @@ pub fn data(numbers: impl IntoIterator<Item = u64>) -> GossipData {
     Arc::new(numbers.into_iter().collect::<BTreeSet<u64>>())
 }
 
-impl Channel for Toy {
-    fn on_unicast(&mut self, _: &mut dyn Outlet, from: PeerName, payload: &[u8]) -> Result<(), Rejected> {
+impl Channel for TestChannel {
+    fn on_unicast(
+        &mut self,
+        _: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Result<(), Rejected> {
         self.unicasts.push((from, payload.to_vec()));
         Ok(())
     }
     fn on_broadcast(
         &mut self,
-        _: &mut dyn Outlet,
+        _: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
         self.broadcasts.push((from, payload.to_vec()));
         Ok(Some(data(decode(payload))))
     }
-    fn on_gossip(&mut self, _: &mut dyn Outlet, payload: &[u8]) -> Result<Option<GossipData>, Rejected> {
+    fn on_gossip(
+        &mut self,
+        _: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
         if payload == POISON {
             return Err(Rejected("the toy is broken".to_owned()));
         }
@@ -71,7 +80,7 @@ impl Channel for Toy {
         self.numbers.extend(&new);
         Ok((!new.is_empty()).then(|| data(new)))
     }
-    fn full_state(&mut self, _: &mut dyn Outlet) -> Option<GossipData> {
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
         Some(data(self.numbers.iter().copied()))
     }
     fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
@@ -80,16 +89,16 @@ impl Channel for Toy {
     fn encode(&mut self, _: i64, data: &GossipData) -> Vec<u8> {
         numbers(data).iter().flat_map(|n| n.to_be_bytes()).collect()
     }
-    fn on_peer_removed(&mut self, _: &mut dyn Outlet, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
         self.gone.push(peer);
     }
 }
 
-impl Site for Toys {
+impl Site for TestChannels {
     const CHANNEL: &'static str = TOY;
 }
 
-impl Channels for Toys {
+impl Channels for TestChannels {
     fn names(&self) -> Vec<&'static str> {
         self.toy.iter().map(|_| TOY).collect()
     }

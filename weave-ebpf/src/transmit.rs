@@ -22,7 +22,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         return DROP;
     }
     learn::local(config, eth.src_addr, 0);
-    // Questions of this host itself: those of containers have already been asked by `port`.
+    // Requests of this host itself: those of containers have already been asked by `port`.
     if resolve::is_message(ctx, &eth, 0) {
         resolve::ask(ctx, &mut eth, false);
     }
@@ -68,7 +68,7 @@ pub fn to_queue(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>) -> i32 {
 pub enum Origin {
     /// Port of a container, which can be sent an ICMP error. The frame may still go to the bridge.
     Port,
-    /// Bridge. Nobody can be told that the frame is too long, except by userspace.
+    /// Bridge. Only userspace can tell the sender that the frame is too long.
     Bridge,
 }
 

@@ -9,7 +9,7 @@ use crate::outer::TTL;
 use crate::packet::{DROP, OK, Size, is_group, mark, redirect_peer};
 use crate::{flood, host_nat, learn, resolve};
 
-/// May this host receive frames of peer `src`? A refusal is counted.
+/// Returns whether this host may receive frames of peer `src`. A refusal is counted.
 #[inline(always)]
 pub fn accepts(ctx: &TcContext, config: &Config, src: u32) -> bool {
     if !is_enabled(ctx, config) {
@@ -35,7 +35,7 @@ pub fn sender(ctx: &TcContext, config: &Config, ip: &Ipv6, src: u32) -> Option<&
     is_protected(ctx, sender).then_some(sender)
 }
 
-/// Has IPsec decrypted the packet, if the connection to its sender demands that? A refusal is counted.
+/// Returns whether IPsec has decrypted the packet, if its connection demands that. A refusal is counted.
 #[inline(always)]
 pub fn is_protected(ctx: &TcContext, sender: &Sender) -> bool {
     let protected = sender.mark & !mark(ctx) == 0;
@@ -62,7 +62,7 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
         return DROP;
     }
     if resolve::is_message(ctx, eth, 0) {
-        resolve::hear(ctx, eth);
+        resolve::learn_owner(ctx, eth);
     }
     if let Transport::Vxlan { from, .. } = transport {
         maps::received(from, Size::inner(ctx));

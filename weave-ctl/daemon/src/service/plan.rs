@@ -1,10 +1,10 @@
-//! Decides where the connections of a service go, and describes the result for the status. Pure.
+//! Decides where the connections of a service go, and describes the result for the status. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weave_net::service::rules::{Destination, Frontend};
-use weave_net::service::{Kind, Listen, Place, Protocol, Service};
+use weave_net::service::{Kind, Listen, ListenScope, Protocol, Service};
 use weave_report::service::{ServiceStatus, TargetStatus};
 
 use super::targets::Findings;
@@ -34,13 +34,13 @@ impl HostState {
             .addresses
             .iter()
             .filter(|(interface, ip)| match &listen.place {
-                Place::Bridge => *interface == self.bridge,
-                Place::Everywhere => *interface != self.bridge,
-                Place::Interface(name) => interface == name,
-                Place::Address(any) if any.is_unspecified() => {
+                ListenScope::Bridge => *interface == self.bridge,
+                ListenScope::Everywhere => *interface != self.bridge,
+                ListenScope::Interface(name) => interface == name,
+                ListenScope::Address(any) if any.is_unspecified() => {
                     *interface != self.bridge && any.is_ipv4() == ip.is_ipv4()
                 }
-                Place::Address(address) => address == ip,
+                ListenScope::Address(address) => address == ip,
             });
         let frontends = addresses.flat_map(|(_, ip)| {
             listen

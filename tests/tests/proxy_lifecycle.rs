@@ -1,6 +1,11 @@
 //! Containers created through the proxy over time (control.md 4.7; cli.md 8.5: 640): short-lived, restarted, paused,
 //! removed before they are attached, or changed while the daemon does not respond.
 
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -29,12 +34,12 @@ fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
             n=$((n + 5))
         done"#;
     let mut command = world.through("sh")?;
-    let said = process::run(
+    let printed = process::run(
         command.args(["-c", script, "sh", SMALL_SUBNET]),
         2 * RELEASE_LIMIT,
     )?
     .ok()?;
-    ensure!(said.is_empty(), "{said}");
+    ensure!(printed.is_empty(), "{printed}");
     Ok(())
 }
 
@@ -219,5 +224,51 @@ fn containers_may_end_before_they_are_attached() {
             wait_nothing_left(&world)?;
         }
         world.stop()
+    });
+}
+
+/// Relays one connection to Docker, and removes `start` from the events that the client subscribes to.
+fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Result<()> {
+    let mut to_docker = UnixStream::connect(docker)?;
+    let (mut from_docker, mut from_client) = (to_docker.try_clone()?, BufReader::new(client.try_clone()?));
+    thread::spawn(move || io::copy(&mut from_docker, &mut client).and(client.shutdown(Shutdown::Both)));
+    while let data @ [_, ..] = from_client.fill_buf()? {
+        let length = data.len();
+        to_docker.write_all(
+            String::from_utf8_lossy(data)
+                .replace("%22start%22%2C", "")
+                .as_bytes(),
+        )?;
+        from_client.consume(length);
+    }
+    to_docker.shutdown(Shutdown::Write)
+}
+
+/// Docker drops events under load, and keeps the stream of events open.
+#[test]
+fn containers_are_attached_if_docker_loses_their_start_event() {
+    Plan::mesh(1).test("proxylost", |lab: &Lab| {
+        let world = World::start(lab.host(1)?)?;
+        let (relay, docker) = (
+            world.files()?.join("relay.sock"),
+            world.files()?.join("docker.sock"),
+        );
+        let listener = UnixListener::bind(&relay)?;
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let docker = docker.clone();
+                thread::spawn(move || relay_without_start_events(client, &docker));
+            }
+        });
+        world.launch(&[&format!("--docker-api=unix://{}", relay.display())])?;
+        let has_logged = |text| world.engine.host().log().contains(text);
+        // Otherwise the daemon would find the container in its first list.
+        wait_for("the subscription to events", LIMIT, || {
+            Ok(has_logged("watching 0 running").then_some(()))
+        })?;
+        world.run_detached("unannounced", &[])?;
+        ensure!(world.cidr("unannounced")? == "10.32.0.1/12");
+        ensure!(has_logged("without a start event"), "the event was not lost");
+        Ok(())
     });
 }

@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::net::{TcpListener, UdpSocket};
 
-use weave_api::backend::ServiceChange;
-use weave_net::service::{Kind, Listen, Place, Protocol, Service, Target};
+use weave_api::http::services::ServiceChange;
+use weave_net::service::{Kind, Listen, ListenScope, Protocol, Service, Target};
 
 use super::plan::HostState;
 
@@ -23,14 +23,14 @@ pub(super) fn apply(
     match change {
         ServiceChange::Add(mut service) => {
             match (service.kind, &service.listen.place) {
-                (Kind::Import, Place::Bridge) => {}
+                (Kind::Import, ListenScope::Bridge) => {}
                 (Kind::Import, _) => {
                     return Err(format!(
                         "an import is at this host's address on the weave network: give only the port, {}",
                         service.listen.port
                     ));
                 }
-                (_, Place::Bridge) => service.listen.place = Place::Everywhere,
+                (_, ListenScope::Bridge) => service.listen.place = ListenScope::Everywhere,
                 _ => {}
             }
             if list.contains(&service) {
@@ -63,7 +63,7 @@ pub(super) fn apply(
 fn find(list: &[Service], wanted: &Listen) -> Result<Listen, String> {
     let fits = |listen: &&Listen| {
         listen.port == wanted.port
-            && [&listen.place, &Place::Bridge].contains(&&wanted.place)
+            && [&listen.place, &ListenScope::Bridge].contains(&&wanted.place)
             && [listen.protocol, None].contains(&wanted.protocol)
     };
     let found: Vec<&Listen> = list.iter().map(|service| &service.listen).filter(fits).collect();
@@ -99,7 +99,7 @@ fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), String> {
 /// Checks that the place exists, and that the service would take no clients from another service or program.
 fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(), String> {
     let frontends = host.frontends(listen);
-    let needs_address = !matches!(listen.place, Place::Bridge | Place::Everywhere);
+    let needs_address = !matches!(listen.place, ListenScope::Bridge | ListenScope::Everywhere);
     if frontends.is_empty() && needs_address {
         return Err(format!("this host has no address for {listen}; see 'ip address'"));
     }

@@ -102,8 +102,8 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
                     let mut next = connect_from_all(attacker, to, 16)?;
                     for (number, stream) in (0..).zip(&mut next) {
                         let whole = introduction(1000 * round + number)?;
-                        let said = if number % 8 == 0 { &whole[..] } else { &HEADER };
-                        let _refused = stream.write_all(said);
+                        let printed = if number % 8 == 0 { &whole[..] } else { &HEADER };
+                        let _refused = stream.write_all(printed);
                     }
                     last.push(next);
                     if last.len() > 20 {

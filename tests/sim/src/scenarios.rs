@@ -6,8 +6,8 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::cluster::Cluster;
-use super::figures::Figures;
 use super::options::{Options, Scenario};
+use super::statistics::RunStatistics;
 use super::world::CrashPoint;
 
 /// Time in seconds in which all peers join.
@@ -19,7 +19,7 @@ const MAX_SKEW: i64 = 3600;
 
 /// Runs a scenario. If a check fails, the process panics with the command that repeats the run.
 #[must_use]
-pub fn run(options: &Options) -> Figures {
+pub fn run(options: &Options) -> RunStatistics {
     let mut cluster = Cluster::new(options);
     join(&mut cluster);
     if options.scenario == Scenario::Big {

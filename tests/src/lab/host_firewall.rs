@@ -38,8 +38,8 @@ const FAMILIES: [(&str, &str); 2] = [("iptables-restore", "icmp"), ("ip6tables-r
 /// Kernel settings that make bridged packets pass the firewall. They are the default once `br_netfilter` is loaded,
 /// which Docker does.
 const BRIDGED: [&str; 2] = [
-    "net.bridge.bridge-nf-call-iptables=1",
-    "net.bridge.bridge-nf-call-ip6tables=1",
+    "net.bridge.bridge-nf-call-iptables",
+    "net.bridge.bridge-nf-call-ip6tables",
 ];
 
 /// Replaces all rules in the table `filter` by the typical ones, as at boot or after a reload of the firewall.
@@ -55,17 +55,16 @@ pub fn load(netns: &str) -> Result<()> {
 
 /// Sets up the firewall of a new host, and its kernel settings as Docker needs them.
 pub(super) fn set_up(netns: &str) -> Result<()> {
-    filter_bridged(netns)?;
+    filter_bridged(netns);
     load(netns)
 }
 
 /// Makes bridged packets pass the firewall.
-pub(super) fn filter_bridged(netns: &str) -> Result<()> {
+pub(super) fn filter_bridged(netns: &str) {
     // Older kernels have one setting for all network namespaces, which may be missing.
     for setting in BRIDGED {
-        let _as_it_is = netns::run_in(netns, &["sysctl", "-qw", setting])?;
+        let _missing = netns::sysctl(netns, setting, "1");
     }
-    Ok(())
 }
 
 /// Opens a port for incoming connections or packets.
@@ -96,7 +95,7 @@ fn restore(netns: &str, program: &str, rules: &str) -> Result<()> {
         .context("no input")?
         .write_all(rules.as_bytes())?;
     let output = child.wait_with_output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} refused\n{rules}{said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program} refused\n{rules}{printed}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Services at the border of the network (`weave service`, docs/services.md).
+//! Exported, imported and routed ports (`weave service`, docs/services.md).
 //!
 //! One task owns the list of services. Each service has a [`targets`] task that looks its targets up and [`probe`]s them.
 //! From their findings [`plan`] decides where connections go, and [`installed`] puts that into the kernel and into the
@@ -15,17 +15,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use weave_api::backend::{BackendError, ServiceChange};
+use weave_api::backend::BackendError;
+use weave_api::http::services::{ServiceCalls, ServiceChange};
 use weave_net::NetError;
 use weave_net::service::Service;
 use weave_report::service::ServiceStatus;
 
 use self::installed::Installed;
-use self::targets::{Resolver, Watched};
-use crate::event::{Answer, Event, Events, When};
+use self::targets::{Resolver, WatchedService};
+use crate::calls::send;
+use crate::event::{Answer, CallPhase, Event, Events};
+use crate::handle::Handle;
 use crate::options::LaunchOptions;
 use crate::repairs::Repairs;
-use crate::requests::send;
 use crate::state::Host;
 
 /// Interval at which the addresses, routes and settings of the host are read again.
@@ -38,13 +40,19 @@ const LOOKUP_TIME: Duration = Duration::from_secs(5);
 
 /// Handle of the task that owns the services. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Border {
+pub(crate) struct ServiceManager {
     changes: mpsc::Sender<(ServiceChange, Answer<()>)>,
     firewall_changed: Arc<Notify>,
     status: watch::Receiver<Vec<ServiceStatus>>,
 }
 
-impl Border {
+impl ServiceCalls for Handle {
+    async fn change_service(&self, change: ServiceChange) -> Result<(), BackendError> {
+        self.services.change(change).await
+    }
+}
+
+impl ServiceManager {
     /// Returns the handle, and the task, which restores the saved services and runs until aborted.
     pub(crate) fn new(
         options: &LaunchOptions,
@@ -62,13 +70,13 @@ impl Border {
             status: watch::Sender::default(),
             grace: None,
         };
-        let border = Self {
+        let services = Self {
             changes,
             firewall_changed: Arc::default(),
             status: worker.status.subscribe(),
         };
-        let task = worker.run(saved, requests, border.firewall_changed.clone());
-        (border, task)
+        let task = worker.run(saved, requests, services.firewall_changed.clone());
+        (services, task)
     }
 
     /// Adds, changes or removes a service. The change is in effect and saved when this returns.
@@ -90,7 +98,7 @@ impl Border {
 }
 
 struct Worker {
-    services: Vec<Arc<Watched>>,
+    services: Vec<Arc<WatchedService>>,
     resolver: Arc<Resolver>,
     installed: Installed,
     events: Events,
@@ -126,13 +134,13 @@ impl Worker {
     }
 
     /// Returns the running watcher of an unchanged service, or starts one.
-    fn watch(&self, service: Service) -> Arc<Watched> {
+    fn watch(&self, service: Service) -> Arc<WatchedService> {
         let running = self
             .services
             .iter()
             .find(|watched| watched.service == service)
             .cloned();
-        running.unwrap_or_else(|| Arc::new(Watched::start(service, self.resolver.clone())))
+        running.unwrap_or_else(|| Arc::new(WatchedService::start(service, self.resolver.clone())))
     }
 
     async fn change(&mut self, change: ServiceChange) -> Result<(), BackendError> {
@@ -144,7 +152,7 @@ impl Worker {
             .map(|watched| watched.service.clone())
             .collect();
         requests::apply(&mut list, change, &host, self.mesh_port).map_err(BackendError::BadRequest)?;
-        let new: Vec<Arc<Watched>> = list.iter().map(|service| self.watch(service.clone())).collect();
+        let new: Vec<Arc<WatchedService>> = list.iter().map(|service| self.watch(service.clone())).collect();
         // The old targets serve the clients until the new ones are known.
         let looked_up = futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
         let _ = tokio::time::timeout(LOOKUP_TIME, looked_up).await;
@@ -154,7 +162,7 @@ impl Worker {
         if done.is_ok() {
             done = self
                 .events
-                .ask(When::AtOnce, move |daemon, answer| {
+                .ask(CallPhase::AtOnce, move |daemon, answer| {
                     daemon.save_services(&list, answer)
                 })
                 .await;

@@ -94,7 +94,7 @@ fn other_machines_cannot_query_weave_dns() {
             let answer = wait_for("a response from WeaveDNS", LIMIT, || {
                 Ok(dig(near, server, "one.weave.local")
                     .ok()
-                    .filter(|said| said.contains("NOERROR")))
+                    .filter(|printed| printed.contains("NOERROR")))
             })?;
             ensure!(answer.contains(server), "{answer}");
         }
@@ -127,14 +127,14 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
         lab.link(one, false)?;
         one.launch(&[])?;
         for command in ["status", "doctor"] {
-            let said = one.weave(&[command])?.stdout;
-            ensure!(said.contains("data of this host are lost"), "{said}");
+            let printed = one.weave(&[command])?.stdout;
+            ensure!(printed.contains("data of this host are lost"), "{printed}");
         }
         lab.link(one, true)?;
         let (_c, new) = one.attached("c")?;
         ensure!(new != used && new != kept, "{new} is in use");
-        let said = one.weave(&["status"])?.ok()?;
-        ensure!(!said.contains("are lost"), "{said}");
+        let printed = one.weave(&["status"])?.ok()?;
+        ensure!(!printed.contains("are lost"), "{printed}");
         Ok(())
     });
 }

@@ -48,7 +48,7 @@ impl Relay {
         for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX).filter(|port| *port != frontend.port())
         {
             let address = SocketAddr::new(frontend.ip(), port);
-            let turns = Turns {
+            let turns = RoundRobin {
                 targets: targets.subscribe(),
                 count: 0,
             };
@@ -76,12 +76,12 @@ impl Relay {
 }
 
 /// Round robin over the current targets.
-struct Turns {
+struct RoundRobin {
     targets: watch::Receiver<Vec<SocketAddr>>,
     count: usize,
 }
 
-impl Turns {
+impl RoundRobin {
     /// Returns the target of a new session; `None` if there is none, or too many sessions.
     fn take(&mut self) -> Option<(SocketAddr, SemaphorePermit<'static>)> {
         self.count = self.count.wrapping_add(1);
@@ -93,7 +93,7 @@ impl Turns {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, mut turns: Turns) {
+async fn serve_tcp(listener: TcpListener, mut turns: RoundRobin) {
     let mut sessions = JoinSet::new();
     loop {
         let Ok((mut client, _)) = listener.accept().await else {
@@ -145,7 +145,7 @@ struct Session {
 }
 
 impl Session {
-    async fn open(listener: Arc<UdpSocket>, client: SocketAddr, turns: &mut Turns) -> Option<Self> {
+    async fn open(listener: Arc<UdpSocket>, client: SocketAddr, turns: &mut RoundRobin) -> Option<Self> {
         let (target, permit) = turns.take()?;
         let server = Arc::new(connect_udp(target).await.ok()?);
         let (used, mut replies) = (watch::Sender::new(Instant::now()), JoinSet::new());
@@ -170,7 +170,7 @@ impl Session {
     }
 }
 
-async fn serve_udp(listener: Arc<UdpSocket>, mut turns: Turns) {
+async fn serve_udp(listener: Arc<UdpSocket>, mut turns: RoundRobin) {
     let mut sessions: HashMap<SocketAddr, Session> = HashMap::new();
     let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
     let mut expiry = tokio::time::interval(UDP_IDLE / 4);

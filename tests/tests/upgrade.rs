@@ -1,0 +1,50 @@
+//! Data directories of earlier releases, with which the daemon must start and lose nothing (control.md 8.1, 8.6).
+//!
+//! `tests/data` has an archive for each release that changed a format. The folder `wait` is left out, because each
+//! daemon writes it again.
+
+use anyhow::ensure;
+use weave_tests::engine::Engine;
+use weave_tests::lab::{Lab, Plan};
+use weave_tests::process::{LIMIT, wait_for};
+
+/// The host had a second peer, containers of Docker and CNI, an exposed bridge, a name, a service and a policy. After
+/// its daemon was killed, the containers at 10.32.0.2 (Docker's plugin) and 10.32.0.4 (CNI) were removed.
+#[test]
+fn a_data_directory_of_3_0_0_alpha_1() {
+    Plan::mesh(1).test("upgrade", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/data/weave-3.0.0-alpha.1.tar.gz");
+        let folder = host.data_dir().display().to_string();
+        host.exec(&["tar", "-xzf", archive, "-C", &folder])?.ok()?;
+        // Docker does not run yet, as during a boot, and so cannot report that the other containers are gone.
+        let engine = Engine::prepare(host, "none")?;
+        engine.launch(&["--resume"])?;
+        for (command, expected) in [
+            (&["status", "targets"][..], "192.168.77.9"),
+            (&["status", "ipam"], "7a:00:00:00:00:01(h1) 786432 IPs"),
+            (&["status", "ipam"], "7a:00:00:00:00:02() 262144 IPs"),
+            (&["status", "dns"], "db 10.32.7.7 weave:extern"),
+            (&["service", "list"], "export *:8080 -> 10.32.7.7:80"),
+            (&["policy", "list"], "NetworkPolicy shop/closed enforce"),
+            (&["ps", "weave:expose"], "10.32.5.5/12"),
+        ] {
+            wait_for(&format!("`{expected}` in {command:?}"), LIMIT, || {
+                let printed = engine.weave(command)?.ok()?;
+                let words: Vec<&str> = printed.split_whitespace().collect();
+                ensure!(words.join(" ").contains(expected), "{printed}");
+                Ok(Some(()))
+            })?;
+        }
+        wait_for(
+            "only the addresses of removed containers to be released",
+            LIMIT,
+            || {
+                let owned = engine.owned()?;
+                let in_use = [2, 3, 4].map(|last| owned.contains(&format!("10.32.0.{last}/12")));
+                ensure!(in_use == [false, true, false], "{owned}");
+                Ok(Some(()))
+            },
+        )
+    });
+}

@@ -1,0 +1,121 @@
+//! Routes that only read: status pages, the report and metrics (control.md 3.2).
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::Response;
+use axum::routing::get;
+use weave_report::Report;
+
+use super::params::Params;
+use super::reply;
+use super::routes::{RouteResult, bad_request, internal};
+use crate::backend::{Backend, Call};
+use crate::status::Page;
+use crate::{metrics, template};
+
+/// Level of detail of a report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// Complete report.
+    All,
+    /// Data for the metrics only. Leaves out connections of other peers, routes, MAC addresses and names, whose size
+    /// grows with the square of the number of peers or with all containers.
+    Metrics,
+}
+
+/// Calls to the daemon about its status.
+pub trait StatusCalls {
+    /// Returns the data for `/status*`, `/report` and `/metrics`.
+    fn report(&self, detail: Detail) -> impl Call<Report>;
+    /// Returns the addresses of the Docker API proxy, or `None` if the proxy does not run.
+    fn proxy_addresses(&self) -> Option<Vec<String>>;
+    /// True once `/status` may answer with status 200.
+    fn ready(&self) -> bool;
+}
+
+pub(super) fn routes<B: Backend>() -> Router<B> {
+    let mut router = Router::new()
+        .route("/report", get(report::<B>))
+        .route("/metrics", get(metrics::<B>));
+    for (path, page) in Page::ALL {
+        let answer = move |State(backend): State<B>, headers: HeaderMap, params: Params| async move {
+            status(backend, page, wants_json(&headers), params.is_true("aligned")).await
+        };
+        router = router.route(path, get(answer));
+    }
+    router
+}
+
+/// True if the client accepts exactly JSON. The original accepts no other form of the header either.
+fn wants_json(headers: &HeaderMap) -> bool {
+    let mut accepted = headers.get_all(header::ACCEPT).iter();
+    accepted.any(|v| v.as_bytes() == b"application/json")
+}
+
+async fn status<B: Backend>(backend: B, page: Page, json: bool, aligned: bool) -> RouteResult {
+    let report = backend.report(Detail::All).await?;
+    let (kind, text) = if json {
+        let value = page.json(&report).map(|value| format!("{value:#}\n"));
+        (reply::JSON, value)
+    } else {
+        (reply::TEXT, page.render(&report, aligned))
+    };
+    let Some(text) = text else {
+        return Ok(template_failed());
+    };
+    let code = if backend.ready() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    Ok(reply::body(code, kind, text))
+}
+
+async fn report<B: Backend>(State(backend): State<B>, headers: HeaderMap, params: Params) -> RouteResult {
+    if wants_json(&headers) {
+        return Ok(match backend.report(Detail::All).await?.to_json() {
+            Ok(json) => reply::body(StatusCode::OK, reply::JSON, json),
+            Err(e) => internal(e),
+        });
+    }
+    let [format] = &params.all("format")[..] else {
+        return Err(bad_request("error: must supply one format parameter"));
+    };
+    let template = template::Template::parse(format).map_err(bad_request)?;
+    let report = backend.report(Detail::All).await?;
+    // Templates may run for long, so they run outside the threads of the mesh.
+    let rendered = tokio::task::spawn_blocking(move || template.render(&report)).await;
+    Ok(match rendered {
+        Ok(Ok(text)) => reply::text(text),
+        Ok(Err(e)) if e.is_unsupported() => reply::bad_request(e),
+        Ok(Err(e)) => {
+            tracing::info!("cannot render the report template: {e}");
+            template_failed()
+        }
+        Err(e) => internal(e),
+    })
+}
+
+pub(super) async fn metrics<B: Backend>(State(backend): State<B>) -> RouteResult {
+    let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    Ok(reply::body(
+        StatusCode::OK,
+        kind,
+        metrics::render(&backend.report(Detail::Metrics).await?),
+    ))
+}
+
+pub(super) async fn proxy_addresses<B: Backend>(State(backend): State<B>) -> Response {
+    match backend.proxy_addresses() {
+        Some(addresses) => reply::text(addresses.iter().map(|a| format!("{a}\n")).collect::<String>()),
+        None => reply::not_found().await,
+    }
+}
+
+fn template_failed() -> Response {
+    reply::error(
+        StatusCode::INTERNAL_SERVER_ERROR,
+        "error during template execution",
+    )
+}

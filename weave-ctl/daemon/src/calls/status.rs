@@ -1,0 +1,35 @@
+//! API calls for status pages, the report and metrics.
+
+use std::sync::atomic::Ordering;
+
+use weave_api::backend::BackendError;
+use weave_api::http::status::{Detail, StatusCalls};
+use weave_report::{Proxy, Report};
+
+use super::send;
+use crate::event::CallPhase;
+use crate::handle::Handle;
+
+impl StatusCalls for Handle {
+    async fn report(&self, detail: Detail) -> Result<Report, BackendError> {
+        let asked = self.ask_at(CallPhase::AtOnce, move |daemon, answer| {
+            send(answer, Ok(daemon.report(detail)))
+        });
+        let proxy = self.proxy_addresses().map(|addresses| Proxy { addresses });
+        let policy = self.policy_report().await?;
+        asked.await.map(|report| Report {
+            proxy,
+            policy,
+            services: self.services.status(),
+            ..report
+        })
+    }
+
+    fn proxy_addresses(&self) -> Option<Vec<String>> {
+        self.proxy.get()
+    }
+
+    fn ready(&self) -> bool {
+        self.ready.load(Ordering::Acquire)
+    }
+}
