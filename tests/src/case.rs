@@ -3,10 +3,12 @@
 use std::fmt;
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::Ordering;
 
 use anyhow::Result;
 
 use crate::lab::{Lab, Plan};
+use crate::process::BACKS_OFF;
 
 /// Requirement of a test that this machine does not meet. Tests are skipped for no other reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +37,7 @@ impl Plan {
     /// # Panics
     /// If `body` fails. The state of all hosts is printed first.
     pub fn test(self, name: &str, body: impl FnOnce(&Lab) -> Result<()>) {
+        BACKS_OFF.store(true, Ordering::Relaxed);
         let lab = match self.build(name) {
             Ok(lab) => lab,
             Err(error) => return settle(name, Err(error)),

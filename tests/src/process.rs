@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -173,6 +174,9 @@ impl Drop for Background {
     }
 }
 
+/// Whether [`wait_for`] probes less often the longer it waits. Set for tests only: benchmarks measure the time of a wait.
+pub(crate) static BACKS_OFF: AtomicBool = AtomicBool::new(false);
+
 /// Calls `probe` repeatedly until it returns a value. `what` names the awaited event in the error message.
 ///
 /// # Errors
@@ -191,9 +195,11 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
             return Err(last.map_or_else(|| anyhow::anyhow!("{text}"), |e| e.context(text.clone())));
         }
         // The pause is longer than the probe took, so that waiting tests leave processor time to the others.
-        std::thread::sleep(
-            (2 * asked.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(400)),
-        );
+        let mut pause = (2 * asked.elapsed()).max(Duration::from_millis(20));
+        if BACKS_OFF.load(Ordering::Relaxed) {
+            pause = pause.max(start.elapsed() / 2);
+        }
+        std::thread::sleep(pause.min(Duration::from_millis(600)));
     }
 }
 

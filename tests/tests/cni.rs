@@ -27,10 +27,10 @@ fn results_have_the_form_of_their_version() {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range", "10.40.0.0/16"])?;
         let runtime = Runtime::new(host)?;
-        let told = runtime
+        let printed = runtime
             .run("weave-net", &[("CNI_COMMAND", "VERSION")], &json!({}))?
             .ok()?;
-        ensure!(told["supportedVersions"] == json!(VERSIONS), "{told}");
+        ensure!(printed["supportedVersions"] == json!(VERSIONS), "{printed}");
         let container = host.container("c")?;
         for version in VERSIONS {
             let mut config = config(version);

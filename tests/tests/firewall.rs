@@ -56,12 +56,12 @@ impl Receiver {
         for guest in by {
             wait_for(&format!("{text} to {target} at {}", guest.address), LIMIT, || {
                 self.inbox.send_to(text.as_bytes(), (target, PORT))?;
-                let mut heard = [0; 100];
-                let heard = guest
+                let mut received = [0; 100];
+                let received = guest
                     .inbox
-                    .recv(&mut heard)
-                    .map(|len| heard.get(..len) == Some(text.as_bytes()));
-                Ok(heard.unwrap_or_default().then_some(()))
+                    .recv(&mut received)
+                    .map(|len| received.get(..len) == Some(text.as_bytes()));
+                Ok(received.unwrap_or_default().then_some(()))
             })?;
         }
         Ok(())
@@ -252,16 +252,16 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         let before = rules(host)?;
         let site = Containers::launch(lab)?;
         site.route_through(host, machine)?;
-        let told = host.weave(&["doctor", "--json"])?;
-        let told: serde_json::Value = serde_json::from_str(&told.stdout)?;
-        let findings = told["findings"].as_array().into_iter().flatten();
+        let output = host.weave(&["doctor", "--json"])?;
+        let output: serde_json::Value = serde_json::from_str(&output.stdout)?;
+        let findings = output["findings"].as_array().into_iter().flatten();
         let drops = findings.filter(|finding| finding["id"] == "firewall-drops");
         let remedies: Vec<String> = drops
             .filter_map(|finding| Some(finding["run"][0].as_str()?.to_owned()))
             .collect();
         // One finding each: between containers, to WeaveDNS, and both directions between containers and other machines
         // in both families.
-        ensure!(remedies.len() == 6, "{told}");
+        ensure!(remedies.len() == 6, "{output}");
         // `launch` prints the same suggestions.
         host.weave(&["stop"])?.ok()?;
         let printed = host
@@ -273,8 +273,8 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         }
         site.check("after the suggested changes")?;
         site.check_routed(machine, "after the suggested changes")?;
-        let told = host.weave(&["doctor"])?.stdout;
-        ensure!(!told.contains("firewall's chain"), "{told}");
+        let output = host.weave(&["doctor"])?.stdout;
+        ensure!(!output.contains("firewall's chain"), "{output}");
         host.weave(&["reset"])?.ok()?;
         let after = rules(host)?;
         let others = after.lines().filter(|line| !line.trim().starts_with("iifname "));
@@ -317,8 +317,8 @@ fn firewall_with_firewalld() {
 
         site.route_through(host, machine)?;
         site.check_routed(machine, "after expose")?;
-        let told = host.weave(&["doctor"])?.stdout;
-        ensure!(!told.contains("firewall's chain"), "{told}");
+        let output = host.weave(&["doctor"])?.stdout;
+        ensure!(!output.contains("firewall's chain"), "{output}");
 
         first.run(&["--reload"])?.ok()?;
         site.check_routed(machine, "after a reload")?;

@@ -249,8 +249,8 @@ fn containers_of_docker_have_both_families() {
             line.contains(" fd00:1::3/64") && line.contains(" fd77:6561:7665::"),
             "{line}"
         );
-        let told = world.inspect("c1", "{{.NetworkSettings.GlobalIPv6Address}}")?;
-        ensure!(line.contains(&format!(" {told}/64")), "{told}: {line}");
+        let output = world.inspect("c1", "{{.NetworkSettings.GlobalIPv6Address}}")?;
+        ensure!(line.contains(&format!(" {output}/64")), "{output}: {line}");
         let hosts = world
             .docker(&["exec", "c1", "busybox", "cat", "/etc/hosts"])?
             .ok()?;
@@ -270,10 +270,11 @@ fn networks_of_docker_have_both_families() {
         two.launch(&[&lab.host(1)?.address().to_string()])?;
         let address = |engine: &Engine, name: &str, network: &str| -> Result<Ipv6Addr> {
             let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").GlobalIPv6Address}}}}");
-            let told = engine.docker(&["inspect", "--format", &format, name])?.ok()?;
-            told.trim()
+            let output = engine.docker(&["inspect", "--format", &format, name])?.ok()?;
+            output
+                .trim()
                 .parse()
-                .with_context(|| format!("inspect printed {told:?}"))
+                .with_context(|| format!("inspect printed {output:?}"))
         };
         let ping = |engine: &Engine, name: &str, target: Ipv6Addr| {
             wait_for(&format!("an answer from {target}"), LIMIT, || {

@@ -25,8 +25,8 @@ fn check_all_sizes(from: &Container, to: &(Container, Ipv4Addr)) -> Result<()> {
 }
 
 fn no_firewall_finding(host: &Host) -> Result<()> {
-    let told = host.weave(&["doctor"])?.stdout;
-    ensure!(!told.contains("firewall"), "{told}");
+    let printed = host.weave(&["doctor"])?.stdout;
+    ensure!(!printed.contains("firewall"), "{printed}");
     Ok(())
 }
 
@@ -121,8 +121,8 @@ fn a_path_mtu_that_falls_below_the_mtu_of_both_hosts() {
         ensure!(block.dropped()? > 0, "the firewall dropped nothing");
         check_all_sizes(&one.0, two)?;
         check_all_sizes(&two.0, one)?;
-        let told = first.weave(&["doctor"])?.stdout;
-        ensure!(told.contains("path MTU of 1400 to h2"), "{told}");
+        let printed = first.weave(&["doctor"])?.stdout;
+        ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
 
         // The MTU of one host's interface falls. Its kernel knows this, and the peer is informed.
         lab.set_mtu(second, 1300)?;

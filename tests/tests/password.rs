@@ -63,8 +63,11 @@ fn a_password_change_loses_no_packets() {
         let to_second = pings(1)?;
         wait_status(first, 0, &["No change"])?;
 
-        let told = change(first)?;
-        ensure!(told.contains("(h2)") && told.contains("(h3)"), "{told}");
+        let reported = change(first)?;
+        ensure!(
+            reported.contains("(h2)") && reported.contains("(h3)"),
+            "{reported}"
+        );
         wait_status(second, 1, &["new password already", "(h1)"])?;
         let refused = first.weave(&["password", "finish"])?.fails_with(1)?;
         ensure!(refused.contains("(h2)") && refused.contains("(h3)"), "{refused}");

@@ -117,10 +117,10 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         // their names.
         let stopped = one.weave(&["stop"])?;
         let short = id.get(..12).context("docker run printed no ID")?;
-        let told = format!("{}{}", stopped.stdout, stopped.stderr);
+        let output = format!("{}{}", stopped.stdout, stopped.stderr);
         ensure!(
-            told.contains("still attached to network \"weave\"") && told.contains(short),
-            "stop printed {told:?}"
+            output.contains("still attached to network \"weave\"") && output.contains(short),
+            "stop printed {output:?}"
         );
         one.launch(&[&two.host().address().to_string()])?;
         wait_resolved(lab.host(2)?, "first", &[first])?;

@@ -55,13 +55,13 @@ impl Receiver {
             .recv(&mut [0; 9])
             .with_context(|| format!("no packet from {sender} to {target}"))?;
         for socket in &self.closed {
-            let heard = socket.recv(&mut [0; 9]);
-            let nothing = heard
+            let received = socket.recv(&mut [0; 9]);
+            let nothing = received
                 .as_ref()
                 .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
             ensure!(
                 nothing,
-                "{sender} reaches {:?} of {target}: {heard:?}",
+                "{sender} reaches {:?} of {target}: {received:?}",
                 socket.local_addr()
             );
         }

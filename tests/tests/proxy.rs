@@ -48,11 +48,11 @@ fn check_attached(world: &World<'_>) -> Result<()> {
     ensure!(shown.contains(" inet 10.32."), "{shown}");
     world.run_detached("c1", &[])?;
     let cidrs = world.cidrs("c1")?;
-    let told = world.inspect(
+    let reported = world.inspect(
         "c1",
         "{{.NetworkSettings.IPAddress}}/{{.NetworkSettings.IPPrefixLen}}",
     )?;
-    ensure!([told.clone()] == cidrs[..], "{told} {cidrs:?}");
+    ensure!([reported.clone()] == cidrs[..], "{reported} {cidrs:?}");
     let mac = world.inspect("c1", "{{.NetworkSettings.MacAddress}}")?;
     let line = world.engine.weave(&["ps", "c1"])?.ok()?;
     ensure!(line.split(' ').nth(1) == Some(mac.as_str()), "{mac} {line}");
@@ -61,7 +61,7 @@ fn check_attached(world: &World<'_>) -> Result<()> {
     let shown = world.run(&["--user", "4711"], &["busybox", "hostname", "-i"])?;
     ensure!(shown.trim().starts_with("10.32."), "{shown}");
     let shown = world.docker(&["exec", "c1", "busybox", "hostname", "-i"])?.ok()?;
-    ensure!(shown.trim() == address(&told), "{shown}");
+    ensure!(shown.trim() == address(&reported), "{shown}");
 
     // The container has one mount more than requested, which is read-only.
     let volumes = ["--detach", "--name", "mounts", "-v", "/a", "-v", "/b"];

@@ -162,11 +162,11 @@ fn questions_for_a_known_address_do_not_reach_other_hosts() {
                 "{questions} of 3 questions for {target} were not flooded"
             );
             ensure!(!asker.pings(unknown)?);
-            let mut heard = Vec::new();
-            while heard.last() != Some(&unknown) {
-                heard.extend(wanted(&bystander.receive()?));
+            let mut received = Vec::new();
+            while received.last() != Some(&unknown) {
+                received.extend(wanted(&bystander.receive()?));
             }
-            ensure!(!heard.contains(&target), "another host was asked for {target}");
+            ensure!(!received.contains(&target), "another host was asked for {target}");
         }
         Ok(())
     });

@@ -100,8 +100,8 @@ fn check_common_mesh(lab: &Lab, sealed: bool) -> Result<()> {
     // The guest receives the address ring as gossip.
     second.attached("c1")?;
     wait_for("the current address ring at the guest", LIMIT, || {
-        let (heard, ring) = (guest.received("IPallocation", ""), ring_of(second)?);
-        let latest = heard.iter().rev().find_map(|e| ring_in(&e.payload()).ok());
+        let (observed, ring) = (guest.received("IPallocation", ""), ring_of(second)?);
+        let latest = observed.iter().rev().find_map(|e| ring_in(&e.payload()).ok());
         ensure!(
             latest.as_ref() == Some(&ring),
             "the guest has {latest:?}, the daemon {ring:?}"
@@ -286,8 +286,8 @@ fn the_daemon_relays_unknown_gossip_channels() {
             })?;
         }
         wait_for("gossip that both daemons relayed", LIMIT, || {
-            let heard = right.received("test", "gossip");
-            Ok(heard.iter().any(|e| e.text() == "left").then_some(()))
+            let observed = right.received("test", "gossip");
+            Ok(observed.iter().any(|e| e.text() == "left").then_some(()))
         })?;
 
         left.send_command(&format!("unicast {} to you", right.name()))?;

@@ -106,8 +106,7 @@ pub(crate) struct Parts {
     pub(crate) known_addresses: Arc<KnownAddresses>,
     /// Number of consecutive starts after a crash.
     pub(crate) restarts: u32,
-    /// Sender and receiver of the event queue.
-    pub(crate) events: (Events, mpsc::Receiver<Event>),
+    pub(crate) events: Events,
 }
 
 /// State of the event loop.
@@ -133,7 +132,6 @@ pub(crate) struct Daemon {
     pub(super) forwarding: ForwardingState,
     pub(super) transport: Transport,
     pub(super) events: Events,
-    inbox: Option<mpsc::Receiver<Event>>,
     pub(super) started: Instant,
     /// Number of consecutive starts after a crash.
     pub(super) restarts: u32,
@@ -184,7 +182,7 @@ impl Daemon {
         }
         let mut mesh = parts.mesh;
         mesh.register_channels(parts.channels.names());
-        let (events, inbox) = parts.events;
+        let events = parts.events;
         let features = parts.local.features.clone();
         let connections = Connections::new(
             events.clone(),
@@ -212,7 +210,6 @@ impl Daemon {
             forwarding: ForwardingState::new(Forwarding::adopt(Now::ZERO, adopted)),
             transport: Transport::new(connections, parts.known_addresses),
             events,
-            inbox: Some(inbox),
             started: Instant::now(),
             restarts: parts.restarts,
             deadlines: Deadlines::default(),
@@ -230,8 +227,11 @@ impl Daemon {
     }
 
     /// Runs the loop until `stop` completes or the host has to take a new peer name.
-    pub async fn run(mut self, stop: impl Future<Output = ExitReason>) -> anyhow::Result<ExitReason> {
-        let mut inbox = self.inbox.take().context("the daemon runs once")?;
+    pub async fn run(
+        mut self,
+        mut inbox: mpsc::Receiver<Event>,
+        stop: impl Future<Output = ExitReason>,
+    ) -> anyhow::Result<ExitReason> {
         let mut watcher = Watcher::open(self.host.nl.ns()).await?;
         let mut ring = match self.overlays.programs() {
             Some(_) => Some(open_ring(&self.options.paths.bpf_dir)?),

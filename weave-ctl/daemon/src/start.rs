@@ -164,7 +164,7 @@ async fn start(
     let channels = protocols::channels(&options, &local, stored.ipam.take(), &store)?;
     let exposed = (&stored.exposed[..], bridge.as_ref());
     let host = restore_host(&options, nl, &store, resources.port_rules, exposed).await?;
-    let events = resources.events.0.clone();
+    let (events, inbox) = resources.events;
     let attachments = Attachments::restore(std::mem::take(&mut stored.attached), events.clone());
     let (service_manager, service_task) =
         ServiceManager::new(&options, &host, &events, std::mem::take(&mut stored.services));
@@ -214,9 +214,9 @@ async fn start(
         attachments,
         known_addresses,
         restarts: initial.restarts,
-        events: resources.events,
+        events: events.clone(),
     })?;
-    let running = tokio::spawn(daemon.run(services.stopped()));
+    let running = tokio::spawn(daemon.run(inbox, services.stopped()));
     match set_initial_peers(&initial, &handle, &events, &store).await {
         Ok(()) => {
             services.serve_plugin(&handle).await?;

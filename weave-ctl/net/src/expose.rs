@@ -134,8 +134,7 @@ fn ipv6_route(bridge: &Link, cidr: Ipv6Network) -> Option<RouteMessage> {
 pub async fn rules(ns: &Netns) -> Option<String> {
     let mut rules = None;
     for (family, _) in FAMILIES {
-        let args = ["list", "table", family, TABLE];
-        if let Ok(listed) = nft::run_program(ns, "nft", &args, String::new()).await {
+        if let Some(listed) = nft::list(ns, family, TABLE, None).await {
             *rules.get_or_insert_default() += listed.as_str();
         }
     }

@@ -28,6 +28,7 @@ mod multicast;
 mod namespaces;
 pub(crate) mod netlink;
 pub mod netns;
+mod nfnetlink;
 pub mod openvswitch;
 pub mod overlap;
 pub mod pair;

@@ -16,9 +16,9 @@ const ZONE: &str = "weave";
 const POLICY: &str = "weave-exposed";
 /// Built-in zone that accepts all traffic.
 const TRUSTED: &str = "trusted";
-/// Arguments of `nft` that list the chain in which firewalld selects the zone by interface. With its iptables back end
-/// this chain does not exist, and the rules of [`super::iptables`] are sufficient.
-const ZONE_RULES: [&str; 5] = ["list", "chain", "inet", "firewalld", "filter_FORWARD_ZONES"];
+/// Chain in which firewalld selects the zone by interface. With its iptables back end this chain does not exist, and
+/// the rules of [`super::iptables`] are sufficient.
+const ZONE_CHAIN: &str = "filter_FORWARD_ZONES";
 const PERMANENT: &str = "--permanent";
 
 /// Adds the bridge to a zone that accepts all traffic, if firewalld runs and the bridge is in no zone. Returns whether
@@ -28,7 +28,7 @@ const PERMANENT: &str = "--permanent";
 /// If `firewall-cmd` fails.
 pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
     // Reading the rules takes a millisecond, `firewall-cmd` a second.
-    let Ok(rules) = nft::run_program(ns, "nft", &ZONE_RULES, String::new()).await else {
+    let Some(rules) = nft::list(ns, "inet", "firewalld", Some(ZONE_CHAIN)).await else {
         return Ok(false);
     };
     if rules.contains(&format!("iifname \"{bridge}\" ")) {
@@ -62,9 +62,9 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
 /// # Errors
 /// If `firewall-cmd` fails.
 pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetError> {
-    if nft::run_program(ns, "nft", &ZONE_RULES, String::new())
+    if nft::list(ns, "inet", "firewalld", Some(ZONE_CHAIN))
         .await
-        .is_err()
+        .is_none()
     {
         return Ok(());
     }

@@ -3,7 +3,11 @@
 use std::io::{self, ErrorKind, Write as _};
 use std::process::{Command, Stdio};
 
-use crate::{NetError, Netns};
+use netlink_packet_core::{NLMSG_ERROR, NetlinkBuffer};
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use crate::{NetError, Netns, nfnetlink};
 
 /// Families of nftables, with their multicast addresses.
 pub(crate) const FAMILIES: [(&str, &str); 2] = [("ip", "224.0.0.0/4"), ("ip6", "ff00::/8")];
@@ -31,6 +35,43 @@ pub(crate) async fn run_program(
         ErrorKind::NotFound => NetError::NoProgram(program),
         _ => NetError::kernel(format!("change the packet filter with {program}"), source),
     })
+}
+
+/// Returns a table, or one of its chains, in the format of `nft list`; `None` if that or `nft` is missing.
+pub(crate) async fn list(
+    ns: &Netns,
+    family: &'static str,
+    table: &'static str,
+    chain: Option<&str>,
+) -> Option<String> {
+    // Most hosts have none of the optional tables, and the kernel answers much faster than `nft` starts.
+    if let Ok(Ok(true)) = ns.run(move || is_missing(family, table)).await {
+        return None;
+    }
+    let args: &[&str] = match chain {
+        Some(chain) => &["list", "chain", family, table, chain],
+        None => &["list", "table", family, table],
+    };
+    run_program(ns, "nft", args, String::new()).await.ok()
+}
+
+/// Returns true if the calling thread's namespace certainly has no such table.
+fn is_missing(family: &str, table: &str) -> io::Result<bool> {
+    const GET_TABLE: u16 = (libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_GETTABLE) as u16;
+    const NFTA_TABLE_NAME: u16 = 1;
+    let family = match family {
+        "ip" => libc::NFPROTO_IPV4,
+        "ip6" => libc::NFPROTO_IPV6,
+        "inet" => libc::NFPROTO_INET,
+        _ => return Ok(false),
+    };
+    let socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.set_non_blocking(true)?;
+    let name = nfnetlink::text(NFTA_TABLE_NAME, table);
+    socket.send(&nfnetlink::message(GET_TABLE, 0, family as u8, 0, &[name]), 0)?;
+    let (reply, _) = socket.recv_from_full()?;
+    let reply = NetlinkBuffer::new_checked(reply.as_slice()).map_err(io::Error::other)?;
+    Ok(reply.message_type() == NLMSG_ERROR && reply.payload().starts_with(&(-libc::ENOENT).to_ne_bytes()))
 }
 
 /// Deletes a table, whether or not it exists.
@@ -74,4 +115,23 @@ fn spawn(program: &str, args: &[String], input: &str) -> io::Result<String> {
     Err(io::Error::other(
         String::from_utf8_lossy(&out.stderr).trim().to_owned(),
     ))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::testing::new_host;
+
+    #[tokio::test]
+    async fn missing_tables_are_detected_in_each_family() {
+        let Some(nl) = new_host().await else { return };
+        for family in ["ip", "ip6", "inet"] {
+            assert!(nl.ns().run(|| is_missing(family, "t")).await.unwrap().unwrap());
+            run_script(nl.ns(), format!("add table {family} t"))
+                .await
+                .unwrap();
+            assert!(list(nl.ns(), family, "t", None).await.is_some());
+        }
+    }
 }

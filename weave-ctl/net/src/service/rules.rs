@@ -154,9 +154,7 @@ pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
 
 /// Returns the table in the format of `nft list`, if it exists.
 pub async fn list(ns: &Netns) -> Option<String> {
-    nft::run_program(ns, "nft", &["list", "table", FAMILY, TABLE], String::new())
-        .await
-        .ok()
+    nft::list(ns, FAMILY, TABLE, None).await
 }
 
 pub(super) async fn clear(ns: &Netns) -> Result<(), NetError> {
