@@ -181,7 +181,28 @@ pub(crate) static BACKS_OFF: AtomicBool = AtomicBool::new(false);
 ///
 /// # Errors
 /// If there is no value within `limit`. The error includes the last error of `probe`.
-pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub fn wait_for<T>(what: &str, limit: Duration, probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    poll(what, limit, BACKS_OFF.load(Ordering::Relaxed), probe)
+}
+
+/// Like [`wait_for`], but keeps probing often: for tests that must act while a state lasts.
+///
+/// # Errors
+/// As [`wait_for`].
+pub fn wait_for_moment<T>(
+    what: &str,
+    limit: Duration,
+    probe: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
+    poll(what, limit, false, probe)
+}
+
+fn poll<T>(
+    what: &str,
+    limit: Duration,
+    backs_off: bool,
+    mut probe: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let start = Instant::now();
     loop {
         let asked = Instant::now();
@@ -196,7 +217,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
         }
         // The pause is longer than the probe took, so that waiting tests leave processor time to the others.
         let mut pause = (2 * asked.elapsed()).max(Duration::from_millis(20));
-        if BACKS_OFF.load(Ordering::Relaxed) {
+        if backs_off {
             pause = pause.max(start.elapsed() / 2);
         }
         std::thread::sleep(pause.min(Duration::from_millis(600)));

@@ -21,7 +21,7 @@ const TAGS: [&[u16]; 6] = [
 ];
 const PORT: u16 = 5998;
 
-fn ip_in(container: &Container, args: &[&str]) -> Result<()> {
+fn run_ip(container: &Container, args: &[&str]) -> Result<()> {
     netns::ip(&[&["-n", container.netns()], args].concat()).map(drop)
 }
 
@@ -39,8 +39,8 @@ fn the_debug_log_contains_dropped_frames_with_a_reason() {
         host.attach(&forger, &["10.2.1.1/24"])?;
         let target = host.attach(&target, &["10.2.1.2/24"])?[0];
         forger.wait_ping(target)?;
-        ip_in(&forger, &["address", "flush", "dev", "ethwe"])?;
-        ip_in(&forger, &["address", "add", "10.2.1.99/24", "dev", "ethwe"])?;
+        run_ip(&forger, &["address", "flush", "dev", "ethwe"])?;
+        run_ip(&forger, &["address", "add", "10.2.1.99/24", "dev", "ethwe"])?;
         forger.no_ping(target)?;
         let link = netns::ip(&["-n", forger.netns(), "link", "show", "dev", "ethwe"])?;
         let mac = link
@@ -83,7 +83,7 @@ fn frames_with_forged_addresses_are_dropped() {
 
         // The container adds an address of the other subnet that does not belong to it.
         let spoofed = dropped(one, "drop_spoofed_ip")?;
-        ip_in(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
+        run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         for target in [blue1, blue2] {
             red.no_ping(target)?;
         }
@@ -99,18 +99,18 @@ fn frames_with_forged_addresses_are_dropped() {
         for target in [blue1, blue2] {
             red.no_ping(target)?;
         }
-        ip_in(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
+        run_ip(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
         one.attach(&red, &["10.2.2.99/24"])?;
         red.wait_ping(blue2)?;
         one.detach(&red, &["10.2.2.99/24"])?;
-        ip_in(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
+        run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         red.no_ping(blue2)?;
-        ip_in(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
+        run_ip(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
 
         // The container changes its MAC address.
         red.wait_ping(red2)?;
         let mac = ["link", "set", "ethwe", "address", "02:00:00:00:00:99"];
-        ip_in(&red, &mac)?;
+        run_ip(&red, &mac)?;
         red.no_ping(red2)?;
         ensure!(
             dropped(one, "drop_spoofed_mac")? > 0,
@@ -122,7 +122,7 @@ fn frames_with_forged_addresses_are_dropped() {
         one.launch(&["--resume", "--no-spoof-check"])?;
         one.wait_connection_to(two, &["fastdp", "established"])?;
         red.wait_ping(red2)?;
-        ip_in(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
+        run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         wait_for("a ping response to a forged address", LIMIT, || {
             Ok(red
                 .exec(&["ping", "-c1", "-W1", &blue2.to_string()])?
@@ -241,7 +241,7 @@ fn vlan_tags_do_not_hide_forged_addresses() {
                 send(tags, IPV4, &packets::udp(own, honest, PORT, &text))?;
                 let got = target.next().with_context(|| format!("tags {text}"))?;
                 ensure!(got == (SocketAddr::from((own, PORT)), text), "{got:?} arrived");
-                ip_in(&target.container, &["neigh", "flush", "dev", "ethwe"])?;
+                run_ip(&target.container, &["neigh", "flush", "dev", "ethwe"])?;
                 send(tags, ARP, &packets::arp_request(sender.mac, own, honest))?;
                 wait_for("the receiver to accept an ARP request", LIMIT, || {
                     Ok(target.knows(own, sender.mac)?.then_some(()))

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_tests::kubernetes::{Cluster, OUTSIDE, Pod, ask_tcp, ask_udp, eventually, pod_spec};
-use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::process::{LIMIT, wait_for_moment};
 
 use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
 
@@ -228,7 +228,7 @@ fn crash(cluster: &Cluster, web: &Pod) -> Result<()> {
     has_pods(1)?;
     let names: Vec<String> = (0..8).map(|number| format!("new{number}")).collect();
     cluster.apply(&names.iter().map(|name| pod_spec(name, "h3")).collect::<Vec<_>>())?;
-    wait_for("the first new interface", LIMIT, || {
+    wait_for_moment("the first new interface", LIMIT, || {
         Ok((ports()? > 1).then_some(()))
     })?;
     for pid in host.daemon_pids() {

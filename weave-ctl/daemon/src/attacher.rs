@@ -153,9 +153,11 @@ impl Attacher {
     /// Docker drops events that it cannot pass on in time. Never returns.
     pub(crate) async fn recover_lost_starts(&self) {
         loop {
-            for id in self.context.tracker.overdue_starts().await {
+            let id = self.context.tracker.next_overdue_start().await;
+            self.report_life(&id).await;
+            // The event may have arrived meanwhile.
+            if self.context.tracker.started_with_clients().contains(&id) {
                 tracing::info!("Attaching container {id} without a start event from Docker");
-                self.report_life(&id).await;
                 self.start_task(&id, Mode::Started);
             }
         }

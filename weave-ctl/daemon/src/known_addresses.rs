@@ -11,10 +11,10 @@ const MAX_ADDRESSES: usize = 8192;
 
 /// Addresses of current and former peers. The event loop adds them; the task that accepts connections reads them.
 #[derive(Debug, Default)]
-pub(crate) struct KnownAddresses(Mutex<Memory>);
+pub(crate) struct KnownAddresses(Mutex<AddressTable>);
 
 #[derive(Debug, Default)]
-struct Memory {
+struct AddressTable {
     /// Sequence number of the last call that confirmed the address.
     confirmed: HashMap<IpAddr, u64>,
     calls: u64,

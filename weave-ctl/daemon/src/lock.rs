@@ -45,7 +45,7 @@ impl AsFd for Lock {
 impl Lock {
     /// Acquires the lock and writes the PID into the file. Creates the directory if missing.
     pub fn acquire(run_dir: &Path) -> Result<Self, LockError> {
-        let path = file_in(run_dir);
+        let path = lock_path(run_dir);
         let failed = |source| LockError::File {
             path: path.clone(),
             source,
@@ -86,29 +86,29 @@ impl Lock {
     /// Returns the PID of the process that holds the lock.
     #[must_use]
     pub fn holder(run_dir: &Path) -> Option<i32> {
-        let file = File::open(file_in(run_dir)).ok()?;
+        let file = File::open(lock_path(run_dir)).ok()?;
         if !is_locked(&file, PID_VALID) {
             return None;
         }
-        number_in(file)
+        read_pid(file)
     }
 
     /// Returns the PID of the last holder if it was killed but has not exited completely. Such a process may use ports
     /// and the database for longer than the lock.
     #[must_use]
     pub fn exiting_holder(run_dir: &Path) -> Option<i32> {
-        let last = number_in(File::open(file_in(run_dir)).ok()?);
+        let last = read_pid(File::open(lock_path(run_dir)).ok()?);
         last.filter(|pid| is_exiting(*pid))
     }
 }
 
-fn number_in(file: File) -> Option<i32> {
+fn read_pid(file: File) -> Option<i32> {
     let mut text = String::new();
     file.take(32).read_to_string(&mut text).ok()?;
     text.trim().parse().ok().filter(|pid| *pid > 0)
 }
 
-fn file_in(run_dir: &Path) -> PathBuf {
+fn lock_path(run_dir: &Path) -> PathBuf {
     run_dir.join("weave.lock")
 }
 

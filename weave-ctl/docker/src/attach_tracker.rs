@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 /// Time after the start of a container from which on its start event counts as lost.
-const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Result of an attachment; the error is a text for the client.
 pub type Outcome = Result<(), String>;
@@ -26,7 +26,7 @@ struct Inner {
     ended: Notify,
     /// Notified when the events of Docker are needed at once.
     events_needed: Notify,
-    /// Notified when a client has waited for [`EVENT_TIMEOUT`] without an attempt.
+    /// Notified when a client has waited for [`EVENT_TIMEOUT`].
     overdue: Notify,
 }
 
@@ -47,6 +47,8 @@ struct Client {
     sender: oneshot::Sender<Outcome>,
     /// True once Docker has answered that the container was started.
     started: bool,
+    /// True once the client has waited for [`EVENT_TIMEOUT`] after that answer.
+    overdue: bool,
 }
 
 struct Attempt {
@@ -100,6 +102,7 @@ impl AttachTracker {
         let client = Client {
             sender,
             started: false,
+            overdue: false,
         };
         let entry = table.entries.entry(id.to_owned()).or_default();
         entry.pending.insert(number, client);
@@ -190,10 +193,20 @@ impl AttachTracker {
         started.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Waits until a start event is overdue, then returns [`Self::started_with_clients`].
-    pub async fn overdue_starts(&self) -> Vec<String> {
-        self.0.overdue.notified().await;
-        self.started_with_clients()
+    /// Waits until the start event of a container is overdue, and returns the container's ID once for each client.
+    pub async fn next_overdue_start(&self) -> String {
+        loop {
+            for (id, entry) in &mut self.lock().entries {
+                if entry
+                    .pending
+                    .values_mut()
+                    .any(|client| std::mem::take(&mut client.overdue))
+                {
+                    return id.clone();
+                }
+            }
+            self.0.overdue.notified().await;
+        }
     }
 
     /// Waits until the container has neither a pending start nor an attempt, except an attempt that pauses.
@@ -233,27 +246,25 @@ impl PendingStart {
     /// # Errors
     /// The reason why the container could not be attached.
     pub(crate) async fn attached(mut self) -> Outcome {
-        if let Some(entry) = self.tracker.lock().entries.get_mut(&self.id)
-            && let Some(client) = entry.pending.get_mut(&self.number)
-        {
-            client.started = true;
-        }
+        self.update(|client| client.started = true);
         let outcome = match tokio::time::timeout(EVENT_TIMEOUT, &mut self.receiver).await {
             Ok(outcome) => outcome,
             Err(_) => {
-                if self.has_no_attempt() {
-                    self.tracker.0.overdue.notify_one();
-                }
+                self.update(|client| client.overdue = true);
+                self.tracker.0.overdue.notify_one();
                 (&mut self.receiver).await
             }
         };
         outcome.unwrap_or_else(|_| Err("weave is stopping".to_owned()))
     }
 
-    fn has_no_attempt(&self) -> bool {
-        let table = self.tracker.lock();
-        let entry = table.entries.get(&self.id);
-        entry.is_some_and(|entry| entry.pending.contains_key(&self.number))
+    /// Changes the record of the client, unless an attempt has taken the client over.
+    fn update(&self, change: impl FnOnce(&mut Client)) {
+        if let Some(entry) = self.tracker.lock().entries.get_mut(&self.id)
+            && let Some(client) = entry.pending.get_mut(&self.number)
+        {
+            change(client);
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{Failure, Outcome};
 /// Container as podman describes it.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Inspected {
+pub(super) struct PodmanContainer {
     pub id: String,
     pub name: String,
     /// ID of the image.
@@ -44,9 +44,9 @@ pub(super) struct NetworkSettings {
 }
 
 /// Returns a running container with its network namespace.
-pub(super) async fn inspect(name: &str) -> Result<(Inspected, Resolved), Failure> {
+pub(super) async fn inspect(name: &str) -> Result<(PodmanContainer, Resolved), Failure> {
     let text = podman(&["container", "inspect", "--", name]).await?;
-    let [found]: [Inspected; 1] = serde_json::from_str(&text)
+    let [found]: [PodmanContainer; 1] = serde_json::from_str(&text)
         .map_err(|e| Failure::new(1, format!("cannot read podman's description of {name}: {e}")))?;
     if found.state.pid == 0 {
         return Err(Failure::new(1, format!("container {name} is not running")));

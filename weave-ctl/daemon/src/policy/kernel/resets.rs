@@ -12,7 +12,7 @@ use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 
-/// Ends the connections at these ports that the first world allowed, and the second does not.
+/// Ends the connections at these ports that the old policy allowed and the new one denies.
 pub(super) async fn end_forbidden(nl: &Netlink, bpf_dir: &Path, worlds: [Arc<World>; 2], ports: Vec<u32>) {
     if ports.is_empty() {
         return;
@@ -58,7 +58,7 @@ pub(super) async fn end_forbidden(nl: &Netlink, bpf_dir: &Path, worlds: [Arc<Wor
     }
 }
 
-/// Returns a test whether the rules of a port would keep a connection from beginning.
+/// Returns a predicate: whether the rules of a port would keep a connection from beginning.
 fn denies(world: &World, ifindex: u32) -> impl Fn(&Connection) -> bool {
     let port = world.ports.get(&ifindex).and_then(|port| {
         let workload = port.workload.as_deref()?;
