@@ -19,6 +19,17 @@ fn move_to(host: &Host, last: u8) -> Result<String> {
     Ok(address)
 }
 
+/// Waits until the address of another peer is in the host's data file. The daemon collects such addresses for some
+/// seconds before it saves them, and no command shows when it has.
+fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
+    wait_for(&format!("{address} to be saved"), RETRY_LIMIT, || {
+        let file = fs::read(host.data_dir().join("weave.redb"))?;
+        Ok(String::from_utf8_lossy(&file).contains(address).then_some(()))
+    })?;
+    // This changes nothing, but its transaction follows the one that may still be open.
+    host.weave(&["forget", "192.0.2.1"])?.ok().map(drop)
+}
+
 #[test]
 fn hosts_reconnect_after_address_changes() {
     Plan::mesh(3).test("moved", |lab: &Lab| {
@@ -40,12 +51,13 @@ fn hosts_reconnect_after_address_changes() {
 
         // Two hosts get new addresses at the same time. One is the host through which the others joined.
         move_to(first, 101)?;
-        move_to(second, 102)?;
+        let moved = move_to(second, 102)?;
         joined(2)?;
         one.wait_ping(address)?;
 
         // The first host gets a new address while its daemon is stopped. The daemon starts again without any given
         // peer.
+        wait_until_saved(first, &moved)?;
         first.kill_daemon()?;
         first.exec(&["ip", "link", "delete", "weave"])?.ok()?;
         move_to(first, 103)?;
