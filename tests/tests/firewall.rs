@@ -187,7 +187,12 @@ fn check_typical_firewall(name: &str, options: Options, connection: &str) {
         // Reloads the firewall, and then flushes all rules before it is loaded again.
         host_firewall::load(host.netns())?;
         site.check("after a reload of the firewall")?;
-        sh(host, "iptables -F; iptables -X; nft flush ruleset")?.ok()?;
+        // `-X` fails if the daemon has restored a rule since `-F`.
+        sh(
+            host,
+            "until iptables -F && iptables -X; do :; done; nft flush ruleset",
+        )?
+        .ok()?;
         host_firewall::load(host.netns())?;
         site.check("after a flush")?;
         host.weave(&["reset"])?.ok()?;
@@ -227,7 +232,8 @@ fn firewall_with_legacy_iptables() {
             iptables-legacy -A INPUT -i lo -j ACCEPT; iptables-legacy -A INPUT -i eth0 -j ACCEPT";
         sh(host, drop)?.ok()?;
         site.check("after Docker's start")?;
-        sh(host, "iptables-legacy -F; iptables-legacy -X; iptables-legacy -A INPUT -i lo -j ACCEPT")?.ok()?;
+        sh(host, "until iptables-legacy -F && iptables-legacy -X; do :; done")?.ok()?;
+        sh(host, "iptables-legacy -A INPUT -i lo -j ACCEPT")?.ok()?;
         sh(host, "iptables-legacy -A INPUT -i eth0 -j ACCEPT")?.ok()?;
         site.check("after a flush")?;
         host.weave(&["reset"])?.ok()?;

@@ -99,7 +99,8 @@ fn the_daemon_repairs_changes_of_the_host() {
         let before = host_state(host)?;
         let port = before.iter().find_map(|line| line.strip_prefix("\"vethwepl")?.split('"').next());
         let port = format!("vethwepl{}", port.context("the container has no port on the bridge")?);
-        let pins = host.bpf_dir().display().to_string();
+        // `rm` fails if the daemon restores a pin meanwhile.
+        let remove_pins = format!("until rm -r {}; do :; done", host.bpf_dir().display());
         let pair = Pair {
             host,
             one,
@@ -120,11 +121,11 @@ fn the_daemon_repairs_changes_of_the_host() {
             "ip link set vethwe-sleeve down",
             "ip address flush dev weave",
             "ip route flush dev weave",
-            "rm -r PINS",
+            "REMOVE_PINS",
             "nft flush ruleset",
-            "ip link del weave; ip link del vxlan-6784; ip link del vethwe-sleeve; ip link set PORT down; rm -r PINS",
+            "ip link del weave; ip link del vxlan-6784; ip link del vethwe-sleeve; ip link set PORT down; REMOVE_PINS",
         ] {
-            let script = script.replace("PORT", &port).replace("PINS", &pins);
+            let script = script.replace("PORT", &port).replace("REMOVE_PINS", &remove_pins);
             pair.sh(&script)?;
             pair.wait_repaired(&script)?;
         }
