@@ -219,9 +219,9 @@ async fn send_false_messages(
             continue;
         };
         let limit = Duration::from_secs(3);
-        let introduced =
-            tokio::time::timeout(limit, transport::introduce(stream, &features, None, true)).await;
-        let Ok(Ok((mut connected, _))) = introduced else {
+        let handshake =
+            tokio::time::timeout(limit, transport::perform_handshake(stream, &features, None, true)).await;
+        let Ok(Ok((mut connected, _))) = handshake else {
             continue;
         };
         // Received messages are modified at random and sent back.

@@ -33,7 +33,7 @@ fn connect_from_all(from: &Host, to: Ipv4Addr, each: usize) -> Result<Vec<TcpStr
 }
 
 /// Returns everything that a peer sends before its first message: header and features.
-fn introduction(number: u64) -> Result<Vec<u8>> {
+fn handshake_bytes(number: u64) -> Result<Vec<u8>> {
     let features = Features {
         name: PeerName::from_u64(0x0300_0000_0000 + number).context("the peer name is invalid")?,
         nickname: "stranger".to_owned(),
@@ -81,7 +81,7 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
             // The daemon may close the connection or stop reading at any time.
             stream.set_write_timeout(Some(Duration::from_millis(200)))?;
             let _refused = stream
-                .write_all(&introduction(number)?)
+                .write_all(&handshake_bytes(number)?)
                 .and_then(|()| stream.write_all(&MESSAGE.to_be_bytes()))
                 .and_then(|()| stream.write_all(&message));
         }
@@ -101,7 +101,7 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
                 for round in 1.. {
                     let mut next = connect_from_all(attacker, to, 16)?;
                     for (number, stream) in (0..).zip(&mut next) {
-                        let whole = introduction(1000 * round + number)?;
+                        let whole = handshake_bytes(1000 * round + number)?;
                         let printed = if number % 8 == 0 { &whole[..] } else { &HEADER };
                         let _refused = stream.write_all(printed);
                     }

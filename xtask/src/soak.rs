@@ -132,7 +132,10 @@ fn hostile(args: &Args) -> Result<()> {
         seed: args.chaos_seed.unwrap_or_else(seed_of_the_day),
         time: Duration::from_secs_f64(args.minutes * 60.0),
     };
-    heading(&format!("A stranger attacks for {} minutes", args.minutes));
+    heading(&format!(
+        "An unauthorized host attacks for {} minutes",
+        args.minutes
+    ));
     let plan = Hostile::plan().binary(target().join("release/weave-ctl"));
     let lab = plan.build("hostile")?;
     let summary = hostile

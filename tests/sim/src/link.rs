@@ -134,19 +134,19 @@ impl<S: Site> World<S> {
         );
         for side in 0..2 {
             let wait = self.rng.random_range(1..60);
-            self.after(wait, Event::Introduced { pipe, side });
+            self.after(wait, Event::HandshakeDone { pipe, side });
         }
     }
 
-    pub(super) fn introduced(&mut self, pipe: usize, side: usize) {
+    pub(super) fn on_handshake(&mut self, pipe: usize, side: usize) {
         let Some(node) = self.running_end(pipe, side).map(|end| end.node) else {
             return;
         };
-        let introduction = self.introduction(pipe, side);
-        self.input(node, Input::Introduced(Box::new(introduction)));
+        let handshake = self.handshake(pipe, side);
+        self.input(node, Input::HandshakeDone(Box::new(handshake)));
     }
 
-    fn introduction(&self, number: usize, side: usize) -> CompletedHandshake {
+    fn handshake(&self, number: usize, side: usize) -> CompletedHandshake {
         let pipe = &self.pipes[&number];
         let (end, other) = (&pipe.ends[side], &pipe.ends[1 - side]);
         let theirs = self.nodes[other.node].mesh.own().unwrap();

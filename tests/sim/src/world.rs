@@ -60,7 +60,7 @@ pub(super) enum Event {
         incarnation: u64,
         target: SocketAddr,
     },
-    Introduced {
+    HandshakeDone {
         pipe: usize,
         side: usize,
     },
@@ -346,7 +346,7 @@ impl<S: Site> World<S> {
                 incarnation,
                 target,
             } => self.dialled(node, incarnation, target),
-            Event::Introduced { pipe, side } => self.introduced(pipe, side),
+            Event::HandshakeDone { pipe, side } => self.on_handshake(pipe, side),
             Event::Arrived { pipe, side, body } => self.arrived(pipe, side, body),
             Event::Written { pipe, side } => self.written(pipe, side),
             Event::Established { pipe, side } => self.established(pipe, side),

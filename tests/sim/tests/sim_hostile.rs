@@ -66,7 +66,7 @@ fn false_input(rng: &mut SmallRng) -> Input {
     let conn = rng.random_range(0..12);
     let target = address(rng.random_range(0..20));
     match rng.random_range(0..14) {
-        0 | 1 => Input::Introduced(Box::new(CompletedHandshake {
+        0 | 1 => Input::HandshakeDone(Box::new(CompletedHandshake {
             conn,
             outbound: rng.random(),
             dialled: rng.random::<bool>().then_some(target),

@@ -37,7 +37,7 @@ pub(crate) type LocalFeatures = Arc<Mutex<Features>>;
 /// All TCP control connections of this host.
 pub(crate) struct Connections {
     next: ConnId,
-    introduced: BTreeMap<ConnId, Connected>,
+    unstarted: BTreeMap<ConnId, Connected>,
     live: BTreeMap<ConnId, ActiveConnection>,
     events: Events,
     local_features: LocalFeatures,
@@ -93,7 +93,7 @@ fn features_for(remote: SocketAddr, local_features: &LocalFeatures, encryption: 
 
 /// Dials a target and performs the handshake. During a password change, a peer that refuses the new password is dialled
 /// again with the previous one. The error includes whether the TCP connection was established.
-async fn dial_and_introduce(
+async fn dial_and_handshake(
     target: SocketAddr,
     host: Option<IpAddr>,
     local_features: &LocalFeatures,
@@ -108,7 +108,7 @@ async fn dial_and_introduce(
         let stream = transport::dial(target, host).await;
         let stream = stream.map_err(|error| (error.to_string(), false))?;
         let local_features = features_for(target, local_features, encryption);
-        match transport::introduce(stream, &local_features, password, true).await {
+        match transport::perform_handshake(stream, &local_features, password, true).await {
             Ok((connected, remote_features)) => {
                 return Ok((connected, remote_features, local_features.conn_id));
             }
@@ -128,7 +128,7 @@ impl Connections {
     ) -> Self {
         Self {
             next: 1 << 32,
-            introduced: BTreeMap::new(),
+            unstarted: BTreeMap::new(),
             live: BTreeMap::new(),
             events,
             local_features,
@@ -162,7 +162,7 @@ impl Connections {
                 let error = format!("{} has another address now", texts.join(", "));
                 return events.send(failed(error, false)).await;
             }
-            let event = match dial_and_introduce(target, host, &local_features, &encryption).await {
+            let event = match dial_and_handshake(target, host, &local_features, &encryption).await {
                 Err((error, connected)) => failed(error, connected),
                 Ok((connected, features, our_conn_id)) => Event::HandshakeDone {
                     dialled: Some(target),
@@ -190,7 +190,7 @@ impl Connections {
     /// Stores a connection after its handshake until the mesh accepts or rejects it.
     pub(crate) fn add(&mut self, connected: Connected) -> ConnId {
         self.next += 1;
-        self.introduced.insert(self.next, connected);
+        self.unstarted.insert(self.next, connected);
         self.next
     }
 
@@ -204,7 +204,7 @@ impl Connections {
             session,
             proofs,
             trusted_by_us,
-        } = self.introduced.remove(&conn)?;
+        } = self.unstarted.remove(&conn)?;
         let (queue, bodies) = mpsc::channel(WRITER_DEPTH);
         let round_trip = Arc::new(AtomicU32::new(0));
         let proven = reader.authenticated();
@@ -229,7 +229,7 @@ impl Connections {
 
     /// Sends a last message on a connection that has not been started, then closes it.
     pub(crate) fn farewell(&mut self, conn: ConnId, body: Vec<u8>) {
-        if let Some(connected) = self.introduced.remove(&conn) {
+        if let Some(connected) = self.unstarted.remove(&conn) {
             tokio::spawn(async move {
                 let _in_vain = timeout(FAREWELL, connected.send_and_close(&body)).await;
             });
@@ -238,7 +238,7 @@ impl Connections {
 
     /// Closes a connection, started or not.
     pub(crate) fn close(&mut self, conn: ConnId) {
-        self.introduced.remove(&conn);
+        self.unstarted.remove(&conn);
         self.live.remove(&conn);
     }
 
@@ -372,9 +372,9 @@ pub(crate) async fn accept(
                     let (local_features, encryption) = (local_features.clone(), encryption.clone());
                     let handshake = handshakes.spawn(async move {
                         let (local_features, passwords) = (features_for(remote, &local_features, &encryption), encryption.passwords());
-                        let introduced = transport::accept(stream, &local_features, passwords.as_deref()).await;
-                        let introduced = introduced.map(|(connected, remote_features)| (connected, remote_features, local_features.conn_id));
-                        accepted_event(remote, introduced)
+                        let handshake = transport::accept(stream, &local_features, passwords.as_deref()).await;
+                        let handshake = handshake.map(|(connected, remote_features)| (connected, remote_features, local_features.conn_id));
+                        accepted_event(remote, handshake)
                     });
                     active.insert(ticket, handshake);
                 }
@@ -388,8 +388,8 @@ pub(crate) async fn accept(
     }
 }
 
-fn accepted_event(remote: SocketAddr, introduced: Result<HandshakeDone, HandshakeFailure>) -> Event {
-    match introduced {
+fn accepted_event(remote: SocketAddr, handshake: Result<HandshakeDone, HandshakeFailure>) -> Event {
+    match handshake {
         Err(error) => Event::AcceptFailed {
             remote: transport::canonical(remote),
             error: error.to_string(),
@@ -449,17 +449,17 @@ mod tests {
         }
         for (uid, host) in [(2, "127.0.0.2"), (3, "127.0.0.3"), (4, "127.0.1.4")] {
             let stream = from(host.to_owned()).await.unwrap();
-            transport::introduce(stream, &features(uid), None, true)
+            transport::perform_handshake(stream, &features(uid), None, true)
                 .await
                 .unwrap();
-            let introduced = async {
+            let handshake = async {
                 loop {
                     if let Some(Event::HandshakeDone { features, .. }) = happened.recv().await {
                         return features.uid;
                     }
                 }
             };
-            assert_eq!(introduced.await, uid);
+            assert_eq!(handshake.await, uid);
         }
         accepting.abort();
     }
@@ -476,14 +476,14 @@ mod tests {
             let mut refused = 0;
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                match transport::introduce(stream, &features(2), Some(&old), false).await {
-                    Ok(introduced) => return (introduced, refused),
+                match transport::perform_handshake(stream, &features(2), Some(&old), false).await {
+                    Ok(handshake) => return (handshake, refused),
                     Err(_) => refused += 1,
                 }
             }
         });
         let local_features = Arc::new(Mutex::new(features(1)));
-        let (connected, remote_features, _) = dial_and_introduce(target, None, &local_features, &encryption)
+        let (connected, remote_features, _) = dial_and_handshake(target, None, &local_features, &encryption)
             .await
             .unwrap();
         assert_eq!(remote_features.uid, 2);
@@ -516,7 +516,7 @@ mod tests {
             let host: IpAddr = host.parse().unwrap();
             let to_us = SocketAddr::from(([127, 0, 0, 1], port));
             let stream = transport::dial(to_us, Some(host)).await.unwrap();
-            let (_kept, of_us) = transport::introduce(stream, &features(2), Some(&password), true)
+            let (_kept, of_us) = transport::perform_handshake(stream, &features(2), Some(&password), true)
                 .await
                 .unwrap();
             assert_eq!(of_us.trusted, trusted, "accepted from {host}");
@@ -524,14 +524,15 @@ mod tests {
             let remote_features = transport::listen(Some(host), 0).unwrap();
             connections.dial(remote_features.local_addr().unwrap(), Vec::new(), 0);
             let (stream, _) = remote_features.accept().await.unwrap();
-            let (_kept_too, of_us) = transport::introduce(stream, &features(2), Some(&password), false)
-                .await
-                .unwrap();
+            let (_kept_too, of_us) =
+                transport::perform_handshake(stream, &features(2), Some(&password), false)
+                    .await
+                    .unwrap();
             assert_eq!(of_us.trusted, trusted, "dialled {host}");
 
             for _ in 0..2 {
                 let Some(Event::HandshakeDone { connected, .. }) = happened.recv().await else {
-                    panic!("not introduced");
+                    panic!("the handshake has failed");
                 };
                 assert_eq!((connected.remote.ip(), connected.trusted_by_us), (host, trusted));
                 assert!(connected.session.is_some());

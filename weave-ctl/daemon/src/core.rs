@@ -380,7 +380,7 @@ impl Daemon {
                     return self.reject_handshake(dialled, remote);
                 }
                 let conn = self.transport.connections.add(*connected);
-                self.mesh_input(Input::Introduced(Box::new(CompletedHandshake {
+                self.mesh_input(Input::HandshakeDone(Box::new(CompletedHandshake {
                     conn,
                     outbound: dialled.is_some(),
                     dialled,
@@ -546,9 +546,9 @@ impl Daemon {
     /// Records the addresses of known peers, for which handshake slots are reserved.
     fn remember_peers(&self) {
         // Without a password anybody could announce addresses.
-        let hearsay = self.encryption.has_password();
+        let include_indirect = self.encryption.has_password();
         self.transport
             .known_addresses
-            .remember(self.mesh.peer_addresses(hearsay));
+            .remember(self.mesh.peer_addresses(include_indirect));
     }
 }

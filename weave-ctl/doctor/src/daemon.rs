@@ -152,10 +152,10 @@ fn unanswered(facts: &HostFacts) -> Vec<Finding> {
             .run("weave launch --http-addr 127.0.0.1:OTHER ..., and WEAVE_HTTP_ADDR for all commands"),
         ),
     }
-    for stranger in &facts.port_users {
-        let who = stranger.who.as_deref().unwrap_or("another process");
+    for user in &facts.port_users {
+        let who = user.who.as_deref().unwrap_or("another process");
         found.push(
-            Finding::problem("port-taken", format!("{} is in use by {who}", stranger.port))
+            Finding::problem("port-taken", format!("{} is in use by {who}", user.port))
                 .why("the daemon cannot start while another program uses its port")
                 .run("end that process, or launch with another --port, --http-addr or --status-addr"),
         );

@@ -70,7 +70,7 @@ impl AddressBook {
         std::mem::take(&mut self.changed).then(|| self.peers.values().cloned().collect())
     }
 
-    /// Addresses of all peers that were connected; with `hearsay`, also of those known only from other peers.
+    /// Addresses of all peers that were connected; with `include_indirect`, also of those known only by gossip.
     pub(crate) fn peer_addresses(&self, include_indirect: bool) -> impl Iterator<Item = IpAddr> {
         let known = self
             .peers

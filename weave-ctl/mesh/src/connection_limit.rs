@@ -32,17 +32,17 @@ impl Mesh {
     pub(super) fn make_room(
         &mut self,
         call: &mut Call<'_>,
-        intro: &CompletedHandshake,
+        handshake: &CompletedHandshake,
     ) -> Result<(), Refusal> {
         let limit = self.config.conn_limit;
         if limit == 0 || self.connections.len() < limit {
             return Ok(());
         }
-        if let Some(conn) = self.replaceable(call, canonical(intro.remote).ip()) {
+        if let Some(conn) = self.replaceable(call, canonical(handshake.remote).ip()) {
             self.close(call, conn, Refusal::Limit(limit).to_string());
             return Ok(());
         }
-        let newcomer = intro.features.name;
+        let newcomer = handshake.features.name;
         let known_to_others = self.routes.next_hop(newcomer, Edges::All).is_some();
         let on_trial = self.connections.len() < limit + trial_connections(limit);
         if known_to_others || !on_trial || self.least_needed(newcomer).is_none() {

@@ -44,23 +44,23 @@ pub(super) enum Refusal {
 }
 
 impl Mesh {
-    pub(super) fn introduced(&mut self, call: &mut Call<'_>, intro: CompletedHandshake) {
-        let conn = intro.conn;
-        let dialled = intro.dialled.map(targets::canonical);
-        let remote = intro.features.name;
+    pub(super) fn on_handshake(&mut self, call: &mut Call<'_>, handshake: CompletedHandshake) {
+        let conn = handshake.conn;
+        let dialled = handshake.dialled.map(targets::canonical);
+        let remote = handshake.features.name;
         if self.connections.contains(conn) {
             return;
         }
         self.connections.admitting = Some(remote);
         let replaced_uid = self.connections.with_peer(remote).and_then(|(_, old)| {
-            let same = old.remote_uid == intro.features.uid;
+            let same = old.remote_uid == handshake.features.uid;
             if same {
                 old.replaced_uid
             } else {
                 Some(old.remote_uid)
             }
         });
-        let verdict = self.admit(call, &intro, dialled);
+        let verdict = self.admit(call, &handshake, dialled);
         self.connections.admitting = None;
         if let Some(target) = dialled {
             self.targets.answered(target, remote, verdict.is_ok());
@@ -70,38 +70,38 @@ impl Mesh {
             self.timers.garbage.get_or_insert(call.now + GARBAGE_DELAY);
             return;
         }
-        tracing::info!(%remote, outbound = intro.outbound, "connection added");
-        self.add_connection(call, intro, dialled, replaced_uid);
+        tracing::info!(%remote, outbound = handshake.outbound, "connection added");
+        self.add_connection(call, handshake, dialled, replaced_uid);
     }
 
     /// Runs all admission checks in order; may close an earlier connection in favour of this one.
     fn admit(
         &mut self,
         call: &mut Call<'_>,
-        intro: &CompletedHandshake,
+        handshake: &CompletedHandshake,
         dialled: Option<SocketAddr>,
     ) -> Result<(), Refusal> {
-        let theirs = &intro.features;
+        let theirs = &handshake.features;
         let own = self.config.name;
-        let may_introduce = !intro.outbound
+        let may_be_unknown = !handshake.outbound
             || dialled.is_some_and(|target| self.targets.is_direct(target))
             || self.address_book.wants(theirs.name);
         let known = self.peers.get(theirs.name).is_some();
-        if !known && !may_introduce {
+        if !known && !may_be_unknown {
             // Another cluster may use the address by now.
             if let Some(target) = dialled {
                 self.address_book.remove_address(target);
             }
             return Err(Refusal::UnknownName(
                 theirs.name,
-                targets::canonical(intro.remote),
+                targets::canonical(handshake.remote),
             ));
         }
         if theirs.name == own && theirs.uid == self.config.uid {
             return Err(Refusal::Ourself);
         }
         if theirs.name == own {
-            self.on_collision(call.now, intro);
+            self.on_collision(call.now, handshake);
             let remote = format!("{}({})", theirs.name, theirs.nickname);
             return Err(Refusal::Collision(self.peers.full_name(own), remote));
         }
@@ -110,12 +110,12 @@ impl Mesh {
         } else {
             format!("{}({})", theirs.name, theirs.nickname)
         };
-        if self.is_contested(intro) {
-            self.report_collision(call.now, intro);
+        if self.is_contested(handshake) {
+            self.report_collision(call.now, handshake);
             return Err(Refusal::Taken(shown));
         }
         let multiple = Refusal::Multiple(shown, self.peers.full_name(own));
-        let uid = intro.our_conn_id ^ theirs.conn_id;
+        let uid = handshake.our_conn_id ^ theirs.conn_id;
         if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
             // A connection with an earlier process of the peer is dead, whatever its UID.
             let replaced_uid = old.remote_uid != theirs.uid;
@@ -127,7 +127,7 @@ impl Mesh {
                 return Err(multiple);
             }
         }
-        self.make_room(call, intro)?;
+        self.make_room(call, handshake)?;
         if self.peers.get(theirs.name).is_none() && self.peers.is_full() {
             return Err(Refusal::PeerLimit);
         }
@@ -137,8 +137,8 @@ impl Mesh {
     /// Returns whether the remote has the name of a neighbour that is alive. The leftover connection of an
     /// earlier process of the same peer looks similar, but that process has the same instance and does not
     /// connect again.
-    fn is_contested(&self, intro: &CompletedHandshake) -> bool {
-        let theirs = &intro.features;
+    fn is_contested(&self, handshake: &CompletedHandshake) -> bool {
+        let theirs = &handshake.features;
         let Some((_, old)) = self.connections.with_peer(theirs.name) else {
             return false;
         };
@@ -150,8 +150,8 @@ impl Mesh {
 
     /// Tells both peers with the same name about each other, so that both come to the same decision (see
     /// `claim`). The first one stays connected until then.
-    fn report_collision(&mut self, now: Now, intro: &CompletedHandshake) {
-        let theirs = &intro.features;
+    fn report_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
+        let theirs = &handshake.features;
         let full = self.peers.get(theirs.name).map(|p| p.nickname.clone());
         let Some((old_conn, old)) = self.connections.with_peer(theirs.name) else {
             return;
@@ -182,13 +182,13 @@ impl Mesh {
             alive: true,
             name: theirs.name,
             nickname: theirs.nickname.clone(),
-            address: dialled(intro.remote, intro.outbound),
+            address: dialled(handshake.remote, handshake.outbound),
             claim,
         });
         if let Some((first, second)) = first.zip(second) {
             let body = name_taken(first);
             self.out.push(Output::SendAndClose {
-                conn: intro.conn,
+                conn: handshake.conn,
                 body,
             });
             if let Some(connection) = self.connections.get_mut(old_conn) {
@@ -225,7 +225,7 @@ impl Mesh {
     fn add_connection(
         &mut self,
         call: &mut Call<'_>,
-        intro: CompletedHandshake,
+        handshake: CompletedHandshake,
         dialled: Option<SocketAddr>,
         replaced_uid: Option<u64>,
     ) {
@@ -235,9 +235,9 @@ impl Mesh {
             features,
             our_conn_id,
             ..
-        } = intro;
+        } = handshake;
         let remote = features.name;
-        let remote_addr = targets::canonical(intro.remote);
+        let remote_addr = targets::canonical(handshake.remote);
         let port = if outbound {
             remote_addr.port()
         } else {
@@ -249,7 +249,7 @@ impl Mesh {
             .met(remote, &features.nickname, listens, asked, call.unix_now);
         let known = self.peers.len();
         // A peer inserted just now has the same UID, but no route leads to it yet.
-        let introduced = self.peers.introduce(PeerSummary {
+        let effect = self.peers.add_connected(PeerSummary {
             name: remote,
             nickname: features.nickname.clone(),
             uid: features.uid,
@@ -261,7 +261,7 @@ impl Mesh {
             self.lifecycle.grew_at = Some(call.now);
         }
         let near = self.peers.set_neighbour(remote, true);
-        self.short_ids_changed(call.now, introduced.as_slice());
+        self.short_ids_changed(call.now, effect.as_slice());
         self.short_ids_changed(call.now, &[near]);
         let restarted = self.peers.get(remote).is_some_and(|p| p.uid != features.uid);
         let unreached = self.routes.next_hop(remote, Edges::Established).is_none();
@@ -484,7 +484,7 @@ impl Mesh {
         if self.connections.len() + 1 >= self.peers.len() {
             return BTreeSet::new();
         }
-        let strangers: BTreeSet<PeerName> = self
+        let unconnected: BTreeSet<PeerName> = self
             .peers
             .iter()
             .map(|p| p.name)
@@ -494,7 +494,7 @@ impl Mesh {
             .iter()
             .filter(|p| p.name != own)
             .flat_map(|p| &p.connections)
-            .filter(|l| strangers.contains(&l.name))
+            .filter(|l| unconnected.contains(&l.name))
             .filter_map(|l| targets::discovered(&l.remote_addr, l.outbound, self.config.port, ports))
             .collect()
     }

@@ -194,7 +194,7 @@ impl Mesh {
     fn dispatch(&mut self, call: &mut Call<'_>, input: Input) {
         match input {
             Input::Tick => {}
-            Input::Introduced(introduction) => self.introduced(call, *introduction),
+            Input::HandshakeDone(handshake) => self.on_handshake(call, *handshake),
             Input::Received { conn, message } => self.received(call, conn, message),
             Input::Closed { conn, error } => self.remove_connection(call, conn, error),
             Input::DialFailed {
@@ -446,5 +446,5 @@ impl Mesh {
 }
 
 #[cfg(test)]
-#[path = "core_tests.rs"]
+#[path = "core_tests/mod.rs"]
 mod tests;

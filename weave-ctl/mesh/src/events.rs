@@ -55,7 +55,7 @@ pub enum Input {
     Tick,
     /// A connection has completed its handshake. Answered by [`Output::Added`], or by [`Output::Close`] with the
     /// reason for the refusal.
-    Introduced(Box<CompletedHandshake>),
+    HandshakeDone(Box<CompletedHandshake>),
     /// A message was received and decoded.
     Received { conn: ConnId, message: Message },
     /// The connection has ended, or its overlay has failed. Ignored if the mesh closed the connection itself.
@@ -124,7 +124,7 @@ pub enum Input {
 /// Actions and notifications for the driver, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Dial and perform the handshake; answered by exactly one `Introduced` or `DialFailed` with this target.
+    /// Dial and perform the handshake; answered by exactly one `HandshakeDone` or `DialFailed` with this target.
     Dial { target: SocketAddr },
     /// Resolve a direct peer's name; answered by `Resolved` or `ResolveFailed`.
     Resolve {

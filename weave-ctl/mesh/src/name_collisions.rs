@@ -141,14 +141,14 @@ impl Mesh {
     }
 
     /// Handles a connection from a peer with the same name and another UID.
-    pub(super) fn on_collision(&mut self, now: Now, intro: &CompletedHandshake) {
-        let claim = Claim::of(&intro.features);
-        let port = if intro.outbound {
-            intro.remote.port()
+    pub(super) fn on_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
+        let claim = Claim::of(&handshake.features);
+        let port = if handshake.outbound {
+            handshake.remote.port()
         } else {
             self.config.port
         };
-        let address = targets::canonical(SocketAddr::new(intro.remote.ip(), port));
+        let address = targets::canonical(SocketAddr::new(handshake.remote.ip(), port));
         // The remote answers, so it is no earlier process, unless it has the same instance.
         let sure = claim.is_none_or(|theirs| {
             self.name_conflict
@@ -161,7 +161,7 @@ impl Mesh {
         self.record_collision(
             now,
             Detection {
-                nickname: intro.features.nickname.clone(),
+                nickname: handshake.features.nickname.clone(),
                 address: Some(address),
                 outcome: self.outcome(yields, claim.as_ref()),
                 yields,

@@ -58,10 +58,10 @@ fn address(uid: u64) -> SocketAddr {
 }
 
 /// Returns the connection of a peer with the shared name on host `uid`. `claim` is `None` for Weave Net.
-fn introduction(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> Input {
+fn handshake(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> Input {
     let extra = claim.map_or_else(BTreeMap::new, |claim| BTreeMap::from(claim.features()));
     let remote = address(uid);
-    Input::Introduced(Box::new(CompletedHandshake {
+    Input::HandshakeDone(Box::new(CompletedHandshake {
         conn,
         outbound: dialled,
         dialled: dialled.then_some(remote),
@@ -81,7 +81,7 @@ fn introduction(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> 
 }
 
 fn arrives(mesh: &mut Mesh, at: u64, conn: ConnId, claim: Claim) -> Vec<Output> {
-    let input = introduction(conn, claim.uid, Some(claim), false);
+    let input = handshake(conn, claim.uid, Some(claim), false);
     mesh.handle(seconds(at), 0, input, &mut NoChannels)
 }
 
@@ -129,9 +129,9 @@ fn told(mesh: &mut Mesh, conn: ConnId) -> Option<Message> {
 /// Delivers a message from a neighbour on connection 1, which is created if necessary.
 fn hears(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
     if mesh.connections_status(seconds(at)).is_empty() {
-        let mut input = introduction(1, 9, None, false);
-        if let Input::Introduced(intro) = &mut input {
-            intro.features.name = PeerName::from_u64(9).unwrap();
+        let mut input = handshake(1, 9, None, false);
+        if let Input::HandshakeDone(handshake) = &mut input {
+            handshake.features.name = PeerName::from_u64(9).unwrap();
         }
         mesh.handle(seconds(at), 0, input, &mut NoChannels);
     }
@@ -162,7 +162,7 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
             replace: false,
         };
         mesh.handle(Now::ZERO, 0, connect, &mut NoChannels);
-        let met = introduction(1, theirs.uid, Some(theirs), true);
+        let met = handshake(1, theirs.uid, Some(theirs), true);
         let outputs = mesh.handle(Now::ZERO, 0, met, &mut NoChannels);
         assert_eq!(gives_up(&outputs), yields);
         assert!(!added(&outputs));
@@ -180,7 +180,7 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
 #[test]
 fn weave_net_and_chosen_names_never_yield() {
     let mut ours = mesh(SHARED, claim(Stake::Containers, 5, 1, 21));
-    let original = || introduction(1, 22, None, false);
+    let original = || handshake(1, 22, None, false);
     assert!(gives_up(&ours.handle(Now::ZERO, 0, original(), &mut NoChannels)));
     let mut ours = mesh(SHARED, claim(Stake::Chosen, 5, 1, 21));
     for at in [0, 20, 40] {
@@ -301,7 +301,7 @@ fn connections_of_weave_net_are_replaced() {
     ] {
         let mut third = third();
         for (conn, uid, claim) in [(1, 21, first), (2, 22, second)] {
-            let input = introduction(conn, uid, claim, false);
+            let input = handshake(conn, uid, claim, false);
             let outputs = third.handle(Now::ZERO, 0, input, &mut NoChannels);
             assert!(added(&outputs), "{outputs:?}");
         }

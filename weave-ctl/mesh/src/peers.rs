@@ -145,7 +145,7 @@ impl Peers {
     }
 
     /// Adds a peer that has connected; has no effect if the peer is known.
-    pub fn introduce(&mut self, mut peer: PeerSummary) -> Option<Effect> {
+    pub fn add_connected(&mut self, mut peer: PeerSummary) -> Option<Effect> {
         if self.is_full() || self.table.contains_key(&peer.name) {
             return None;
         }
@@ -434,7 +434,7 @@ mod tests {
     #[test]
     fn unreachable_peers_are_removed() {
         let mut peers = Peers::new(summary(1, 11, 0, None, &[2]));
-        peers.introduce(summary(2, 22, 0, None, &[]));
+        peers.add_connected(summary(2, 22, 0, None, &[]));
         peers.apply(vec![
             summary(2, 22, 1, None, &[3]),
             summary(3, 3, 1, Some(3), &[]),
@@ -472,7 +472,7 @@ mod tests {
         peers.apply(vec![summary(2, 1, 2, None, &many)]);
         assert_eq!(peers.len(), MAX_PEERS - RESERVED);
         assert!(peers.apply(vec![summary(9999, 1, 1, None, &[])]).refused > 0);
-        peers.introduce(summary(9999, 1, 1, None, &[]));
+        peers.add_connected(summary(9999, 1, 1, None, &[]));
         assert!(peers.get(name(9999)).is_some(), "who comes in person");
         for n in 10..2000 {
             peers.apply(vec![summary(n, 1, 1, None, &many[..1000])]);

@@ -134,8 +134,8 @@ impl Mesh {
     }
 
     /// Addresses of known peers: direct peers, peers that were connected, established neighbours and, with
-    /// `hearsay`, peers known only from others.
-    pub fn peer_addresses(&self, hearsay: bool) -> impl Iterator<Item = IpAddr> {
+    /// `include_indirect`, peers known only from others.
+    pub fn peer_addresses(&self, include_indirect: bool) -> impl Iterator<Item = IpAddr> {
         let neighbours = self.connections.values().filter(|c| c.established);
         // One neighbour of each peer is enough to learn the peer's address.
         let seen_by_neighbour = |peer: &PeerSummary| {
@@ -143,10 +143,10 @@ impl Mesh {
             let link = neighbour.connection_with(peer.name)?;
             Some(link.remote_addr.parse::<SocketAddr>().ok()?.ip())
         };
-        let others = self.peers.iter().filter(move |_| hearsay);
+        let others = self.peers.iter().filter(move |_| include_indirect);
         let direct = self.targets.direct_addresses();
         direct
-            .chain(self.address_book.peer_addresses(hearsay))
+            .chain(self.address_book.peer_addresses(include_indirect))
             .chain(neighbours.map(|c| c.remote_addr.ip()))
             .chain(others.filter_map(seen_by_neighbour))
     }

@@ -218,7 +218,7 @@ impl Targets {
         direct.any(|target| target.is_some_and(silent)) || self.unresolved.iter().next().is_some()
     }
 
-    /// Returns whether this is the address of a direct peer. Only direct peers may introduce unknown peers.
+    /// Returns whether this is the address of a direct peer. Only there may an unknown peer answer.
     #[must_use]
     pub(crate) fn is_direct(&self, addr: SocketAddr) -> bool {
         self.direct.iter().any(|d| self.address(d) == addr)

@@ -71,7 +71,7 @@ pub struct PolicyChannel {
     /// Whether another host has replaced a record of this host.
     is_contradicted: bool,
     /// Whether this host's records have been sent since documents exist.
-    has_introduced: bool,
+    has_announced: bool,
     /// Whether a neighbour has sent its records, or had none that are newer.
     pub has_received: bool,
     /// Whether documents exist that do not come by gossip.
@@ -88,7 +88,7 @@ impl PolicyChannel {
             receipts,
             confirmed,
             is_contradicted,
-            has_introduced,
+            has_announced,
             has_received,
             has_other_documents,
             refused,
@@ -99,7 +99,7 @@ impl PolicyChannel {
             receipts,
             confirmed,
             is_contradicted,
-            has_introduced,
+            has_announced,
             has_received,
             has_other_documents,
             refused,
@@ -114,7 +114,7 @@ impl PolicyChannel {
     /// Returns whether [`Self::send_changes`] has something to do.
     #[must_use]
     pub fn has_unsent(&self) -> bool {
-        !self.records.unsent.is_empty() || self.is_in_use() && !self.has_introduced
+        !self.records.unsent.is_empty() || self.is_in_use() && !self.has_announced
     }
 
     /// Returns whether this host has to publish its containers again.
@@ -125,7 +125,7 @@ impl PolicyChannel {
     /// Sends this host's changes to all others.
     pub fn send_changes(&mut self, out: &mut dyn ChannelContext) {
         let mut keys = std::mem::take(&mut self.records.unsent);
-        if self.is_in_use() && !std::mem::replace(&mut self.has_introduced, true) {
+        if self.is_in_use() && !std::mem::replace(&mut self.has_announced, true) {
             // Hosts behind Weave Net peers have not heard of them so far.
             let own = self
                 .records

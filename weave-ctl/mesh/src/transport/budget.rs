@@ -173,9 +173,9 @@ impl MessageMemory {
             None => {
                 // The previous notifier may hold a notification of an earlier message.
                 self.reclaimed = Arc::default();
-                let [strangers, others] = self.budgets;
+                let [unauthenticated, authenticated] = self.budgets;
                 let proven = self.proven.load(Ordering::Relaxed);
-                let budget = if proven { others } else { strangers };
+                let budget = if proven { authenticated } else { unauthenticated };
                 let number = budget.begin(Instant::now(), self.reclaimed.clone());
                 *self.counted.insert((budget, number))
             }

@@ -3,7 +3,7 @@
 //! Error texts equal those of Weave Net, because `weave status connections` shows them.
 
 mod budget;
-mod introduction;
+mod establish;
 #[cfg(test)]
 mod sealed_tests;
 mod socket;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use budget::MessageMemory;
 pub use budget::Reservation;
-pub use introduction::{Connected, HandshakeFailure, accept, introduce};
+pub use establish::{Connected, HandshakeFailure, accept, perform_handshake};
 pub use socket::{canonical, dial, listen, listen_on};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

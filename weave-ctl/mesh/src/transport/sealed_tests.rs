@@ -9,7 +9,7 @@ use super::super::crypto::{KeyPair, Password, SessionKey};
 use super::super::gob::{Decoder, Value};
 use super::super::handshake::{FLAG_ENCRYPTED, Features, HEADER};
 use super::super::passwords::Passwords;
-use super::introduction::HandshakeParameters;
+use super::establish::HandshakeParameters;
 use super::tests::{features, pair};
 use super::*;
 
@@ -26,7 +26,7 @@ async fn between(
     let [a, b] =
         [(a, 1, password, false), (b, 2, dialler, true)].map(async |(stream, number, password, outbound)| {
             let password: Option<Password> = password.map(|text| text.parse().unwrap());
-            introduce(stream, &features(number), password.as_ref(), outbound).await
+            perform_handshake(stream, &features(number), password.as_ref(), outbound).await
         });
     let (a, b) = tokio::join!(a, b);
     let [accepted, dialled] = addresses;
@@ -137,7 +137,7 @@ async fn both_passwords_are_accepted_during_a_change() {
         let (ours, theirs) = (features(1), features(2));
         let (a, b) = tokio::join!(
             accept(a, &ours, Some(&passwords)),
-            introduce(b, &theirs, Some(dialler), true)
+            perform_handshake(b, &theirs, Some(dialler), true)
         );
         if !accepted {
             assert!(matches!(a, Err(HandshakeFailure::Password { .. })));
@@ -170,7 +170,7 @@ async fn against(bytes: &[u8], password: Option<&str>, reset: bool) -> String {
     }
     let password: Option<Password> = password.map(|text| text.parse().unwrap());
     let ours = features(1);
-    let introduced = introduce(stream, &ours, password.as_ref(), false);
+    let handshake = perform_handshake(stream, &ours, password.as_ref(), false);
     let error = if reset {
         let reset = async {
             // Header and flag, at least.
@@ -178,9 +178,9 @@ async fn against(bytes: &[u8], password: Option<&str>, reset: bool) -> String {
             remote.read_exact(&mut ours).await.unwrap();
             drop(remote);
         };
-        tokio::join!(introduced, reset).0
+        tokio::join!(handshake, reset).0
     } else {
-        introduced.await
+        handshake.await
     };
     error.unwrap_err().to_string().replace(&address, "THEM")
 }
@@ -274,7 +274,7 @@ async fn captured_connections_of_weave_net_decrypt() {
             let (stream, mut remote) = pair().await;
             let (bytes, _) = captured(pcap, &secret, true);
             let (ours, password) = (features(1), secret.password.parse().unwrap());
-            let introduction = HandshakeParameters {
+            let parameters = HandshakeParameters {
                 ours: &ours,
                 secret: Some((key_pair(&secret), &password)),
                 previous: None,
@@ -287,7 +287,7 @@ async fn captured_connections_of_weave_net_decrypt() {
                 remote.shutdown().await.unwrap();
                 remote
             });
-            let (mut connected, theirs) = introduction.with(stream).await.unwrap();
+            let (mut connected, theirs) = parameters.with(stream).await.unwrap();
             let host = secret.remote.ip().octets()[3];
             assert_eq!(theirs.name.to_bytes(), [0x7a, 0, 0, 0, 0, host]);
             assert_eq!(theirs.nickname, format!("host{host}"));
@@ -420,8 +420,8 @@ async fn trust_is_exchanged() {
     };
     let (ours, theirs) = (features(2), Some(&password));
     let (a, b) = tokio::join!(
-        introduce(a, &trusting, theirs, false),
-        introduce(b, &ours, theirs, true)
+        perform_handshake(a, &trusting, theirs, false),
+        perform_handshake(b, &ours, theirs, true)
     );
     let ((a, of_b), (b, of_a)) = (a.unwrap(), b.unwrap());
     assert_eq!((a.trusted_by_us, of_b.trusted), (true, false));

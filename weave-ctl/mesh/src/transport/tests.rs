@@ -11,7 +11,7 @@ use weave_types::name::ShortId;
 
 use super::super::handshake::{Features, HEADER};
 use super::super::message::Envelope;
-use super::introduction::HandshakeParameters;
+use super::establish::HandshakeParameters;
 use super::*;
 
 pub(super) fn features(number: u64) -> Features {
@@ -38,8 +38,8 @@ async fn connected() -> (Connected, Connected) {
     let (a, b) = pair().await;
     let (ours, theirs) = (features(1), features(2));
     let (a, b) = tokio::join!(
-        introduce(a, &ours, None, false),
-        introduce(b, &theirs, None, true)
+        perform_handshake(a, &ours, None, false),
+        perform_handshake(b, &theirs, None, true)
     );
     let ((a, from_a), (b, from_b)) = (a.unwrap(), b.unwrap());
     assert_eq!((from_a, from_b), (theirs, ours));
@@ -52,7 +52,7 @@ async fn against(bytes: &[u8]) -> (Result<(Connected, Features), HandshakeFailur
     let (stream, mut remote) = pair().await;
     remote.write_all(bytes).await.unwrap();
     remote.shutdown().await.unwrap();
-    (introduce(stream, &features(1), None, false).await, remote)
+    (perform_handshake(stream, &features(1), None, false).await, remote)
 }
 
 async fn failure(bytes: &[u8]) -> String {
@@ -114,7 +114,7 @@ async fn captured_session() {
     );
     beta.write_all(&session).await.unwrap();
     let ours = features(1);
-    let (mut connected, theirs) = introduce(stream, &ours, None, false).await.unwrap();
+    let (mut connected, theirs) = perform_handshake(stream, &ours, None, false).await.unwrap();
     assert_eq!(theirs.name.to_string(), "02:00:00:00:00:0b");
     assert_eq!(theirs.conn_id, 17_575_438_686_995_783_316);
     assert_eq!(connected.reader.next().await, Ok(Message::Heartbeat));

@@ -1,5 +1,5 @@
-//! Shares of the flow table. Strangers and containers can cause any number of some kinds of flows, and must not displace
-//! the other kinds. No I/O.
+//! Shares of the flow table. Unknown senders and containers can cause any number of some kinds of flows, and must not
+//! displace the other kinds. No I/O.
 
 use super::rules::{Decision, GROUPS, Ingress, Key};
 

@@ -17,7 +17,7 @@ const OWN: u32 = 1;
 const PLAIN: u32 = 2;
 const ENCRYPTED: u32 = 3;
 const ON_SLEEVE: u32 = 4;
-const STRANGER: u32 = 9;
+const UNKNOWN_PEER: u32 = 9;
 const ALL: Mac = rules::GROUPS;
 const START: Now = Now::ZERO;
 
@@ -138,14 +138,14 @@ fn frames_are_delivered_flooded_relayed_and_refused() {
         (vxlan(PLAIN, there, ALL, |o| o.peers.dst = ON_SLEEVE), "relay_sleeve sleeve:2>4"),
         (vxlan(PLAIN, there, ALL, |o| (o.peers.dst, o.ttl) = (ENCRYPTED, 1)), "drop_ttl"),
         (vxlan(PLAIN, there, ALL, |o| o.peers.dst = PLAIN), "drop_returning"),
-        (vxlan(PLAIN, there, ALL, |o| o.peers.dst = STRANGER), "drop_no_route"),
-        (vxlan(PLAIN, there, ALL, |o| o.peers.src = STRANGER), "drop_unknown_source"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.dst = UNKNOWN_PEER), "drop_no_route"),
+        (vxlan(PLAIN, there, ALL, |o| o.peers.src = UNKNOWN_PEER), "drop_unknown_source"),
         (vxlan(PLAIN, there, ALL, |o| o.peers.src = OWN), "drop_own_source"),
-        (vxlan(STRANGER, there, ALL, |o| o.peers.src = PLAIN), "drop_unknown_sender"),
+        (vxlan(UNKNOWN_PEER, there, ALL, |o| o.peers.src = PLAIN), "drop_unknown_sender"),
         (vxlan(ENCRYPTED, there, ALL, |o| o.decrypted = false), "drop_unencrypted"),
         (vxlan(ENCRYPTED, zero, zero, |o| o.decrypted = false), "drop_unencrypted"),
         (vxlan(ENCRYPTED, zero, zero, |_| ()), "heartbeat"),
-        (vxlan(STRANGER, zero, zero, |_| ()), "no flow"),
+        (vxlan(UNKNOWN_PEER, zero, zero, |_| ()), "no flow"),
         (vxlan(PLAIN, here, ALL, |_| ()), "drop_spoofed_mac"),
         (local(zero, zero), "drop_bad_source_mac"),
         (local(here, SPANNING_TREE), "drop_spanning_tree"),
@@ -201,7 +201,7 @@ fn only_used_flows_and_addresses_stay() {
 fn forged_addresses_fill_the_tables_only_to_their_limits() {
     let (mut flows, real) = (flows(), local(mac(OWN), ALL));
     for number in 0..5000 {
-        flows.on_miss(START, vxlan(STRANGER, mac(number), ALL, |_| ()), 100);
+        flows.on_miss(START, vxlan(UNKNOWN_PEER, mac(number), ALL, |_| ()), 100);
     }
     assert_eq!(flows.changed.len(), MAX_FLOWS / 16);
     for number in 10..MAX_MACS + 100 {
@@ -231,7 +231,7 @@ fn varied_destinations_and_tags_leave_room_for_other_flows() {
     for key in [
         local(mac(OWN), mac(PLAIN)),
         vxlan(PLAIN, [0; 6], [0; 6], |_| ()),
-        vxlan(STRANGER, mac(7), ALL, |_| ()),
+        vxlan(UNKNOWN_PEER, mac(7), ALL, |_| ()),
     ] {
         flows.on_miss(START, key, 100);
         assert!(flows.get(&key).is_some(), "{key:?}");

@@ -8,17 +8,17 @@ use super::*;
 const PORT_PROGRAM: &str = "weave_port";
 const UNDERLAY: &str = "weave_underlay";
 
-type Change = fn(&mut Bench);
+type Change = fn(&mut Fixture);
 
 /// Returns programs that always run on one CPU, and so with one cache.
-fn on_one_cpu(test: &str) -> Option<Bench> {
+fn on_one_cpu(test: &str) -> Option<Fixture> {
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu().unwrap()).unwrap();
     sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
-    Bench::new(test)
+    Fixture::new(test)
 }
 
-impl Bench {
+impl Fixture {
     /// Creates one container on this host, which may use these addresses, and one on another host.
     fn two_containers(&mut self, addresses: &[&str]) {
         let identity = Identity::new(HERE, addresses.iter().map(|ip| ip.parse().unwrap()));
@@ -70,7 +70,7 @@ fn received() -> [Vec<u8>; 2] {
 
 #[test]
 fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
-    let Some(mut bench) = on_one_cpu("cache-bits") else {
+    let Some(mut fixture) = on_one_cpu("cache-bits") else {
         return;
     };
     for (program, packets, source) in [(PORT_PROGRAM, sent(), HERE), (UNDERLAY, received(), THERE)] {
@@ -80,49 +80,51 @@ fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
         {
             let mut other = packet.clone();
             other[bit / 8] ^= 1 << (bit % 8);
-            bench.cache(program, packet);
-            let cached = bench.tc(program, &other);
+            fixture.cache(program, packet);
+            let cached = fixture.tc(program, &other);
             // Frames from an unknown address have no shortcut.
-            bench.maps.set_mac(MacKey::new(source), None).unwrap();
-            assert_eq!(cached, bench.tc(program, &other), "{program}, bit {bit}");
+            fixture.maps.set_mac(MacKey::new(source), None).unwrap();
+            assert_eq!(cached, fixture.tc(program, &other), "{program}, bit {bit}");
         }
     }
 }
 
 #[test]
 fn changes_of_the_maps_apply_to_the_next_packet() {
-    let Some(mut bench) = on_one_cpu("cache-changes") else {
+    let Some(mut fixture) = on_one_cpu("cache-changes") else {
         return;
     };
     let sending: &[(&str, Change)] = &[
-        ("address withdrawn", |bench| {
+        ("address withdrawn", |fixture| {
             let source = datapath::source(&Identity::new(HERE, []));
-            bench.maps.set_source(LO, Some(source)).unwrap();
+            fixture.maps.set_source(LO, Some(source)).unwrap();
         }),
-        ("moved by the daemon", |bench| bench.remote(THERE, OTHER)),
-        ("moved by learning", |bench| {
+        ("moved by the daemon", |fixture| fixture.remote(THERE, OTHER)),
+        ("moved by learning", |fixture| {
             let frame = ipv4_frame(HERE, THERE, 100, true);
-            bench.tc(UNDERLAY, &vxlan(OTHER_IP, OUR_IP, OURS, OTHER, 64, &frame));
+            fixture.tc(UNDERLAY, &vxlan(OTHER_IP, OUR_IP, OURS, OTHER, 64, &frame));
         }),
-        ("encrypted", |bench| {
-            bench.change_hop(|hop| hop.flags |= NextHop::ENCRYPTED)
+        ("encrypted", |fixture| {
+            fixture.change_hop(|hop| hop.flags |= NextHop::ENCRYPTED)
         }),
-        ("unreachable", |bench| bench.change_hop(|hop| hop.flags = 0)),
-        ("smaller MTU", |bench| bench.change_hop(|hop| hop.mtu = 99)),
-        ("new short ID", |bench| {
-            bench.change_config(|config| config.short_id = 1)
+        ("unreachable", |fixture| fixture.change_hop(|hop| hop.flags = 0)),
+        ("smaller MTU", |fixture| fixture.change_hop(|hop| hop.mtu = 99)),
+        ("new short ID", |fixture| {
+            fixture.change_config(|config| config.short_id = 1)
         }),
-        ("limited", Bench::limit_port),
+        ("limited", Fixture::limit_port),
     ];
     let receiving: &[(&str, Change)] = &[
-        ("sender removed", |bench| {
-            bench.maps.sync_senders(&[].into()).unwrap()
+        ("sender removed", |fixture| {
+            fixture.maps.sync_senders(&[].into()).unwrap()
         }),
-        ("stopped", |bench| bench.change_config(|config| config.flags = 0)),
-        ("container moved away", |bench| bench.remote(HERE, OTHER)),
-        ("limited", Bench::limit_port),
+        ("stopped", |fixture| {
+            fixture.change_config(|config| config.flags = 0)
+        }),
+        ("container moved away", |fixture| fixture.remote(HERE, OTHER)),
+        ("limited", Fixture::limit_port),
     ];
-    let (config, peers) = (bench.maps.config().unwrap(), bench.maps.peers().unwrap());
+    let (config, peers) = (fixture.maps.config().unwrap(), fixture.maps.peers().unwrap());
     let senders = peers
         .iter()
         .map(|(&short_id, hop)| (hop.remote_ip, Sender { short_id, mark: 0 }));
@@ -130,50 +132,50 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
     for (program, packets, changes) in [(PORT_PROGRAM, sent(), sending), (UNDERLAY, received(), receiving)] {
         for packet in &packets {
             for (name, change) in changes {
-                let before = bench.cache(program, packet);
-                change(&mut bench);
-                assert_ne!(bench.tc(program, packet), before, "{program}: {name}");
-                bench.maps.set_config(config).unwrap();
-                bench.maps.sync_peers(&peers).unwrap();
-                bench.maps.sync_senders(&senders).unwrap();
+                let before = fixture.cache(program, packet);
+                change(&mut fixture);
+                assert_ne!(fixture.tc(program, packet), before, "{program}: {name}");
+                fixture.maps.set_config(config).unwrap();
+                fixture.maps.sync_peers(&peers).unwrap();
+                fixture.maps.sync_senders(&senders).unwrap();
             }
         }
     }
     for (program, [packet, _], source) in [(PORT_PROGRAM, sent(), HERE), (UNDERLAY, received(), THERE)] {
-        bench.cache(program, &packet);
-        bench.change_config(|config| config.clock_s = 2000);
-        bench.tc(program, &packet);
+        fixture.cache(program, &packet);
+        fixture.change_config(|config| config.clock_s = 2000);
+        fixture.tc(program, &packet);
         assert_eq!(
-            bench.mac(source).unwrap().last_seen_s,
+            fixture.mac(source).unwrap().last_seen_s,
             2000,
             "an address in use must not expire"
         );
-        bench.maps.set_config(config).unwrap();
+        fixture.maps.set_config(config).unwrap();
     }
 }
 
 #[test]
 fn the_program_for_netkit_sends_or_leaves_frames_untouched() {
-    let Some(mut bench) = on_one_cpu("cache-netkit") else {
+    let Some(mut fixture) = on_one_cpu("cache-netkit") else {
         return;
     };
-    loader::program(&mut bench.loaded.ebpf, Hook::Netkit).unwrap();
+    loader::program(&mut fixture.loaded.ebpf, Hook::Netkit).unwrap();
     let netkit = Hook::Netkit.program();
     for frame in sent() {
-        assert_eq!(bench.cache(netkit, &frame), bench.cache(PORT_PROGRAM, &frame));
+        assert_eq!(fixture.cache(netkit, &frame), fixture.cache(PORT_PROGRAM, &frame));
     }
     let [mut forged, mut advertisement] = sent();
     forged[29] = 2;
     (advertisement[20], advertisement[54]) = (58, 134);
     let too_long = ipv4_frame(THERE, HERE, 1417, true);
-    let before = bench.maps.counters().unwrap();
+    let before = fixture.maps.counters().unwrap();
     for frame in [
         forged,
         advertisement,
         too_long,
         ipv4_frame([0xff; 6], HERE, 100, true),
     ] {
-        assert_eq!(bench.tc(netkit, &frame), (NEXT, frame));
+        assert_eq!(fixture.tc(netkit, &frame), (NEXT, frame));
     }
-    assert_eq!(bench.counted(&before), []);
+    assert_eq!(fixture.counted(&before), []);
 }

@@ -19,12 +19,12 @@ const fn ip(host: u16) -> Ipv6 {
 }
 
 /// Returns programs and maps of a host with IPv4 and IPv6, one neighbour with IPv4, and two with IPv6.
-fn ipv6_bench(test: &str) -> Option<Bench> {
-    let mut bench = Bench::new(test)?;
-    let mut config = bench.maps.config().unwrap();
+fn ipv6_bench(test: &str) -> Option<Fixture> {
+    let mut fixture = Fixture::new(test)?;
+    let mut config = fixture.maps.config().unwrap();
     config.local_ips[1] = OUR_IP;
-    bench.maps.set_config(config).unwrap();
-    let mut peers = bench.maps.peers().unwrap();
+    fixture.maps.set_config(config).unwrap();
+    let mut peers = fixture.maps.peers().unwrap();
     let ipv4 = peers[&THEIRS];
     peers.insert(FOUR, NextHop { via: FOUR, ..ipv4 });
     for (via, remote_ip) in [(THEIRS, THEIR_IP), (OTHER, OTHER_IP)] {
@@ -37,7 +37,7 @@ fn ipv6_bench(test: &str) -> Option<Bench> {
         };
         peers.insert(via, hop);
     }
-    bench.maps.sync_peers(&peers).unwrap();
+    fixture.maps.sync_peers(&peers).unwrap();
     let senders = peers.iter().map(|(id, hop)| {
         (
             hop.remote_ip,
@@ -47,9 +47,9 @@ fn ipv6_bench(test: &str) -> Option<Bench> {
             },
         )
     });
-    bench.maps.sync_senders(&senders.collect()).unwrap();
-    bench.local(HERE, VETH);
-    Some(bench)
+    fixture.maps.sync_senders(&senders.collect()).unwrap();
+    fixture.local(HERE, VETH);
+    Some(fixture)
 }
 
 /// Returns frames with an IPv4 and an IPv6 packet of 100 bytes.
@@ -85,15 +85,15 @@ fn vxlan(from: Ipv6, dst: u32, src: u32, hop_limit: u8, inner: &[u8]) -> Vec<u8>
 
 #[test]
 fn frames_get_an_ipv6_header() {
-    let Some(mut bench) = ipv6_bench("encap6") else {
+    let Some(mut fixture) = ipv6_bench("encap6") else {
         return;
     };
-    bench.remote(THERE, THEIRS);
+    fixture.remote(THERE, THEIRS);
     for frame in frames(THERE, HERE) {
-        let before = bench.maps.counters().unwrap();
-        let (verdict, out) = bench.tc("weave_port", &frame);
+        let before = fixture.maps.counters().unwrap();
+        let (verdict, out) = fixture.tc("weave_port", &frame);
         assert_eq!(verdict, REDIRECT);
-        assert!(bench.counted(&before).contains(&("encap", 1)));
+        assert!(fixture.counted(&before).contains(&("encap", 1)));
         assert_eq!(out.len(), frame.len() + 70);
         assert_eq!(
             out[..14],
@@ -114,68 +114,72 @@ fn frames_get_an_ipv6_header() {
 
 #[test]
 fn frames_for_local_containers_lose_the_ipv6_header() {
-    let Some(mut bench) = ipv6_bench("decap6") else {
+    let Some(mut fixture) = ipv6_bench("decap6") else {
         return;
     };
     for frame in frames(HERE, THERE) {
-        let before = bench.maps.counters().unwrap();
+        let before = fixture.maps.counters().unwrap();
         let packet = vxlan(THEIR_IP, OURS, THEIRS, 64, &frame);
-        let (verdict, out) = bench.tc("weave_underlay", &packet);
-        let counted = bench.counted(&before);
+        let (verdict, out) = fixture.tc("weave_underlay", &packet);
+        let counted = fixture.counted(&before);
         assert_eq!(verdict, REDIRECT, "{counted:?}");
         assert!(counted.contains(&("decap", 1)), "{counted:?}");
         assert_eq!(out, frame);
     }
     let [frame, _] = frames(HERE, THERE);
-    let (verdict, _) = bench.tc("weave_underlay", &vxlan(ip(99), OURS, THEIRS, 64, &frame));
+    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OURS, THEIRS, 64, &frame));
     assert_eq!(verdict, DROP, "an unknown sender");
     let mut elsewhere = vxlan(THEIR_IP, OURS, THEIRS, 64, &frame);
     elsewhere[53] = 9;
-    assert_eq!(bench.tc("weave_underlay", &elsewhere).0, NEXT, "for another host");
+    assert_eq!(
+        fixture.tc("weave_underlay", &elsewhere).0,
+        NEXT,
+        "for another host"
+    );
     let mut fragment = vxlan(THEIR_IP, OURS, THEIRS, 64, &frame);
     fragment[20] = 44;
-    assert_eq!(bench.tc("weave_underlay", &fragment).0, NEXT, "a fragment");
+    assert_eq!(fixture.tc("weave_underlay", &fragment).0, NEXT, "a fragment");
 }
 
 #[test]
 fn packets_for_other_peers_are_relayed() {
-    let Some(mut bench) = ipv6_bench("relay6") else {
+    let Some(mut fixture) = ipv6_bench("relay6") else {
         return;
     };
     let [frame, _] = frames(HERE, THERE);
     let packet = vxlan(THEIR_IP, OTHER, THEIRS, 64, &frame);
-    for (verdict, out) in [bench.tc("weave_underlay", &packet), bench.xdp(&packet)] {
+    for (verdict, out) in [fixture.tc("weave_underlay", &packet), fixture.xdp(&packet)] {
         assert!([REDIRECT, XDP_TX].contains(&verdict));
         assert_eq!(out[21], 63, "hop limit");
         assert_eq!(out[22..54], [OUR_IP, OTHER_IP].map(ip_bytes).concat());
         assert_eq!(out[OUTER - 14..], frame);
     }
     assert_eq!(
-        bench
+        fixture
             .tc("weave_underlay", &vxlan(THEIR_IP, OTHER, THEIRS, 1, &frame))
             .0,
         DROP
     );
-    assert_eq!(bench.xdp(&vxlan(ip(99), OTHER, THEIRS, 64, &frame)).0, XDP_DROP);
+    assert_eq!(fixture.xdp(&vxlan(ip(99), OTHER, THEIRS, 64, &frame)).0, XDP_DROP);
 
     // The VXLAN device of the host changes to IPv4.
-    let before = bench.maps.counters().unwrap();
+    let before = fixture.maps.counters().unwrap();
     let packet = vxlan(THEIR_IP, FOUR, THEIRS, 64, &frame);
-    assert_eq!(bench.xdp(&packet).0, XDP_PASS);
-    assert_eq!(bench.tc("weave_underlay", &packet).0, NEXT);
-    assert_eq!(bench.counted(&before), [("to_stack", 1)]);
+    assert_eq!(fixture.xdp(&packet).0, XDP_PASS);
+    assert_eq!(fixture.tc("weave_underlay", &packet).0, NEXT);
+    assert_eq!(fixture.counted(&before), [("to_stack", 1)]);
 }
 
 #[test]
 fn heartbeats_are_reported_with_their_sender() {
-    let Some(mut bench) = ipv6_bench("heartbeat6") else {
+    let Some(mut fixture) = ipv6_bench("heartbeat6") else {
         return;
     };
-    let mut events = maps::open_events(&bench.dir.0).unwrap();
+    let mut events = maps::open_events(&fixture.dir.0).unwrap();
     let mut frame = vec![0; 14];
     frame.extend([7, 0, 0, 0, 0, 0, 0, 1, 0, 100]);
     frame.resize(100, 0);
-    let (verdict, _) = bench.tc("weave_underlay", &vxlan(ip(99), OURS, THEIRS, 64, &frame));
+    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OURS, THEIRS, 64, &frame));
     assert_eq!(verdict, DROP);
     let event = Heartbeat::read(&events.next().unwrap()).unwrap();
     assert_eq!(

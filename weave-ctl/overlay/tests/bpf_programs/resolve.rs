@@ -1,4 +1,4 @@
-//! Questions for the owner of an address: ARP and IPv6 neighbour discovery.
+//! Tests of address resolution: ARP and IPv6 neighbour discovery.
 
 use weave_common::{Ipv6, Owner, ipv4_mapped, ipv6};
 use weave_overlay::fastdp::table::Hash;
@@ -56,14 +56,14 @@ fn reply(question: &[u8]) -> Vec<u8> {
 
 #[test]
 fn questions_for_a_known_address_are_not_flooded() {
-    let Some(mut bench) = Bench::new("resolve") else {
+    let Some(mut fixture) = Fixture::new("resolve") else {
         return;
     };
     const GROUP: [u8; 6] = [0x33, 0x33, 0xff, 0, 0, 2];
     let everybody = [0xff; 6];
-    bench.local(HERE, LO);
-    bench.remote(THERE, THEIRS);
-    let owners: Hash<Ipv6, Owner> = Hash::open(&bench.dir.0, "OWNERS").unwrap();
+    fixture.local(HERE, LO);
+    fixture.remote(THERE, THEIRS);
+    let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
     let (own, own_ipv6) = ([10, 32, 0, 1], "fd00::1");
     let families = [
         (
@@ -91,10 +91,10 @@ fn questions_for_a_known_address_are_not_flooded() {
         ),
     ];
     for (to_owner, answered, wanted, question, answer, for_all) in families {
-        let handle = |bench: &mut Bench, frame: &Vec<u8>| {
-            let before = bench.maps.counters().unwrap();
-            let (verdict, out) = bench.tc("weave_port", frame);
-            let counted = bench.counted(&before);
+        let handle = |fixture: &mut Fixture, frame: &Vec<u8>| {
+            let before = fixture.maps.counters().unwrap();
+            let (verdict, out) = fixture.tc("weave_port", frame);
+            let counted = fixture.counted(&before);
             if counted.contains(&(answered, 1)) {
                 assert_eq!(out, reply(frame), "{answered}");
                 return Treatment::Answered;
@@ -108,20 +108,20 @@ fn questions_for_a_known_address_are_not_flooded() {
             assert_eq!((verdict, &out), (OK, frame), "{to_owner}");
             Treatment::Flooded
         };
-        let speaks = |bench: &mut Bench| {
+        let speaks = |fixture: &mut Fixture| {
             // As the VXLAN device delivers it. The program of a port learns in the same way.
             let packet = vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &answer);
             assert_eq!(
-                bench.tc("weave_underlay", &packet).0,
+                fixture.tc("weave_underlay", &packet).0,
                 NEXT,
                 "{to_owner}: not past the VXLAN device"
             );
-            bench.tc("weave_port", &answer);
-            bench.remote(THERE, THEIRS);
+            fixture.tc("weave_port", &answer);
+            fixture.remote(THERE, THEIRS);
         };
         // The owner of the address is not known yet.
-        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
-        speaks(&mut bench);
+        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
+        speaks(&mut fixture);
         let owner = || {
             let entries = owners.entries().unwrap();
             entries.into_iter().find(|(key, _)| *key == wanted).unwrap().1
@@ -129,39 +129,39 @@ fn questions_for_a_known_address_are_not_flooded() {
         assert_eq!((owner().mac, owner().asked_ns), (THERE, 0));
         for frame in &for_all {
             assert_eq!(
-                handle(&mut bench, frame),
+                handle(&mut fixture, frame),
                 Treatment::Flooded,
                 "{to_owner}: a message for everybody"
             );
         }
-        assert_eq!(handle(&mut bench, &question), Treatment::Answered, "{to_owner}");
+        assert_eq!(handle(&mut fixture, &question), Treatment::Answered, "{to_owner}");
         // The answer may be outdated, so the owner itself is asked next, and then everybody.
-        assert_eq!(handle(&mut bench, &question), Treatment::ToOwner, "{to_owner}");
+        assert_eq!(handle(&mut fixture, &question), Treatment::ToOwner, "{to_owner}");
         assert_ne!(owner().asked_ns, 0);
-        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
-        speaks(&mut bench);
-        assert_eq!(handle(&mut bench, &question), Treatment::Answered, "{to_owner}");
+        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
+        speaks(&mut fixture);
+        assert_eq!(handle(&mut fixture, &question), Treatment::Answered, "{to_owner}");
 
         // The owner's MAC address is no longer known, or there is no route to its peer.
-        speaks(&mut bench);
-        bench.maps.set_mac(MacKey::new(THERE), None).unwrap();
-        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
-        bench.remote(THERE, 0x999);
-        assert_eq!(handle(&mut bench, &question), Treatment::Flooded, "{to_owner}");
-        bench.remote(THERE, THEIRS);
-        assert_eq!(handle(&mut bench, &question), Treatment::Answered, "{to_owner}");
+        speaks(&mut fixture);
+        fixture.maps.set_mac(MacKey::new(THERE), None).unwrap();
+        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
+        fixture.remote(THERE, 0x999);
+        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
+        fixture.remote(THERE, THEIRS);
+        assert_eq!(handle(&mut fixture, &question), Treatment::Answered, "{to_owner}");
     }
 }
 
 #[test]
 fn an_address_that_moves_has_a_new_owner_at_once() {
-    let Some(mut bench) = Bench::new("resolve-moved") else {
+    let Some(mut fixture) = Fixture::new("resolve-moved") else {
         return;
     };
-    let owners: Hash<Ipv6, Owner> = Hash::open(&bench.dir.0, "OWNERS").unwrap();
+    let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
     for mac in [HERE, [2, 0, 0, 0, 0, 9]] {
-        bench.tc("weave_port", &arp(1, mac, WANTED.0, [0xff; 6], WANTED.0));
-        bench.tc(
+        fixture.tc("weave_port", &arp(1, mac, WANTED.0, [0xff; 6], WANTED.0));
+        fixture.tc(
             "weave_port",
             &discovery(136, mac, WANTED.1, [0x33, 0x33, 0, 0, 0, 1], WANTED.1),
         );

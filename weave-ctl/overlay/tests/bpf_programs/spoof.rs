@@ -1,4 +1,4 @@
-//! Source addresses of containers.
+//! Tests of source validation: a container may send only from its own addresses.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -27,7 +27,7 @@ fn tagged(frame: &[u8], tags: &[u16]) -> Vec<u8> {
 
 #[test]
 fn frames_with_foreign_source_addresses_are_dropped() {
-    let Some(mut bench) = Bench::new("spoof") else {
+    let Some(mut fixture) = Fixture::new("spoof") else {
         return;
     };
     let ours = [10, 32, 0, 1];
@@ -142,17 +142,17 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         ),
     ]);
     let listed = source(&identity(Some(&[[10, 2, 1, 7], ours])));
-    bench.maps.set_source(LO, Some(listed)).unwrap();
+    fixture.maps.set_source(LO, Some(listed)).unwrap();
     for (what, frame, dropped) in &table {
-        let before = bench.maps.counters().unwrap();
+        let before = fixture.maps.counters().unwrap();
         let verdict = if dropped.is_some() { DROP } else { OK };
-        assert_eq!(bench.tc("weave_port", frame).0, verdict, "{what}");
-        let counted = bench.counted(&before);
+        assert_eq!(fixture.tc("weave_port", frame).0, verdict, "{what}");
+        let counted = fixture.counted(&before);
         let counter = dropped.unwrap_or("to_bridge");
         assert!(counted.contains(&(counter, 1)), "{what}: {counted:?}");
     }
     assert!(
-        bench.mac(spoofed_mac).is_none(),
+        fixture.mac(spoofed_mac).is_none(),
         "the address of a dropped frame must not be learnt"
     );
     // Containers with any address, without address, and without restriction.
@@ -161,9 +161,9 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         (Some(source(&identity(Some(&[])))), false),
         (None, true),
     ] {
-        bench.maps.set_source(LO, source).unwrap();
+        fixture.maps.set_source(LO, source).unwrap();
         let verdict = if passes { OK } else { DROP };
-        assert_eq!(bench.tc("weave_port", &spoofed_ip).0, verdict, "{source:?}");
+        assert_eq!(fixture.tc("weave_port", &spoofed_ip).0, verdict, "{source:?}");
     }
 }
 
@@ -212,7 +212,7 @@ fn fragment(next: u8, offset: u16, is_last: bool, rest: &[u8]) -> Vec<u8> {
 
 #[test]
 fn ipv6_packets_with_foreign_addresses_are_dropped() {
-    let Some(mut bench) = Bench::new("spoof-ipv6") else {
+    let Some(mut fixture) = Fixture::new("spoof-ipv6") else {
         return;
     };
     const OWN: &str = "fd00::1";
@@ -384,7 +384,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         mac: HERE,
         addrs: Some(vec!["10.32.0.1".parse().unwrap(), OWN.parse().unwrap()]),
     };
-    bench
+    fixture
         .maps
         .set_source(LO, Some(datapath::source(&identity)))
         .unwrap();
@@ -394,10 +394,10 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             tagged(frame, &[0x8100]),
             tagged(frame, &[0x88a8, 0x8100]),
         ] {
-            let before = bench.maps.counters().unwrap();
+            let before = fixture.maps.counters().unwrap();
             let verdict = if dropped.is_some() { DROP } else { OK };
-            assert_eq!(bench.tc("weave_port", &frame).0, verdict, "{what}");
-            let counted = bench.counted(&before);
+            assert_eq!(fixture.tc("weave_port", &frame).0, verdict, "{what}");
+            let counted = fixture.counted(&before);
             let counter = dropped.unwrap_or("to_bridge");
             assert!(counted.contains(&(counter, 1)), "{what}: {counted:?}");
         }
@@ -413,7 +413,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         (Some(datapath::source(&any)), &claim(FOREIGN, FOREIGN), OK),
         (None, &advertisement, OK),
     ] {
-        bench.maps.set_source(LO, source).unwrap();
-        assert_eq!(bench.tc("weave_port", frame).0, verdict, "{source:?}");
+        fixture.maps.set_source(LO, source).unwrap();
+        assert_eq!(fixture.tc("weave_port", frame).0, verdict, "{source:?}");
     }
 }

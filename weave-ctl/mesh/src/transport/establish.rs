@@ -94,7 +94,7 @@ impl Connected {
 /// Performs the handshake on a new connection (wire.md 2.2 to 2.5): the header within 10 s, the rest within
 /// 60 s, or 20 s if the remote dialled. Messages are encrypted if there is a `password`, which must not be
 /// empty. `outbound`: this peer dialled. Not cancel safe: drop the connection after a cancelled call.
-pub async fn introduce(
+pub async fn perform_handshake(
     stream: TcpStream,
     ours: &Features,
     password: Option<&Password>,
@@ -112,11 +112,11 @@ pub async fn accept(
     ours: &Features,
     passwords: Option<&Passwords>,
 ) -> Result<(Connected, Features), HandshakeFailure> {
-    let introduction = HandshakeParameters {
+    let parameters = HandshakeParameters {
         previous: passwords.and_then(|passwords| passwords.previous.as_ref()),
         ..HandshakeParameters::new(ours, passwords.map(|passwords| &passwords.current), false)
     };
-    introduction.with(stream).await
+    parameters.with(stream).await
 }
 
 /// Local parameters of a handshake.

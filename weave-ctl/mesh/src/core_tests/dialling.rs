@@ -1,0 +1,109 @@
+//! Tests of the choice of addresses to dial, and of retries.
+
+use super::*;
+
+/// No peer was configured on the host through which all others have joined.
+#[test]
+fn an_isolated_peer_dials_former_addresses() {
+    let mut b = Fixture::with_neighbours(2);
+    assert_eq!(dialled(&b.loses(1)), [addr(1)]);
+    // Peer 1 still exists, although no peer reports it; an unknown peer answers at the address of peer 2.
+    let error = "no route to host".to_owned();
+    assert_eq!(dialled(&b.loses(2)), [addr(2)]);
+    b.input(Input::DialFailed {
+        target: addr(1),
+        error,
+        connected: false,
+    });
+    assert!(
+        b.error_of(addr(1)).is_some(),
+        "a host that is alone has_local_state whom it looks for"
+    );
+    let stranger = b.dial(3, 9, 9, addr(2));
+    assert!(reasons(&stranger)[0].1.starts_with("Found unknown remote name: "));
+    let again = b.wait_until(20_000);
+    assert_eq!(
+        dialled(&again),
+        [addr(1)],
+        "the address of an unknown peer is not dialled again"
+    );
+    assert_eq!(reasons(&b.dial(4, 1, 1, addr(1))), []);
+
+    // The next process dials the remembered addresses as well.
+    let known = b.mesh.take_known_peers().unwrap();
+    let mut next = Fixture::new();
+    next.mesh.restore_known_peers(known);
+    assert_eq!(dialled(&next.wait_until(1000)), [addr(1)]);
+    assert_eq!(next.mesh.targets().count(), 0, "they are no direct peers");
+}
+
+#[test]
+fn forgotten_peers_are_not_dialled() {
+    let mut b = Fixture::with_neighbours(3);
+    b.input(Input::Forget {
+        peers: vec![addr(1).ip().to_string()],
+    });
+    b.mesh.has_left("host2");
+    for conn in 1..=3 {
+        assert_eq!(
+            dialled(&b.loses(conn)),
+            if conn == 3 { vec![addr(3)] } else { vec![] }
+        );
+    }
+    let mut b = Fixture::with_neighbours(1);
+    b.mesh.config.discovery = false;
+    assert_eq!(dialled(&b.loses(1)), []);
+}
+
+#[test]
+fn an_unresolved_name_is_listed_as_a_direct_peer() {
+    let mut b = Fixture::new();
+    let names = vec!["two.test".to_owned()];
+    let resolve = [Output::Resolve {
+        name: "two.test".to_owned(),
+    }];
+    assert_eq!(b.input(Input::ConnectByName { names }), resolve);
+    assert_eq!(b.mesh.targets().collect::<Vec<_>>(), ["two.test"]);
+    assert_eq!(b.mesh.unresolved().collect::<Vec<_>>(), [("two.test", None)]);
+    b.input(Input::ResolveFailed {
+        name: "two.test".to_owned(),
+        error: "not known".to_owned(),
+    });
+    assert_eq!(
+        b.mesh.unresolved().collect::<Vec<_>>(),
+        [("two.test", Some("not known"))]
+    );
+    assert_eq!(b.wait_until(3000), resolve);
+    let found = ResolvedPeer {
+        text: "two.test".to_owned(),
+        addr: addr(2),
+        port_given: false,
+    };
+    assert_eq!(dialled(&b.input(Input::Resolved(found))), [addr(2)]);
+    assert_eq!((b.mesh.unresolved().count(), b.mesh.targets().count()), (0, 1));
+}
+
+/// After a long time without network, the next attempt may be minutes away.
+#[test]
+fn a_network_change_causes_an_immediate_attempt() {
+    let mut b = Fixture::new();
+    assert_eq!(dialled(&b.connect(1)), [addr(1)]);
+    let mut at = Duration::ZERO;
+    while at < Duration::from_secs(600) {
+        let error = "network is unreachable".to_owned();
+        b.input(Input::DialFailed {
+            target: addr(1),
+            error,
+            connected: false,
+        });
+        at = b.mesh.targets.next_try().unwrap();
+        b.wait_until(at.as_millis() as u64 + 1);
+    }
+    let error = "network is unreachable".to_owned();
+    b.input(Input::DialFailed {
+        target: addr(1),
+        error,
+        connected: false,
+    });
+    assert_eq!(dialled(&b.input(Input::NetworkChanged)), [addr(1)]);
+}

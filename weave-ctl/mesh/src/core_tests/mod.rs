@@ -1,0 +1,367 @@
+//! Tests of the mesh of one peer, following wire.md 2.6 to 2.10, 4 and 7.4.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use weave_types::connection::ConnectionState;
+use weave_types::name::ShortId;
+
+use super::super::channel::{Channel, ChannelContext, GossipData, NoChannels, Rejected, UnicastError};
+use super::super::handshake::Features;
+use super::super::message::Envelope;
+use super::super::queue::{MAX_MESSAGES, MAX_RELAYED};
+use super::super::status::Retry;
+use super::super::summary::{ConnectionSummary, decode_topology, encode_topology};
+use super::super::targets::ResolvedPeer;
+use super::*;
+
+mod connections;
+mod dialling;
+mod messages;
+mod topology;
+
+const OWN: u64 = 0x10;
+const OWN_UID: u64 = 1000;
+
+fn name(n: u64) -> PeerName {
+    PeerName::from_u64(n).unwrap()
+}
+
+fn addr(n: u64) -> SocketAddr {
+    format!("10.0.{}.{}:6783", n / 256, n % 256).parse().unwrap()
+}
+
+fn short(n: u64) -> ShortId {
+    ShortId::new(n).unwrap()
+}
+
+/// Returns the record of peer `n` with established outbound connections to each of `to`.
+fn summary(n: u64, uid: u64, version: u64, to: &[u64]) -> PeerSummary {
+    let link = |to: &u64| ConnectionSummary {
+        name: name(*to),
+        remote_addr: addr(*to).to_string(),
+        outbound: true,
+        established: true,
+    };
+    PeerSummary {
+        name: name(n),
+        nickname: format!("host{n}"),
+        uid,
+        version,
+        short_id: Some(short(n)),
+        connections: to.iter().map(link).collect(),
+    }
+}
+
+fn topology(peers: &[PeerSummary]) -> Message {
+    let payload = encode_topology(peers);
+    Message::Gossip(Envelope {
+        channel: "topology".to_owned(),
+        source: name(1),
+        payload,
+    })
+}
+
+/// Test channel that records received messages.
+#[derive(Default)]
+struct Note {
+    heard: Vec<(PeerName, Vec<u8>)>,
+}
+
+impl Channel for Note {
+    fn on_unicast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Result<(), Rejected> {
+        self.heard.push((from, payload.to_vec()));
+        if payload == b"ping" {
+            let _ = out.unicast(from, b"pong".to_vec());
+        }
+        Ok(())
+    }
+    fn on_broadcast(
+        &mut self,
+        _: &mut dyn ChannelContext,
+        from: PeerName,
+        p: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
+        self.heard.push((from, p.to_vec()));
+        Ok(Some(Arc::new(p.to_vec())))
+    }
+    fn on_gossip(
+        &mut self,
+        _: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
+        if payload == b"bad" {
+            Err(Rejected("no such note".to_owned()))
+        } else {
+            Ok(None)
+        }
+    }
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
+        Some(Arc::new(b"all".to_vec()))
+    }
+    fn merge(&self, _: GossipData, new: GossipData) -> GossipData {
+        new
+    }
+    fn encode(&mut self, unix_now: i64, data: &GossipData) -> Vec<u8> {
+        let text = data.downcast_ref::<Vec<u8>>().unwrap();
+        [text.as_slice(), unix_now.to_string().as_bytes()].concat()
+    }
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
+        self.heard.push((peer, b"gone".to_vec()));
+    }
+}
+
+impl Channels for Note {
+    fn names(&self) -> Vec<&'static str> {
+        vec!["note"]
+    }
+    fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
+        (name == "note").then_some(self as &mut dyn Channel)
+    }
+}
+
+struct Fixture {
+    mesh: Mesh,
+    now: Now,
+    note: Note,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        Self::with_limit(0)
+    }
+
+    fn with_limit(conn_limit: usize) -> Self {
+        let config = Config {
+            name: name(OWN),
+            nickname: "own".to_owned(),
+            uid: OWN_UID,
+            short_id: short(0x123),
+            port: 6783,
+            conn_limit,
+            discovery: true,
+            seed: 5,
+        };
+        Self {
+            mesh: Mesh::new(config, Now::ZERO),
+            now: Now::ZERO,
+            note: Note::default(),
+        }
+    }
+
+    fn input(&mut self, input: Input) -> Vec<Output> {
+        self.mesh.handle(self.now, 7, input, &mut self.note)
+    }
+
+    fn receive(&mut self, conn: ConnId, message: Message) -> Vec<Output> {
+        self.input(Input::Received { conn, message })
+    }
+
+    /// Handles all ticks until that time.
+    fn wait_until(&mut self, millis: u64) -> Vec<Output> {
+        let end = Duration::from_millis(millis);
+        let mut outputs = Vec::new();
+        while let Some(at) = self.mesh.next_deadline().filter(|at| *at <= end) {
+            self.now = self.now.max(at);
+            outputs.extend(self.input(Input::Tick));
+        }
+        self.now = end;
+        outputs
+    }
+
+    fn handshake(conn: ConnId, peer: u64, uid: u64, conn_uid: u64) -> CompletedHandshake {
+        CompletedHandshake {
+            conn,
+            outbound: false,
+            dialled: None,
+            remote: SocketAddr::new(addr(peer).ip(), 40_000),
+            features: Features {
+                name: name(peer),
+                nickname: format!("host{peer}"),
+                uid,
+                conn_id: conn_uid ^ 0xff,
+                short_id: Some(short(peer)),
+                trusted: false,
+                overlays: None,
+                extra: BTreeMap::new(),
+            },
+            our_conn_id: 0xff,
+        }
+    }
+
+    /// Accepts a connection from peer `n` with UID `n`.
+    fn accept(&mut self, conn: ConnId, n: u64) -> Vec<Output> {
+        self.input(Input::HandshakeDone(Box::new(Self::handshake(conn, n, n, conn))))
+    }
+
+    fn dial(&mut self, conn: ConnId, n: u64, uid: u64, target: SocketAddr) -> Vec<Output> {
+        let handshake = CompletedHandshake {
+            outbound: true,
+            dialled: Some(target),
+            remote: target,
+            ..Self::handshake(conn, n, uid, conn)
+        };
+        self.input(Input::HandshakeDone(Box::new(handshake)))
+    }
+
+    fn connect(&mut self, n: u64) -> Vec<Output> {
+        let peer = ResolvedPeer {
+            text: format!("10.0.0.{n}"),
+            addr: addr(n),
+            port_given: false,
+        };
+        self.input(Input::Connect {
+            peers: vec![peer],
+            replace: false,
+        })
+    }
+
+    fn sent(&mut self, conn: ConnId) -> Vec<Message> {
+        std::iter::from_fn(|| self.mesh.poll_send(conn, 7, &mut self.note))
+            .map(|body| Message::decode(&body).unwrap().unwrap())
+            .collect()
+    }
+
+    /// Formats the messages sent on a connection.
+    fn shown(&mut self, conn: ConnId) -> Vec<String> {
+        self.sent(conn).iter().map(show).collect()
+    }
+
+    /// Creates a mesh with established connections 1..=n to peers 1..=n, and with empty queues.
+    fn with_neighbours(n: u64) -> Self {
+        let mut fixture = Self::new();
+        for peer in 1..=n {
+            fixture.accept(peer, peer);
+            fixture.input(Input::Established { conn: peer });
+            fixture.receive(peer, topology(&[summary(peer, peer, 1, &[OWN])]));
+        }
+        fixture.wait_until(3000);
+        for peer in 1..=n {
+            fixture.sent(peer);
+        }
+        fixture
+    }
+
+    fn error_of(&self, target: SocketAddr) -> Option<(ConnectionState, Option<String>, Option<Retry>)> {
+        let all = self.mesh.connections_status(self.now);
+        all.into_iter()
+            .find(|s| s.address == target && s.conn.is_none())
+            .map(|s| (s.state, s.error, s.retry))
+    }
+}
+
+fn show(message: &Message) -> String {
+    match message {
+        Message::Heartbeat => "heartbeat".to_owned(),
+        Message::Gossip(e) if e.channel == "topology" => {
+            let peers = decode_topology(&e.payload).unwrap();
+            let list: Vec<String> = peers
+                .iter()
+                .map(|p| {
+                    let links: Vec<String> = p
+                        .connections
+                        .iter()
+                        .map(|c| format!("{:x}{}", c.name.as_u64(), if c.established { "!" } else { "?" }))
+                        .collect();
+                    format!("{:x}v{}[{}]", p.name.as_u64(), p.version, links.join(","))
+                })
+                .collect();
+            format!("topology {}", list.join(" "))
+        }
+        Message::Gossip(e) => format!("gossip {} {}", e.channel, String::from_utf8_lossy(&e.payload)),
+        Message::Broadcast(e) => {
+            format!(
+                "broadcast {} of {:x} {}",
+                e.channel,
+                e.source.as_u64(),
+                String::from_utf8_lossy(&e.payload)
+            )
+        }
+        Message::Unicast { to, envelope, .. } => format!(
+            "unicast {} {:x}->{:x} {}",
+            envelope.channel,
+            envelope.source.as_u64(),
+            to.as_u64(),
+            String::from_utf8_lossy(&envelope.payload)
+        ),
+        Message::OverlayControl { index, tag, data } => format!("control {index} {tag} {data:?}"),
+        Message::Reconcile(payload) => format!("reconcile {payload:?}"),
+        Message::NameTaken(holder) => format!("name taken by {}", holder.nickname),
+        Message::Password(proof) => format!("{proof:?}"),
+    }
+}
+
+fn reasons(outputs: &[Output]) -> Vec<(ConnId, &str)> {
+    let close = |o: &'_ Output| matches!(o, Output::Close { .. });
+    outputs
+        .iter()
+        .filter(|o| close(o))
+        .filter_map(|o| {
+            if let Output::Close { conn, reason } = o {
+                Some((*conn, reason.as_str()))
+            } else {
+                None
+            }
+        })
+        .collect()
+}
+
+fn envelope(channel: &str, source: u64, payload: &[u8]) -> Envelope {
+    Envelope {
+        channel: channel.to_owned(),
+        source: name(source),
+        payload: payload.to_vec(),
+    }
+}
+
+fn unicast(channel: &str, source: u64, to: u64, payload: &[u8]) -> Message {
+    let message = Message::Unicast {
+        to: name(to),
+        envelope: envelope(channel, source, payload),
+        raw: None,
+    };
+    Message::decode(&message.encode()).unwrap().unwrap()
+}
+
+#[test]
+fn timers() {
+    let mut b = Fixture::new();
+    b.accept(1, 1);
+    b.wait_until(29_999);
+    b.sent(1);
+    b.wait_until(30_000);
+    let sent = b.shown(1);
+    assert_eq!(sent[0], "heartbeat", "30 s after the connection was added");
+    assert_eq!(
+        sent[1..],
+        ["gossip note all7", "topology 1v0[] 10v1[1?]"],
+        "30 s after the start"
+    );
+    b.wait_until(60_000);
+    assert_eq!(b.shown(1).len(), 3);
+}
+
+fn dialled(outputs: &[Output]) -> Vec<SocketAddr> {
+    let dial = |o: &Output| match o {
+        Output::Dial { target } => Some(*target),
+        _ => None,
+    };
+    outputs.iter().filter_map(dial).collect()
+}
+
+impl Fixture {
+    fn loses(&mut self, conn: ConnId) -> Vec<Output> {
+        let error = "this host has another address".to_owned();
+        let mut outputs = self.input(Input::Closed { conn, error });
+        let until = self.now + Duration::from_secs(1);
+        outputs.extend(self.wait_until(until.as_millis() as u64));
+        outputs
+    }
+}

@@ -1,0 +1,367 @@
+//! Tests of encapsulation, decapsulation and relaying of VXLAN packets.
+
+use super::*;
+
+#[test]
+fn frames_for_a_known_peer_get_a_vxlan_header() {
+    let Some(mut fixture) = Fixture::new("encap") else {
+        return;
+    };
+    fixture.remote(THERE, THEIRS);
+    let frame = ipv4_frame(THERE, HERE, 100, true);
+    let before = fixture.maps.counters().unwrap();
+    let (verdict, out) = fixture.tc("weave_port", &frame);
+    assert_eq!(verdict, REDIRECT);
+    assert_eq!(fixture.counted(&before), [("encap", 1), ("learnt", 1)]);
+    assert_eq!(out.len(), frame.len() + 50);
+    assert_eq!(out[..14], [&NEIGHBOUR_MAC[..], &OWN_MAC[..], &[8, 0]].concat());
+    assert_eq!(checksum(&out[14..34]), 0);
+    assert_eq!(
+        out[14..24],
+        [0x45, 0, 0, 150, 0, 0, 0x40, 0, 64, 17],
+        "TOS 0, DF, TTL 64 (wire.md 8.1)"
+    );
+    assert_eq!(out[26..34], [OUR_IP, THEIR_IP].concat());
+    assert!(
+        out[34] >= 0x80,
+        "source port from the flow's hash, in the upper half"
+    );
+    assert_eq!(
+        out[36..42],
+        [0x1a, 0x80, 0, 130, 0, 0],
+        "port 6784, length, checksum 0"
+    );
+    assert_eq!(
+        out[42..50],
+        [8, 0, 0, 0, 0xab, 0xc1, 0x23, 0],
+        "VNI of wire.md 8.4"
+    );
+    assert_eq!(out[50..], frame, "the inner frame is untouched");
+    let learnt = fixture.mac(HERE).unwrap();
+    assert_eq!(
+        (learnt.flags, learnt.ifindex, learnt.last_seen_s),
+        (MacEntry::LOCAL, LO, 1000)
+    );
+}
+
+#[test]
+fn other_frames_of_a_container() {
+    let Some(mut fixture) = Fixture::new("port") else {
+        return;
+    };
+    fixture.local(THERE, VETH);
+    let table: [(&str, Vec<u8>, u32, &str); 6] = [
+        (
+            "to another local port",
+            ipv4_frame(THERE, HERE, 60, true),
+            REDIRECT,
+            "local",
+        ),
+        (
+            "to an unknown address",
+            ipv4_frame([2, 9, 9, 9, 9, 9], HERE, 60, true),
+            OK,
+            "to_bridge",
+        ),
+        (
+            "broadcast",
+            ipv4_frame([0xff; 6], HERE, 60, true),
+            OK,
+            "to_bridge",
+        ),
+        (
+            "to the same port: left to the bridge's hairpin mode",
+            ipv4_frame(HERE, HERE, 60, true),
+            OK,
+            "to_bridge",
+        ),
+        (
+            "from a multicast address",
+            ipv4_frame(THERE, [1, 0, 0, 0, 0, 1], 60, true),
+            DROP,
+            "drop_bad_source_mac",
+        ),
+        (
+            "from a zero address",
+            ipv4_frame(THERE, [0; 6], 60, true),
+            DROP,
+            "drop_bad_source_mac",
+        ),
+    ];
+    fixture.tc("weave_port", &ipv4_frame(THERE, HERE, 60, true));
+    for (what, frame, verdict, counter) in table {
+        let before = fixture.maps.counters().unwrap();
+        assert_eq!(fixture.tc("weave_port", &frame), (verdict, frame), "{what}");
+        assert_eq!(fixture.counted(&before), [(counter, 1)], "{what}");
+    }
+}
+
+#[test]
+fn vxlan_packets_for_this_host_are_decapsulated() {
+    let Some(mut fixture) = Fixture::new("decap") else {
+        return;
+    };
+    fixture.local(HERE, VETH);
+    for inner in [ipv4_frame(HERE, THERE, 84, true), ipv6_frame(HERE, THERE, 84)] {
+        let before = fixture.maps.counters().unwrap();
+        let (verdict, out) = fixture.tc(
+            "weave_underlay",
+            &vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner),
+        );
+        assert_eq!((verdict, out), (REDIRECT, inner));
+        assert!(fixture.counted(&before).contains(&("decap", 1)));
+    }
+    let entry = fixture.mac(THERE).unwrap();
+    assert_eq!(
+        (entry.flags, u32::from(entry.peer)),
+        (0, THEIRS),
+        "the source address is learnt"
+    );
+}
+
+#[test]
+fn verdicts_for_packets_on_the_underlay() {
+    let Some(mut fixture) = Fixture::new("underlay") else {
+        return;
+    };
+    fixture.local(HERE, VETH);
+    let inner = ipv4_frame(HERE, THERE, 60, true);
+    let good = vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner);
+    fixture.tc("weave_underlay", &good);
+    let other_port = {
+        let mut p = good.clone();
+        p[36] = 0x12;
+        p
+    };
+    let fragment = {
+        let mut p = good.clone();
+        p[20] = 0x20;
+        p
+    };
+    let bad_flags = {
+        let mut p = good.clone();
+        p[43] = 1;
+        p
+    };
+    let arp = {
+        let mut f = inner.clone();
+        f[12..14].copy_from_slice(&[8, 6]);
+        f
+    };
+    let table: [(&str, Vec<u8>, u32, &[&str]); 12] = [
+        ("another UDP port", other_port, NEXT, &[]),
+        ("fragments go to the network stack", fragment, NEXT, &[]),
+        (
+            "another destination address",
+            vxlan(THEIR_IP, OTHER_IP, OURS, THEIRS, 64, &inner),
+            NEXT,
+            &[],
+        ),
+        ("VXLAN extensions", bad_flags, DROP, &["drop_malformed"]),
+        (
+            "from an unknown sender",
+            vxlan(UNKNOWN_SENDER, OUR_IP, OURS, THEIRS, 64, &inner),
+            DROP,
+            &["drop_unknown_sender"],
+        ),
+        (
+            "from this host",
+            vxlan(THEIR_IP, OUR_IP, OURS, OURS, 64, &inner),
+            DROP,
+            &["drop_own_source"],
+        ),
+        (
+            "for an unknown peer",
+            vxlan(THEIR_IP, OUR_IP, 0x999, THEIRS, 64, &inner),
+            DROP,
+            &["drop_no_route"],
+        ),
+        (
+            "back to its sender",
+            vxlan(THEIR_IP, OUR_IP, THEIRS, OTHER, 64, &inner),
+            DROP,
+            &["drop_returning"],
+        ),
+        (
+            "TTL expired",
+            vxlan(THEIR_IP, OUR_IP, OTHER, THEIRS, 1, &inner),
+            DROP,
+            &["drop_ttl"],
+        ),
+        (
+            "from an unknown peer",
+            vxlan(
+                THEIR_IP,
+                OUR_IP,
+                OURS,
+                0x999,
+                64,
+                &ipv4_frame(HERE, [2, 8, 8, 8, 8, 8], 60, true),
+            ),
+            DROP,
+            &["drop_unknown_source"],
+        ),
+        (
+            "a broadcast goes to the network stack",
+            vxlan(
+                THEIR_IP,
+                OUR_IP,
+                OURS,
+                THEIRS,
+                64,
+                &ipv4_frame([0xff; 6], THERE, 60, true),
+            ),
+            NEXT,
+            &["to_stack"],
+        ),
+        (
+            "ARP goes to the network stack",
+            vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &arp),
+            NEXT,
+            &["to_stack"],
+        ),
+    ];
+    for (what, packet, verdict, counters) in table {
+        let before = fixture.maps.counters().unwrap();
+        assert_eq!(fixture.tc("weave_underlay", &packet), (verdict, packet), "{what}");
+        let counted: Vec<_> = fixture
+            .counted(&before)
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect();
+        assert_eq!(counted, counters, "{what}");
+    }
+}
+
+#[test]
+fn vxlan_packets_for_another_peer_are_relayed() {
+    let Some(mut fixture) = Fixture::new("relay") else {
+        return;
+    };
+    let inner = ipv4_frame(HERE, THERE, 60, true);
+    let packet = vxlan(THEIR_IP, OUR_IP, OTHER, THEIRS, 64, &inner);
+    for xdp in [false, true] {
+        let before = fixture.maps.counters().unwrap();
+        let (verdict, out) = if xdp {
+            fixture.xdp(&packet)
+        } else {
+            fixture.tc("weave_underlay", &packet)
+        };
+        assert_eq!(verdict, if xdp { XDP_TX } else { REDIRECT });
+        assert_eq!(
+            fixture.counted(&before),
+            [(if xdp { "xdp_relay" } else { "relay" }, 1)]
+        );
+        assert_eq!(out[..12], [NEIGHBOUR_MAC, OWN_MAC].concat());
+        assert_eq!(out[26..34], [OUR_IP, OTHER_IP].concat());
+        assert_eq!(checksum(&out[14..34]), 0);
+        assert_eq!(out[22], 63, "the TTL is decremented");
+        assert_eq!(out[34..], packet[34..], "VNI and inner frame are unchanged");
+    }
+}
+
+#[test]
+fn no_program_bypasses_ipsec() {
+    let Some(mut fixture) = Fixture::new("ipsec") else {
+        return;
+    };
+    let packet = vxlan(
+        THEIR_IP,
+        OUR_IP,
+        OTHER,
+        THEIRS,
+        64,
+        &ipv4_frame(HERE, THERE, 60, true),
+    );
+    let counted = |fixture: &mut Fixture| {
+        let before = fixture.maps.counters().unwrap();
+        fixture.xdp(&packet);
+        fixture.tc("weave_underlay", &packet);
+        fixture.counted(&before)
+    };
+    let clear = fixture.maps.peers().unwrap();
+    let mut encrypted = clear.clone();
+    encrypted.get_mut(&OTHER).unwrap().flags |= NextHop::ENCRYPTED;
+    fixture.maps.sync_peers(&encrypted).unwrap();
+    assert_eq!(
+        counted(&mut fixture),
+        [("to_stack", 1)],
+        "to an encrypted next hop"
+    );
+
+    fixture.maps.sync_peers(&clear).unwrap();
+    let sender = |short_id| Sender {
+        short_id,
+        mark: weave_common::DECRYPTED_MARK,
+    };
+    let senders = [(ipv4_mapped(THEIR_IP), sender(THEIRS))];
+    fixture.maps.sync_senders(&senders.into()).unwrap();
+    assert_eq!(
+        counted(&mut fixture),
+        [("drop_unencrypted", 1)],
+        "from an encrypted neighbour"
+    );
+
+    let outgoing = |to| vxlan(OUR_IP, to, THEIRS, OURS, 64, &ipv4_frame(THERE, HERE, 60, true));
+    assert_eq!(fixture.tc("weave_guard", &outgoing(THEIR_IP)).0, DROP);
+    assert_ne!(fixture.tc("weave_guard", &outgoing(OTHER_IP)).0, DROP);
+}
+
+#[test]
+fn xdp_drops_only_vxlan_packets_of_unknown_senders() {
+    let Some(mut fixture) = Fixture::new("xdp") else {
+        return;
+    };
+    let inner = ipv4_frame(HERE, THERE, 60, true);
+    let table = [
+        (
+            "a frame of an unknown sender",
+            vxlan(UNKNOWN_SENDER, OUR_IP, OURS, THEIRS, 64, &inner),
+            XDP_DROP,
+        ),
+        (
+            "a heartbeat of an unknown sender",
+            vxlan(UNKNOWN_SENDER, OUR_IP, OURS, THEIRS, 64, &heartbeat(7, 100)),
+            XDP_PASS,
+        ),
+        (
+            "a neighbour's frame",
+            vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner),
+            XDP_PASS,
+        ),
+        (
+            "another protocol",
+            ipv4_frame(OWN_MAC, NEIGHBOUR_MAC, 80, true),
+            XDP_PASS,
+        ),
+        ("a truncated frame", vec![0; 14], XDP_PASS),
+    ];
+    for (what, packet, verdict) in table {
+        assert_eq!(fixture.xdp(&packet), (verdict, packet), "{what}");
+    }
+}
+
+#[test]
+fn only_local_traffic_passes_while_disabled() {
+    let Some(mut fixture) = Fixture::new("stopped") else {
+        return;
+    };
+    fixture.local(HERE, VETH);
+    let config = fixture.maps.config().unwrap();
+    fixture.maps.set_config(Config { flags: 0, ..config }).unwrap();
+    let inner = ipv4_frame(HERE, THERE, 60, true);
+    assert_eq!(
+        fixture
+            .tc(
+                "weave_underlay",
+                &vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner)
+            )
+            .0,
+        DROP
+    );
+    assert_eq!(
+        fixture.tc("weave_port", &inner).0,
+        REDIRECT,
+        "local containers still communicate"
+    );
+}

@@ -1,0 +1,80 @@
+//! Tests of MAC learning: addresses that move between ports and peers.
+
+use super::*;
+
+#[test]
+fn a_moved_address_is_updated_at_once() {
+    let Some(mut fixture) = Fixture::new("moved") else {
+        return;
+    };
+    fixture.remote(HERE, THEIRS);
+    let before = fixture.maps.counters().unwrap();
+    fixture.tc("weave_port", &ipv4_frame([0xff; 6], HERE, 60, true));
+    assert_eq!(
+        fixture.mac(HERE).unwrap().flags,
+        MacEntry::LOCAL,
+        "the address is local now (wire.md 12.8)"
+    );
+    assert!(fixture.counted(&before).contains(&("moved", 1)));
+    let packet = vxlan(
+        OTHER_IP,
+        OUR_IP,
+        OURS,
+        OTHER,
+        64,
+        &ipv4_frame([0xff; 6], HERE, 60, true),
+    );
+    fixture.tc("weave_underlay", &packet);
+    let entry = fixture.mac(HERE).unwrap();
+    assert_eq!(
+        (entry.flags, u32::from(entry.peer)),
+        (0, OTHER),
+        "the address is at the peer now"
+    );
+}
+
+#[test]
+fn a_peer_cannot_take_over_the_address_of_a_local_container() {
+    let Some(mut fixture) = Fixture::new("taken") else {
+        return;
+    };
+    let identity = Identity {
+        mac: HERE,
+        addrs: None,
+    };
+    fixture
+        .maps
+        .set_source(LO, Some(datapath::source(&identity)))
+        .unwrap();
+    fixture.tc("weave_port", &ipv4_frame([0xff; 6], HERE, 60, true));
+    for dst in [[0xff; 6], THERE] {
+        let inner = ipv4_frame(dst, HERE, 60, true);
+        let before = fixture.maps.counters().unwrap();
+        let packet = vxlan(OTHER_IP, OUR_IP, OURS, OTHER, 64, &inner);
+        assert_eq!(fixture.tc("weave_underlay", &packet).0, DROP);
+        assert_eq!(fixture.counted(&before), [("drop_spoofed_mac", 1)]);
+        assert_eq!(
+            fixture.mac(HERE).unwrap().flags,
+            MacEntry::LOCAL,
+            "the address is still local"
+        );
+    }
+    // An address seen behind the container's interface, other than the interface's own, may move (wire.md
+    // 12.8).
+    let behind = [2, 0, 0, 0, 0, 9];
+    fixture.local(behind, LO);
+    let packet = vxlan(
+        OTHER_IP,
+        OUR_IP,
+        OURS,
+        OTHER,
+        64,
+        &ipv4_frame([0xff; 6], behind, 60, true),
+    );
+    fixture.tc("weave_underlay", &packet);
+    assert_eq!(
+        fixture.mac(behind).unwrap().flags,
+        0,
+        "the address is at the peer now"
+    );
+}

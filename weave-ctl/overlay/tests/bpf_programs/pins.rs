@@ -1,0 +1,40 @@
+//! Tests of pinned maps that another version of weave has left.
+
+use super::*;
+
+#[test]
+fn pinned_maps_with_another_layout_are_not_reused() {
+    let Some(fixture) = Fixture::new("shape") else {
+        return;
+    };
+    let dir = fixture.dir.0.clone();
+    assert!(!fixture.loaded.adopted);
+    let again = loader::load(&dir).unwrap();
+    assert!(again.adopted, "same version: state is kept");
+    // A map of another layout has the name of the pinned map.
+    let pin = loader::maps_dir(&dir).join("PEERS");
+    std::fs::remove_file(&pin).unwrap();
+    std::fs::rename(loader::maps_dir(&dir).join("SENDERS"), &pin).unwrap();
+    let fresh = loader::load(&dir).unwrap();
+    assert!(!fresh.adopted);
+    Maps::open(&dir).unwrap().peers().unwrap();
+}
+
+#[test]
+fn pins_of_other_versions_are_removed() {
+    let Some(fixture) = Fixture::new("version") else {
+        return;
+    };
+    let [old, other] = ["v1", "vault"].map(|name| fixture.dir.0.join(name));
+    for dir in [&old, &other] {
+        std::fs::create_dir(dir).unwrap();
+    }
+    let link = loader::links_dir(&fixture.dir.0).join("port-7");
+    let maps = loader::maps_dir(&fixture.dir.0);
+    std::fs::rename(maps.join("SENDERS"), old.join("SENDERS")).unwrap();
+    std::fs::rename(maps.join("COUNTERS"), &link).unwrap();
+    loader::load(&fixture.dir.0).unwrap();
+    assert!(!old.exists() && !link.exists());
+    assert!(other.exists(), "other directories are kept");
+    assert_eq!(maps.read_dir().unwrap().count(), 14);
+}

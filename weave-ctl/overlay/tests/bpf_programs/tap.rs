@@ -1,0 +1,138 @@
+//! Tests of frames to and from the TAP device of sleeve.
+
+use super::*;
+
+#[test]
+fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
+    let Some(mut fixture) = Fixture::new("to-sleeve") else {
+        return;
+    };
+    fixture.remote(THERE, THEIRS);
+    fixture.on_sleeve(THEIRS, OTHER, TAP);
+    fixture.local(HERE, LO);
+    let fits = ipv4_frame(THERE, HERE, 1400, true);
+    let divisible = ipv4_frame(THERE, HERE, 1500, false);
+    let arp = [&THERE[..], &HERE[..], &[8, 6], &[0; 28]].concat();
+    for program in ["weave_port", "weave_vxlan_out"] {
+        for frame in [&fits, &divisible, &arp] {
+            let before = fixture.maps.counters().unwrap();
+            assert_eq!(fixture.tc(program, frame), (REDIRECT, frame.clone()), "{program}");
+            assert_eq!(fixture.counted(&before), [("to_sleeve", 1)], "{program}");
+            assert_eq!(
+                fixture.priority(program, frame),
+                (REDIRECT, THEIRS << 12 | OURS),
+                "{program}: the TAP's program is told the peers"
+            );
+        }
+    }
+    let too_long = ipv4_frame(THERE, HERE, 1401, true);
+    let (verdict, out) = fixture.tc("weave_port", &too_long);
+    assert_eq!(
+        (verdict, &out[34..36], &out[38..42]),
+        (REDIRECT, &[3, 4][..], &[0, 0, 5, 0x78][..])
+    );
+    let before = fixture.maps.counters().unwrap();
+    assert_eq!(
+        fixture.tc("weave_vxlan_out", &too_long).0,
+        REDIRECT,
+        "userspace sends the ICMP error"
+    );
+    fixture.on_sleeve(THEIRS, OTHER, 0);
+    assert_eq!(fixture.tc("weave_vxlan_out", &fits).0, DROP, "no TAP");
+    assert_eq!(fixture.counted(&before), [("to_sleeve", 2), ("drop_no_route", 1)]);
+}
+
+#[test]
+fn verdicts_for_frames_from_the_bridge_to_the_tap() {
+    let Some(mut fixture) = Fixture::new("sleeve-out") else {
+        return;
+    };
+    const FAR: [u8; 6] = [2, 0, 0, 0, 0, 3];
+    fixture.on_sleeve(OTHER, OTHER, LO);
+    let mut peers = fixture.maps.peers().unwrap();
+    peers.get_mut(&THEIRS).unwrap().vxlan_ifindex = VETH;
+    fixture.maps.sync_peers(&peers).unwrap();
+    fixture.remote(THERE, THEIRS);
+    fixture.remote(FAR, OTHER);
+    fixture.local(HERE, 0);
+    let frame = ipv4_frame(FAR, HERE, 1400, true);
+    let prefix = [
+        &b"wv"[..],
+        &0u16.to_ne_bytes(),
+        &0x777u16.to_ne_bytes(),
+        &0x123u16.to_ne_bytes(),
+    ];
+    assert_eq!(
+        fixture.tc("weave_sleeve_out", &frame),
+        (OK, [&prefix.concat()[..], &frame].concat()),
+        "a peer on sleeve"
+    );
+    assert_eq!(prefix.concat().len(), size_of::<SleevePrefix>());
+    let table: [(&str, Vec<u8>, u32, &str); 4] = [
+        (
+            "a peer on the fast path",
+            ipv4_frame(THERE, HERE, 60, true),
+            REDIRECT,
+            "bridge_out",
+        ),
+        (
+            "an unknown address: left to userspace",
+            ipv4_frame([2, 9, 9, 9, 9, 9], HERE, 60, true),
+            OK,
+            "",
+        ),
+        (
+            "a local address",
+            ipv4_frame(HERE, HERE, 60, true),
+            DROP,
+            "drop_local_destination",
+        ),
+        (
+            "spanning tree",
+            ipv4_frame([1, 0x80, 0xc2, 0, 0, 0], HERE, 60, true),
+            DROP,
+            "drop_spanning_tree",
+        ),
+    ];
+    for (what, frame, verdict, counter) in table {
+        let before = fixture.maps.counters().unwrap();
+        assert_eq!(fixture.tc("weave_sleeve_out", &frame), (verdict, frame), "{what}");
+        let counted: Vec<_> = fixture.counted(&before);
+        let expected = Some((counter, 1)).filter(|(name, _)| !name.is_empty());
+        assert_eq!(counted, Vec::from_iter(expected), "{what}");
+    }
+    let config = fixture.maps.config().unwrap();
+    fixture.maps.set_config(Config { flags: 0, ..config }).unwrap();
+    assert_eq!(fixture.tc("weave_sleeve_out", &frame).0, DROP, "stopped");
+}
+
+#[test]
+fn untagged_frames_from_sleeve_go_to_the_bridge() {
+    let Some(mut fixture) = Fixture::new("sleeve-in") else {
+        return;
+    };
+    let frame = ipv4_frame(HERE, THERE, 60, true);
+    assert_eq!(fixture.tc("weave_sleeve_in", &frame), (OK, frame));
+    assert!(
+        fixture.mac(THERE).is_none(),
+        "without tag, the source peer is not known"
+    );
+}
+
+#[test]
+fn vxlan_packets_for_a_peer_on_sleeve_go_to_the_network_stack() {
+    let Some(mut fixture) = Fixture::new("relay-sleeve") else {
+        return;
+    };
+    fixture.on_sleeve(0x555, OTHER, TAP);
+    let inner = ipv4_frame(HERE, THERE, 60, true);
+    let packet = vxlan(THEIR_IP, OUR_IP, 0x555, THEIRS, 64, &inner);
+    assert_eq!(fixture.xdp(&packet), (XDP_PASS, packet.clone()));
+    let before = fixture.maps.counters().unwrap();
+    assert_eq!(fixture.tc("weave_underlay", &packet), (NEXT, packet));
+    assert_eq!(fixture.counted(&before), [("to_stack", 1)]);
+    let before = fixture.maps.counters().unwrap();
+    let back = vxlan(OTHER_IP, OUR_IP, 0x555, THEIRS, 64, &inner);
+    assert_eq!(fixture.tc("weave_underlay", &back).0, DROP, "never back");
+    assert_eq!(fixture.counted(&before), [("drop_returning", 1)]);
+}
