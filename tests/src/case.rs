@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use anyhow::Result;
 
 use crate::lab::{Lab, Plan};
-use crate::process::BACKS_OFF;
+use crate::process::USE_BACKOFF;
 
 /// Requirement of a test that this machine does not meet. Tests are skipped for no other reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,10 +37,10 @@ impl Plan {
     /// # Panics
     /// If `body` fails. The state of all hosts is printed first.
     pub fn test(self, name: &str, body: impl FnOnce(&Lab) -> Result<()>) {
-        BACKS_OFF.store(true, Ordering::Relaxed);
+        USE_BACKOFF.store(true, Ordering::Relaxed);
         let lab = match self.build(name) {
             Ok(lab) => lab,
-            Err(error) => return settle(name, Err(error)),
+            Err(error) => return report_result(name, Err(error)),
         };
         match catch_unwind(AssertUnwindSafe(|| body(&lab))) {
             Ok(result) => {
@@ -48,7 +48,7 @@ impl Plan {
                     eprintln!("{}", lab.diagnose());
                 }
                 drop(lab);
-                settle(name, result);
+                report_result(name, result);
             }
             Err(panic) => {
                 eprintln!("{}", lab.diagnose());
@@ -59,7 +59,7 @@ impl Plan {
     }
 }
 
-fn settle(name: &str, result: Result<()>) {
+fn report_result(name: &str, result: Result<()>) {
     let Err(error) = result else { return };
     let Some(unsupported) = error.downcast_ref::<Unsupported>() else {
         panic!("{name}: {error:?}");

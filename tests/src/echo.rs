@@ -115,7 +115,7 @@ impl Client {
             LIMIT,
             || {
                 let client = Self::connect(namespace, protocol, to)?;
-                let answer = client.ask()?;
+                let answer = client.request()?;
                 ensure!(answer.name == name, "{answer:?}");
                 Ok(Some(client))
             },
@@ -126,7 +126,7 @@ impl Client {
     ///
     /// # Errors
     /// If no answer arrives.
-    pub fn ask(&self) -> Result<Answer> {
+    pub fn request(&self) -> Result<Answer> {
         let mut line = String::new();
         match self {
             Self::Tcp(stream) => {
@@ -153,7 +153,7 @@ impl Client {
     /// If this does not happen within the time limit.
     pub fn wait_answer(&self, name: &str) -> Result<Answer> {
         wait_for(&format!("{name} on {self:?}"), LIMIT, || {
-            Ok(Some(self.ask()?).filter(|answer| answer.name == name))
+            Ok(Some(self.request()?).filter(|answer| answer.name == name))
         })
     }
 }

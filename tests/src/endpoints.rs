@@ -13,14 +13,14 @@ use crate::traffic::bulk_tcp;
 pub type End = (Container, Ipv4Addr);
 
 /// Returns the IPv6 address that an address of the default range implies.
-pub fn implied(address: Ipv4Addr) -> Ipv6Addr {
+pub fn implied_ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let offset = u128::from(address.to_bits() & 0x000f_ffff);
     Ipv6Addr::from(0xfd77_6561_7665_0000_0000_0000_0000_0000 | offset)
 }
 
 /// Returns an address of the default range, and the IPv6 address that it implies.
 pub fn both_families(address: Ipv4Addr) -> [IpAddr; 2] {
-    [address.into(), implied(address).into()]
+    [address.into(), implied_ipv6(address).into()]
 }
 
 /// Returns the one of [`both_families`] that has the family of `model`.
@@ -75,14 +75,14 @@ pub fn bulk_tcp_both_ways(one: &End, two: &End, bytes: usize) -> Result<()> {
 /// flag (don't fragment), `dont` does not.
 ///
 /// # Errors
-/// If ping cannot be run. A missing response is no error.
+/// If ping cannot be run. A missing response is not an error.
 pub fn ping_size(from: &Container, to: impl Into<IpAddr>, size: u32, df: &str) -> Result<Output> {
     let to = to.into();
     let headers = if to.is_ipv4() { 28 } else { 48 };
     let (payload, to) = ((size - headers).to_string(), to.to_string());
     #[rustfmt::skip]
-    let words = ["ping", "-n", "-c", "3", "-i", "0.2", "-W", "2", "-M", df, "-s", &payload, &to];
-    from.exec(&words)
+    let args = ["ping", "-n", "-c", "3", "-i", "0.2", "-W", "2", "-M", df, "-s", &payload, &to];
+    from.exec(&args)
 }
 
 /// Waits until a ping of 10,000 bytes, which has to be fragmented, is answered.
@@ -123,7 +123,7 @@ pub fn wait_broadcast_answers(ends: &[End], from: usize) -> Result<()> {
     let (sender, own) = ends.get(from).context("no container has this index")?;
     let what = format!("all containers to answer the broadcast ping from {own}");
     process::wait_for(&what, Duration::from_secs(60), || {
-        let words = [
+        let args = [
             "ping",
             "-n",
             "-b",
@@ -135,7 +135,7 @@ pub fn wait_broadcast_answers(ends: &[End], from: usize) -> Result<()> {
             "1",
             "10.47.255.255",
         ];
-        let answers = sender.exec(&words)?;
+        let answers = sender.exec(&args)?;
         for (_, address) in ends.iter().filter(|(_, address)| address != own) {
             let answer = format!(" from {address}: ");
             ensure!(answers.stdout.contains(&answer), "no response{answer}{answers}");

@@ -74,7 +74,7 @@ pub struct Engine<'a> {
     init: Background,
     dockerd: Option<Background>,
     /// Environment variables that tell weave how to connect to Docker. Empty if Docker uses its default socket.
-    reach: Vec<(&'static str, String)>,
+    docker_env: Vec<(&'static str, String)>,
 }
 
 impl<'a> Engine<'a> {
@@ -100,14 +100,17 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// If `ip` fails.
     pub fn make_bridge(host: &Host) -> Result<()> {
-        for words in [
+        for command_line in [
             // Docker assigns a fixed MAC address, too. Without one, the bridge's MAC address changes with its ports,
             // and containers lose packets until they have learnt the new address.
             &format!("link add {BRIDGE} address 02:42:ac:11:00:01 type bridge"),
             &format!("address add {GATEWAY}/16 dev {BRIDGE}"),
             &format!("link set {BRIDGE} up"),
         ] {
-            let all: Vec<&str> = ["-n", host.netns()].into_iter().chain(words.split(' ')).collect();
+            let all: Vec<&str> = ["-n", host.netns()]
+                .into_iter()
+                .chain(command_line.split(' '))
+                .collect();
             netns::ip(&all)?;
         }
         Ok(())
@@ -120,10 +123,10 @@ impl<'a> Engine<'a> {
     /// As [`Engine::start`].
     pub fn start_with_tls(host: &'a Host, address: &str, tls: &Certificates) -> Result<Self> {
         let options = tls.server_options();
-        let mut more = vec!["--tlsverify"];
-        more.extend(options.iter().map(String::as_str));
-        let mut engine = Self::start_with_tcp_and(host, address, &more)?;
-        engine.reach.extend([
+        let mut extra_args = vec!["--tlsverify"];
+        extra_args.extend(options.iter().map(String::as_str));
+        let mut engine = Self::start_with_tcp_args(host, address, &extra_args)?;
+        engine.docker_env.extend([
             ("DOCKER_TLS_VERIFY", "1".to_owned()),
             ("DOCKER_CERT_PATH", tls.client_folder().display().to_string()),
         ]);
@@ -136,15 +139,15 @@ impl<'a> Engine<'a> {
     /// As [`Engine::start`].
     pub fn start_with_tcp(host: &'a Host, address: &str) -> Result<Self> {
         // Without this option, Docker 20.10 delays its start as a warning.
-        Self::start_with_tcp_and(host, address, &["--tls=false"])
+        Self::start_with_tcp_args(host, address, &["--tls=false"])
     }
 
-    fn start_with_tcp_and(host: &'a Host, address: &str, more: &[&str]) -> Result<Self> {
+    fn start_with_tcp_args(host: &'a Host, address: &str, extra_args: &[&str]) -> Result<Self> {
         let mut engine = Self::prepare(host, NO_BRIDGE)?;
         let tcp = format!("tcp://{address}");
-        engine.start_dockerd_with(&[&["--host", &tcp], more].concat())?;
+        engine.start_dockerd_with(&[&["--host", &tcp], extra_args].concat())?;
         engine.import()?;
-        engine.reach = vec![("DOCKER_HOST", tcp)];
+        engine.docker_env = vec![("DOCKER_HOST", tcp)];
         Ok(engine)
     }
 
@@ -180,7 +183,7 @@ impl<'a> Engine<'a> {
             bridge: bridge.to_owned(),
             init,
             dockerd: None,
-            reach: Vec::new(),
+            docker_env: Vec::new(),
         })
     }
 
@@ -192,11 +195,11 @@ impl<'a> Engine<'a> {
         self.start_dockerd_with(&[])
     }
 
-    fn start_dockerd_with(&mut self, more: &[&str]) -> Result<()> {
+    fn start_dockerd_with(&mut self, extra_args: &[&str]) -> Result<()> {
         let folder = folder(self.host)?.display().to_string();
         let mut command = self.command("sh")?;
         command.args(["-c", DOCKERD, "sh", &folder, self.host.netns(), &self.bridge]);
-        command.args(more);
+        command.args(extra_args);
         let dockerd = Background::start(&mut command)?;
         let up = wait_for("the Docker engine", LIMIT, || {
             // The client takes much more processor time than this check.
@@ -252,7 +255,7 @@ impl<'a> Engine<'a> {
 
     fn weave_command(&self) -> Result<Command> {
         let mut command = self.command(&self.host.binary().display().to_string())?;
-        command.envs(self.reach.iter().map(|(name, value)| (name, value)));
+        command.envs(self.docker_env.iter().map(|(name, value)| (name, value)));
         Ok(command)
     }
 

@@ -1,6 +1,6 @@
-//! Attack on a cluster without a password, by a machine on the same network. It opens silent connections, sends false
+//! Attack on a cluster without a password, by a machine on the same network. It opens silent connections, sends forged
 //! topology and address data with the highest possible versions, modifies and returns received messages, and sends
-//! random packets. Traffic has to continue during the attack, and no false data may remain.
+//! random packets. Traffic has to continue during the attack, and no forged data may remain.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -25,7 +25,7 @@ use crate::traffic::Stream;
 const MEMBERS: u8 = 3;
 /// TCP port of the mesh.
 const PORT: u16 = 6783;
-/// Number of additional addresses of the attacker: 100, 101, …
+/// Number of additional addresses of the attacker. Their last bytes are 100, 101, …
 const ATTACKER_ADDRESSES: u8 = 16;
 /// Number of silent connections from each address.
 const SILENT_CONNECTIONS: usize = 16;
@@ -71,7 +71,7 @@ impl Hostile {
     /// Runs the test in a new lab of [`Hostile::plan`].
     ///
     /// # Errors
-    /// If traffic stops, a daemon ends or needs too much memory, or false data remains.
+    /// If traffic stops, a daemon ends or needs too much memory, or forged data remains.
     pub fn run(&self, lab: &Lab) -> Result<Summary> {
         let (members, attacker) = (1..=MEMBERS, lab.host(usize::from(MEMBERS) + 1)?);
         let members: Vec<&Host> = members.map(|n| lab.host(n.into())).collect::<Result<_>>()?;
@@ -134,17 +134,22 @@ impl Hostile {
             .collect::<Result<_>>()?;
         let end = Instant::now() + self.time;
         let attacks = std::thread::scope(|scope| {
-            let lying = scope.spawn(|| {
+            let forging = scope.spawn(|| {
                 netns::inside(attacker.netns(), || {
                     let runtime = tokio::runtime::Builder::new_current_thread()
                         .enable_all()
                         .build()?;
-                    runtime.block_on(send_false_messages(self.seed, &victims, &attacker_addresses, end))
+                    runtime.block_on(send_forged_messages(
+                        self.seed,
+                        &victims,
+                        &attacker_addresses,
+                        end,
+                    ))
                 })
             });
             let flooding = scope
                 .spawn(|| netns::inside(attacker.netns(), || send_random_packets(self.seed, &victims, end)));
-            (lying.join(), flooding.join())
+            (forging.join(), flooding.join())
         });
         let panicked = |_| anyhow!("an attacking thread panicked");
         let (messages, datagrams) = (attacks.0.map_err(panicked)??, attacks.1.map_err(panicked)??);
@@ -182,8 +187,8 @@ fn name(number: u64) -> Result<PeerName> {
     PeerName::from_u64(number).context("the peer name is invalid")
 }
 
-/// Connects as false peers and sends false messages. Returns the number of messages.
-async fn send_false_messages(
+/// Connects as forged peers and sends forged messages. Returns the number of messages.
+async fn send_forged_messages(
     seed: u64,
     victims: &[(Ipv4Addr, PeerName)],
     attacker_addresses: &[Ipv4Addr],
@@ -226,14 +231,14 @@ async fn send_false_messages(
         };
         // Received messages are modified at random and sent back.
         let until = Instant::now() + Duration::from_millis(300);
-        let mut messages = vec![false_topology(&features, victims, &mut random)];
+        let mut messages = vec![forged_topology(&features, victims, &mut random)];
         while let Ok(Ok(message)) = tokio::time::timeout(
             until.saturating_duration_since(Instant::now()),
             connected.reader.next(),
         )
         .await
         {
-            messages.extend(false_address_ring(&message, features.name));
+            messages.extend(forged_address_ring(&message, features.name));
             let mut bytes = message.encode();
             for _ in 0..random.below(4) {
                 let at = random.below(bytes.len() as u64) as usize;
@@ -253,7 +258,7 @@ async fn send_false_messages(
 
 /// Returns a topology message in which all real peers have the highest version and no connections. It also contains the
 /// attacker.
-fn false_topology(evil: &Features, victims: &[(Ipv4Addr, PeerName)], random: &mut Random) -> Vec<u8> {
+fn forged_topology(attacker: &Features, victims: &[(Ipv4Addr, PeerName)], random: &mut Random) -> Vec<u8> {
     let record = |name, version, connections| PeerSummary {
         name,
         nickname: "poisoned\u{7}".to_owned(),
@@ -268,18 +273,18 @@ fn false_topology(evil: &Features, victims: &[(Ipv4Addr, PeerName)], random: &mu
         outbound: true,
         established: true,
     });
-    let mut records = vec![record(evil.name, 1, links.collect())];
+    let mut records = vec![record(attacker.name, 1, links.collect())];
     records.extend(
         victims
             .iter()
             .map(|(_, name)| record(*name, u64::MAX, Vec::new())),
     );
-    gossip("topology", evil.name, encode_topology(&records))
+    gossip("topology", attacker.name, encode_topology(&records))
 }
 
 /// Returns a copy of a received address ring in which the attacker owns all addresses, at the highest version.
-fn false_address_ring(heard: &Message, evil: PeerName) -> Option<Vec<u8>> {
-    let (Message::Gossip(envelope) | Message::Broadcast(envelope)) = heard else {
+fn forged_address_ring(received: &Message, attacker: PeerName) -> Option<Vec<u8>> {
+    let (Message::Gossip(envelope) | Message::Broadcast(envelope)) = received else {
         return None;
     };
     if envelope.channel != "IPallocation" {
@@ -288,12 +293,12 @@ fn false_address_ring(heard: &Message, evil: PeerName) -> Option<Vec<u8>> {
     let mut state = State::decode(&envelope.payload).ok()?;
     let ring = state.ring.as_mut()?;
     for entry in &mut ring.entries {
-        (entry.peer, entry.version) = (evil, u32::MAX);
+        (entry.peer, entry.version) = (attacker, u32::MAX);
     }
-    ring.peer = evil;
+    ring.peer = attacker;
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.map_or(0, |since| since.as_secs().cast_signed());
-    Some(gossip("IPallocation", evil, state.encode(now)))
+    Some(gossip("IPallocation", attacker, state.encode(now)))
 }
 
 fn gossip(channel: &str, source: PeerName, payload: Vec<u8>) -> Vec<u8> {

@@ -41,7 +41,7 @@ pub fn rootfs(folder: &Path, program: &Path, artifacts: &Path) -> Result<()> {
     for name in FOLDERS {
         fs::create_dir_all(folder.join(name))?;
     }
-    put(folder, program, Path::new(PROGRAM))?;
+    copy_into(folder, program, Path::new(PROGRAM))?;
     // Debug symbols are removed to reduce the size of the image. A failure is harmless.
     let _larger = Command::new("strip")
         .arg(path_in(folder, Path::new(PROGRAM)))
@@ -51,7 +51,7 @@ pub fn rootfs(folder: &Path, program: &Path, artifacts: &Path) -> Result<()> {
         path_in(folder, Path::new(PROGRAM)).with_file_name("weave"),
     )?;
     for name in ARTIFACTS {
-        put(
+        copy_into(
             folder,
             &artifacts.join(name),
             &Path::new("/usr/local/lib/weave").join(name),
@@ -62,28 +62,28 @@ pub fn rootfs(folder: &Path, program: &Path, artifacts: &Path) -> Result<()> {
     symlink("../run", folder.join("var/run"))?;
     let mut needed = libraries(program)?;
     for tool in TOOLS {
-        needed.append(&mut put_tool(folder, tool)?);
+        needed.append(&mut copy_tool(folder, tool)?);
     }
     for library in needed {
-        put(folder, &library, &library)?;
+        copy_into(folder, &library, &library)?;
     }
     // iptables loads a library for each match and target that it lists.
     let multiarch = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
     for place in [&multiarch, "/usr/lib64/xtables", "/usr/lib/xtables"] {
         for entry in fs::read_dir(place).into_iter().flatten().flatten() {
-            put(folder, &entry.path(), &entry.path())?;
+            copy_into(folder, &entry.path(), &entry.path())?;
         }
     }
     Ok(())
 }
 
 /// Copies a program, if it is installed, with the links to it. Returns its libraries.
-fn put_tool(folder: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
+fn copy_tool(folder: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
     let places = ["/usr/sbin", "/sbin", "/usr/bin"].map(Path::new);
     let Some(place) = places.into_iter().find(|place| place.join(name).is_file()) else {
         return Ok(BTreeSet::new());
     };
-    put(folder, &place.join(name), &Path::new("/usr/sbin").join(name))?;
+    copy_into(folder, &place.join(name), &Path::new("/usr/sbin").join(name))?;
     for entry in fs::read_dir(place)?.flatten() {
         if fs::read_link(entry.path()).is_ok_and(|target| target == Path::new(name)) {
             symlink(name, folder.join("usr/sbin").join(entry.file_name()))?;
@@ -109,7 +109,7 @@ fn path_in(folder: &Path, path: &Path) -> PathBuf {
     folder.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-fn put(folder: &Path, from: &Path, to: &Path) -> Result<()> {
+fn copy_into(folder: &Path, from: &Path, to: &Path) -> Result<()> {
     let to = path_in(folder, to);
     fs::create_dir_all(to.parent().unwrap_or(folder))?;
     fs::copy(from, &to).with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;

@@ -78,7 +78,7 @@ const HOLD_TIME: Duration = Duration::from_millis(5);
 /// Maximum number of frames for each system call.
 const BATCH: usize = 64;
 /// Maximum length of a frame, in bytes.
-const FRAME: usize = 10_000;
+const MAX_FRAME_LEN: usize = 10_000;
 
 impl Relay {
     /// Inserts the relay between `host` and its first segment.
@@ -188,7 +188,7 @@ struct Direction {
 
 impl Direction {
     fn run(&mut self, stop: &AtomicBool) {
-        let mut buffers = vec![[0u8; FRAME]; BATCH];
+        let mut buffers = vec![[0u8; MAX_FRAME_LEN]; BATCH];
         let mut lengths = [0usize; BATCH];
         while !stop.load(Ordering::Relaxed) {
             let count = match receive(&self.from, &mut buffers, &mut lengths) {
@@ -241,7 +241,11 @@ impl Direction {
 }
 
 /// Receives several frames in one system call. Waits up to [`HOLD_TIME`] for the first one.
-fn receive(socket: &OwnedFd, buffers: &mut [[u8; FRAME]], lengths: &mut [usize; BATCH]) -> io::Result<usize> {
+fn receive(
+    socket: &OwnedFd,
+    buffers: &mut [[u8; MAX_FRAME_LEN]],
+    lengths: &mut [usize; BATCH],
+) -> io::Result<usize> {
     let mut poll = libc::pollfd {
         fd: socket.as_raw_fd(),
         events: libc::POLLIN,
@@ -260,7 +264,7 @@ fn receive(socket: &OwnedFd, buffers: &mut [[u8; FRAME]], lengths: &mut [usize; 
     };
     for ((part, message), buffer) in parts.iter_mut().zip(&mut messages).zip(buffers) {
         part.iov_base = buffer.as_mut_ptr().cast();
-        part.iov_len = FRAME;
+        part.iov_len = MAX_FRAME_LEN;
         message.msg_hdr.msg_iov = part;
         message.msg_hdr.msg_iovlen = 1;
     }

@@ -48,7 +48,7 @@ impl Request {
 ///
 /// # Errors
 /// Like [`run`], and if there is no response or its status is not a success.
-pub fn ask(address: SocketAddr, method: &'static str, path: &str, limit: Duration) -> Result<String> {
+pub fn request(address: SocketAddr, method: &'static str, path: &str, limit: Duration) -> Result<String> {
     let path = path.to_owned();
     let script = vec![Request { method, path }];
     let load = run(address, slice::from_ref(&script), limit, &AtomicUsize::new(0))?;
@@ -62,9 +62,9 @@ pub fn ask(address: SocketAddr, method: &'static str, path: &str, limit: Duratio
 /// Sends a single GET request and returns the body of the response.
 ///
 /// # Errors
-/// As [`ask`].
+/// As [`request`].
 pub fn get(address: SocketAddr, path: &str, limit: Duration) -> Result<String> {
-    ask(address, "GET", path, limit)
+    request(address, "GET", path, limit)
 }
 
 /// HTTP response.

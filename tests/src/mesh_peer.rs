@@ -230,8 +230,8 @@ fn build() -> Result<PathBuf> {
 
 fn compile() -> Result<PathBuf> {
     // The path of this program is target/PROFILE/deps/TEST.
-    let me = std::env::current_exe()?;
-    let target = me
+    let current_exe = std::env::current_exe()?;
+    let target = current_exe
         .ancestors()
         .nth(3)
         .context("the program is not in a target folder")?;

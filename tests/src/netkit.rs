@@ -1,4 +1,4 @@
-//! Containers with netkit pairs.
+//! Inspects the interface of a container (netkit or veth) and its BPF links.
 
 use std::path::PathBuf;
 

@@ -35,7 +35,7 @@ impl Sender {
         Ok(Self {
             socket: netns::inside(netns, || {
                 let socket = open(device)?;
-                limit_waiting(&socket)?;
+                set_receive_timeout(&socket)?;
                 Ok(socket)
             })?
             .into(),
@@ -86,11 +86,11 @@ impl Sender {
 /// # Errors
 /// If the interface has none.
 pub fn mac(netns: &str, device: &str) -> Result<[u8; 6]> {
-    let shown = netns::ip(&["-n", netns, "-o", "link", "show", "dev", device])?;
-    let mut words = shown.split_whitespace().skip_while(|word| *word != "link/ether");
-    let text = words
+    let output = netns::ip(&["-n", netns, "-o", "link", "show", "dev", device])?;
+    let mut fields = output.split_whitespace().skip_while(|word| *word != "link/ether");
+    let text = fields
         .nth(1)
-        .with_context(|| format!("the interface has no MAC address: {shown}"))?;
+        .with_context(|| format!("the interface has no MAC address: {output}"))?;
     let bytes = text.split(':').map(|byte| u8::from_str_radix(byte, 16));
     let bytes = bytes.collect::<Result<Vec<u8>, _>>()?;
     bytes
@@ -181,9 +181,9 @@ pub(crate) fn open(device: &str) -> Result<OwnedFd> {
     }
     // SAFETY: the descriptor is fresh, valid, and owned by nobody else.
     let socket = unsafe { OwnedFd::from_raw_fd(fd) };
-    set(&socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)?;
-    set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER)?;
-    set(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, BUFFER)?;
+    set_socket_option(&socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)?;
+    set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER)?;
+    set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, BUFFER)?;
     // SAFETY: all-zero is a valid address of this family.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     address.sll_family = libc::AF_PACKET as u16;
@@ -198,7 +198,7 @@ pub(crate) fn open(device: &str) -> Result<OwnedFd> {
 }
 
 /// Ends each wait for a frame after [`LIMIT`].
-fn limit_waiting(socket: &OwnedFd) -> io::Result<()> {
+fn set_receive_timeout(socket: &OwnedFd) -> io::Result<()> {
     let limit = libc::timeval {
         tv_sec: LIMIT.as_secs().cast_signed(),
         tv_usec: 0,
@@ -212,7 +212,12 @@ fn limit_waiting(socket: &OwnedFd) -> io::Result<()> {
     }
 }
 
-fn set(socket: &OwnedFd, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
+fn set_socket_option(
+    socket: &OwnedFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: libc::c_int,
+) -> io::Result<()> {
     let size = size_of_val(&value) as u32;
     // SAFETY: passes a valid int and its size.
     let result =

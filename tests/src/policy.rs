@@ -1,5 +1,5 @@
-//! Helpers for network policy on virtual hosts, and its two load tests, which the suite runs small and `cargo xtask soak`
-//! large.
+//! Helpers for network policy on virtual hosts, and its two load tests, which the suite runs small and `cargo xtask
+//! soak` large.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -44,8 +44,8 @@ pub fn only_between(client: &str, server: &str, port: u16) -> [Value; 2] {
 /// Runs `weave policy ARGS… -f FILE` on a file `policy.yaml` with this text.
 ///
 /// # Errors
-/// If the command cannot be run. So do the other functions, or if their check fails.
-pub fn with_file(host: &Host, args: &[&str], text: &str) -> Result<Output> {
+/// If the command cannot be run.
+pub fn run_with_file(host: &Host, args: &[&str], text: &str) -> Result<Output> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("policy.yaml");
     std::fs::write(&file, text)?;
@@ -59,12 +59,12 @@ pub fn list(documents: &[Value]) -> String {
 
 /// Applies documents, which all hosts with containers must confirm.
 pub fn apply(host: &Host, documents: &[Value]) -> Result<()> {
-    let output = with_file(host, &["apply"], &list(documents))?;
+    let output = run_with_file(host, &["apply"], &list(documents))?;
     ensure!(output.success() && output.stderr.is_empty(), "{output}");
     Ok(())
 }
 
-/// Returns the section of the report.
+/// Returns the policy section of the daemon's report.
 pub fn report(host: &Host) -> Result<Policy> {
     let report: Report = serde_json::from_str(&host.weave(&["report"])?.ok()?)?;
     Ok(report.policy.unwrap_or_default())
@@ -128,8 +128,8 @@ impl App {
         Ok(Self { container, ip })
     }
 
-    /// Launches two hosts with a `client`, a `stranger` beside it and a `server`, which reach each other.
-    pub fn trio(lab: &Lab) -> Result<[Self; 3]> {
+    /// Launches two hosts with a `client`, an outsider (`stranger`) beside it, and a `server`, which reach each other.
+    pub fn launch_trio(lab: &Lab) -> Result<[Self; 3]> {
         lab.launch_all(&[])?;
         let (first, last) = (lab.host(1)?, lab.host(lab.hosts().len())?);
         let apps = [
@@ -168,7 +168,7 @@ impl App {
         self.inside(|| connect(listener))
     }
 
-    /// Checks that no connection to a listener comes about.
+    /// Checks that a connection to a listener fails.
     pub fn cannot_connect(&self, listener: &TcpListener) -> Result<()> {
         let to = listener.local_addr()?;
         let tried = self.inside(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(400))))?;
@@ -188,9 +188,9 @@ fn connect(listener: &TcpListener) -> Result<[TcpStream; 2]> {
 }
 
 /// Waits for a packet, and returns its sender. Sockets with a timeout are interrupted when a child process ends.
-pub fn sender(socket: &UdpSocket) -> std::io::Result<SocketAddr> {
+pub fn receive_sender_address(socket: &UdpSocket) -> std::io::Result<SocketAddr> {
     match socket.recv_from(&mut [0]) {
-        Err(error) if error.kind() == ErrorKind::Interrupted => sender(socket),
+        Err(error) if error.kind() == ErrorKind::Interrupted => receive_sender_address(socket),
         result => Ok(result?.1),
     }
 }
@@ -204,10 +204,10 @@ pub fn exchange([one, two]: &[TcpStream; 2]) -> Result<()> {
     Ok(())
 }
 
-/// Opens and closes `count` connections between two restricted containers, while a stranger tries the same and UDP flows
-/// overrun the table of flows. The lab has two hosts with `WEAVE_POLICY_FLOWS=16`.
+/// Opens and closes `count` connections between two restricted containers, while an outsider tries the same and UDP
+/// flows overrun the table of flows. The lab has two hosts with `WEAVE_POLICY_FLOWS=16`.
 pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
-    let [client, stranger, server] = App::trio(lab)?;
+    let [client, outsider, server] = App::launch_trio(lab)?;
     apply(lab.host(1)?, &only_between("client", "server", 80))?;
     ensure!(report(lab.host(1)?)?.usage.flow_capacity == 16);
     // Otherwise closed connections use up the client's ports.
@@ -219,7 +219,7 @@ pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
     let (to, lasting) = (listener.local_addr()?, client.connect(&listener)?);
     let mut attempts = 0;
     for _ in 0..count.div_ceil(100) {
-        let attempt = stranger.inside(|| begin_connection(stranger.ip, to))?;
+        let attempt = outsider.inside(|| begin_connection(outsider.ip, to))?;
         attempts += 1;
         client.inside(|| {
             (0..100).try_for_each(|_| {
@@ -230,14 +230,14 @@ pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
                 Ok(())
             })
         })?;
-        ensure!(attempt.peer_addr().is_err(), "the stranger has connected");
+        ensure!(attempt.peer_addr().is_err(), "the outsider has connected");
         exchange(&lasting)?;
     }
     // TCP would hide a wrongly dropped SYN by sending it again.
     let blocked = |host| Ok::<_, anyhow::Error>(report(lab.host(host)?)?.usage.blocked);
     ensure!(blocked(1)?.is_empty(), "{:?}", blocked(1)?);
     println!(
-        "{count} connections, {attempts} attempts of a stranger, {} packets denied",
+        "{count} connections, {attempts} attempts of an outsider, {} packets denied",
         denied(lab)?
     );
     ensure!(
@@ -248,14 +248,14 @@ pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Attaches `count` containers to two hosts, several at a time. Each tries a forbidden port all the while, and sends one
-/// allowed packet to the other host the moment it is attached. All of those arrive, and nothing else.
+/// Attaches `count` containers to two hosts, several at a time. Each tries a forbidden port all the while, and sends
+/// one allowed packet to the other host the moment it is attached. All of those arrive, and nothing else.
 pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
-    const AT_ONCE: usize = 8;
-    let [_, stranger, far] = App::trio(lab)?;
+    const CONCURRENCY: usize = 8;
+    let [_, outsider, far] = App::launch_trio(lab)?;
     let near = App::attach(lab.host(1)?, "server1")?;
     apply(lab.host(1)?, &only_between("client", "server", 80))?;
-    let (allowed, forbidden) = ([far.udp(80)?, near.udp(80)?], stranger.udp(81)?);
+    let (allowed, forbidden) = ([far.udp(80)?, near.udp(80)?], outsider.udp(81)?);
     let start = |number: usize| -> Result<IpAddr> {
         let host = lab.host(1 + number % 2)?;
         let container = host.container(&format!("c{number}"))?;
@@ -264,16 +264,16 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
             let attaching = scope.spawn(|| host.attach(&container, &["--label=app=client"]));
             while !attaching.is_finished() {
                 // Fails as long as there is no interface.
-                let _ = socket.send_to(b"x", (stranger.ip, 81));
+                let _ = socket.send_to(b"x", (outsider.ip, 81));
                 std::thread::park_timeout(Duration::from_millis(1));
             }
             attaching.join().ok().context("attach has panicked")?
         })?;
         socket.send_to(b"x", allowed[number % 2].local_addr()?)?;
-        socket.send_to(b"x", (stranger.ip, 81))?;
+        socket.send_to(b"x", (outsider.ip, 81))?;
         Ok((*addresses.first().context("no address")?).into())
     };
-    for batch in Vec::from_iter(0..count).chunks(AT_ONCE) {
+    for batch in Vec::from_iter(0..count).chunks(CONCURRENCY) {
         let started: Result<BTreeSet<IpAddr>> = std::thread::scope(|scope| {
             let threads = Vec::from_iter(batch.iter().map(|number| scope.spawn(|| start(*number))));
             threads
@@ -283,7 +283,8 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
         });
         let mut started = started?;
         for number in batch {
-            let from = sender(&allowed[number % 2]).with_context(|| format!("nothing from {started:?}"))?;
+            let from = receive_sender_address(&allowed[number % 2])
+                .with_context(|| format!("nothing from {started:?}"))?;
             ensure!(started.remove(&from.ip()), "packet from {from}");
         }
     }

@@ -174,22 +174,23 @@ impl Drop for Background {
     }
 }
 
-/// Whether [`wait_for`] probes less often the longer it waits. Set for tests only: benchmarks measure the time of a wait.
-pub(crate) static BACKS_OFF: AtomicBool = AtomicBool::new(false);
+/// Whether [`wait_for`] probes less often the longer it waits. Set for tests only: benchmarks measure the time of a
+/// wait.
+pub(crate) static USE_BACKOFF: AtomicBool = AtomicBool::new(false);
 
 /// Calls `probe` repeatedly until it returns a value. `what` names the awaited event in the error message.
 ///
 /// # Errors
 /// If there is no value within `limit`. The error includes the last error of `probe`.
 pub fn wait_for<T>(what: &str, limit: Duration, probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    poll(what, limit, BACKS_OFF.load(Ordering::Relaxed), probe)
+    poll(what, limit, USE_BACKOFF.load(Ordering::Relaxed), probe)
 }
 
 /// Like [`wait_for`], but keeps probing often: for tests that must act while a state lasts.
 ///
 /// # Errors
 /// As [`wait_for`].
-pub fn wait_for_moment<T>(
+pub fn wait_for_without_backoff<T>(
     what: &str,
     limit: Duration,
     probe: impl FnMut() -> Result<Option<T>>,
@@ -205,7 +206,7 @@ fn poll<T>(
 ) -> Result<T> {
     let start = Instant::now();
     loop {
-        let asked = Instant::now();
+        let probe_started = Instant::now();
         let last = match probe() {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => None,
@@ -216,7 +217,7 @@ fn poll<T>(
             return Err(last.map_or_else(|| anyhow::anyhow!("{text}"), |e| e.context(text.clone())));
         }
         // The pause is longer than the probe took, so that waiting tests leave processor time to the others.
-        let mut pause = (2 * asked.elapsed()).max(Duration::from_millis(20));
+        let mut pause = (2 * probe_started.elapsed()).max(Duration::from_millis(20));
         if backs_off {
             pause = pause.max(start.elapsed() / 2);
         }
@@ -224,7 +225,7 @@ fn poll<T>(
     }
 }
 
-/// Sends the signal `number` to the process `pid`. A process that has ended is no error.
+/// Sends the signal `number` to the process `pid`. A process that has ended is not an error.
 pub fn signal(pid: i32, number: i32) {
     // SAFETY: kill has no memory effects.
     unsafe { libc::kill(pid, number) };
@@ -274,7 +275,8 @@ fn wait(child: &mut Child, limit: Duration) -> Result<Option<ExitStatus>> {
     }
 }
 
-/// Sleeps until a child ends, a signal arrives, or `limit` has passed. Polling would take processor time from other tests.
+/// Sleeps until a child ends, a signal arrives, or `limit` has passed. Polling would take processor time from other
+/// tests.
 fn sleep_until_exit(child: &Child, limit: Duration) -> Result<()> {
     // SAFETY: pidfd_open has no memory effects. The child is not reaped yet, so its ID is still its own.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, child.id(), 0) } as i32;

@@ -1,4 +1,4 @@
-//! Docker engine behind weave's API proxy.
+//! Docker engine behind weave's Docker API proxy.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -71,7 +71,7 @@ impl<'a> World<'a> {
     ///
     /// # Errors
     /// If the network namespace does not exist.
-    pub fn through(&self, program: &str) -> Result<Command> {
+    pub fn proxied_command(&self, program: &str) -> Result<Command> {
         let mut command = self.engine.host().command(program)?;
         command
             .env("DOCKER_HOST", format!("unix://{}", self.socket().display()))
@@ -85,7 +85,7 @@ impl<'a> World<'a> {
     /// # Errors
     /// If the network namespace does not exist.
     pub fn command(&self, args: &[&str]) -> Result<Command> {
-        let mut command = self.through("docker")?;
+        let mut command = self.proxied_command("docker")?;
         command.args(args);
         Ok(command)
     }
@@ -93,7 +93,7 @@ impl<'a> World<'a> {
     /// Runs `docker ARGS…` through the proxy.
     ///
     /// # Errors
-    /// If the command cannot be started or exceeds its time limit. A non-zero exit status is no error.
+    /// If the command cannot be started or exceeds its time limit. A non-zero exit status is not an error.
     pub fn docker(&self, args: &[&str]) -> Result<Output> {
         process::run(&mut self.command(args)?, LIMIT)
     }
@@ -105,7 +105,7 @@ impl<'a> World<'a> {
     pub fn with_input(&self, args: &[&str], input: &str) -> Result<Output> {
         let file = self.files()?.join("input");
         fs::write(&file, input)?;
-        let mut command = self.through("sh")?;
+        let mut command = self.proxied_command("sh")?;
         command
             .args(["-c", r#"exec docker "$@" < "$0""#])
             .arg(file)
@@ -136,8 +136,8 @@ impl<'a> World<'a> {
     /// # Errors
     /// If the command fails.
     pub fn inspect(&self, name: &str, format: &str) -> Result<String> {
-        let shown = self.docker(&["inspect", "--format", format, name])?.ok()?;
-        Ok(shown.trim().to_owned())
+        let output = self.docker(&["inspect", "--format", format, name])?.ok()?;
+        Ok(output.trim().to_owned())
     }
 
     /// Returns the container's IPv4 addresses with prefix lengths, in the order of `weave ps`.

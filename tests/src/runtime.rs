@@ -1,5 +1,5 @@
-//! A container runtime that calls weave's CNI plugin as the specification says: variables and standard input in, JSON and
-//! exit status out.
+//! A container runtime that calls weave's CNI plugin as the specification says: variables and standard input in, JSON
+//! and exit status out.
 
 use std::fs;
 use std::io::Write as _;
@@ -197,7 +197,7 @@ impl<'a> Runtime<'a> {
         self.run(config["type"].as_str().context("no type")?, &variables, config)
     }
 
-    /// Makes a container and attaches it; its address.
+    /// Creates and attaches a container. Returns it with its address.
     ///
     /// # Errors
     /// If the plugin fails.

@@ -1,4 +1,4 @@
-//! Long test of sleeve on an impaired network: no leaks, no lost connection, and no wrong byte.
+//! Soak test of sleeve (the userspace overlay) on an impaired network: no leaks, no lost connection, and no wrong byte.
 
 use std::fmt;
 use std::fs;

@@ -21,7 +21,7 @@ const BINARY: &str = "/usr/local/bin/weave-ctl";
 
 /// Script that creates control groups in each hierarchy, with names that `lab::sweep` removes. `$1` is the host's
 /// folder, `$2` its name; the other arguments are for [`BOOT`].
-const GROUPS: &str = r#"
+const CREATE_CGROUPS: &str = r#"
 for hierarchy in /sys/fs/cgroup/*/ /sys/fs/cgroup/; do
     [ -e "$hierarchy/cgroup.procs" ] || continue
     mkdir -p "$hierarchy/$2" || exit 1
@@ -118,7 +118,7 @@ impl<'a> Systemd<'a> {
         let text = |path: &Path| path.display().to_string();
         let artifacts = host.artifacts()?;
         #[rustfmt::skip]
-        let init = host.spawn(&["sh", "-c", GROUPS, "sh", &text(folder), host.netns(), BOOT,
+        let init = host.spawn(&["sh", "-c", CREATE_CGROUPS, "sh", &text(folder), host.netns(), BOOT,
                                 &text(host.binary()), &text(&artifacts), &text(units)])?;
         let systemd = Self { host, init };
         let up = wait_for("systemd", LIMIT, || {
@@ -151,7 +151,7 @@ impl<'a> Systemd<'a> {
     /// Runs a program in the namespaces of systemd and waits until it ends.
     ///
     /// # Errors
-    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is no error.
+    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an error.
     pub fn run(&self, args: &[&str]) -> Result<Output> {
         let (program, args) = args.split_first().context("no command given")?;
         process::run(self.command(program)?.args(args), LIMIT)

@@ -138,10 +138,10 @@ impl Stream {
         input.set_read_timeout(Some(STALL_LIMIT))?;
         let (stop, received) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let gap = Arc::new(AtomicU64::new(0));
-        let (told, counted, longest) = (Arc::clone(&stop), Arc::clone(&received), Arc::clone(&gap));
+        let (should_stop, counted, longest) = (Arc::clone(&stop), Arc::clone(&received), Arc::clone(&gap));
         let sender = std::thread::spawn(move || {
             let mut number = 0u64;
-            while !told.load(Ordering::SeqCst) {
+            while !should_stop.load(Ordering::SeqCst) {
                 output
                     .write_all(&number.to_be_bytes())
                     .with_context(|| format!("message {number} was not sent"))?;

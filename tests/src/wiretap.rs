@@ -75,7 +75,7 @@ impl Wiretap {
     ///
     /// # Errors
     /// If the capture cannot be read.
-    pub fn seen(&self) -> Result<CaptureSummary> {
+    pub fn summary(&self) -> Result<CaptureSummary> {
         Ok(CaptureSummary::read(&fs::read(&self.file)?))
     }
 
@@ -86,10 +86,10 @@ impl Wiretap {
     pub fn check_encrypted(self) -> Result<()> {
         let printed = self.tcpdump.interrupt(LIMIT)?.stdout;
         ensure!(printed.contains("\n0 packets dropped by kernel"), "{printed}");
-        let seen = CaptureSummary::read(&fs::read(&self.file)?);
+        let summary = CaptureSummary::read(&fs::read(&self.file)?);
         ensure!(
-            seen.clear == 0 && !seen.spis.is_empty(),
-            "the capture has {seen:?}"
+            summary.clear == 0 && !summary.spis.is_empty(),
+            "the capture has {summary:?}"
         );
         Ok(())
     }
@@ -98,20 +98,20 @@ impl Wiretap {
 impl CaptureSummary {
     /// Reads a pcap file: a header of 24 bytes, then frames with 16 bytes each in front. The last may be incomplete.
     fn read(file: &[u8]) -> Self {
-        let (mut seen, mut rest) = (Self::default(), file.get(24..).unwrap_or_default());
+        let (mut summary, mut rest) = (Self::default(), file.get(24..).unwrap_or_default());
         while let Some((&[.., a, b, c, d, _, _, _, _], after)) = rest.split_first_chunk::<16>()
             && let Some((frame, after)) = after.split_at_checked(u32::from_ne_bytes([a, b, c, d]) as usize)
         {
             let mut is_clear = frame.windows(SECRET.len()).any(|part| part == SECRET.as_bytes());
             match transport(frame) {
-                Some((libc::IPPROTO_ESP, spi)) => drop(seen.spis.insert(spi)),
+                Some((libc::IPPROTO_ESP, spi)) => drop(summary.spis.insert(spi)),
                 Some((libc::IPPROTO_UDP, ports)) => is_clear |= ports as u16 == VXLAN_PORT,
                 _ => {}
             }
-            seen.clear += usize::from(is_clear);
+            summary.clear += usize::from(is_clear);
             rest = after;
         }
-        seen
+        summary
     }
 }
 

@@ -166,7 +166,7 @@ fn all_hosts_answer_queries_alike() {
         weave_silently(second, "dns-remove 192.0.2.77 -h stale.weave.local")?;
         weave_silently(second, "dns-add 192.0.2.78 -h fresh.weave.local")?;
         wait_short(first, "stale.weave.local", &[])?;
-        block.lift()?;
+        block.unblock()?;
         wait_short(third, "fresh.weave.local", &["192.0.2.78".to_owned()])?;
         for host in lab.hosts() {
             wait_short(host, "stale.weave.local", &[])?;

@@ -111,7 +111,7 @@ fn doctor_explains_why_the_fast_path_is_not_used() {
             run.iter().any(|step| step.contains("UDP 6783 and 6784")),
             "{run:?}"
         );
-        block.lift()?;
+        block.unblock()?;
         wait_healthy(first)
     });
 }

@@ -37,7 +37,7 @@ fn load_and_kill(host: &Host, round: usize) -> Result<Load> {
     std::thread::scope(|scope| {
         let client =
             scope.spawn(|| netns::inside(host.netns(), || load::run(address, &scripts, LIMIT, &answered)));
-        let killed = process::wait_for_moment("1000 answers", LIMIT, || {
+        let killed = process::wait_for_without_backoff("1000 answers", LIMIT, || {
             Ok((answered.load(Ordering::Relaxed) >= 1000).then_some(()))
         })
         .and_then(|()| host.kill_daemon());

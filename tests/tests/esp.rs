@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
-    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied, wait_answers,
+    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, wait_answers,
     wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
@@ -90,10 +90,10 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     bulk_tcp_both_ways(&one, &two, 300_000)?;
     wait_large_ping(&one.0, two.1)?;
     wait_broadcast_answers(&[one.clone(), two.clone()], 0)?;
-    bulk_tcp(one.0.netns(), two.0.netns(), implied(two.1), 100_000)?;
+    bulk_tcp(one.0.netns(), two.0.netns(), implied_ipv6(two.1), 100_000)?;
     send_flows(&one, &two)?;
     send_flows(&two, &one)?;
-    wait_until("packets in all lanes", || Ok(tap.seen()?.spis.len() == STATES))?;
+    wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() == STATES))?;
     check_no_loss(pings)?;
 
     // Packets of the host's own users are encapsulated in their name.
@@ -194,7 +194,7 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         wait_until("packets with new keys", || {
             wait_answers(&pings, 25)?;
             Ok(tap
-                .seen()?
+                .summary()?
                 .spis
                 .iter()
                 .any(|spi| !installed.contains(&format!("{spi:#010x}"))))
@@ -206,7 +206,7 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         let block = lab.block_esp()?;
         first.wait_connection_to(second, &[SLEEVE, "ESP (IP protocol 50)"])?;
         wait_answers(&pings, 10)?;
-        block.lift()?;
+        block.unblock()?;
         wait_both(first, second, ESP)?;
 
         first.kill_daemon()?;
@@ -251,7 +251,7 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 })?;
                 wait_both(first, second, ESP)?;
                 wait_answers(&pings, 10)?;
-                ensure!(tap.seen()?.clear == 0, "packets in clear after {damage}");
+                ensure!(tap.summary()?.clear == 0, "packets in clear after {damage}");
             }
             // The kernel now answers with ICMP errors, which quote the decrypted packet.
             second.kill_daemon()?;
@@ -326,7 +326,7 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
             wait_until("the refusal", || Ok(maps.counters()?.drop_unencrypted > before))?;
             ensure!(socket.recv(&mut [0; 16]).is_err(), "a forged packet has arrived");
         }
-        wait_until("the forged packets in the capture", || Ok(tap.seen()?.clear >= 2))
+        wait_until("the forged packets in the capture", || Ok(tap.summary()?.clear >= 2))
     });
 }
 

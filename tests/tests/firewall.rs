@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::endpoints::{both_families, implied};
+use weave_tests::endpoints::{both_families, implied_ipv6};
 use weave_tests::engine::{Engine, GATEWAY, need};
 use weave_tests::lab::firewalld::Firewalld;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, host_firewall, netns};
@@ -120,7 +120,7 @@ impl Containers {
                 // Without a neighbour entry, the first packet passes the bridge instead of the fast path.
                 netns::ip(&["-n", one.container.netns(), "neighbour", "flush", "dev", "ethwe"])?;
                 one.container.wait_ping(guest.address)?;
-                one.container.wait_ping(implied(guest.address))?;
+                one.container.wait_ping(implied_ipv6(guest.address))?;
                 one.wait_received(guest.address, &[guest], when)?;
             }
             one.wait_received(GROUP, &[near, far], when)?;

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::endpoints::implied;
+use weave_tests::endpoints::implied_ipv6;
 use weave_tests::engine::{Engine, need};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -49,7 +49,7 @@ fn containers_have_both_families() {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         let (a, a4) = one.attached("a")?;
         let (b, b4) = two.attached("b")?;
-        let (a6, b6) = (implied(a4), implied(b4));
+        let (a6, b6) = (implied_ipv6(a4), implied_ipv6(b4));
         ensure!(
             listed(one, &a)? == [format!("{a4}/12"), format!("{a6}/64")],
             "{:?}",
@@ -117,7 +117,7 @@ fn containers_get_ipv6_when_the_mtu_allows_it() {
         let ((a, _), (_, b4)) = (host.attached("a")?, host.attached("b")?);
         weave(host, "stop")?;
         host.launch(&["--mtu=1400"])?;
-        a.wait_ping(implied(b4))
+        a.wait_ping(implied_ipv6(b4))
     });
 }
 
@@ -128,8 +128,8 @@ fn hosts_reach_containers_of_both_families() {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         let (a, a4) = two.attached("a")?;
         let exposed: Ipv4Addr = weave(one, "expose")?.trim().parse()?;
-        a.wait_ping(implied(exposed))?;
-        one.exec(&["ping", "-n", "-c", "1", "-W", "5", &implied(a4).to_string()])?
+        a.wait_ping(implied_ipv6(exposed))?;
+        one.exec(&["ping", "-n", "-c", "1", "-W", "5", &implied_ipv6(a4).to_string()])?
             .ok()?;
         let rules = one.exec(&["nft", "list", "table", "ip6", "weave"])?.ok()?;
         ensure!(
@@ -140,17 +140,17 @@ fn hosts_reach_containers_of_both_families() {
         ensure!(
             listed
                 .trim_end()
-                .ends_with(&format!("{exposed}/12 {}/64", implied(exposed))),
+                .ends_with(&format!("{exposed}/12 {}/64", implied_ipv6(exposed))),
             "{listed}"
         );
 
         // The address is restored after its deletion, and removed by `hide`.
-        let cidr = format!("{}/64", implied(exposed));
+        let cidr = format!("{}/64", implied_ipv6(exposed));
         netns::ip(&["-n", one.netns(), "address", "del", &cidr, "dev", "weave"])?;
         wait_for("the address of the bridge", LIMIT, || {
             Ok(weave(one, "ps weave:expose")?.contains(&cidr).then_some(()))
         })?;
-        a.wait_ping(implied(exposed))?;
+        a.wait_ping(implied_ipv6(exposed))?;
         weave(one, "expose fd00:9::1/64")?;
         ensure!(weave(one, "ps weave:expose")?.contains("fd00:9::1/64"));
         weave(one, "hide fd00:9::1/64")?;

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
-use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied};
+use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6};
 use weave_tests::lab::{Lab, Plan};
 
 #[test]
@@ -25,7 +25,7 @@ fn the_programs_load_and_carry_traffic() {
         ensure!(counters.encap > 0 && counters.decap > 0, "{counters:?}");
         println!("FEATURE redirect_peer: yes");
 
-        one.0.wait_ping(implied(two.1))?;
+        one.0.wait_ping(implied_ipv6(two.1))?;
 
         // The VXLAN device sends packets of the host's users in their name.
         first.weave(&["expose"])?.ok()?;

@@ -146,7 +146,7 @@ fn blocks_drop_only_matching_packets_until_they_are_lifted() {
                 !udp_reaches(first, second, SLEEVE_PORT, 10)?,
                 "sleeve is not blocked by a second block"
             );
-            block.lift()?;
+            block.unblock()?;
             ensure!(
                 udp_reaches(first, second, VXLAN_PORT, 10)?,
                 "VXLAN is still blocked"
@@ -195,7 +195,7 @@ fn size_limits_of_paths() {
         );
         // TCP works only if segmentation offload is off; longer segments would be dropped.
         bulk_tcp(first.netns(), second.netns(), second.address(), 1 << 20)?;
-        block.lift()?;
+        block.unblock()?;
         let fragments = lab.drop_fragments()?;
         ensure!(
             !udp_reaches(first, second, SLEEVE_PORT, 1473)?,

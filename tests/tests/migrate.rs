@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::endpoints::implied;
+use weave_tests::endpoints::implied_ipv6;
 use weave_tests::lab::{Container, Host, Plan, Underlay, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
@@ -152,8 +152,8 @@ fn check_takeover(underlay: Underlay) {
             from.wait_ping(to)?;
         }
         // The old container also gets an IPv6 address.
-        fresh.wait_ping(implied(old_address))?;
-        second.attached("six")?.0.wait_ping(implied(old_address))?;
+        fresh.wait_ping(implied_ipv6(old_address))?;
+        second.attached("six")?.0.wait_ping(implied_ipv6(old_address))?;
         let mtu = |link: &str| {
             let words: Vec<&str> = link.split_whitespace().collect();
             let at = words.iter().position(|word| *word == "mtu")?;

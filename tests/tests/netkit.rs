@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::case::Unsupported;
-use weave_tests::endpoints::{implied, wait_large_ping};
+use weave_tests::endpoints::{implied_ipv6, wait_large_ping};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::netkit::{interface, wait_linked};
@@ -24,7 +24,7 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
     Plan::mesh(2).test("netkit", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         need_netkit(first)?;
-        let [client, stranger, server] = App::trio(lab)?;
+        let [client, stranger, server] = App::launch_trio(lab)?;
         ensure!(first.weave(&["status"])?.ok()?.contains("Interfaces: netkit\n"));
         let IpAddr::V4(target) = server.ip else {
             bail!("the server has no IPv4 address")
@@ -38,7 +38,7 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
         wait_linked(second, &server.container)?;
         ensure!(first.weave(&["ps"])?.ok()?.contains(&format!("{}/", client.ip)));
         wait_queue_skipped(first, &client, &server)?;
-        for address in [server.ip, implied(target).into()] {
+        for address in [server.ip, implied_ipv6(target).into()] {
             bulk_tcp(
                 client.container.netns(),
                 server.container.netns(),

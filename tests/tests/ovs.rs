@@ -8,8 +8,8 @@ use weave_report::fastdp::{OpenVswitch, UNCHECKED};
 use weave_report::{FastDatapath, Report};
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
-    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied, ping_size, wait_all_pings,
-    wait_answers, wait_broadcast_answers, wait_large_ping,
+    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, ping_size,
+    wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
@@ -211,7 +211,7 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         let (first, middle) = (lab.host(1)?, lab.host(2)?);
         let check = || {
             bulk_tcp_both_ways(one, two, 300_000)?;
-            wait_large_ping(&one.0, implied(two.1))?;
+            wait_large_ping(&one.0, implied_ipv6(two.1))?;
             check_tagged(one, two)?;
             check_tagged(two, one)?;
             wait_broadcast_answers(&ends, 0)?;
@@ -221,7 +221,7 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         wait_overlay(first, middle, "sleeve")?;
         check().context("with sleeve")?;
         wait_counted(middle, "relay_sleeve")?;
-        block.lift()?;
+        block.unblock()?;
         wait_overlay(first, middle, "fastdp")?;
         check()?;
 

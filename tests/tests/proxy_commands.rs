@@ -1,5 +1,5 @@
-//! Commands and host names of containers created through the proxy, compared with those of plain Docker (cli.md 8.5:
-//! 615, 620, 655, 680).
+//! Tests of the commands and host names of containers created through the Docker API proxy, compared with plain
+//! Docker (cli.md 8.5: tests 615, 620, 655, 680).
 
 use std::process::Command;
 
@@ -48,7 +48,7 @@ fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
             .any(|line| line == "0 ec  : </bin/show> of the image E show C"),
         "{direct}"
     );
-    let through = run(world.through("sh")?)?;
+    let through = run(world.proxied_command("sh")?)?;
     ensure!(
         through == direct,
         "through the proxy:\n{through}\nwithout it:\n{direct}"
@@ -101,7 +101,7 @@ fn unchunked(answer: &str) -> Result<(String, usize)> {
     }
 }
 
-/// Checks chunks of more than 64 KiB, in responses of Docker and in requests of clients.
+/// Checks chunks of more than 64 KiB, in responses from Docker and in requests from clients.
 fn check_large_chunks(world: &World<'_>) -> Result<()> {
     let label = format!("--label=large={}", "x".repeat(100_000));
     world

@@ -33,7 +33,7 @@ fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
             wait
             n=$((n + 5))
         done"#;
-    let mut command = world.through("sh")?;
+    let mut command = world.proxied_command("sh")?;
     let printed = process::run(
         command.args(["-c", script, "sh", SMALL_SUBNET]),
         2 * RELEASE_LIMIT,

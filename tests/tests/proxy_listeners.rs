@@ -1,5 +1,5 @@
-//! Addresses on which the proxy listens, and environment variables that direct clients to it (cli.md 4.5, and 8.5: 650,
-//! 690).
+//! Tests of the Docker API proxy's listen addresses, and of the environment variables that direct clients to it
+//! (cli.md 4.5, and 8.5: tests 650, 690).
 
 use std::net::TcpListener;
 use std::os::fd::AsFd;

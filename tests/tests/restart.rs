@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Host, Lab, Plan, netns};
-use weave_tests::process::{LIMIT, signal, wait_for, wait_for_moment};
+use weave_tests::process::{LIMIT, signal, wait_for, wait_for_without_backoff};
 
 const SUPERVISOR: &str = "weave-supervise.pid";
 
@@ -150,8 +150,9 @@ fn a_failed_first_start_is_not_retried() {
 
         host.weave(&["launch", "--name", "::1"])?.ok()?;
         signal(daemon_pid(host)?, libc::SIGKILL);
-        let taken = wait_for_moment("the port of the killed daemon", LIMIT, || Ok(take_port().ok()))?;
-        wait_for_moment("a failed restart", LIMIT, || {
+        let taken =
+            wait_for_without_backoff("the port of the killed daemon", LIMIT, || Ok(take_port().ok()))?;
+        wait_for_without_backoff("a failed restart", LIMIT, || {
             let log = host.log();
             Ok((log.matches("the daemon has ended unexpectedly").count() >= 2).then_some(()))
         })?;

@@ -111,7 +111,7 @@ fn export_shares_connections_and_avoids_targets_that_are_down() {
             host.kill_daemon()?;
             reach(client.netns(), &exported, "local")?;
             host.launch(&["--resume"])?;
-            open.ask()?;
+            open.request()?;
             reload_firewall(host)?;
             reach(client.netns(), &exported, "remote")?;
 
@@ -192,7 +192,7 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
 
             let flow = Client::reach(client.netns(), Protocol::Udp, routed[0], "new")?;
             weave(router, "service remove 4433")?;
-            ensure!(flow.ask().is_err(), "a removed service still answers");
+            ensure!(flow.request().is_err(), "a removed service still answers");
             Ok(())
         });
 }

@@ -63,7 +63,7 @@ fn check_switch(
     let gap_to_sleeve = stream.longest_gap();
     ensure!(block.dropped()? > 0, "the firewall dropped nothing");
 
-    block.lift()?;
+    block.unblock()?;
     for (host, other) in switching {
         let line = host.wait_connection_to(other, &[fast])?;
         ensure!(
@@ -174,7 +174,7 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
         first.wait_connection_to(second, &[SLEEVE])?;
         let mut lifted = Ok(());
         bulk_tcp_with_callback(one.0.netns(), two.0.netns(), two.1, 64 << 20, || {
-            lifted = block.take().map_or(Ok(()), Block::lift);
+            lifted = block.take().map_or(Ok(()), Block::unblock);
             Ok(())
         })
         .context("the transfer failed on the return to the fast path")?;
@@ -210,7 +210,7 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
         sent?;
         let block = lab.block_vxlan(first, second)?;
         second.wait_connection_to(first, &[SLEEVE])?;
-        block.lift()?;
+        block.unblock()?;
         second.wait_connection_to(first, &[FAST]).map(drop)
     });
 }
@@ -226,7 +226,7 @@ fn the_connection_recovers_after_both_overlays_were_blocked() {
         let blocks = [lab.block_vxlan(first, second)?, lab.block_sleeve(first, second)?];
         one.0.no_ping(two.1)?;
         for block in blocks {
-            block.lift()?;
+            block.unblock()?;
         }
         wait_all_pings(&ends)?;
         first.wait_connection_to(second, &[FAST])?;

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::ensure;
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_both_ways, first_and_last, implied, wait_all_pings, wait_broadcast_answers,
+    attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6, wait_all_pings, wait_broadcast_answers,
     wait_large_ping,
 };
 use weave_tests::lab::{Lab, Plan, Underlay, netns};
@@ -62,7 +62,7 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
         wait_large_ping(&first.0, last.1)?;
         wait_large_ping(&last.0, first.1)?;
         wait_broadcast_answers(&ends, 0)?;
-        wait_large_ping(&first.0, implied(last.1))?;
+        wait_large_ping(&first.0, implied_ipv6(last.1))?;
 
         // No host dials addresses of a family that it lacks, until it gets one. Addresses of the bridge do not count.
         for host in [lab.host(1)?, lab.host(3)?] {

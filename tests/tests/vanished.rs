@@ -29,7 +29,7 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range", "10.77.0.0/28"])?;
         netns::inside(host.netns(), || {
-            load::ask(CONTROL.parse()?, "POST", "/ip/by-hand", LIMIT)
+            load::request(CONTROL.parse()?, "POST", "/ip/by-hand", LIMIT)
         })?;
         let (away, _) = host.attached("away")?;
         let (stays, _) = host.attached("stays")?;
@@ -77,7 +77,7 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         // State after `attach` was killed before it created an interface, and the container has ended since.
         let interrupted = "netns:interrupted";
         netns::inside(host.netns(), || {
-            load::ask(CONTROL.parse()?, "POST", &format!("/ip/{interrupted}"), LIMIT)
+            load::request(CONTROL.parse()?, "POST", &format!("/ip/{interrupted}"), LIMIT)
         })?;
         // State after `attach` was killed while the container continues to run. The request names a process that no
         // longer exists.
@@ -85,10 +85,14 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         let gone = host.spawn(&["true"])?;
         let path = format!("/ip/{}?attaching={}", unplugged.id(), gone.pid());
         drop(gone);
-        netns::inside(host.netns(), || load::ask(CONTROL.parse()?, "POST", &path, LIMIT))?;
+        netns::inside(host.netns(), || {
+            load::request(CONTROL.parse()?, "POST", &path, LIMIT)
+        })?;
         let held = host.container("held")?;
         let path = format!("/ip/{}", held.id());
-        netns::inside(host.netns(), || load::ask(CONTROL.parse()?, "POST", &path, LIMIT))?;
+        netns::inside(host.netns(), || {
+            load::request(CONTROL.parse()?, "POST", &path, LIMIT)
+        })?;
         wait_free(host, &[&away.id(), &second.id(), interrupted, &unplugged.id()])?;
         ensure!(host.weave(&["dns-lookup", "second"])?.ok()?.trim().is_empty());
 

@@ -1,4 +1,4 @@
-//! Counters of packets: one for each verdict and each reason to drop.
+//! Packet counters of the fast path: one for each verdict and each reason to drop.
 
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
@@ -59,7 +59,7 @@ counters! {
     flood_relay,
     /// Copies sent for floods.
     flood_copies,
-    /// Floods received from another neighbour than the one in the spanning tree: delivered on this host only.
+    /// Floods received from a neighbour other than the one in the spanning tree: delivered on this host only.
     flood_astray,
     /// Sent to another peer by sleeve.
     to_sleeve,

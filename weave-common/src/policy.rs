@@ -21,8 +21,8 @@ pub const DEFAULT_FLOWS: u32 = 16384;
 pub const MAX_COUNTED_RULES: u32 = 16384;
 /// Maximum number of destination ports whose blocked connections are counted separately.
 pub const MAX_COUNTED_PORTS: u32 = 1024;
-/// Size of the ring of [`Denial`]s, in bytes.
-pub const DENIAL_RING: u32 = 64 * 1024;
+/// Size of the ring buffer of [`Denial`]s, in bytes.
+pub const DENIAL_RING_SIZE: u32 = 64 * 1024;
 
 // Numbers of IP protocols.
 pub const ICMP: u8 = 1;
@@ -58,7 +58,7 @@ impl Direction {
         }
     }
 
-    /// Returns the name of the section of a document.
+    /// Returns the name of the section of a policy document.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -79,7 +79,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Documents exist. Without this flag all packets pass.
+    /// Policy documents exist. Without this flag all packets pass.
     pub const ENABLED: u32 = 1;
     /// Ports without an entry in `POLICY_PORTS` are closed.
     pub const CLOSE_UNKNOWN: u32 = 2;
@@ -105,7 +105,7 @@ pub struct PortRules {
     /// ID of the container's network namespace in that of the host; negative if unknown.
     pub netns_id: i32,
     /// Time until which flows may be older than the port's first rules, in seconds of the kernel's monotonic clock.
-    pub settling_until_s: u32,
+    pub grace_until_s: u32,
 }
 
 impl PortRules {
@@ -186,7 +186,7 @@ impl Verdict {
         action: Self::ALLOW,
         rule: 0,
     };
-    /// The container's rules are not there yet.
+    /// The container's rules are not installed yet.
     pub const CLOSED: Self = Self {
         action: Self::DENY,
         rule: 1,
@@ -201,7 +201,7 @@ impl Verdict {
         action: Self::ALLOW,
         rule: 3,
     };
-    /// Lowest number of a rule of a document.
+    /// Lowest number of a rule of a policy document.
     pub const FIRST_RULE: u32 = 16;
 }
 
@@ -242,7 +242,7 @@ pub struct FlowState {
     pub owner: u32,
 }
 
-/// Item of the ring `POLICY_EVENTS`: a sample of the denied packets.
+/// Item of the ring buffer `POLICY_EVENTS`: a sample of the denied packets.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
 pub struct Denial {
@@ -253,7 +253,7 @@ pub struct Denial {
 }
 
 impl Denial {
-    /// Reads an item of the ring; `None` if its length is wrong.
+    /// Reads an item of the ring buffer; `None` if its length is wrong.
     #[must_use]
     pub fn read(item: &[u8]) -> Option<Self> {
         bytemuck::try_pod_read_unaligned(item).ok()
@@ -272,13 +272,13 @@ pub mod test_run {
     /// Input: interface index of the port.
     pub const PORT: usize = 0;
     /// Input: 1 if only the rules are consulted, and nothing is counted or remembered.
-    pub const DRY: usize = 1;
+    pub const DRY_RUN: usize = 1;
     /// Output: [`super::Verdict::action`].
     pub const ACTION: usize = 2;
     /// Output: [`super::Verdict::rule`].
     pub const RULE: usize = 3;
     /// Input: replaces `ingress_ifindex`, which a test run cannot set on Linux 5.10.
-    pub const ARRIVED_AT: usize = 4;
+    pub const INGRESS_IFINDEX: usize = 4;
 }
 
 crate::map_types!(

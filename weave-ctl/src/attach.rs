@@ -155,7 +155,7 @@ fn hosts(container: &Resolved, args: &AttachArgs) -> Result<Option<Hosts>, Failu
         }
         return Ok(None);
     }
-    let hosts = Hosts::of(container, &args.add_host).ok_or_else(|| {
+    let hosts = Hosts::for_container(container, &args.add_host).ok_or_else(|| {
         let text = format!(
             "container {} has no hosts file of its own: attach it without --rewrite-hosts",
             container.display

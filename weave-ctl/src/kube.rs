@@ -8,7 +8,7 @@ use std::process::Command;
 use weave_daemon::lock::Lock;
 use weave_kube::api::Api;
 use weave_kube::settings::Settings;
-use weave_kube::startup::{self, Local, Start};
+use weave_kube::startup::{self, LocalState, Start};
 use weave_net::Netlink;
 use weave_net::bridge::is_port;
 use weave_types::paths::absolute;
@@ -40,7 +40,7 @@ pub(crate) struct KubeArgs {
 
 pub(super) fn kube(args: KubeArgs, context: &Context) -> Outcome {
     need_root()?;
-    let settings = Settings::of_process().map_err(failed)?;
+    let settings = Settings::from_env().map_err(failed)?;
     let mut env = Env::of_process();
     let mut words = vec!["launch".to_owned()];
     if let Some(dir) = &settings.data_dir {
@@ -60,7 +60,7 @@ async fn prepare(settings: &Settings, env: &Env, bridge: &str) -> Result<Start, 
     plugin_v2::check_range(range.as_deref().unwrap_or(DEFAULT_RANGE)).await?;
     prepare_kernel()?;
     let links = Netlink::current().await?.links().await?;
-    let local = Local {
+    let local = LocalState {
         has_data: reset::has_data(&env.paths),
         has_pods: links.iter().any(|link| is_port(&link.name)),
     };

@@ -100,7 +100,7 @@ pub(super) async fn check_range(range: &str) -> Outcome {
 }
 
 async fn info() -> Option<Info> {
-    let asked = tokio::time::timeout(TIMEOUT, weave_docker::ask_default("/info")).await;
+    let asked = tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
     let why = match asked {
         Ok(Ok(info)) => return Some(info),
         Ok(Err(why)) => why,

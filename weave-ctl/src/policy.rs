@@ -16,7 +16,7 @@ use super::{Context, Failure, Outcome, note, out, try_out};
 const DENIED: u8 = 2;
 /// Interval at which `watch` asks for denials.
 const WATCH_INTERVAL: Duration = Duration::from_millis(200);
-/// Time after which a waiting command says so.
+/// Delay before a progress message is printed to the terminal.
 const PROGRESS: Duration = Duration::from_secs(1);
 
 /// Restrict which containers may connect to each other, and explain why a connection is denied
@@ -265,7 +265,7 @@ impl LabelArgs {
         }
     }
 
-    /// Waits until the rules of a container apply to its port.
+    /// Waits until the rules of a container apply to its bridge port.
     pub(super) async fn admit(&self, context: &Context, container: &Resolved, port: String) -> Outcome {
         let (client, labels) = (context.env.client(), self.of(container)?);
         let asked = client

@@ -16,7 +16,7 @@ use super::{Context, Failure, Outcome, Paths, need_root, note, stop};
 
 /// Time for other peers to learn who takes over the addresses.
 const HANDOVER: Duration = Duration::from_millis(500);
-/// Time limit for an orderly end of the daemon.
+/// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Leave the cluster for good and remove everything of weave from this host: daemon, data, bridge, fast path
@@ -147,7 +147,7 @@ pub(super) fn remove(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Returns whether data of a daemon exist, which may still own addresses.
+/// Returns whether a daemon has left saved state, in which case this host may still own addresses.
 pub(super) fn has_data(paths: &Paths) -> bool {
     !our_files(&paths.data_dir).is_empty()
 }

@@ -162,7 +162,7 @@ async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<Ad
             found
                 .docker
                 .as_ref()
-                .is_none_or(|docker| docker.is_called(&target.host))
+                .is_none_or(|docker| docker.has_name_or_id(&target.host))
         }) else {
             continue;
         };

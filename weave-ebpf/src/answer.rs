@@ -11,7 +11,7 @@ use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::Ipv6Hdr;
 
 use crate::maps::count;
-use crate::packet::{ETH_LEN, ETH_P_ARP, add, checksum, pseudo_header, store};
+use crate::packet::{ETH_LEN, ETH_P_ARP, checksum, checksum_add, pseudo_header, store};
 use crate::spoof_ipv6::NEIGHBOUR_ADVERTISEMENT;
 
 /// Overwrites the request with the owner's answer. The destination in `request` must be the owner's MAC address.
@@ -35,7 +35,7 @@ struct ArpReply {
 fn arp(ctx: &TcContext, request: &EthHdr) -> bool {
     let mac = request.dst_addr;
     const REPLY: [u8; 2] = [0, 2];
-    let Ok(asked) = ctx.load::<ArpHdr>(ETH_LEN) else {
+    let Ok(request_header) = ctx.load::<ArpHdr>(ETH_LEN) else {
         return false;
     };
     let reply = ArpReply {
@@ -48,10 +48,10 @@ fn arp(ctx: &TcContext, request: &EthHdr) -> bool {
         arp: ArpHdr {
             oper: REPLY,
             sha: mac,
-            spa: asked.tpa,
-            tha: asked.sha,
-            tpa: asked.spa,
-            ..asked
+            spa: request_header.tpa,
+            tha: request_header.sha,
+            tpa: request_header.spa,
+            ..request_header
         },
     };
     let written = store(ctx, &reply);
@@ -84,11 +84,11 @@ fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
     /// Flag "override": the answer replaces an older one.
     const OVERRIDE: u8 = 0x20;
     const TARGET_MAC: u8 = 2;
-    let Ok(asked) = ctx.load::<Ipv6Hdr>(ETH_LEN) else {
+    let Ok(request_header) = ctx.load::<Ipv6Hdr>(ETH_LEN) else {
         return false;
     };
     // Only requests with exactly one option, the requester's MAC address, are answered: the answer has the same length.
-    if asked.payload_len != LEN {
+    if request_header.payload_len != LEN {
         return false;
     }
     let Ok(target) = ctx.load::<[u8; 16]>(ETH_LEN + Ipv6Hdr::LEN + Icmpv6Hdr::LEN) else {
@@ -107,10 +107,10 @@ fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
     };
     let mut ip = Ipv6Hdr {
         src_addr: target,
-        dst_addr: asked.src_addr,
-        ..asked
+        dst_addr: request_header.src_addr,
+        ..request_header
     };
-    message.icmp.check = checksum(add(pseudo_header(&mut ip), &mut message));
+    message.icmp.check = checksum(checksum_add(pseudo_header(&mut ip), &mut message));
     let eth = EthHdr {
         dst_addr: request.src_addr,
         src_addr: mac,

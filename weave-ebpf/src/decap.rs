@@ -3,7 +3,7 @@
 use aya_ebpf::bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_ADJ_ROOM_NO_CSUM_RESET, bpf_adj_room_mode};
 use aya_ebpf::programs::TcContext;
 
-use crate::maps::{count, received};
+use crate::maps::{count, count_received};
 use crate::outer::{Outer, OuterIp};
 use crate::packet::{DROP, NEXT, Size, eth_words, redirect_peer, set_eth_words, start_mut};
 
@@ -48,6 +48,6 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery
     };
     set_eth_words(eth, inner);
     count!(decap);
-    received(delivery.neighbour, size);
+    count_received(delivery.neighbour, size);
     redirect_peer(ctx, delivery.port)
 }

@@ -16,7 +16,7 @@ use network_types::udp::UdpHdr;
 use network_types::vxlan::VxlanHdr;
 use weave_common::{Ipv6, NextHop, ROUTED, ipv4};
 
-use crate::maps::{count, sent};
+use crate::maps::{count, count_sent};
 use crate::outer::{Outer, OuterIp, outer_eth};
 use crate::packet::{DROP, NEXT, Size, redirect, set_tc_index, set_word, start_mut, word};
 
@@ -39,14 +39,14 @@ pub const SHORT_KEY_LEN: u32 = 28;
 pub struct Tunnel {
     /// Maximum length of an inner IP packet, in bytes; 0 in the flow cache if there is no tunnel.
     pub mtu: u32,
-    exit: Exit,
+    egress: Egress,
     /// [`Outer`] headers of either family, without lengths and source port.
     headers: MaybeUninit<[u64; size_of::<Outer<Ipv6Hdr>>().div_ceil(8)]>,
 }
 
 /// Fields of a [`NextHop`] by which a finished VXLAN packet leaves.
 #[repr(C)]
-pub struct Exit {
+pub struct Egress {
     flags: u32,
     via: u32,
     ifindex: u32,
@@ -59,7 +59,7 @@ pub struct Exit {
 pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
     let mut tunnel = Tunnel {
         mtu: 0,
-        exit: Exit::of(hop),
+        egress: Egress::from_next_hop(hop),
         headers: MaybeUninit::uninit(),
     };
     prepare(&mut tunnel, inner, hop, vni);
@@ -69,8 +69,8 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
 /// Overwrites `tunnel` with that for frames with the header `inner`. A return value would need the stack.
 #[inline(always)]
 pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
-    (tunnel.mtu, tunnel.exit) = (hop.mtu, Exit::of(hop));
-    if tunnel.exit.flags & NextHop::IPV6 == 0 {
+    (tunnel.mtu, tunnel.egress) = (hop.mtu, Egress::from_next_hop(hop));
+    if tunnel.egress.flags & NextHop::IPV6 == 0 {
         tunnel.set_headers::<Ipv4Hdr>(inner, hop, vni);
     } else {
         tunnel.set_headers::<Ipv6Hdr>(inner, hop, vni);
@@ -102,7 +102,7 @@ impl Tunnel {
     #[inline(always)]
     pub fn send(&self, ctx: &TcContext) -> i32 {
         let size = Size::inner(ctx);
-        let written = if self.exit.flags & NextHop::IPV6 == 0 {
+        let written = if self.egress.flags & NextHop::IPV6 == 0 {
             self.write::<Ipv4Hdr>(ctx, size)
         } else {
             self.write::<Ipv6Hdr>(ctx, size)
@@ -111,7 +111,7 @@ impl Tunnel {
             return verdict;
         }
         count!(encap);
-        self.exit.send(size)
+        self.egress.send(size)
     }
 
     /// Adds the headers; the error is the frame's verdict.
@@ -138,7 +138,7 @@ impl Tunnel {
         if !len.is_multiple_of(8) {
             set_word(outer, len - 4, word::<u32, _>(&self.headers, len - 4));
         }
-        // The length of a super-packet may overflow here: segmentation writes it anew for each segment.
+        // The length of a GSO packet may overflow here: segmentation writes it anew for each segment.
         let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
         outer.ip.complete(udp_len, hash);
         set_word(&mut outer.udp.len, 0, udp_len.to_be());
@@ -164,9 +164,9 @@ fn flow_hash(ctx: &TcContext) -> u32 {
     }
 }
 
-impl Exit {
+impl Egress {
     #[inline(always)]
-    pub fn of(hop: &NextHop) -> Self {
+    pub fn from_next_hop(hop: &NextHop) -> Self {
         Self {
             flags: hop.flags,
             via: hop.via,
@@ -178,7 +178,7 @@ impl Exit {
     /// known.
     #[inline(always)]
     pub fn send(&self, size: Size) -> i32 {
-        sent(self.via, size);
+        count_sent(self.via, size);
         if self.flags & NextHop::HAS_MACS != 0 {
             return redirect(self.ifindex);
         }
@@ -193,7 +193,7 @@ impl Exit {
 /// This function is not inlined, to save stack space, as [`send`].
 #[inline(never)]
 pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool) -> bool {
-    sent(hop.via, Size::inner(ctx));
+    count_sent(hop.via, Size::inner(ctx));
     let ipv6 = hop.flags & NextHop::IPV6 != 0;
     // Every field is written, as the verifier would have to follow a call of memset for each hop of a flood.
     let mut key = bpf_tunnel_key {
@@ -234,7 +234,7 @@ fn key_address(ip: &Ipv6, ipv6: bool) -> [u32; 4] {
 
 /// Sends a frame that has a tunnel key out of the VXLAN device of `hop`.
 #[inline(always)]
-pub fn by_device(ctx: &TcContext, hop: &NextHop) -> i32 {
+pub fn send_by_device(ctx: &TcContext, hop: &NextHop) -> i32 {
     set_tc_index(ctx, ROUTED);
     redirect(hop.vxlan_ifindex)
 }

@@ -1,11 +1,11 @@
-//! Floods along the spanning tree of their origin (wire.md 4.4, 6.9): one copy for each next hop.
+//! Flooding of broadcast frames along the spanning tree of their origin (wire.md 4.4, 6.9): one copy for each next hop.
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use weave_common::{FLOOD_SLEEVE, MAX_FLOOD_HOPS, NextHop, ROUTED};
 
 use crate::encap::set_key;
-use crate::maps::{FLOODS, count, usable};
+use crate::maps::{FLOODS, count, usable_next_hop};
 use crate::packet::{ETH_LEN, priority, set_priority, set_tc_index, tc_index, vni};
 use crate::sleeve;
 
@@ -16,7 +16,7 @@ pub const CHECKED: u32 = 0;
 /// Sends a copy of the frame to each next hop in the tree of `origin`, if `from` is the neighbour that passes floods of
 /// `origin` on to this host. Floods from other neighbours could go round in circles (wire.md 12.13).
 #[inline(always)]
-pub fn copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
+pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
     // SAFETY: as in `maps::mac`. If the entry changes meanwhile, a copy may be missing or superfluous.
     let Some(hops) = (unsafe { FLOODS.get(origin) }) else {
         return;
@@ -55,10 +55,10 @@ pub fn copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
 pub unsafe extern "C" fn flood_copy(skb: *mut __sk_buff, neighbour: u32, origin: u32, ttl: u32) -> i32 {
     let ctx = TcContext::new(skb);
     if neighbour == u32::from(FLOOD_SLEEVE) {
-        by_sleeve(&ctx, None, origin);
+        copy_to_sleeve(&ctx, None, origin);
         return 0;
     }
-    let Some(hop) = usable(neighbour) else {
+    let Some(hop) = usable_next_hop(neighbour) else {
         count!(&ctx, drop_no_route);
         return 0;
     };
@@ -67,7 +67,7 @@ pub unsafe extern "C" fn flood_copy(skb: *mut __sk_buff, neighbour: u32, origin:
         return 0;
     }
     if hop.flags & NextHop::NARROW != 0 && ctx.len() > hop.mtu + ETH_LEN as u32 {
-        by_sleeve(&ctx, Some(neighbour), origin);
+        copy_to_sleeve(&ctx, Some(neighbour), origin);
         return 0;
     }
     if set_key(&ctx, hop, vni(neighbour, origin), ttl as u8, true)
@@ -82,7 +82,7 @@ pub unsafe extern "C" fn flood_copy(skb: *mut __sk_buff, neighbour: u32, origin:
 
 /// Hands one copy to userspace, for one neighbour or for all that are reached by sleeve.
 #[inline(always)]
-fn by_sleeve(ctx: &TcContext, neighbour: Option<u32>, origin: u32) {
+fn copy_to_sleeve(ctx: &TcContext, neighbour: Option<u32>, origin: u32) {
     if sleeve::copy(ctx, neighbour, origin) {
         count!(flood_sleeve);
     } else {

@@ -10,7 +10,7 @@ use network_types::udp::UdpHdr;
 use crate::maps::{config, count, sender};
 use crate::outer::{Outer, OuterIp};
 use crate::packet::{DROP, ETH_P_IP, ETH_P_IPV6, NEXT, protocol};
-use crate::relay::is_port;
+use crate::relay::is_vxlan_port;
 use crate::underlay::is_valid;
 
 #[inline(always)]
@@ -33,7 +33,7 @@ fn leaks<I: OuterIp>(ctx: &TcContext) -> bool {
     let (Some(config), Ok(port)) = (config(), port) else {
         return false;
     };
-    is_port(config, u16::from_be(port))
+    is_vxlan_port(config, u16::from_be(port))
         && ctx.load::<Outer<I>>(0).is_ok_and(|outer| {
             outer.ip.is_udp()
                 && is_valid(&outer.vxlan)

@@ -2,7 +2,7 @@
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
-use weave_common::{HEARTBEAT_MIN, Heartbeat, Ipv6};
+use weave_common::{Heartbeat, Ipv6, MIN_HEARTBEAT_LEN};
 
 use crate::maps::{EVENTS, count, sender};
 use crate::packet::{DROP, ETH_LEN};
@@ -16,7 +16,7 @@ pub fn report(ctx: &TcContext, eth: &EthHdr, outer_len: u32, outer_src: Ipv6, (d
         return DROP;
     }
     let frame_len = ctx.len() - outer_len;
-    if eth.ether_type != 0 || frame_len < HEARTBEAT_MIN {
+    if eth.ether_type != 0 || frame_len < MIN_HEARTBEAT_LEN {
         count!(ctx, drop_malformed);
         return DROP;
     }

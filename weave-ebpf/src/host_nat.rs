@@ -47,11 +47,11 @@ pub fn may_skip_bridge(ctx: &TcContext, config: &Config, start: u32, ifindex: u3
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub unsafe extern "C" fn is_untranslated(skb: *mut __sk_buff, start: u32, ifindex: u32) -> i32 {
-    i32::from(frame(&TcContext::new(skb), start as usize, ifindex) == Some(true))
+    i32::from(is_untranslated_frame(&TcContext::new(skb), start as usize, ifindex) == Some(true))
 }
 
 #[inline(always)]
-fn frame(ctx: &TcContext, start: usize, ifindex: u32) -> Option<bool> {
+fn is_untranslated_frame(ctx: &TcContext, start: usize, ifindex: u32) -> Option<bool> {
     let at = start + ETH_LEN;
     match ctx.load::<EthHdr>(start).ok()?.ether_type {
         ETH_P_IP => {
@@ -59,7 +59,7 @@ fn frame(ctx: &TcContext, start: usize, ifindex: u32) -> Option<bool> {
             if ip.vihl != IPV4_NO_OPTIONS || u16::from_be_bytes(ip.frags) & FRAGMENT != 0 {
                 return None;
             }
-            payload(
+            is_untranslated_payload(
                 ctx,
                 (ip.src_addr, ip.dst_addr),
                 ip.proto,
@@ -69,7 +69,7 @@ fn frame(ctx: &TcContext, start: usize, ifindex: u32) -> Option<bool> {
         }
         ETH_P_IPV6 => {
             let ip: Ipv6Hdr = ctx.load(at).ok()?;
-            payload(
+            is_untranslated_payload(
                 ctx,
                 (ip.src_addr, ip.dst_addr),
                 ip.next_hdr,
@@ -82,7 +82,7 @@ fn frame(ctx: &TcContext, start: usize, ifindex: u32) -> Option<bool> {
 }
 
 #[inline(always)]
-fn payload<const N: usize>(
+fn is_untranslated_payload<const N: usize>(
     ctx: &TcContext,
     (src, dst): ([u8; N], [u8; N]),
     protocol: u8,

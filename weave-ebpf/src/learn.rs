@@ -63,7 +63,7 @@ pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32) -> b
     } else if peer(src).is_none() {
         count!(ctx, drop_unknown_source);
         return false;
-    } else if known.is_some_and(|known| is_of_container(known, address)) {
+    } else if known.is_some_and(|known| belongs_to_container(known, address)) {
         count!(ctx, drop_spoofed_mac);
         return false;
     } else if known.is_some() {
@@ -87,7 +87,7 @@ pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32) -> b
 /// Returns whether `address` belongs to the container behind its port. This is known only of ports whose source addresses
 /// are checked.
 #[inline(always)]
-fn is_of_container(known: &MacEntry, address: [u8; 6]) -> bool {
+fn belongs_to_container(known: &MacEntry, address: [u8; 6]) -> bool {
     known.flags & MacEntry::LOCAL != 0 && source(known.ifindex).is_some_and(|source| source.mac == address)
 }
 

@@ -13,8 +13,8 @@ use weave_common::Counters;
 
 use crate::maps::config;
 use crate::outer::{Outer, OuterIp};
-use crate::packet::{self, at};
-use crate::relay::is_port;
+use crate::packet::{self, header_at};
+use crate::relay::is_vxlan_port;
 
 /// Maximum number of messages per second, CPU and reason. Without a limit, a flood of bad packets would slow down the
 /// host and fill its disk.
@@ -102,7 +102,7 @@ fn log<C>(ctx: &C, data: usize, data_end: usize, ifindex: u32, counter: u32) -> 
             ifindex,
             reason
         );
-    } else if let Some(eth) = at::<EthHdr>(data, data_end, 0) {
+    } else if let Some(eth) = header_at::<EthHdr>(data, data_end, 0) {
         debug!(
             ctx,
             "Frame from {:mac} to {:mac}, EtherType 0x{:x}, at interface {}. {}",
@@ -119,10 +119,10 @@ fn log<C>(ctx: &C, data: usize, data_end: usize, ifindex: u32, counter: u32) -> 
 /// Returns the headers, if the frame is a VXLAN packet at one of the overlay's ports.
 #[inline(always)]
 fn vxlan<I: OuterIp>(data: usize, data_end: usize) -> Option<&'static Outer<I>> {
-    at::<Outer<I>>(data, data_end, 0).filter(|outer| {
+    header_at::<Outer<I>>(data, data_end, 0).filter(|outer| {
         outer.eth.ether_type == I::ETHER_TYPE
             && outer.ip.is_udp()
-            && config().is_some_and(|config| is_port(config, outer.udp.dst_port()))
+            && config().is_some_and(|config| is_vxlan_port(config, outer.udp.dst_port()))
     })
 }
 

@@ -4,7 +4,7 @@
 //! ```text
 //! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
 //! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
-//! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not judged
+//! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others, heartbeats
 //! underlay device   --egress---> weave_guard       only with ESP: drops VXLAN packets that should be encrypted

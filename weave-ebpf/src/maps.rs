@@ -1,11 +1,11 @@
-//! Maps, which the controller fills (the programs learn the entries of `MACS`), and functions that read them.
+//! BPF maps, which the daemon fills (the programs learn the entries of `MACS`), and functions that read them.
 
 use aya_ebpf::btf_maps::{Array, HashMap, LruHashMap, PerCpuArray, RingBuf};
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use weave_common::{
-    Config, Counters, EVENT_RING, FloodHops, Heartbeat, Ipv6, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES,
-    MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_MACS, MAX_OWNERS, MAX_PEERS,
+    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
 };
 
 use crate::packet::Size;
@@ -64,7 +64,7 @@ pub static NEIGHBOURS: PerCpuArray<NeighbourTraffic, { MAX_PEERS as usize }> = P
 
 /// Events for the controller.
 #[btf_map]
-pub static EVENTS: RingBuf<Heartbeat, { EVENT_RING as usize }> = RingBuf::new();
+pub static EVENTS: RingBuf<Heartbeat, { EVENT_RING_SIZE as usize }> = RingBuf::new();
 
 /// Adds one to a counter of this CPU. `count!(ctx, NAME)` also logs the frame and the counter's description, if the
 /// programs are built with the feature `log`.
@@ -125,7 +125,7 @@ pub fn peer(short_id: u32) -> Option<&'static NextHop> {
 
 /// Returns the next hop towards a peer, if it can be used now.
 #[inline(always)]
-pub fn usable(short_id: u32) -> Option<&'static NextHop> {
+pub fn usable_next_hop(short_id: u32) -> Option<&'static NextHop> {
     peer(short_id).filter(|hop| hop.flags & NextHop::USABLE != 0)
 }
 
@@ -138,7 +138,7 @@ pub fn sender(address: &Ipv6) -> Option<&'static Sender> {
 
 /// Counts a frame that was received from the neighbour `from`, and accepted.
 #[inline(always)]
-pub fn received(from: u32, size: Size) {
+pub fn count_received(from: u32, size: Size) {
     if let Some(traffic) = NEIGHBOURS.get_ptr_mut(from) {
         // SAFETY: as in `count`.
         unsafe {
@@ -151,7 +151,7 @@ pub fn received(from: u32, size: Size) {
 /// Counts a frame that is sent to the neighbour `via`. The first one after a pause wakes the controller, which observes
 /// a path closely only while it is used.
 #[inline(always)]
-pub fn sent(via: u32, size: Size) {
+pub fn count_sent(via: u32, size: Size) {
     if let Some(traffic) = NEIGHBOURS.get_ptr_mut(via) {
         // SAFETY: as in `count`.
         unsafe {

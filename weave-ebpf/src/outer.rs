@@ -179,7 +179,7 @@ impl OuterIp for Ipv6Hdr {
 
 /// Returns whether a packet with this outer header may go directly to the next hop, past the host's stack and IPsec.
 #[inline(always)]
-pub fn reaches<I: OuterIp>(hop: &NextHop) -> bool {
+pub fn can_relay_directly<I: OuterIp>(hop: &NextHop) -> bool {
     let family = if I::ETHER_TYPE == ETH_P_IPV6 {
         NextHop::IPV6
     } else {

@@ -73,7 +73,7 @@ pub fn fold(sum: u32) -> u16 {
 
 /// Adds a value whose size is a multiple of four to a ones' complement sum.
 #[inline(always)]
-pub fn add<T>(sum: u32, value: &mut T) -> u32 {
+pub fn checksum_add<T>(sum: u32, value: &mut T) -> u32 {
     const { assert!(size_of::<T>().is_multiple_of(4)) };
     // SAFETY: `value` is readable for its size; nothing is subtracted.
     unsafe {
@@ -93,7 +93,10 @@ pub fn add<T>(sum: u32, value: &mut T) -> u32 {
 pub fn pseudo_header(ip: &mut Ipv6Hdr) -> u32 {
     let [high, low] = ip.payload_len;
     let mut rest = [0, 0, high, low, 0, 0, 0, ip.next_hdr];
-    add(add(add(0, &mut ip.src_addr), &mut ip.dst_addr), &mut rest)
+    checksum_add(
+        checksum_add(checksum_add(0, &mut ip.src_addr), &mut ip.dst_addr),
+        &mut rest,
+    )
 }
 
 /// Returns the checksum for a sum of integers in memory order.
@@ -116,7 +119,7 @@ pub fn vni_peers(vni: u32) -> (u32, u32) {
 
 /// Returns the header at `offset`, if it is within the linear part of the packet.
 #[inline(always)]
-pub fn at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'static T> {
+pub fn header_at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'static T> {
     let start = data + offset;
     if start + size_of::<T>() > data_end {
         return None;
@@ -131,14 +134,14 @@ pub fn at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'static T> 
 #[inline(always)]
 pub fn start_mut<T>(ctx: &TcContext) -> Option<&'static mut T> {
     let data = ctx.data();
-    // SAFETY: as in `at`.
+    // SAFETY: as in `header_at`.
     (data + size_of::<T>() <= ctx.data_end()).then(|| unsafe { &mut *(data as *mut T) })
 }
 
 /// Returns a copy of the header at `offset`, from any part of the packet.
 #[inline(always)]
 pub fn read<T: Copy + 'static>(ctx: &TcContext, offset: usize) -> Option<T> {
-    match at::<T>(ctx.data(), ctx.data_end(), offset) {
+    match header_at::<T>(ctx.data(), ctx.data_end(), offset) {
         Some(header) => Some(*header),
         None => ctx.load(offset).ok(),
     }
@@ -249,7 +252,7 @@ pub fn mark(ctx: &TcContext) -> u32 {
 /// Size of a frame, as `NEIGHBOURS` counts it.
 #[derive(Clone, Copy)]
 pub struct Size {
-    /// Number of packets. A super-packet (GSO) counts as the segments into which it will be cut.
+    /// Number of packets. A GSO packet counts as the segments into which it will be cut.
     pub packets: u32,
     /// Length of the inner frame, in bytes.
     pub bytes: u32,
@@ -301,7 +304,7 @@ pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
     if !policy::allows(ctx, ifindex, Direction::Ingress) {
         return DROP;
     }
-    // SAFETY: plain helper calls. The container's stack would drop a frame for another MAC address than that of the
+    // SAFETY: plain helper calls. The container's stack would drop a frame for a MAC address other than that of the
     // veth, unless its type is PACKET_HOST (0).
     unsafe {
         if (*ctx.skb.skb).pkt_type != 0 {

@@ -1,4 +1,4 @@
-//! Frames that containers send.
+//! Program at a container's port: validates and forwards the frames that the container sends.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::MacEntry;
@@ -6,7 +6,7 @@ use weave_common::policy::Direction;
 
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
-use crate::transmit::{Origin, to_peer, to_queue};
+use crate::transmit::{Origin, pass_to_queue, send_to_peer};
 use crate::{answer, host_nat, learn, policy, resolve, spoof};
 
 #[inline(always)]
@@ -14,7 +14,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
         return OK;
     };
-    if !learn::is_valid_source(ctx, eth.src_addr) || !spoof::has_true_protocol(ctx, &eth) {
+    if !learn::is_valid_source(ctx, eth.src_addr) || !spoof::has_consistent_protocol(ctx, &eth) {
         return DROP;
     }
     let port = ifindex(ctx);
@@ -31,7 +31,10 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         return DROP;
     }
     let is_limited = learn::local(config, eth.src_addr, port);
-    if resolve::is_message(ctx, &eth, 0) && resolve::ask(ctx, &mut eth, true) && answer::write(ctx, &eth) {
+    if resolve::is_message(ctx, &eth, 0)
+        && resolve::handle_local_message(ctx, &mut eth, true)
+        && answer::write(ctx, &eth)
+    {
         return redirect(port);
     }
     let to = if is_group(eth.dst_addr) {
@@ -40,11 +43,11 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         mac(eth.dst_addr)
     };
     if is_limited {
-        return to_queue(ctx, &eth, to);
+        return pass_to_queue(ctx, &eth, to);
     }
     match to {
         Some(to) if to.flags & MacEntry::LOCAL == 0 => {
-            to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Port)
+            send_to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Port)
         }
         // For a frame to its own port the bridge's hairpin mode decides.
         Some(to)

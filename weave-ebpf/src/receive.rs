@@ -65,7 +65,7 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
         resolve::learn_owner(ctx, eth);
     }
     if let Transport::Vxlan { from, .. } = transport {
-        maps::received(from, Size::inner(ctx));
+        maps::count_received(from, Size::inner(ctx));
     }
     if !is_group(eth.dst_addr)
         && let Some(to) = mac(eth.dst_addr)
@@ -82,8 +82,8 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
         count!(flood_relay);
         match transport {
             // The TTL decreases, so that a loop ends (wire.md 12.13).
-            Transport::Vxlan { from, ttl } => flood::copies(ctx, src, from, ttl.saturating_sub(1)),
-            Transport::Sleeve { leaf: false } => flood::copies(ctx, src, flood::CHECKED, TTL),
+            Transport::Vxlan { from, ttl } => flood::send_copies(ctx, src, from, ttl.saturating_sub(1)),
+            Transport::Sleeve { leaf: false } => flood::send_copies(ctx, src, flood::CHECKED, TTL),
             Transport::Sleeve { leaf: true } => count!(flood_astray),
         }
     }

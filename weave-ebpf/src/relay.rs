@@ -5,14 +5,14 @@ use network_types::eth::EthHdr;
 use network_types::udp::UdpHdr;
 use weave_common::{Config, Ipv6, NextHop, Sender};
 
-use crate::maps::{count, usable};
+use crate::maps::{count, usable_next_hop};
 use crate::outer::{Outer, OuterIp, outer_eth};
 
 /// Returns the next hop towards peer `dst`, or `None`, counted, if the packet must be dropped. `sender` is the
 /// neighbour at `ip` that sent the packet with this `ttl`.
 #[inline(always)]
 pub fn next_hop(ctx: &TcContext, sender: &Sender, ip: &Ipv6, ttl: u8, dst: u32) -> Option<&'static NextHop> {
-    let Some(hop) = usable(dst) else {
+    let Some(hop) = usable_next_hop(dst) else {
         count!(ctx, drop_no_route);
         return None;
     };
@@ -33,7 +33,7 @@ fn leads_back(hop: &NextHop, sender: &Sender, ip: &Ipv6) -> bool {
     if hop.flags & NextHop::SLEEVE != 0 {
         hop.via == sender.short_id
     } else {
-        same(&hop.remote_ip, ip)
+        is_same_ip(&hop.remote_ip, ip)
     }
 }
 
@@ -62,26 +62,26 @@ pub fn rewrite<I: OuterIp>(outer: &Outer<I>, hop: &NextHop) -> Headers<I> {
 
 /// Returns whether the packet is VXLAN for this host, at one of the overlay's ports.
 #[inline(always)]
-pub fn is_ours<I: OuterIp>(config: &Config, outer: &Outer<I>) -> bool {
+pub fn is_vxlan_for_this_host<I: OuterIp>(config: &Config, outer: &Outer<I>) -> bool {
     outer.eth.ether_type == I::ETHER_TYPE
         && outer.ip.is_udp()
-        && is_port(config, outer.udp.dst_port())
+        && is_vxlan_port(config, outer.udp.dst_port())
         && is_local_ip(config, &outer.ip.dst())
 }
 
 /// Returns whether VXLAN is received on the UDP port `port`.
 #[inline(always)]
-pub fn is_port(config: &Config, port: u16) -> bool {
+pub fn is_vxlan_port(config: &Config, port: u16) -> bool {
     port != 0 && config.ports.contains(&port)
 }
 
-/// Compares the second half first: the first one is equal for all IPv4 addresses, and often for IPv6 ones.
+/// Compares two addresses, the second half first: the first one is equal for all IPv4 and many IPv6 addresses.
 #[inline(always)]
-pub fn same(a: &Ipv6, b: &Ipv6) -> bool {
+pub fn is_same_ip(a: &Ipv6, b: &Ipv6) -> bool {
     a[1] == b[1] && a[0] == b[0]
 }
 
 #[inline(always)]
 fn is_local_ip(config: &Config, ip: &Ipv6) -> bool {
-    *ip != [0; 2] && config.local_ips.iter().any(|local| same(local, ip))
+    *ip != [0; 2] && config.local_ips.iter().any(|local| is_same_ip(local, ip))
 }

@@ -18,7 +18,7 @@ use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::{IpProto, Ipv6Hdr};
 use weave_common::{Ipv6, MacEntry, Owner, ipv4_mapped};
 
-use crate::maps::{OWNERS, count, mac, usable};
+use crate::maps::{OWNERS, count, mac, usable_next_hop};
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IPV6, has_vlan_tag, is_group, read, store};
 use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 
@@ -65,14 +65,14 @@ impl Message {
         const REQUEST: [u8; 2] = [0, 1];
         let arp: ArpHdr = ctx.load(ETH_LEN).ok()?;
         // A sender without an address asks whether the address is in use; one that asks for its own announces it.
-        let is_question = arp.oper == REQUEST && arp.spa != [0; 4] && arp.spa != arp.tpa;
+        let is_request = arp.oper == REQUEST && arp.spa != [0; 4] && arp.spa != arp.tpa;
         Some(Self {
             sender: if arp.spa == [0; 4] {
                 NONE
             } else {
                 ipv4_mapped(arp.spa)
             },
-            wanted: if is_question { ipv4_mapped(arp.tpa) } else { NONE },
+            wanted: if is_request { ipv4_mapped(arp.tpa) } else { NONE },
         })
     }
 
@@ -133,7 +133,7 @@ pub fn learn_owner(ctx: &TcContext, eth: &EthHdr) {
 /// known, the owner's MAC address becomes the destination, in the frame and in `eth`. Returns true if this host should
 /// answer for the owner, with `may_answer` and only once before the owner itself is asked.
 #[inline(never)]
-pub fn ask(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
+pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
     let Some(message) = Message::read(ctx, eth) else {
         return false;
     };
@@ -175,6 +175,7 @@ pub fn ask(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
 /// Returns whether the MAC address is known to be on this host, or at a reachable peer.
 #[inline(always)]
 fn is_reachable(address: [u8; 6]) -> bool {
-    mac(address)
-        .is_some_and(|known| known.flags & MacEntry::LOCAL != 0 || usable(u32::from(known.peer)).is_some())
+    mac(address).is_some_and(|known| {
+        known.flags & MacEntry::LOCAL != 0 || usable_next_hop(u32::from(known.peer)).is_some()
+    })
 }

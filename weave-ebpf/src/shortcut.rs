@@ -12,10 +12,10 @@ use weave_common::{MacEntry, NextHop};
 
 use crate::encap::{self, Tunnel};
 use crate::flow_cache::{self, Entry, Key, TX_CACHE};
-use crate::maps::{config, mac, source, usable};
+use crate::maps::{config, mac, source, usable_next_hop};
 use crate::packet::{
-    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, at, eth_words, has_vlan_tag, ifindex, is_group, protocol, vni,
-    word,
+    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, eth_words, has_vlan_tag, header_at, ifindex, is_group,
+    protocol, vni, word,
 };
 use crate::{learn, policy, spoof, spoof_ipv6, too_big};
 
@@ -32,9 +32,9 @@ type Start = [u8; IPV6_SOURCE + 16];
 pub fn send(ctx: &TcContext) -> Option<i32> {
     const TCP: u8 = IpProto::Tcp as u8;
     const UDP: u8 = IpProto::Udp as u8;
-    let start = at::<Start>(ctx.data(), ctx.data_end(), 0)?;
+    let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;
     let ether_type = word(start, offset_of!(EthHdr, ether_type));
-    // With netkit, a container's raw socket can claim another protocol than that in the frame.
+    // With netkit, a container's raw socket can claim a protocol other than that in the frame.
     if ether_type != protocol(ctx) || has_vlan_tag(ctx) {
         return None;
     }
@@ -72,11 +72,11 @@ pub fn send(ctx: &TcContext) -> Option<i32> {
 /// Sets `tunnel` to that of the frame; `None` if frames with this [`Key`] need more than encapsulation.
 #[inline(never)]
 fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
-    let start = at::<Start>(ctx.data(), ctx.data_end(), 0)?;
-    let eth = at::<EthHdr>(ctx.data(), ctx.data_end(), 0)?;
+    let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;
+    let eth = header_at::<EthHdr>(ctx.data(), ctx.data_end(), 0)?;
     let to = mac(eth.dst_addr).filter(|to| to.flags & MacEntry::LOCAL == 0 && !is_group(eth.dst_addr))?;
     let peer = u32::from(to.peer);
-    let hop = usable(peer).filter(|hop| hop.flags & (NextHop::SLEEVE | NextHop::ENCRYPTED) == 0)?;
+    let hop = usable_next_hop(peer).filter(|hop| hop.flags & (NextHop::SLEEVE | NextHop::ENCRYPTED) == 0)?;
     // Without a VXLAN device in the configuration, Open vSwitch forwards all frames.
     let (config, port) = (config().filter(|config| config.vxlan_ifindex != 0)?, ifindex(ctx));
     // The source address is learnt, and its port has no bandwidth limit.

@@ -20,18 +20,19 @@ use crate::spoof_ipv6;
 /// Number of VLAN tags that are skipped. The outermost one is not among them: the kernel keeps it in the context.
 const MAX_TAGS: usize = 2;
 
-/// Will the kernel treat the frame as the protocol that its header names? Unlike veth, netkit keeps the protocol that the
-/// sender's packet socket has claimed, by which an IP packet could pass all checks as something else. A refusal is counted.
+/// Returns whether the kernel will treat the frame as the protocol that its header names. Unlike veth, netkit keeps the
+/// protocol that the sender's packet socket has claimed, by which an IP packet could pass all checks as something else.
+/// A refusal is counted.
 #[inline(always)]
-pub fn has_true_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
+pub fn has_consistent_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
     // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small protocol numbers.
     const FIRST_ETHER_TYPE: u16 = 0x600;
     let (named, used) = (u16::from_be(eth.ether_type), u16::from_be(protocol(ctx)));
-    let is_true = named == used || named.max(used) < FIRST_ETHER_TYPE;
-    if !is_true {
+    let is_consistent = named == used || named.max(used) < FIRST_ETHER_TYPE;
+    if !is_consistent {
         count!(ctx, drop_malformed);
     }
-    is_true
+    is_consistent
 }
 
 /// Returns whether a port's frame has the source addresses of the container behind the port.

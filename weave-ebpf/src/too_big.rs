@@ -13,8 +13,8 @@ use weave_common::NextHop;
 
 use crate::maps::count;
 use crate::packet::{
-    DONT_FRAGMENT, DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, add, at, checksum, ifindex,
-    pseudo_header, redirect, store, with_checksum,
+    DONT_FRAGMENT, DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, checksum, checksum_add, header_at,
+    ifindex, pseudo_header, redirect, store, with_checksum,
 };
 
 /// Comparison of a frame with the path's MTU.
@@ -36,7 +36,7 @@ pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextH
         || hop.flags & NextHop::NARROW != 0 && packet_len(ctx, eth.ether_type, outer) > hop.mtu
 }
 
-/// Returns the length of the IP packet in a frame behind `outer` bytes, or that of one segment of a super-packet (GSO).
+/// Returns the length of the IP packet in a frame behind `outer` bytes, or that of one segment of a GSO packet.
 #[inline(always)]
 pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
     // SAFETY: reads a field of the context.
@@ -48,7 +48,7 @@ pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
     }
 }
 
-/// Compares a frame, or each segment of a super-packet, with `mtu`, the length of the largest inner IP packet.
+/// Compares a frame, or each segment of a GSO packet, with `mtu`, the length of the largest inner IP packet.
 #[inline(always)]
 pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
     if packet_len(ctx, eth.ether_type, 0) <= mtu {
@@ -66,13 +66,13 @@ pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
     }
 }
 
-/// Returns the length of one segment's IP packet, which begins at `ip`. The headers of super-packets are in the linear
+/// Returns the length of one segment's IP packet, which begins at `ip`. The headers of GSO packets are in the linear
 /// part.
 #[inline(always)]
 fn segment_len(ctx: &TcContext, ether_type: u16, ip: usize, gso_size: u32) -> u32 {
     /// Offset of the header's length in a TCP header.
     const TCP_DATA_OFFSET: usize = 12;
-    let byte = |offset: usize| at::<u8>(ctx.data(), ctx.data_end(), offset).copied();
+    let byte = |offset: usize| header_at::<u8>(ctx.data(), ctx.data_end(), offset).copied();
     let (l3, protocol) = if ether_type == ETH_P_IP {
         let vihl = byte(ip).unwrap_or(IPV4_NO_OPTIONS);
         (u32::from(vihl & 0xf) * 4, byte(ip + offset_of!(Ipv4Hdr, proto)))
@@ -105,7 +105,7 @@ pub fn refuse(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> i32 {
 
 /// Headers of an ICMP error: `P` is the IP header, `C` the ICMP header.
 #[repr(C)]
-struct Answer<P, C> {
+struct IcmpError<P, C> {
     eth: EthHdr,
     ip: P,
     icmp: C,
@@ -114,7 +114,7 @@ struct Answer<P, C> {
 /// Length of the quotation of the offending packet in the ICMP error, in bytes. RFC 792 asks for less. But a packet
 /// whose checksum is not computed yet cannot be cut before the checksum's field (behind up to 60 bytes of IPv4 header
 /// and 18 of TCP). RFC 4443 section 2.4 (c) asks for as much as fits 1280 bytes; this suffices to find the socket.
-const QUOTED: usize = 96;
+const QUOTED_LEN: usize = 96;
 
 /// Quotation of the offending packet, which begins with the IP header `P`.
 #[repr(C)]
@@ -145,7 +145,7 @@ fn quote<'a, T: Copy>(ctx: &TcContext, place: &'a mut MaybeUninit<T>) -> Option<
 #[inline(always)]
 fn resize(ctx: &TcContext, added: usize) -> bool {
     // SAFETY: plain helper call.
-    let error = unsafe { bpf_skb_change_tail(ctx.skb.skb, (ETH_LEN + QUOTED) as u32, 0) };
+    let error = unsafe { bpf_skb_change_tail(ctx.skb.skb, (ETH_LEN + QUOTED_LEN) as u32, 0) };
     let mode = bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
     error == 0 && ctx.adjust_room(added as i32, mode, 0).is_ok()
 }
@@ -156,7 +156,7 @@ fn resize(ctx: &TcContext, added: usize) -> bool {
 #[inline(never)]
 fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
     let added = Ipv4Hdr::LEN + Icmpv4Hdr::LEN;
-    let mut quoted = MaybeUninit::<Quotation<Ipv4Hdr, { QUOTED - Ipv4Hdr::LEN }>>::uninit();
+    let mut quoted = MaybeUninit::<Quotation<Ipv4Hdr, { QUOTED_LEN - Ipv4Hdr::LEN }>>::uninit();
     let Some(quoted) = quote(ctx, &mut quoted) else {
         return false;
     };
@@ -164,12 +164,12 @@ fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
         return false;
     }
     let [_, _, high, low] = mtu.min(0xffff).to_be_bytes();
-    let mut answer = Answer {
+    let mut answer = IcmpError {
         eth: reply(eth),
         ip: with_checksum(Ipv4Hdr {
             vihl: IPV4_NO_OPTIONS,
             tos: quoted.ip.tos,
-            tot_len: ((added + QUOTED) as u16).to_be_bytes(),
+            tot_len: ((added + QUOTED_LEN) as u16).to_be_bytes(),
             id: [0; 2],
             frags: [0; 2],
             ttl: 64,
@@ -186,24 +186,24 @@ fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
             data: [0, 0, high, low],
         },
     };
-    answer.icmp.check = checksum(add(add(0, &mut answer.icmp), quoted));
+    answer.icmp.check = checksum(checksum_add(checksum_add(0, &mut answer.icmp), quoted));
     store(ctx, &answer)
 }
 
 #[inline(never)]
 fn ipv6(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
-    let mut quoted = MaybeUninit::<Quotation<Ipv6Hdr, { QUOTED - Ipv6Hdr::LEN }>>::uninit();
+    let mut quoted = MaybeUninit::<Quotation<Ipv6Hdr, { QUOTED_LEN - Ipv6Hdr::LEN }>>::uninit();
     let Some(quoted) = quote(ctx, &mut quoted) else {
         return false;
     };
     if !resize(ctx, Ipv6Hdr::LEN + Icmpv6Hdr::LEN) {
         return false;
     }
-    let mut answer = Answer {
+    let mut answer = IcmpError {
         eth: reply(eth),
         ip: Ipv6Hdr {
             vcf: [0x60, 0, 0, 0],
-            payload_len: ((Icmpv6Hdr::LEN + QUOTED) as u16).to_be_bytes(),
+            payload_len: ((Icmpv6Hdr::LEN + QUOTED_LEN) as u16).to_be_bytes(),
             next_hdr: IpProto::Ipv6Icmp as u8,
             hop_limit: 64,
             src_addr: quoted.ip.dst_addr,
@@ -216,8 +216,8 @@ fn ipv6(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
             data: mtu.to_be_bytes(),
         },
     };
-    let sum = add(pseudo_header(&mut answer.ip), &mut answer.icmp);
-    answer.icmp.check = checksum(add(sum, quoted));
+    let sum = checksum_add(pseudo_header(&mut answer.ip), &mut answer.icmp);
+    answer.icmp.check = checksum(checksum_add(sum, quoted));
     store(ctx, &answer)
 }
 

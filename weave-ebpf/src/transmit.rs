@@ -4,7 +4,7 @@ use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use weave_common::{Config, MacEntry, NextHop};
 
-use crate::maps::{config, count, is_enabled, mac, usable};
+use crate::maps::{config, count, is_enabled, mac, usable_next_hop};
 use crate::outer::TTL;
 use crate::packet::{
     DROP, ETH_P_IP, ETH_P_IPV6, NEXT, OK, SPANNING_TREE, eth, has_vlan_tag, ifindex, is_group, vni,
@@ -22,9 +22,9 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         return DROP;
     }
     learn::local(config, eth.src_addr, 0);
-    // Requests of this host itself: those of containers have already been asked by `port`.
+    // Requests of this host itself: those of containers have already been handled by `port`.
     if resolve::is_message(ctx, &eth, 0) {
-        resolve::ask(ctx, &mut eth, false);
+        resolve::handle_local_message(ctx, &mut eth, false);
     }
     if eth.dst_addr == SPANNING_TREE {
         count!(ctx, drop_spanning_tree);
@@ -36,24 +36,24 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
                 count!(ctx, drop_local_destination);
                 return DROP;
             }
-            Some(to) => return to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Bridge),
+            Some(to) => return send_to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Bridge),
             // The bridge has learnt that the address is behind sleeve, so userspace may know it as well.
             None if ifindex(ctx) == config.sleeve_ifindex => return OK,
             None => {}
         }
     }
     count!(flood);
-    flood::copies(ctx, config.short_id, flood::CHECKED, TTL);
+    flood::send_copies(ctx, config.short_id, flood::CHECKED, TTL);
     DROP
 }
 
 /// Leaves a frame of a port with a bandwidth limit to the next filter, which queues it and passes it to the bridge. The
 /// length is checked here, because the sender cannot be answered later.
 #[inline(always)]
-pub fn to_queue(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>) -> i32 {
+pub fn pass_to_queue(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>) -> i32 {
     if let Some(to) = to
         && to.flags & MacEntry::LOCAL == 0
-        && let Some(hop) = usable(u32::from(to.peer))
+        && let Some(hop) = usable_next_hop(u32::from(to.peer))
         && !has_vlan_tag(ctx)
         && too_big::check(ctx, eth, hop.mtu) == Fit::Refuse
     {
@@ -74,9 +74,9 @@ pub enum Origin {
 
 /// Sends a frame to peer `dst`.
 #[inline(always)]
-pub fn to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, origin: Origin) -> i32 {
+pub fn send_to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, origin: Origin) -> i32 {
     let from_port = origin == Origin::Port;
-    let Some(hop) = usable(dst) else {
+    let Some(hop) = usable_next_hop(dst) else {
         if from_port {
             // The bridge may know another way.
             count!(to_bridge);
@@ -124,5 +124,5 @@ pub fn to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, origin:
             return OK;
         }
     }
-    encap::by_device(ctx, hop)
+    encap::send_by_device(ctx, hop)
 }

@@ -1,4 +1,4 @@
-//! Packets that arrive at an underlay interface.
+//! Program at an underlay interface: decapsulates or relays the VXLAN packets that arrive from other hosts.
 
 use core::mem::offset_of;
 use core::ops::ControlFlow::{self, Break, Continue};
@@ -10,12 +10,12 @@ use network_types::vxlan::{VXLAN_I_FLAG_MASK, VxlanHdr};
 use weave_common::{Config, MacEntry};
 
 use crate::decap::{self, Delivery};
-use crate::encap::Exit;
+use crate::encap::Egress;
 use crate::flow_cache::{self, Entry, Key, RX_CACHE};
-use crate::maps::{config, count, mac, received};
-use crate::outer::{Outer, OuterIp, reaches};
+use crate::maps::{config, count, count_received, mac};
+use crate::outer::{Outer, OuterIp, can_relay_directly};
 use crate::packet::{
-    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, Size, at, eth_words, is_group, is_heartbeat, protocol, store,
+    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, is_group, is_heartbeat, protocol, store,
     vni_peers, word,
 };
 use crate::{heartbeat, host_nat, learn, receive, relay, resolve, too_big};
@@ -23,14 +23,14 @@ use crate::{heartbeat, host_nat, learn, receive, relay, resolve, too_big};
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
     match protocol(ctx) {
-        ETH_P_IP => packet::<Ipv4Hdr>(ctx),
-        ETH_P_IPV6 => packet::<Ipv6Hdr>(ctx),
+        ETH_P_IP => handle_packet::<Ipv4Hdr>(ctx),
+        ETH_P_IPV6 => handle_packet::<Ipv6Hdr>(ctx),
         _ => NEXT,
     }
 }
 
 #[inline(always)]
-fn packet<I: OuterIp>(ctx: &TcContext) -> i32 {
+fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
     let outer_len = size_of::<Outer<I>>() as u32;
     if ctx.len() < outer_len {
         return NEXT;
@@ -38,7 +38,7 @@ fn packet<I: OuterIp>(ctx: &TcContext) -> i32 {
     let Some(config) = config() else {
         return NEXT;
     };
-    let outer = match at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
+    let outer = match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
         Some(outer) => outer,
         None => {
             // The headers are not in the linear part. Moving them there costs time, so only for the overlay's ports.
@@ -48,21 +48,21 @@ fn packet<I: OuterIp>(ctx: &TcContext) -> i32 {
             if !config.ports.contains(&u16::from_be_bytes(port)) || ctx.pull_data(outer_len).is_err() {
                 return NEXT;
             }
-            match at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
+            match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
                 Some(outer) => outer,
                 None => return NEXT,
             }
         }
     };
-    if !relay::is_ours(config, outer) {
+    if !relay::is_vxlan_for_this_host(config, outer) {
         return NEXT;
     }
-    vxlan(ctx, config, outer)
+    handle_vxlan(ctx, config, outer)
 }
 
 #[inline(always)]
-fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 {
-    let delivery = match cached(config, outer) {
+fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 {
+    let delivery = match cache_entry(config, outer) {
         Some(delivery) if delivery.port != 0 => *delivery,
         slot => match look_up(ctx, config, outer) {
             Break(verdict) => return verdict,
@@ -86,7 +86,7 @@ fn vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 
 
 /// Returns the packet's entry in the flow cache; `None` if the packet is for another peer.
 #[inline(always)]
-fn cached<I: OuterIp>(config: &Config, outer: &Outer<I>) -> Option<&'static mut Delivery> {
+fn cache_entry<I: OuterIp>(config: &Config, outer: &Outer<I>) -> Option<&'static mut Delivery> {
     if vni_peers(outer.vxlan.vni()).0 != config.short_id {
         return None;
     }
@@ -135,7 +135,9 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         let Some(hop) = relay::next_hop(ctx, sender, &ip, outer.ip.ttl(), dst) else {
             return Break(DROP);
         };
-        if !reaches::<I>(hop) || too_big::is_for_userspace(ctx, &outer.inner, Outer::<I>::LEN as usize, hop) {
+        if !can_relay_directly::<I>(hop)
+            || too_big::is_for_userspace(ctx, &outer.inner, Outer::<I>::LEN as usize, hop)
+        {
             // By way of the VXLAN device, which changes between IPv4 and IPv6, reassembles fragments, merges segments,
             // and leads to IPsec.
             count!(to_stack);
@@ -148,8 +150,8 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         }
         count!(ctx, relay);
         let size = Size::outer(ctx, Outer::<I>::LEN);
-        received(sender.short_id, size);
-        return Break(Exit::of(hop).send(size));
+        count_received(sender.short_id, size);
+        return Break(Egress::from_next_hop(hop).send(size));
     }
     let inner = &outer.inner;
     if !learn::remote(ctx, config, inner.src_addr, src) {

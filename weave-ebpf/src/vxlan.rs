@@ -5,7 +5,7 @@ use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
 use aya_ebpf::programs::TcContext;
 use weave_common::{Ipv6, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
 
-use crate::maps::{config, count, received};
+use crate::maps::{config, count, count_received};
 use crate::packet::{
     DROP, OK, Size, eth, is_heartbeat, mark, set_priority, set_tc_index, tc_index, vni, vni_peers,
 };
@@ -36,7 +36,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         let Some(hop) = relay::next_hop(ctx, neighbour, &ip, key.tunnel_ttl, dst) else {
             return DROP;
         };
-        received(neighbour.short_id, Size::inner(ctx));
+        count_received(neighbour.short_id, Size::inner(ctx));
         if too_big::is_for_userspace(ctx, &eth, 0, hop) {
             count!(ctx, relay_sleeve);
             return sleeve::send(ctx, config, dst, src);
@@ -46,7 +46,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
             return DROP;
         }
         count!(ctx, relay);
-        return encap::by_device(ctx, hop);
+        return encap::send_by_device(ctx, hop);
     }
     let transport = Transport::Vxlan {
         from: neighbour.short_id,

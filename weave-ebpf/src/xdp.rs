@@ -8,26 +8,26 @@ use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::{Config, NextHop};
 
-use crate::maps::{config, count, peer, received, sender, sent};
-use crate::outer::{Outer, OuterIp, reaches};
-use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Size, at, is_heartbeat, vni_peers};
+use crate::maps::{config, count, count_received, count_sent, peer, sender};
+use crate::outer::{Outer, OuterIp, can_relay_directly};
+use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Size, header_at, is_heartbeat, vni_peers};
 use crate::relay::{self, Headers};
 
 #[inline(always)]
 pub fn run(ctx: &XdpContext) -> u32 {
-    match at::<EthHdr>(ctx.data(), ctx.data_end(), 0).map(|eth| eth.ether_type) {
-        Some(ETH_P_IP) => packet::<Ipv4Hdr>(ctx),
-        Some(ETH_P_IPV6) => packet::<Ipv6Hdr>(ctx),
+    match header_at::<EthHdr>(ctx.data(), ctx.data_end(), 0).map(|eth| eth.ether_type) {
+        Some(ETH_P_IP) => handle_packet::<Ipv4Hdr>(ctx),
+        Some(ETH_P_IPV6) => handle_packet::<Ipv6Hdr>(ctx),
         _ => XDP_PASS,
     }
 }
 
 #[inline(always)]
-fn packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
-    let (Some(config), Some(outer)) = (config(), at::<Outer<I>>(ctx.data(), ctx.data_end(), 0)) else {
+fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
+    let (Some(config), Some(outer)) = (config(), header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0)) else {
         return XDP_PASS;
     };
-    if !relay::is_ours(config, outer) || is_heartbeat(&outer.inner) {
+    if !relay::is_vxlan_for_this_host(config, outer) || is_heartbeat(&outer.inner) {
         return XDP_PASS;
     }
     let ip = outer.ip.src();
@@ -47,8 +47,8 @@ fn packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     let wanted = NextHop::USABLE | NextHop::HAS_MACS;
     if hop.flags & (wanted | NextHop::SLEEVE) != wanted
         || neighbour.mark != 0
-        || !reaches::<I>(hop)
-        || relay::same(&hop.remote_ip, &ip)
+        || !can_relay_directly::<I>(hop)
+        || relay::is_same_ip(&hop.remote_ip, &ip)
         || outer.ip.ttl() <= 1
     {
         return XDP_PASS;
@@ -69,8 +69,8 @@ fn packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
         packets: 1,
         bytes: frame_len,
     };
-    received(neighbour.short_id, size);
-    sent(hop.via, size);
+    count_received(neighbour.short_id, size);
+    count_sent(hop.via, size);
     // SAFETY: reads a field of the context; plain helper call.
     unsafe {
         if hop.ifindex == (*ctx.ctx).ingress_ifindex {

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Maximum time without data from the daemon. The daemon itself gives up earlier.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Response of the daemon.
+/// Response from the daemon.
 pub(crate) struct Response {
     /// HTTP status.
     pub(crate) status: u16,
@@ -26,7 +26,7 @@ pub(crate) fn directory(variable: &str, default: &str) -> PathBuf {
 ///
 /// # Errors
 /// If the daemon does not run, ends before its response is complete, or (`WouldBlock`) does not respond in time.
-pub(crate) fn ask(body: &[u8]) -> io::Result<Response> {
+pub(crate) fn request(body: &[u8]) -> io::Result<Response> {
     let mut stream = UnixStream::connect(directory("WEAVE_RUN_DIR", "/run/weave").join("control.sock"))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let length = body.len();

@@ -1,5 +1,6 @@
-//! Plugin that container runtimes call to attach containers: `weave-net` and `weave-ipam` for CNI (containerd, podman 4,
-//! Nomad), and a plugin of netavark (podman 5). Passes each call to the daemon and prints the response (control.md 5.2).
+//! Plugin that container runtimes call to attach containers: `weave-net` and `weave-ipam` for CNI (containerd, podman
+//! 4, Nomad), and a plugin of netavark (podman 5). Passes each call to the daemon and prints the response (control.md
+//! 5.2).
 //!
 //! Runs for every container that starts or ends, in whatever environment the runtime has, so it is static and small.
 
@@ -31,7 +32,7 @@ const TRY_AGAIN: u32 = 11;
 const NOT_AVAILABLE: u32 = 50;
 const OTHER: u32 = 100;
 
-/// Call of a runtime.
+/// Call from a container runtime.
 struct Call {
     /// `ADD`, `DEL`, … of CNI, or `setup`, `teardown`, … of netavark.
     command: String,
@@ -77,7 +78,7 @@ impl Call {
             variables.extend(given);
             command
         } else {
-            let Some(command) = args.get(1).filter(|arg| !lossless(arg).starts_with(b"-")) else {
+            let Some(command) = args.get(1).filter(|arg| !os_str_bytes(arg).starts_with(b"-")) else {
                 return Ok(None);
             };
             variables.push(("NETAVARK_COMMAND", command.clone()));
@@ -88,7 +89,7 @@ impl Call {
         for (name, value) in &variables {
             body.extend(name.as_bytes());
             body.push(b'=');
-            body.extend(lossless(value));
+            body.extend(os_str_bytes(value));
             body.push(0);
         }
         body.push(0);
@@ -107,8 +108,8 @@ impl Call {
     }
 
     /// Asks the daemon. A daemon that is starting or stopping counts as absent: podman never repeats a failed DEL.
-    fn ask(&self) -> io::Result<Response> {
-        let response = daemon::ask(&self.body)?;
+    fn request(&self) -> io::Result<Response> {
+        let response = daemon::request(&self.body)?;
         let is_postponed = self.is_detach() && response.body.contains(&format!("\"code\": {TRY_AGAIN}"));
         if response.status == 503 || is_postponed {
             return Err(io::Error::other(response.body));
@@ -117,21 +118,24 @@ impl Call {
     }
 
     fn run(&self) -> (String, ExitCode) {
-        let error = match self.ask() {
+        let error = match self.request() {
             Ok(response) => return self.finish(response),
             Err(error) => error,
         };
-        let away = format!("weave is not running on this host, or does not answer: {error}");
+        let unavailable = format!("weave is not running on this host, or does not answer: {error}");
         if self.is_detach() {
             return match pending::save(&self.body) {
                 Ok(()) => {
                     // A daemon that has started meanwhile may have missed the file. Any call makes it look again.
                     if error.kind() != io::ErrorKind::WouldBlock {
-                        let _ = self.ask();
+                        let _ = self.request();
                     }
                     (String::new(), ExitCode::SUCCESS)
                 }
-                Err(unsaved) => self.fail(TRY_AGAIN, &format!("{away}; cannot save the request: {unsaved}")),
+                Err(unsaved) => self.fail(
+                    TRY_AGAIN,
+                    &format!("{unavailable}; cannot save the request: {unsaved}"),
+                ),
             };
         }
         let code = if self.command == "STATUS" {
@@ -139,7 +143,7 @@ impl Call {
         } else {
             TRY_AGAIN
         };
-        self.fail(code, &away)
+        self.fail(code, &unavailable)
     }
 
     fn finish(&self, response: Response) -> (String, ExitCode) {
@@ -159,26 +163,26 @@ impl Call {
 
     fn fail(&self, code: u32, text: &str) -> (String, ExitCode) {
         let text = match self.is_netavark {
-            true => format!("{{\"error\": \"{}\"}}\n", escaped(text)),
+            true => format!("{{\"error\": \"{}\"}}\n", escape_json(text)),
             false => cni_error(code, text),
         };
         (text, ExitCode::FAILURE)
     }
 }
 
-fn lossless(value: &OsStr) -> &[u8] {
+fn os_str_bytes(value: &OsStr) -> &[u8] {
     std::os::unix::ffi::OsStrExt::as_bytes(value)
 }
 
 fn cni_error(code: u32, text: &str) -> String {
     format!(
         "{{\"cniVersion\": \"0.3.1\", \"code\": {code}, \"msg\": \"{}\"}}\n",
-        escaped(text)
+        escape_json(text)
     )
 }
 
 /// Escapes a text for JSON. Control characters become spaces.
-fn escaped(text: &str) -> String {
+fn escape_json(text: &str) -> String {
     let mut escaped = String::new();
     for letter in text.chars() {
         match letter {
@@ -196,6 +200,6 @@ mod tests {
 
     #[test]
     fn errors_are_valid_json() {
-        assert_eq!(escaped("a \"b\" \\ \n"), "a \\\"b\\\" \\\\  ");
+        assert_eq!(escape_json("a \"b\" \\ \n"), "a \\\"b\\\" \\\\  ");
     }
 }

@@ -12,13 +12,13 @@ const NOT_FOUND: &str = "executable file not found in $PATH";
 
 /// Returns the path of a program: the name itself if it contains a slash, else the first match in `$PATH`.
 pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
-    let failed = |why: &str| format!("exec: {}: {why}", quoted(name));
+    let failed = |why: &str| format!("exec: {}: {why}", quote(name));
     if name.contains(&b'/') {
         check(name).map_err(|error| match error {
             Some(error) => failed(&format!(
                 "stat {}: {}",
                 String::from_utf8_lossy(name),
-                text(&error)
+                format_error(&error)
             )),
             None => failed("permission denied"),
         })?;
@@ -51,7 +51,7 @@ fn check(file: &[u8]) -> Result<(), Option<io::Error>> {
 }
 
 /// Formats a system error as Go does.
-pub(crate) fn text(error: &io::Error) -> String {
+pub(crate) fn format_error(error: &io::Error) -> String {
     let text = error.to_string();
     // Go omits the error number and starts with a lower-case letter.
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -62,7 +62,7 @@ pub(crate) fn text(error: &io::Error) -> String {
 }
 
 /// Quotes a name and escapes special characters.
-fn quoted(name: &[u8]) -> String {
+fn quote(name: &[u8]) -> String {
     let mut quoted = "\"".to_owned();
     for chunk in name.utf8_chunks() {
         for c in chunk.valid().chars() {

@@ -1,4 +1,4 @@
-//! First program of containers started through the Docker proxy: waits until the container's interface is up, then
+//! First program of containers started through the Docker API proxy: waits until the container's interface is up, then
 //! executes the container's command (control.md 4.4).
 //!
 //! Mounted at `/w`. It must run in empty images, as any user and on a read-only file system, so it is static and uses
@@ -25,9 +25,9 @@ unsafe extern "C" {
 #[derive(PartialEq, Eq)]
 enum Condition {
     /// The interface is up and has a multicast route, which is the last step of attaching.
-    Wait,
+    InterfaceAndMulticast,
     /// The interface is up.
-    WithoutMulticast,
+    InterfaceOnly,
     /// None: the command starts at once.
     Nothing,
 }
@@ -40,14 +40,14 @@ extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
     let args: Vec<&CStr> = (0..given)
         .map(|n| unsafe { CStr::from_ptr(*argv.add(n)) })
         .collect();
-    let (own, command) = match args.split_first() {
-        Some((own, command)) => (own.to_bytes(), command),
+    let (argv0, command) = match args.split_first() {
+        Some((argv0, command)) => (argv0.to_bytes(), command),
         None => (&b""[..], &[][..]),
     };
     let Some(name) = command.first() else {
         return fail("No command specified");
     };
-    if let Err(error) = wait(&condition(own)) {
+    if let Err(error) = wait(&condition(argv0)) {
         return fail(&error);
     }
     let program = match lookup::find_program(name.to_bytes()) {
@@ -59,17 +59,17 @@ extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
     unsafe {
         libc::execve(program.as_ptr(), argv.add(1), environ);
     }
-    fail(&lookup::text(&std::io::Error::last_os_error()))
+    fail(&lookup::format_error(&std::io::Error::last_os_error()))
 }
 
 /// Reads the condition from the file `way` beside this program.
-fn condition(own: &[u8]) -> Condition {
-    let folder = Path::new(OsStr::from_bytes(own)).parent();
-    let way = std::fs::read(folder.unwrap_or(Path::new("/w")).join("way"));
-    match way.as_deref().map(<[u8]>::trim_ascii) {
-        Ok(b"nomcast") => Condition::WithoutMulticast,
+fn condition(argv0: &[u8]) -> Condition {
+    let folder = Path::new(OsStr::from_bytes(argv0)).parent();
+    let mode = std::fs::read(folder.unwrap_or(Path::new("/w")).join("way"));
+    match mode.as_deref().map(<[u8]>::trim_ascii) {
+        Ok(b"nomcast") => Condition::InterfaceOnly,
         Ok(b"noop") => Condition::Nothing,
-        _ => Condition::Wait,
+        _ => Condition::InterfaceAndMulticast,
     }
 }
 
@@ -81,12 +81,12 @@ fn wait(condition: &Condition) -> Result<(), String> {
     // Subscribes before the first check, so that no change is missed.
     let network = Network::subscribe().map_err(|e| format!("cannot watch the network: {e}"))?;
     loop {
-        let is_ready = network::is_up()
-            && (*condition == Condition::WithoutMulticast || network.has_multicast_route()?);
+        let is_ready =
+            network::is_up() && (*condition == Condition::InterfaceOnly || network.has_multicast_route()?);
         if is_ready {
             return Ok(());
         }
-        network.changed()?;
+        network.wait_for_change()?;
     }
 }
 

@@ -24,7 +24,7 @@ impl Network {
     }
 
     /// Waits for a change.
-    pub(crate) fn changed(&self) -> Result<(), String> {
+    pub(crate) fn wait_for_change(&self) -> Result<(), String> {
         let mut buffer = vec![0; BUFFER];
         loop {
             match receive(&self.0, &mut buffer) {
@@ -57,8 +57,8 @@ pub(crate) fn is_up() -> bool {
         for (to, from) in request.ifr_name.iter_mut().zip(INTERFACE) {
             *to = *from as libc::c_char;
         }
-        let asked = libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS, &raw mut request);
-        asked == 0 && i32::from(request.ifr_ifru.ifru_flags) & libc::IFF_UP != 0
+        let status = libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS, &raw mut request);
+        status == 0 && i32::from(request.ifr_ifru.ifru_flags) & libc::IFF_UP != 0
     }
 }
 

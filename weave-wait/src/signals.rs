@@ -17,13 +17,13 @@ pub(crate) fn exit_on_signals() {
                 continue;
             }
             let mut new: libc::sigaction = std::mem::zeroed();
-            new.sa_sigaction = end as *const () as libc::sighandler_t;
+            new.sa_sigaction = exit_handler as *const () as libc::sighandler_t;
             libc::sigaction(signal, &raw const new, std::ptr::null_mut());
         }
     }
 }
 
-extern "C" fn end(signal: c_int) {
+extern "C" fn exit_handler(signal: c_int) {
     // SAFETY: `_exit` is async-signal-safe.
     unsafe { libc::_exit(128 + signal) }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT};
 
-use crate::shell::{became_root, heading};
+use crate::shell::{heading, rerun_as_root};
 use crate::{demo_docker, setup};
 
 /// Builds weave and runs the demo. Fails if any step fails.
@@ -27,7 +27,7 @@ pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     let mut args = vec!["demo".to_owned(), "--built".to_owned()];
     args.extend(docker.then(|| "--docker".to_owned()));
     args.extend(kubernetes.then(|| "--kubernetes".to_owned()));
-    if became_root(&args)? {
+    if rerun_as_root(&args)? {
         return Ok(());
     }
 

@@ -17,7 +17,7 @@ struct Docker<'a> {
 }
 
 /// Container and its address on the weave network.
-struct Started<'a> {
+struct RunningContainer<'a> {
     on: &'a Docker<'a>,
     name: String,
     address: Ipv4Addr,
@@ -53,7 +53,7 @@ impl<'a> Docker<'a> {
     }
 
     /// Returns a container with its address on the weave network.
-    fn started(&'a self, name: &str) -> Result<Started<'a>> {
+    fn wait_for_address(&'a self, name: &str) -> Result<RunningContainer<'a>> {
         let address = wait_for(&format!("the address of {name}"), LIMIT, || {
             let inside = self
                 .engine
@@ -65,7 +65,7 @@ impl<'a> Docker<'a> {
         })?;
         println!("    {name} {address}");
         let name = name.to_owned();
-        Ok(Started {
+        Ok(RunningContainer {
             on: self,
             name,
             address,
@@ -94,17 +94,17 @@ pub fn show(lab: &Lab) -> Result<()> {
         false,
     )?;
     first.weave(&["attach", "plain"])?;
-    let mut all = vec![first.started("plain")?];
+    let mut all = vec![first.wait_for_address("plain")?];
 
     heading("Through the proxy: the command starts when its interface is up");
     second.docker(&[&run[..], &["proxied"], &sleep].concat(), true)?;
-    all.push(second.started("proxied")?);
+    all.push(second.wait_for_address("proxied")?);
 
     heading("As a network of Docker's");
     for docker in [&first, &second] {
         let name = format!("member-{}", docker.host.name());
         docker.docker(&[&run[..], &[&name, "--net", "weave"], &sleep].concat(), false)?;
-        all.push(docker.started(&name)?);
+        all.push(docker.wait_for_address(&name)?);
     }
 
     heading("Everybody reaches everybody, by name where WeaveDNS is asked");
@@ -132,7 +132,7 @@ pub fn show(lab: &Lab) -> Result<()> {
 
     heading("A restart: same address");
     second.docker(&["restart", "--time", "0", "proxied"], true)?;
-    let again = second.started("proxied")?;
+    let again = second.wait_for_address("proxied")?;
     ensure!(again.address == expected.address, "another address");
 
     heading("weave-ctl ps, on h2");

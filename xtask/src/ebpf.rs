@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::shell::{clean, compile, root, run, target};
+use crate::shell::{compile, remove_cargo_env, root, run, target};
 use crate::static_programs;
 use crate::toolchain::{self, Compiler};
 
@@ -35,7 +35,7 @@ pub fn build() -> Result<PathBuf> {
     for (name, features) in OBJECTS {
         compile(command(&compiler, &linker).args(features))?;
         let object = folder.join(name);
-        place(&compiler, &built, &object)?;
+        install_stripped(&compiler, &built, &object)?;
         println!(
             "{}: {} bytes, by {}",
             object.display(),
@@ -93,7 +93,7 @@ fn flags(compiler: &Compiler, linker: &Path) -> Vec<String> {
 
 /// Copies the object without DWARF, which is only needed to generate BTF. The kernel also loads objects with DWARF,
 /// so a machine without objcopy uses the object as it is.
-fn place(compiler: &Compiler, built: &Path, object: &Path) -> Result<()> {
+fn install_stripped(compiler: &Compiler, built: &Path, object: &Path) -> Result<()> {
     fs::create_dir_all(object.parent().context("the object has no folder")?)?;
     let stripped = object.with_extension("tmp");
     match toolchain::objcopy(compiler) {
@@ -112,5 +112,9 @@ fn clean_objcopy(command: &mut Command) -> &mut Command {
     let has_own = command
         .get_envs()
         .any(|(name, value)| name == "LD_LIBRARY_PATH" && value.is_some());
-    if has_own { command } else { clean(command) }
+    if has_own {
+        command
+    } else {
+        remove_cargo_env(command)
+    }
 }

@@ -23,7 +23,7 @@ fn build() -> Result<(PathBuf, PathBuf)> {
 }
 
 /// Creates an empty directory.
-fn fresh(name: &str) -> Result<PathBuf> {
+fn create_empty_folder(name: &str) -> Result<PathBuf> {
     let folder = target().join(name);
     match fs::remove_dir_all(&folder) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -39,11 +39,11 @@ fn fresh(name: &str) -> Result<PathBuf> {
 pub fn image() -> Result<()> {
     let (program, artifacts) = build()?;
     heading("Image");
-    let folder = fresh("image")?;
+    let folder = create_empty_folder("image")?;
     let (rootfs, to) = (folder.join("rootfs"), target().join("weave-image.tar"));
     image::rootfs(&rootfs, &program, &artifacts)?;
     if !rootfs.join("usr/sbin/nft").exists() {
-        println!("  without nft, which this machine has not: containers of it cannot `expose`");
+        println!("  nft is not installed, so the image lacks it and `weave expose` will not work");
     }
     image::archive(&rootfs, &folder.join("work"), TAG, &to)?;
     println!("  {}: {} bytes", to.display(), fs::metadata(&to)?.len());
@@ -58,7 +58,7 @@ pub fn image() -> Result<()> {
 pub fn plugin() -> Result<()> {
     let (program, artifacts) = build()?;
     heading("Plugin");
-    let folder = fresh("plugin")?;
+    let folder = create_empty_folder("plugin")?;
     image::plugin(&folder, &program, &artifacts)?;
     println!("  {}", folder.display());
     println!(

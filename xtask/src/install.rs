@@ -34,8 +34,8 @@ pub fn run(prefix: &Path) -> Result<()> {
     for unit in UNITS {
         install_unit(unit, prefix)?;
     }
-    short_name(&prefix.join("bin/weave"))?;
-    pages(&prefix.join("share"))?;
+    link_weave_command(&prefix.join("bin/weave"))?;
+    install_man_pages_and_completions(&prefix.join("share"))?;
     println!("  next: weave-ctl launch [PEER…]   or   systemctl enable --now weave");
     Ok(())
 }
@@ -71,7 +71,7 @@ const COMPLETIONS: [(&str, &[&str]); 3] = [
 ];
 
 /// Installs manual pages and completions, which the new program generates.
-fn pages(share: &Path) -> Result<()> {
+fn install_man_pages_and_completions(share: &Path) -> Result<()> {
     let (program, made) = (target().join("release/weave-ctl"), target().join("pages"));
     let _left_over = fs::remove_dir_all(&made);
     fs::create_dir_all(&made).with_context(|| made.display().to_string())?;
@@ -122,7 +122,7 @@ fn writable(dir: &Path) -> bool {
 }
 
 /// Creates the link `weave`, the name of Weave Net's command, unless that name is taken.
-fn short_name(link: &Path) -> Result<()> {
+fn link_weave_command(link: &Path) -> Result<()> {
     if link.symlink_metadata().is_ok() {
         let ours = fs::read_link(link).is_ok_and(|to| to == Path::new("weave-ctl"));
         println!(

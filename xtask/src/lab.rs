@@ -9,7 +9,7 @@ use clap::Subcommand;
 use weave_tests::lab::{Lab, Plan};
 
 use crate::setup;
-use crate::shell::{became_root, heading, target};
+use crate::shell::{heading, rerun_as_root, target};
 
 /// Task of `cargo xtask lab`.
 #[derive(Debug, Subcommand)]
@@ -64,7 +64,7 @@ pub fn run(task: Task) -> Result<()> {
         Task::Kubernetes(task) => crate::kubernetes::lab::run(task),
         task => {
             let args: Vec<String> = std::env::args().skip(1).collect();
-            if became_root(&args)? {
+            if rerun_as_root(&args)? {
                 return Ok(());
             }
             match task {
@@ -138,7 +138,7 @@ pub fn create(plan: Plan, built: bool) -> Result<Option<Lab>> {
     }
     let mut args: Vec<String> = std::env::args().skip(1).collect();
     args.push("--built".to_owned());
-    if became_root(&args)? {
+    if rerun_as_root(&args)? {
         return Ok(None);
     }
     let lab = plan.build_kept()?;
@@ -163,10 +163,10 @@ fn attach(host: &str, container: &str, addresses: &[String]) -> Result<()> {
 }
 
 /// Replaces this process with the command, so that the command has the terminal, the signals and the exit status.
-fn exec(place: &str, words: &[String]) -> Result<()> {
+fn exec(place: &str, command_line: &[String]) -> Result<()> {
     use std::os::unix::process::CommandExt;
     let lab = load()?;
-    let (program, args) = words.split_first().context("no command given")?;
+    let (program, args) = command_line.split_first().context("no command given")?;
     let mut command: Command = match place.split_once('/') {
         Some((host, container)) => lab
             .host_named(host)?

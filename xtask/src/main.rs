@@ -10,7 +10,7 @@ use clap::{Parser, Subcommand};
 use xtask::vm::{self, Arch, Kernel};
 use xtask::{build, ebpf, install, setup, setup_kubernetes, test};
 
-/// Commands of the other program, which defines their options.
+/// Commands of the program `xtask-lab`, which defines their options.
 const IN_LAB: &str = "\
 Commands that run weave; `cargo xtask COMMAND --help` has their options:
   demo         Show two hosts on this machine, a container on each, and traffic between them
@@ -99,7 +99,7 @@ fn main() -> ExitCode {
         Task::Test { kubernetes: true, .. } => return test::run(test::Scope::Kubernetes),
         Task::Test { all: true, .. } => return test::run(test::Scope::All),
         Task::Test { name, kernel, .. } if kernel.is_empty() => {
-            return test::run(name.as_deref().map_or(test::Scope::Usual, test::Scope::Named));
+            return test::run(name.as_deref().map_or(test::Scope::Default, test::Scope::Named));
         }
         Task::Test {
             name,
@@ -114,15 +114,15 @@ fn main() -> ExitCode {
             commands,
         } => vm::run(kernel, arch, &commands),
         Task::Install { prefix } => install::run(&prefix),
-        Task::InLab(words) => in_lab(&words),
+        Task::InLab(args) => in_lab(&args),
     };
     report(result)
 }
 
 /// Builds the program with the other commands and replaces this process with it.
-fn in_lab(words: &[OsString]) -> Result<()> {
+fn in_lab(args: &[OsString]) -> Result<()> {
     // A typing error is reported before the build, which may take minutes.
-    let name = words
+    let name = args
         .first()
         .map(|word| word.to_string_lossy())
         .unwrap_or_default();
@@ -135,7 +135,7 @@ fn in_lab(words: &[OsString]) -> Result<()> {
         "unknown command `{name}`; `cargo xtask help` lists all commands"
     );
     Err(Command::new(build::program("xtask-lab")?)
-        .args(words)
+        .args(args)
         .exec()
         .into())
 }

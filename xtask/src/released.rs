@@ -5,17 +5,17 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::shell::{became_root, cargo, compile, run, target};
+use crate::shell::{cargo, compile, rerun_as_root, run, target};
 use crate::{ebpf, setup};
 
 /// Returns true if this process is a release build and runs as root. Otherwise runs the same command again in that
 /// way and returns false.
-pub fn is_released_and_root(built: bool) -> Result<bool> {
+pub fn ensure_release_build_as_root(built: bool) -> Result<bool> {
     if !built {
         return build_and_rerun().map(|()| false);
     }
     let args: Vec<String> = std::env::args().skip(1).collect();
-    became_root(&args).map(|became| !became)
+    rerun_as_root(&args).map(|became| !became)
 }
 
 /// Builds everything for release and runs the same command again with `--built`.

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::shell::{as_root, ask, cargo, clean, find, heading, is_root};
+use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env};
 use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, HOW_TO_GET_A_COMPILER};
 
 /// Amount of output.
@@ -129,7 +129,7 @@ pub fn run(detail: Detail) -> Result<()> {
 const BPF_ROOT: &str = "/sys/fs/bpf";
 
 /// Mounts the BPF file system if it is missing.
-pub fn bpf_file_system() -> Result<()> {
+pub fn mount_bpf_file_system() -> Result<()> {
     let mounts = fs::read_to_string("/proc/mounts")?;
     let mounted = |line: &str| line.split(' ').nth(1) == Some(BPF_ROOT);
     if mounts.lines().any(mounted) {
@@ -150,7 +150,7 @@ pub fn need(programs: &[(&str, &str)]) -> Result<()> {
 }
 
 /// Returns an error that names the missing programs and the command to install them, unless all exist.
-pub fn present(programs: &[(&str, &str)]) -> Result<()> {
+pub fn check_installed(programs: &[(&str, &str)]) -> Result<()> {
     match &missing(programs)[..] {
         [] => Ok(()),
         packages => bail!("{} missing: cargo xtask setup --bench", packages.join(" and ")),
@@ -177,7 +177,7 @@ fn rust_component(component: &str, subcommand: &str) -> Result<()> {
 }
 
 /// Installs the programs for tests. Tests whose programs cannot be installed are skipped with a message.
-pub fn for_tests() {
+pub fn install_test_programs() {
     install_test_packages();
     if let Err(error) = crate::cnitool::build() {
         println!("  left out: {error:#}");
@@ -259,7 +259,7 @@ fn compiler() -> Result<Compiler> {
         }
         println!("  rustup cannot provide rust-src here");
     }
-    if ask("apt-cache", &["show", "rust-web-src"]).is_some_and(|text| !text.is_empty()) {
+    if output_of("apt-cache", &["show", "rust-web-src"]).is_some_and(|text| !text.is_empty()) {
         install_packages(&["rustc-web", "rust-web-src"])?;
     }
     Compiler::find().context(HOW_TO_GET_A_COMPILER)
@@ -279,7 +279,7 @@ fn install_linker(compiler: &Compiler) -> Result<std::path::PathBuf> {
     fs::create_dir_all(prefix.join("lib"))?;
     link(&library, &prefix.join("lib/libLLVM.so"))?;
     let mut command = cargo();
-    clean(&mut command)
+    remove_cargo_env(&mut command)
         .args([
             "install",
             "bpf-linker",

@@ -71,8 +71,8 @@ pub fn compile(command: &mut Command) -> Result<()> {
 }
 
 /// Returns the standard output of a command, or `None` if the command fails or does not exist.
-pub fn ask(program: impl AsRef<Path>, args: &[&str]) -> Option<String> {
-    let output = clean(&mut Command::new(program.as_ref()))
+pub fn output_of(program: impl AsRef<Path>, args: &[&str]) -> Option<String> {
+    let output = remove_cargo_env(&mut Command::new(program.as_ref()))
         .args(args)
         .output()
         .ok()?;
@@ -84,7 +84,7 @@ pub fn ask(program: impl AsRef<Path>, args: &[&str]) -> Option<String> {
 
 /// Removes the variables that `cargo run` sets: they name the compiler and libraries of the workspace, which differ
 /// from those of the BPF build.
-pub fn clean(command: &mut Command) -> &mut Command {
+pub fn remove_cargo_env(command: &mut Command) -> &mut Command {
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         let kept = [
@@ -134,7 +134,7 @@ pub fn as_root(program: impl AsRef<Path>) -> Result<Command> {
 }
 
 /// Runs this program again as root with other arguments. Returns false if it runs as root already.
-pub fn became_root(args: &[String]) -> Result<bool> {
+pub fn rerun_as_root(args: &[String]) -> Result<bool> {
     if is_root() {
         return Ok(false);
     }
@@ -145,9 +145,8 @@ pub fn became_root(args: &[String]) -> Result<bool> {
 
 /// Returns the command line for messages.
 pub fn display(command: &Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words
-        .map(|word| word.to_string_lossy())
+    let args = std::iter::once(command.get_program()).chain(command.get_args());
+    args.map(|word| word.to_string_lossy())
         .collect::<Vec<_>>()
         .join(" ")
 }

@@ -60,7 +60,7 @@ pub fn run(args: &Args) -> Result<()> {
             seed,
             peers: args.peers,
             conn_limit: args.conn_limit,
-            originals: args.originals,
+            weave_net_percent: args.originals,
             scenario: match args.scenario {
                 Kind::Big => Scenario::Big,
                 Kind::Idle => Scenario::Idle,
@@ -68,19 +68,19 @@ pub fn run(args: &Args) -> Result<()> {
             verbose: args.verbose,
         };
         heading(&options.to_string());
-        let figures = simulate(&options);
-        println!("{figures}");
+        let statistics = simulate(&options);
+        println!("{statistics}");
         if args.compare {
-            let originals = simulate(&Options {
-                originals: 100,
+            let weave_net = simulate(&Options {
+                weave_net_percent: 100,
                 ..options
             });
-            println!("\nWith originals only:\n{originals}");
+            println!("\nWith Weave Net peers only:\n{weave_net}");
             println!(
-                "\nBytes per peer: {} with originals only, {} as above: {:.1} times as many",
-                originals.bytes_per_peer(),
-                figures.bytes_per_peer(),
-                originals.bytes_per_peer() as f64 / figures.bytes_per_peer() as f64
+                "\nBytes per peer: {} with Weave Net peers only, {} as above: {:.1} times as many",
+                weave_net.bytes_per_peer(),
+                statistics.bytes_per_peer(),
+                weave_net.bytes_per_peer() as f64 / statistics.bytes_per_peer() as f64
             );
         }
     }

@@ -9,7 +9,7 @@ use weave_tests::lab::{Options, Plan};
 use weave_tests::policy;
 use weave_tests::soak::Soak;
 
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::{heading, target};
 
 #[derive(clap::Args)]
@@ -53,7 +53,7 @@ pub fn run(args: &Args) -> Result<()> {
         "between a quarter of a minute and a week"
     );
     ensure!((3..=30).contains(&args.hosts), "between 3 and 30 hosts");
-    if !is_released_and_root(args.built)? {
+    if !ensure_release_build_as_root(args.built)? {
         return Ok(());
     }
     if args.hostile {
@@ -87,12 +87,12 @@ pub fn run(args: &Args) -> Result<()> {
     if wanted(Part::Sim) {
         heading(&format!("Simulated clusters for {minutes} minutes"));
         let time = Duration::from_secs_f64(minutes * 60.0);
-        println!("{}", weave_sim::soak(time, seed_of_the_day())?);
+        println!("{}", weave_sim::soak(time, seed_from_clock())?);
     }
     sleeve
 }
 
-fn seed_of_the_day() -> u64 {
+fn seed_from_clock() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs() % 1_000_000)
@@ -100,7 +100,7 @@ fn seed_of_the_day() -> u64 {
 
 fn chaos(args: &Args) -> Result<()> {
     let Args { minutes, hosts, .. } = args;
-    let seed = args.chaos_seed.unwrap_or_else(seed_of_the_day);
+    let seed = args.chaos_seed.unwrap_or_else(seed_from_clock);
     heading(&format!(
         "Chaos for {minutes} minutes on {hosts} hosts, seed {seed}"
     ));
@@ -129,7 +129,7 @@ fn chaos(args: &Args) -> Result<()> {
 
 fn hostile(args: &Args) -> Result<()> {
     let hostile = Hostile {
-        seed: args.chaos_seed.unwrap_or_else(seed_of_the_day),
+        seed: args.chaos_seed.unwrap_or_else(seed_from_clock),
         time: Duration::from_secs_f64(args.minutes * 60.0),
     };
     heading(&format!(
@@ -151,9 +151,9 @@ fn sleeve(minutes: f64) -> Result<()> {
     heading(&format!(
         "Sleeve for {minutes} minutes: 2 % lost, 10 % reordered, 2 % doubled"
     ));
-    let stays = [false, true].map(|sealed| Soak::new(sealed, time));
+    let soaks = [false, true].map(|sealed| Soak::new(sealed, time));
     let results = std::thread::scope(|scope| {
-        let threads = stays.map(|soak| {
+        let threads = soaks.map(|soak| {
             scope.spawn(move || {
                 let plan = soak.plan(Plan::mesh(2).binary(target().join("release/weave-ctl")));
                 let lab = plan.build(if soak.sealed { "soak-sealed" } else { "soak" })?;
@@ -172,7 +172,7 @@ fn sleeve(minutes: f64) -> Result<()> {
             Ok(summary) => println!("{summary}"),
             Err(error) => {
                 println!("FAILED: {error:#}");
-                outcome = Err(anyhow!("sleeve did not stand the bad network"));
+                outcome = Err(anyhow!("sleeve failed on the impaired network"));
             }
         }
     }

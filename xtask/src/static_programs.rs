@@ -6,14 +6,14 @@ use std::fs;
 
 use anyhow::{Context, Result};
 
-use crate::shell::{ask, cargo, compile, target};
+use crate::shell::{cargo, compile, output_of, target};
 
 const PROGRAMS: [&str; 2] = ["weave-wait", "weave-plugin"];
 
 /// Builds the programs that are out of date.
 pub fn build() -> Result<()> {
     let rustc = env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-    let verbose = ask(&rustc, &["-vV"]).context("rustc does not tell its version")?;
+    let verbose = output_of(&rustc, &["-vV"]).context("rustc does not tell its version")?;
     let mut lines = verbose.lines();
     let host = lines.find_map(|line| line.strip_prefix("host: "));
     let host = host.context("rustc does not tell its host")?;

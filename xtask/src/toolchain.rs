@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::shell::{ask, clean, find, target};
+use crate::shell::{find, output_of, remove_cargo_env, target};
 
 /// Version of bpf-linker that `setup` installs.
 pub const BPF_LINKER_VERSION: &str = "0.13.0";
@@ -51,7 +51,7 @@ impl Compiler {
         let toolchains = ["nightly", "stable"];
         let rustup = toolchains
             .iter()
-            .filter_map(|t| ask("rustup", &["which", "--toolchain", t, "rustc"]));
+            .filter_map(|t| output_of("rustup", &["which", "--toolchain", t, "rustc"]));
         let candidates = rustup
             .chain(["rustc".to_owned(), "/usr/bin/rustc".to_owned()])
             .map(PathBuf::from);
@@ -60,11 +60,11 @@ impl Compiler {
     }
 
     fn inspect(rustc: &Path) -> Option<Self> {
-        let sysroot = PathBuf::from(ask(rustc, &["--print", "sysroot"])?);
+        let sysroot = PathBuf::from(output_of(rustc, &["--print", "sysroot"])?);
         if !sysroot.join("lib/rustlib/src/rust/library/Cargo.lock").is_file() {
             return None;
         }
-        let verbose = ask(rustc, &["-vV"])?;
+        let verbose = output_of(rustc, &["-vV"])?;
         let (version, host, llvm) = parse_version(&verbose)?;
         let own = sysroot.join("bin/rustc");
         let rustc = if own.is_file() {
@@ -97,13 +97,17 @@ impl Compiler {
             env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
         };
         let mut command = Command::new(program);
-        clean(&mut command);
+        remove_cargo_env(&mut command);
         command
     }
 
     /// Returns the LLVM library to which this compiler is linked.
     pub fn llvm_library(&self) -> Result<PathBuf> {
-        let libraries = ask("ldd", &[self.rustc.to_str().context("odd path of rustc")?]).unwrap_or_default();
+        let libraries = output_of(
+            "ldd",
+            &[self.rustc.to_str().context("the path of rustc is not UTF-8")?],
+        )
+        .unwrap_or_default();
         let line = libraries
             .lines()
             .find(|line| line.trim_start().starts_with("libLLVM"));
@@ -146,12 +150,12 @@ pub fn linker_root(llvm: u32) -> PathBuf {
 pub fn linker(llvm: u32) -> Option<PathBuf> {
     let path =
         env::var_os("BPF_LINKER").map_or_else(|| linker_root(llvm).join("bin/bpf-linker"), PathBuf::from);
-    ask(&path, &["--version"]).map(|_| path)
+    output_of(&path, &["--version"]).map(|_| path)
 }
 
 /// Returns a command that strips BPF objects, from rustc or LLVM, if one is installed.
 pub fn objcopy(compiler: &Compiler) -> Option<Command> {
-    let default = ask("rustc", &["--print", "sysroot"]).map(PathBuf::from);
+    let default = output_of("rustc", &["--print", "sysroot"]).map(PathBuf::from);
     for sysroot in std::iter::once(compiler.sysroot.clone()).chain(default) {
         let program = sysroot
             .join("lib/rustlib")
@@ -159,7 +163,7 @@ pub fn objcopy(compiler: &Compiler) -> Option<Command> {
             .join("bin/rust-objcopy");
         if program.is_file() {
             let mut command = Command::new(program);
-            clean(&mut command).env("LD_LIBRARY_PATH", sysroot.join("lib"));
+            remove_cargo_env(&mut command).env("LD_LIBRARY_PATH", sysroot.join("lib"));
             return Some(command);
         }
     }

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 /// Documents in `docs/spec` with numbered sections.
 const SPECIFICATION: [&str; 3] = ["wire.md", "control.md", "cli.md"];
 /// Extensions of the files that are checked.
-const KINDS: [&str; 9] = ["md", "rs", "toml", "go", "py", "txt", "yml", "service", "socket"];
+const EXTENSIONS: [&str; 9] = ["md", "rs", "toml", "go", "py", "txt", "yml", "service", "socket"];
 /// Other words for sections, which the checks would not recognise.
 const OTHER_FORMS: [&str; 5] = ["section", "sections", "Section", "Appendix", "chapter"];
 
@@ -38,7 +38,7 @@ fn files() -> Result<BTreeMap<PathBuf, String>> {
                 }
             } else if path
                 .extension()
-                .is_some_and(|kind| KINDS.iter().any(|k| kind == *k))
+                .is_some_and(|kind| EXTENSIONS.iter().any(|k| kind == *k))
                 && let Ok(text) = fs::read_to_string(root.join(&path))
             {
                 found.insert(path, text);
@@ -96,7 +96,7 @@ fn number(word: &str) -> Option<&str> {
 }
 
 /// Joins the lines and removes comment markers, as references may be wrapped anywhere.
-fn unwrapped(text: &str) -> String {
+fn join_lines(text: &str) -> String {
     let bare = |line: &str| {
         let line = line.trim();
         let marks = ["//!", "///", "//", "#"];
@@ -107,15 +107,15 @@ fn unwrapped(text: &str) -> String {
 }
 
 /// Parses the section numbers that follow the name of a document, and a quoted part of the last one.
-fn named(text: &str) -> (Vec<&str>, Option<&str>) {
+fn parse_references(text: &str) -> (Vec<&str>, Option<&str>) {
     let (mut numbers, mut rest) = (Vec::new(), text);
     loop {
-        let joints: &[&str] = if numbers.is_empty() {
+        let separators: &[&str] = if numbers.is_empty() {
             &[" "]
         } else {
             &[", and ", ", ", " and ", " to "]
         };
-        let Some(after) = joints.iter().find_map(|joint| rest.strip_prefix(joint)) else {
+        let Some(after) = separators.iter().find_map(|joint| rest.strip_prefix(joint)) else {
             break;
         };
         let end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '.');
@@ -149,7 +149,7 @@ fn sections_that_are_named_exist() -> Result<()> {
             .with_context(|| format!("no {name}"))?;
         let sections = sections(text)?;
         for (path, text) in &files {
-            let text = unwrapped(text);
+            let text = join_lines(text);
             for (at, _) in text.match_indices(name) {
                 let (before, rest) = (text.split_at(at).0, text.split_at(at + name.len()).1);
                 if before.ends_with(|c: char| c.is_alphanumeric() || c == '-') {
@@ -164,7 +164,7 @@ fn sections_that_are_named_exist() -> Result<()> {
                 if OTHER_FORMS.contains(&next) {
                     complain(format!("{next} …: write `{name} 1.2`"));
                 }
-                let (numbers, part) = named(rest);
+                let (numbers, part) = parse_references(rest);
                 for number in &numbers {
                     match sections.contains_key(*number) {
                         true => right += 1,
@@ -319,9 +319,13 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
         (" tells", vec![], None),
         (") 7", vec![], None),
     ] {
-        ensure!(named(text) == (numbers, part), "{text}: {:?}", named(text));
+        ensure!(
+            parse_references(text) == (numbers, part),
+            "{text}: {:?}",
+            parse_references(text)
+        );
     }
-    ensure!(unwrapped("/// see wire.md\n    /// 4.2 now") == "see wire.md 4.2 now");
+    ensure!(join_lines("/// see wire.md\n    /// 4.2 now") == "see wire.md 4.2 now");
     ensure!(anchor(" 12. Differences from Weave Net 2.8") == "12-differences-from-weave-net-28");
     ensure!(links("[a](b.md#c) `x` [d](e)\n```\n[no](f)\n```\n") == ["b.md#c", "e"]);
     let folders = BTreeSet::from(["a".to_owned()]);

@@ -1,22 +1,22 @@
-//! Checks of a settled mesh: topology, short IDs, and routes.
+//! Checks of a converged mesh: topology, short IDs, and routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_types::name::PeerName;
 
-use super::{Site, World, name};
+use super::{Application, World, name};
 
 /// Number of broadcast trees that are checked in a large mesh.
 const BROADCAST_TREES: usize = 12;
 
-impl<S: Site> World<S> {
+impl<S: Application> World<S> {
     /// Checks that all running peers agree on the topology, and that unicast and broadcast messages find their targets.
-    pub fn settled(&mut self) -> Result<(), String> {
-        self.settled_among(&self.up())
+    pub fn converged(&mut self) -> Result<(), String> {
+        self.converged_among(&self.running_nodes())
     }
 
     /// Checks the same for a group of peers that can all reach each other.
-    pub fn settled_among(&mut self, group: &[usize]) -> Result<(), String> {
+    pub fn converged_among(&mut self, group: &[usize]) -> Result<(), String> {
         self.topology_agrees(group)?;
         self.short_ids_unique(group)?;
         self.unicast_arrives(group)?;
@@ -137,15 +137,15 @@ impl<S: Site> World<S> {
         Ok(())
     }
 
-    /// Checks that all running peers are connected to each other, and that the mesh has settled.
+    /// Checks that all running peers are connected to each other, and that the mesh has converged.
     pub fn full_mesh(&mut self) -> Result<(), String> {
-        let up = self.up();
+        let up = self.running_nodes();
         for &node in &up {
             let links = self.nodes[node].mesh.own().unwrap().connections.len();
             if links + 1 != up.len() {
                 return Err(format!("peer {node} has {links} connections"));
             }
         }
-        self.settled()
+        self.converged()
     }
 }

@@ -14,17 +14,17 @@ use weave_types::name::PeerName;
 use super::ledger::{AddressLedger, ClientRequest};
 use super::options::Options;
 use super::peer::Peer;
-use super::statistics::{Phase, RunStatistics, resident};
+use super::statistics::{Phase, RunStatistics, resident_memory};
 use super::{Faults, Settings, Traffic, World, name};
 
 /// Maximum number of requests without a response at each peer.
 const MAX_REQUESTS: usize = 6;
-/// Number of client IDs at most peers, and at one in eight. The latter need more addresses than their share.
+/// Number of client IDs of an ordinary peer, and of every eighth peer, which needs more addresses than its share.
 const CLIENT_IDS: [usize; 2] = [6, 40];
 /// Number of addresses for each peer, which is enough for all IDs and claims.
 const ADDRESSES_PER_PEER: usize = 32;
 /// Maximum number of peers that vote on the first address ring. All others are observers.
-const ELECTORS: usize = 7;
+const MAX_VOTERS: usize = 7;
 /// Time between two actions of clients.
 const STEP: Duration = Duration::from_millis(200);
 /// Time limit in seconds for reaching agreement. After a partition, the next connection attempt may take up to nine
@@ -36,10 +36,10 @@ pub struct Cluster {
     /// Simulated network and peers.
     pub world: World<Peer>,
     /// Record of all addresses.
-    pub book: Rc<RefCell<AddressLedger>>,
+    pub ledger: Rc<RefCell<AddressLedger>>,
     /// Number of peers that create the first address ring or vote on it. These are the first ones.
     pub founders: usize,
-    /// Targets of each peer.
+    /// Peers that each peer dials at launch.
     pub targets: Vec<Vec<usize>>,
     /// Whether each peer is leaving, and therefore gets no new requests.
     pub leaving: Vec<bool>,
@@ -60,10 +60,10 @@ impl Cluster {
             addr: u32::from_be_bytes([10, 32, 0, 0]),
             prefix_len: 32 - size.trailing_zeros() as u8,
         };
-        let founders = peers.min(ELECTORS);
+        let founders = peers.min(MAX_VOTERS);
         let seeded = options.seed.is_multiple_of(3);
         let names: Vec<PeerName> = (0..founders).map(name).collect();
-        let book = Rc::<RefCell<AddressLedger>>::default();
+        let ledger = Rc::<RefCell<AddressLedger>>::default();
         let config = |node: usize| Config {
             name: name(node),
             nickname: format!("host{node}"),
@@ -84,17 +84,17 @@ impl Cluster {
             conn_limit: options.conn_limit,
             same_short_id: false,
         };
-        let mut world = World::new(settings, |node| Peer::new(config(node), &book));
+        let mut world = World::new(settings, |node| Peer::new(config(node), &ledger));
         world.replay = format!("to repeat: {options}");
         for node in 0..peers {
-            world.nodes[node].original = world.rng.random_range(0..100) < options.originals;
+            world.nodes[node].is_weave_net = world.rng.random_range(0..100) < options.weave_net_percent;
         }
         let targets = (0..peers)
             .map(|node| choose_targets(node, &mut world.rng))
             .collect();
         Self {
             world,
-            book,
+            ledger,
             founders,
             targets,
             leaving: vec![false; peers],
@@ -117,7 +117,7 @@ impl Cluster {
         }
     }
 
-    /// Switches faults of gossip messages on or off.
+    /// Switches fault injection on or off: lost, duplicated and delayed gossip messages.
     pub(crate) fn set_faults(&mut self, on: bool) {
         self.world.faults = if on {
             Faults {
@@ -134,14 +134,14 @@ impl Cluster {
     pub(crate) fn run_with_clients(&mut self, seconds: u64) {
         let end = self.world.now + Duration::from_secs(seconds);
         while self.world.now < end {
-            self.clients();
+            self.send_client_requests();
             self.world.run_for(STEP);
-            self.world.check_book(&self.book);
+            self.world.check_ledger(&self.ledger);
         }
     }
 
-    /// Makes a random client send a request, for every 32 peers.
-    fn clients(&mut self) {
+    /// Makes random clients send requests: one attempt, plus one for every 32 peers.
+    fn send_client_requests(&mut self) {
         for _ in 0..1 + self.world.nodes.len() / 32 {
             let node = self.random_peer();
             if !self.world.nodes[node].up || self.leaving[node] {
@@ -156,9 +156,9 @@ impl Cluster {
             let dice = self.world.rng.random_range(0..10);
             if dice < 3 {
                 self.world.free(node, &id);
-            } else if self.book.borrow().waiting_at(node) < MAX_REQUESTS {
-                let question = self.random_request(dice, id);
-                self.world.ask(node, question);
+            } else if self.ledger.borrow().waiting_at(node) < MAX_REQUESTS {
+                let request = self.random_request(dice, id);
+                self.world.send_request(node, request);
             }
         }
     }
@@ -183,29 +183,33 @@ impl Cluster {
             self.world.crash(node);
         }
         let uid = self.world.rng.random();
-        let old = &self.world.nodes[node].site;
-        let site = if reset { old.reset(uid) } else { old.next(uid) };
+        let old = &self.world.nodes[node].app;
+        let app = if reset {
+            old.reset(uid)
+        } else {
+            old.after_restart(uid)
+        };
         self.leaving[node] = false;
         let targets = self.targets[node].clone();
-        self.world.restart(node, site, &targets);
+        self.world.restart(node, app, &targets);
     }
 
     /// Ends a phase: waits without faults and clients until all peers agree, and checks the result. The statistics
     /// cover the time since the previous phase.
     pub(crate) fn wait_agreement(&mut self, what: &'static str) {
         self.set_faults(false);
-        let book = Rc::clone(&self.book);
-        let agreed_after = self.world.until(what, AGREEMENT_LIMIT, |world| {
-            world.check_book(&book);
-            if let Some(open) = book.borrow().unanswered() {
+        let ledger = Rc::clone(&self.ledger);
+        let agreed_after = self.world.run_until(what, AGREEMENT_LIMIT, |world| {
+            world.check_ledger(&ledger);
+            if let Some(open) = ledger.borrow().unanswered() {
                 return Err(open);
             }
             world.rings_agree()?;
-            world.settled()
+            world.converged()
         });
         if let Err(why) = self
             .world
-            .addresses_kept(&self.book)
+            .check_addresses_kept(&self.ledger)
             .and_then(|()| self.check_sizes())
         {
             self.world.fail(&format!("{what}: {why}"));
@@ -232,10 +236,10 @@ impl Cluster {
     /// Checks that no table has grown more than the number of peers explains.
     fn check_sizes(&self) -> Result<(), String> {
         let peers = self.world.nodes.len();
-        let granted = self.book.borrow().granted as usize;
-        for node in self.world.up() {
+        let granted = self.ledger.borrow().granted as usize;
+        for node in self.world.running_nodes() {
             let entry = &self.world.nodes[node];
-            let (mesh, ipam) = (entry.mesh.sizes(), entry.site.ipam.sizes());
+            let (mesh, ipam) = (entry.mesh.sizes(), entry.app.ipam.sizes());
             let bounds = [
                 ("connections", mesh.connections, peers),
                 ("links", mesh.links, peers * peers),
@@ -271,17 +275,17 @@ impl Cluster {
 
     /// Returns the statistics of the run.
     #[must_use]
-    pub fn figures(self) -> RunStatistics {
-        let book = self.book.borrow();
+    pub fn statistics(self) -> RunStatistics {
+        let ledger = self.ledger.borrow();
         RunStatistics {
             peers: self.options.peers,
             phases: self.phases,
-            entries: self.world.nodes[0].site.ipam.sizes().entries,
-            answers: (book.granted, book.refused),
-            longest: book.longest,
+            entries: self.world.nodes[0].app.ipam.sizes().entries,
+            answers: (ledger.granted, ledger.refused),
+            longest: ledger.longest,
             events: self.world.handled,
             wall: self.started.elapsed(),
-            memory: resident(),
+            memory: resident_memory(),
         }
     }
 }

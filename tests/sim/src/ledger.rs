@@ -22,7 +22,7 @@ pub enum ClientRequest {
 /// Request without a response.
 struct PendingRequest {
     node: usize,
-    asked: ClientRequest,
+    operation: ClientRequest,
     since: Now,
 }
 
@@ -30,7 +30,7 @@ struct PendingRequest {
 #[derive(Debug, Default)]
 pub struct AddressLedger {
     /// Peer and ID that own each address, according to responses and releases.
-    users: BTreeMap<Address, (usize, String)>,
+    owners: BTreeMap<Address, (usize, String)>,
     /// Peer whose disk contains the allocation of each address.
     disks: BTreeMap<Address, usize>,
     open: BTreeMap<RequestId, PendingRequest>,
@@ -51,9 +51,16 @@ impl AddressLedger {
     }
 
     /// Records a request of a client.
-    pub fn ask(&mut self, node: usize, asked: ClientRequest, since: Now) -> RequestId {
+    pub fn record_request(&mut self, node: usize, operation: ClientRequest, since: Now) -> RequestId {
         self.next += 1;
-        self.open.insert(self.next, PendingRequest { node, asked, since });
+        self.open.insert(
+            self.next,
+            PendingRequest {
+                node,
+                operation,
+                since,
+            },
+        );
         self.next
     }
 
@@ -66,10 +73,14 @@ impl AddressLedger {
     /// Describes the oldest request without a response.
     #[must_use]
     pub fn unanswered(&self) -> Option<String> {
-        let (_, question) = self.open.first_key_value()?;
-        let PendingRequest { node, asked, since } = question;
+        let (_, pending) = self.open.first_key_value()?;
+        let PendingRequest {
+            node,
+            operation,
+            since,
+        } = pending;
         Some(format!(
-            "{} requests have no response, one of them at peer {node} since {} s: {asked:?}",
+            "{} requests have no response, one of them at peer {node} since {} s: {operation:?}",
             self.open.len(),
             since.as_secs()
         ))
@@ -77,13 +88,13 @@ impl AddressLedger {
 
     /// Checks and records a peer's response.
     pub fn answer(&mut self, node: usize, request: RequestId, reply: Reply, now: Now) {
-        let Some(PendingRequest { asked, since, .. }) = self.open.remove(&request) else {
+        let Some(PendingRequest { operation, since, .. }) = self.open.remove(&request) else {
             return self.report_violation(format!(
                 "peer {node} sent a response without a request: {reply:?}"
             ));
         };
         self.longest = self.longest.max(now - since);
-        let (id, addr) = match (asked, reply) {
+        let (id, addr) = match (operation, reply) {
             (ClientRequest::Allocate(id), Reply::Allocated(cidr)) => (id, cidr.addr),
             (ClientRequest::Claim(id, addr), Reply::Done) => (id, addr),
             (ClientRequest::Claim(..), Reply::Failed(_)) => return self.refused += 1,
@@ -100,26 +111,26 @@ impl AddressLedger {
                 "peer {node} allocated {addr:#x}, which is on the disk of peer {holder:?}"
             ));
         }
-        let user = (node, id);
-        let first = self.users.entry(addr).or_insert_with(|| user.clone()).clone();
-        if first != user {
-            self.report_violation(format!("{addr:#x} was allocated to {first:?} and to {user:?}"));
+        let owner = (node, id);
+        let first = self.owners.entry(addr).or_insert_with(|| owner.clone()).clone();
+        if first != owner {
+            self.report_violation(format!("{addr:#x} was allocated to {first:?} and to {owner:?}"));
         }
     }
 
     /// Records that a client releases all addresses of an ID.
     pub fn free(&mut self, node: usize, id: &str) {
-        self.users.retain(|_, user| user.0 != node || user.1 != id);
+        self.owners.retain(|_, owner| owner.0 != node || owner.1 != id);
     }
 
     /// Records that all clients of a peer release their addresses.
     pub fn free_all(&mut self, node: usize) {
-        self.users.retain(|_, user| user.0 != node);
+        self.owners.retain(|_, owner| owner.0 != node);
     }
 
     /// Records that a peer's process has ended, so its clients get no response.
     pub(crate) fn drop_requests(&mut self, node: usize) {
-        self.open.retain(|_, question| question.node != node);
+        self.open.retain(|_, pending| pending.node != node);
     }
 
     /// Records that a peer's process has ended and its disk is empty.
@@ -130,7 +141,7 @@ impl AddressLedger {
     }
 
     /// Records that a peer has saved the allocated addresses `now`. `before` is what it had saved previously.
-    pub fn saved(&mut self, node: usize, before: &BTreeSet<Address>, now: &BTreeSet<Address>) {
+    pub fn record_saved(&mut self, node: usize, before: &BTreeSet<Address>, now: &BTreeSet<Address>) {
         for addr in before.difference(now) {
             if self.disks.get(addr) == Some(&node) {
                 self.disks.remove(addr);
@@ -144,14 +155,14 @@ impl AddressLedger {
     }
 
     /// Returns the addresses that clients of this peer own.
-    pub fn of(&self, node: usize) -> impl Iterator<Item = (Address, &str)> {
-        let users = self.users.iter().filter(move |(_, user)| user.0 == node);
-        users.map(|(addr, (_, id))| (*addr, id.as_str()))
+    pub fn addresses_owned_at(&self, node: usize) -> impl Iterator<Item = (Address, &str)> {
+        let owners = self.owners.iter().filter(move |(_, owner)| owner.0 == node);
+        owners.map(|(addr, (_, id))| (*addr, id.as_str()))
     }
 
     /// Returns the number of allocated addresses.
     #[must_use]
     pub fn in_use(&self) -> usize {
-        self.users.len()
+        self.owners.len()
     }
 }

@@ -1,8 +1,8 @@
 //! Simulator that runs the state machines of many peers in one process, on an unreliable network.
 //!
-//! [`World`] is the simulated network, with a mesh for each peer. A [`Site`] is everything else that a peer consists
-//! of: [`test_channel::TestChannels`] tests the mesh alone, [`Peer`] adds address allocation. [`run`] runs a scenario. Time is
-//! simulated, and runs with the same seed are identical.
+//! [`World`] is the simulated network, with a mesh for each peer. An [`Application`] is everything else that a peer
+//! consists of: [`test_channel::TestChannels`] tests the mesh alone, [`Peer`] adds address allocation. [`run`] runs a
+//! scenario. Time is simulated, and runs with the same seed are identical.
 // The simulator may panic on its own errors.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -55,10 +55,10 @@ pub struct Settings {
 
 /// Everything that a simulated peer consists of beside its mesh: gossip channels, saved state, and clients. As in the
 /// daemon, an event is handled in this order: change the state, save it, send responses, send messages.
-pub trait Site: Channels {
+pub trait Application: Channels {
     /// Name of the channel that [`World::act`] uses.
     const CHANNEL: &'static str;
-    /// Interval of [`Self::chore`], if there is one.
+    /// Interval of [`Self::on_tick`], if there is one.
     const TICK_INTERVAL: Option<Duration> = None;
     /// Called at the interval [`Self::TICK_INTERVAL`].
     fn on_tick(&mut self, _out: &mut dyn ChannelContext) {}

@@ -15,7 +15,7 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::world::Event;
-use super::{Site, World, address, ip, name, node_at};
+use super::{Application, World, address, ip, name, node_at};
 
 /// Bandwidth of a connection, in bytes per second.
 const BANDWIDTH: u64 = 50_000_000;
@@ -58,7 +58,7 @@ pub(super) struct Pipe {
     latency: Duration,
 }
 
-impl<S: Site> World<S> {
+impl<S: Application> World<S> {
     fn end(&mut self, pipe: usize, side: usize) -> Option<&mut End> {
         self.pipes.get_mut(&pipe).map(|pipe| &mut pipe.ends[side])
     }
@@ -86,7 +86,7 @@ impl<S: Site> World<S> {
         was_open
     }
 
-    pub(super) fn dialled(&mut self, node: usize, incarnation: u64, target: SocketAddr) {
+    pub(super) fn on_dialled(&mut self, node: usize, incarnation: u64, target: SocketAddr) {
         if !self.nodes[node].up || self.nodes[node].incarnation != incarnation {
             return;
         }
@@ -134,7 +134,7 @@ impl<S: Site> World<S> {
         );
         for side in 0..2 {
             let wait = self.rng.random_range(1..60);
-            self.after(wait, Event::HandshakeDone { pipe, side });
+            self.schedule_after(wait, Event::HandshakeDone { pipe, side });
         }
     }
 
@@ -152,8 +152,8 @@ impl<S: Site> World<S> {
         let theirs = self.nodes[other.node].mesh.own().unwrap();
         let ephemeral = SocketAddr::from((ip(other.node), 20_000 + (number % 40_000) as u16));
         let mut extra = BTreeMap::new();
-        // Originals neither announce these features nor support them.
-        if !self.nodes[end.node].original && !self.nodes[other.node].original {
+        // Weave Net peers neither announce these features nor support them.
+        if !self.nodes[end.node].is_weave_net && !self.nodes[other.node].is_weave_net {
             extra.insert(FEATURE.to_owned(), FEATURE_VALUE.to_owned());
             extra.insert(FEATURE_IMPLEMENTATION.to_owned(), "weave-ctl".to_owned());
         }
@@ -176,7 +176,7 @@ impl<S: Site> World<S> {
         }
     }
 
-    pub(super) fn arrived(&mut self, pipe: usize, side: usize, body: Vec<u8>) {
+    pub(super) fn on_arrived(&mut self, pipe: usize, side: usize, body: Vec<u8>) {
         let Some(sender) = self.end(pipe, 1 - side).map(|end| end.node) else {
             return;
         };
@@ -195,7 +195,7 @@ impl<S: Site> World<S> {
         }
     }
 
-    pub(super) fn established(&mut self, pipe: usize, side: usize) {
+    pub(super) fn on_established(&mut self, pipe: usize, side: usize) {
         let both = self
             .pipes
             .get(&pipe)
@@ -206,7 +206,7 @@ impl<S: Site> World<S> {
         }
     }
 
-    pub(super) fn broken(&mut self, pipe: usize, side: usize, error: &'static str) {
+    pub(super) fn on_broken(&mut self, pipe: usize, side: usize, error: &'static str) {
         let Some(end) = self.running_end(pipe, side) else {
             return;
         };
@@ -233,7 +233,7 @@ impl<S: Site> World<S> {
     }
 
     /// Handles a connection that a mesh has closed.
-    pub(super) fn closed_by_mesh(&mut self, conn: ConnId) {
+    pub(super) fn on_closed_by_mesh(&mut self, conn: ConnId) {
         let (pipe, side) = end_of(conn);
         if let Some(latency) = self.pipes.get(&pipe).map(|pipe| pipe.latency) {
             self.close_end(pipe, side);
@@ -242,11 +242,11 @@ impl<S: Site> World<S> {
                 side: 1 - side,
                 error: "connection reset by peer",
             };
-            self.at(self.now + latency, event);
+            self.schedule_at(self.now + latency, event);
         }
     }
 
-    pub(super) fn added(&mut self, conn: ConnId, remote: PeerName) {
+    pub(super) fn on_added(&mut self, conn: ConnId, remote: PeerName) {
         let (pipe, side) = end_of(conn);
         let Some(ends) = self.pipes.get_mut(&pipe).map(|pipe| &mut pipe.ends) else {
             return;
@@ -256,18 +256,18 @@ impl<S: Site> World<S> {
         let inbox = std::mem::take(&mut ends[side].inbox);
         let both = ends.iter().all(|end| end.added);
         for body in inbox {
-            self.after(0, Event::Arrived { pipe, side, body });
+            self.schedule_after(0, Event::Arrived { pipe, side, body });
         }
         if both {
             for side in 0..2 {
                 let wait = self.rng.random_range(1..700);
-                self.after(wait, Event::Established { pipe, side });
+                self.schedule_after(wait, Event::Established { pipe, side });
             }
         }
     }
 
     /// Handles the end of a write: the next message can be sent.
-    pub(super) fn written(&mut self, pipe: usize, side: usize) {
+    pub(super) fn on_written(&mut self, pipe: usize, side: usize) {
         if let Some(end) = self.end(pipe, side) {
             end.writing = false;
         }
@@ -282,9 +282,12 @@ impl<S: Site> World<S> {
         else {
             return;
         };
-        let unix = self.unix(node);
+        let unix_time = self.unix_time(node);
         let entry = &mut self.nodes[node];
-        let Some(body) = entry.mesh.poll_send(conn_id(pipe, side), unix, &mut entry.site) else {
+        let Some(body) = entry
+            .mesh
+            .poll_send(conn_id(pipe, side), unix_time, &mut entry.app)
+        else {
             return;
         };
         entry.sent += body.len() as u64;
@@ -296,7 +299,7 @@ impl<S: Site> World<S> {
         end.arrives = end.arrives.max(written + latency);
         let arrives = end.arrives;
         self.send(pipe, 1 - side, arrives, body);
-        self.at(written, Event::Written { pipe, side });
+        self.schedule_at(written, Event::Written { pipe, side });
     }
 
     fn send(&mut self, pipe: usize, side: usize, mut arrives: Now, body: Vec<u8>) {
@@ -309,13 +312,13 @@ impl<S: Site> World<S> {
             let (duplicated, delayed) = (happens(faults.duplicated), happens(faults.delayed));
             if duplicated {
                 let body = body.clone();
-                self.at(arrives, Event::Arrived { pipe, side, body });
+                self.schedule_at(arrives, Event::Arrived { pipe, side, body });
             }
             if delayed {
                 arrives += Duration::from_millis(self.rng.random_range(0..MAX_DELAY));
             }
         }
-        self.at(arrives, Event::Arrived { pipe, side, body });
+        self.schedule_at(arrives, Event::Arrived { pipe, side, body });
     }
 }
 

@@ -20,8 +20,8 @@ pub struct Options {
     pub peers: usize,
     /// Maximum number of connections of a peer; 0 for no limit.
     pub conn_limit: usize,
-    /// Percentage of peers that behave like Weave Net 2 (originals).
-    pub originals: u32,
+    /// Percentage of peers that behave like Weave Net 2.
+    pub weave_net_percent: u32,
     /// Scenario of the run.
     pub scenario: Scenario,
     /// Whether to print what happens.
@@ -29,25 +29,25 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns options for `peers` peers, with the daemon's default connection limit and 20 % originals.
+    /// Returns options for `peers` peers, with the daemon's default connection limit and 20 % Weave Net peers.
     #[must_use]
     pub fn new(seed: u64, peers: usize) -> Self {
         Self {
             seed,
             peers,
             conn_limit: 200,
-            originals: 20,
+            weave_net_percent: 20,
             scenario: Scenario::Big,
             verbose: false,
         }
     }
 
-    /// Returns options for a small cluster. Its size, connection limit and share of originals depend on the seed.
+    /// Returns options for a small cluster. Its size, connection limit and share of Weave Net peers depend on the seed.
     #[must_use]
     pub fn small(seed: u64) -> Self {
         Self {
             conn_limit: if seed % 4 == 3 { 8 } else { 0 },
-            originals: [0, 20, 50, 100].get(seed as usize % 4).copied().unwrap_or(0),
+            weave_net_percent: [0, 20, 50, 100].get(seed as usize % 4).copied().unwrap_or(0),
             ..Self::new(seed, 10 + (seed as usize * 7) % 11)
         }
     }
@@ -63,7 +63,7 @@ impl fmt::Display for Options {
         write!(
             f,
             "cargo xtask sim --seed {} --peers {} --conn-limit {} --originals {} --scenario {scenario}",
-            self.seed, self.peers, self.conn_limit, self.originals
+            self.seed, self.peers, self.conn_limit, self.weave_net_percent
         )
     }
 }

@@ -12,9 +12,9 @@ use weave_types::Now;
 use weave_types::address::{Address, Cidr};
 
 use super::ledger::{AddressLedger, ClientRequest};
-use super::{Site, World, name, node_of};
+use super::{Application, World, name, node_of};
 
-/// State of a process, and its disk.
+/// Simulated peer: the in-memory state of its daemon, and its disk.
 pub struct Peer {
     /// Address allocator.
     pub ipam: Allocator,
@@ -23,31 +23,31 @@ pub struct Peer {
     disk: Option<Persisted>,
     /// Allocated addresses that are saved on the disk.
     on_disk: BTreeSet<Address>,
-    book: Rc<RefCell<AddressLedger>>,
+    ledger: Rc<RefCell<AddressLedger>>,
 }
 
 impl Peer {
     /// Creates a peer with an empty disk.
     #[must_use]
-    pub fn new(config: Config, book: &Rc<RefCell<AddressLedger>>) -> Self {
+    pub fn new(config: Config, ledger: &Rc<RefCell<AddressLedger>>) -> Self {
         Self {
             ipam: Allocator::new(config.clone(), None),
             node: node_of(config.name),
             config,
             disk: None,
             on_disk: BTreeSet::new(),
-            book: Rc::clone(book),
+            ledger: Rc::clone(ledger),
         }
     }
 
-    /// Returns the peer's next process, which loads the saved state.
+    /// Returns the peer after a restart, with its saved state loaded.
     #[must_use]
-    pub fn next(&self, uid: u64) -> Self {
+    pub fn after_restart(&self, uid: u64) -> Self {
         let config = Config {
             uid,
             ..self.config.clone()
         };
-        self.book.borrow_mut().drop_requests(self.node);
+        self.ledger.borrow_mut().drop_requests(self.node);
         // The state is converted to bytes and back, as by the daemon's database.
         let bytes = serde_json::to_vec(&self.disk).unwrap();
         let disk: Option<Persisted> = serde_json::from_slice(&bytes).unwrap();
@@ -58,7 +58,7 @@ impl Peer {
             node: self.node,
             disk,
             on_disk: self.on_disk.clone(),
-            book: Rc::clone(&self.book),
+            ledger: Rc::clone(&self.ledger),
         }
     }
 
@@ -68,32 +68,34 @@ impl Peer {
         self.disk.clone()
     }
 
-    /// Returns the peer's next process, with an older copy of its disk.
+    /// Returns the peer after a restart from an older snapshot of its disk.
     #[must_use]
-    pub fn restored(&self, uid: u64, disk: Option<Persisted>) -> Self {
+    pub fn after_restore(&self, uid: u64, disk: Option<Persisted>) -> Self {
         let owned = disk.iter().flat_map(|disk| disk.owned.values());
         let now: BTreeSet<Address> = owned.flat_map(|o| &o.cidrs).map(|cidr| cidr.addr).collect();
-        self.book.borrow_mut().saved(self.node, &self.on_disk, &now);
+        self.ledger
+            .borrow_mut()
+            .record_saved(self.node, &self.on_disk, &now);
         let old = Self {
             ipam: Allocator::new(self.config.clone(), None),
             config: self.config.clone(),
             node: self.node,
             disk,
             on_disk: now,
-            book: Rc::clone(&self.book),
+            ledger: Rc::clone(&self.ledger),
         };
-        old.next(uid)
+        old.after_restart(uid)
     }
 
-    /// Returns the peer's next process after `weave reset`, with an empty disk.
+    /// Returns the peer after `weave reset` and a restart, with an empty disk.
     #[must_use]
     pub fn reset(&self, uid: u64) -> Self {
-        self.book.borrow_mut().forget(self.node);
+        self.ledger.borrow_mut().forget(self.node);
         let config = Config {
             uid,
             ..self.config.clone()
         };
-        Self::new(config, &self.book)
+        Self::new(config, &self.ledger)
     }
 }
 
@@ -106,7 +108,7 @@ impl Channels for Peer {
     }
 }
 
-impl Site for Peer {
+impl Application for Peer {
     const CHANNEL: &'static str = CHANNEL;
     const TICK_INTERVAL: Option<Duration> = Some(Duration::from_secs(5));
 
@@ -128,26 +130,31 @@ impl Site for Peer {
             let records = self.disk.iter().flat_map(|state| state.owned.values());
             let cidrs = records.flat_map(|record| &record.cidrs);
             let addresses = cidrs.map(|cidr| cidr.addr).collect();
-            self.book.borrow_mut().saved(self.node, &self.on_disk, &addresses);
+            self.ledger
+                .borrow_mut()
+                .record_saved(self.node, &self.on_disk, &addresses);
             self.on_disk = addresses;
         }
     }
 
     fn answer(&mut self, now: Now) {
         for (request, reply) in self.ipam.take_replies() {
-            self.book.borrow_mut().answer(self.node, request, reply, now);
+            self.ledger.borrow_mut().answer(self.node, request, reply, now);
         }
     }
 }
 
 impl World<Peer> {
     /// Sends a client's request to a peer.
-    pub fn ask(&mut self, node: usize, asked: ClientRequest) {
+    pub fn send_request(&mut self, node: usize, operation: ClientRequest) {
         let now = self.now;
         self.act(node, |peer, out| {
-            let request = peer.book.borrow_mut().ask(node, asked.clone(), now);
+            let request = peer
+                .ledger
+                .borrow_mut()
+                .record_request(node, operation.clone(), now);
             let subnet = peer.config.allocation_range;
-            match asked {
+            match operation {
                 ClientRequest::Allocate(id) => peer.ipam.allocate(out, request, &id, subnet, true),
                 ClientRequest::Remove => {}
                 ClientRequest::Claim(id, addr) => {
@@ -161,7 +168,7 @@ impl World<Peer> {
     /// Releases all addresses of an ID at a peer.
     pub fn free(&mut self, node: usize, id: &str) {
         self.act(node, |peer, _| {
-            peer.book.borrow_mut().free(node, id);
+            peer.ledger.borrow_mut().free(node, id);
             // There may be none to release.
             let _ = peer.ipam.free_all(id);
         });
@@ -171,28 +178,31 @@ impl World<Peer> {
     pub fn remove(&mut self, node: usize, gone: usize) {
         let now = self.now;
         self.act(node, |peer, out| {
-            let request = peer.book.borrow_mut().ask(node, ClientRequest::Remove, now);
+            let request = peer
+                .ledger
+                .borrow_mut()
+                .record_request(node, ClientRequest::Remove, now);
             let name = name(gone).to_string();
             peer.ipam.remove_peer(out, request, &name, false);
         });
     }
 
-    /// Panics if the record of addresses contains a violation.
-    pub fn check_book(&self, book: &RefCell<AddressLedger>) {
-        if let Some(violation) = &book.borrow().violation {
+    /// Panics if the address ledger has recorded a violation.
+    pub fn check_ledger(&self, ledger: &RefCell<AddressLedger>) {
+        if let Some(violation) = &ledger.borrow().violation {
             self.fail(violation);
         }
     }
 
     /// Checks that all running peers have the same address ring.
     pub fn rings_agree(&self) -> Result<(), String> {
-        let up = self.up();
+        let up = self.running_nodes();
         let Some((first, others)) = up.split_first() else {
             return Ok(());
         };
-        let ring = self.nodes[*first].site.ipam.ring();
+        let ring = self.nodes[*first].app.ipam.ring();
         for other in others {
-            let theirs = self.nodes[*other].site.ipam.ring();
+            let theirs = self.nodes[*other].app.ipam.ring();
             if theirs.entries != ring.entries {
                 let both = ring.entries.iter().zip(&theirs.entries);
                 let differ = both.clone().filter(|(a, b)| a != b).count();
@@ -208,14 +218,14 @@ impl World<Peer> {
     }
 
     /// Checks that all running peers still know the addresses that their clients own.
-    pub(crate) fn addresses_kept(&self, book: &RefCell<AddressLedger>) -> Result<(), String> {
-        for node in self.up() {
-            let owned = self.nodes[node].site.ipam.owned();
+    pub(crate) fn check_addresses_kept(&self, ledger: &RefCell<AddressLedger>) -> Result<(), String> {
+        for node in self.running_nodes() {
+            let owned = self.nodes[node].app.ipam.owned();
             let owned: BTreeSet<(Address, &str)> = owned
                 .iter()
                 .flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (cidr.addr, id.as_str())))
                 .collect();
-            for user in book.borrow().of(node) {
+            for user in ledger.borrow().addresses_owned_at(node) {
                 if !owned.contains(&user) {
                     return Err(format!("peer {node} has lost {:#x} of {}", user.0, user.1));
                 }

@@ -30,7 +30,7 @@ pub fn run(options: &Options) -> RunStatistics {
     }
     cluster.world.run(IDLE_TIME);
     cluster.wait_agreement("at rest");
-    cluster.figures()
+    cluster.statistics()
 }
 
 /// Connects the peers one after the other, while clients already send requests.
@@ -63,7 +63,7 @@ fn leave_and_return(cluster: &mut Cluster) {
         cluster.leaving[node] = true;
         // Founding peers keep their data, because otherwise they would create a second address ring.
         if node >= cluster.founders && cluster.world.rng.random() {
-            cluster.book.borrow_mut().free_all(node);
+            cluster.ledger.borrow_mut().free_all(node);
             cluster.world.act(node, |peer, out| peer.ipam.depart(out));
             reset.push(node);
         } else {

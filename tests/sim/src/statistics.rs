@@ -51,10 +51,10 @@ impl RunStatistics {
 /// Compares only results that depend on the seed, without real time and memory.
 impl PartialEq for RunStatistics {
     fn eq(&self, other: &Self) -> bool {
-        let deterministic = |figures: &Self| {
-            let phases = figures.phases.iter();
+        let deterministic = |statistics: &Self| {
+            let phases = statistics.phases.iter();
             let phases = phases.map(|p| (p.what, p.agreed_after, p.time, p.traffic.clone()));
-            (phases.collect::<Vec<_>>(), figures.events, figures.answers)
+            (phases.collect::<Vec<_>>(), statistics.events, statistics.answers)
         };
         deterministic(self) == deterministic(other)
     }
@@ -111,7 +111,7 @@ impl fmt::Display for RunStatistics {
 
 /// Returns the resident memory of this process in bytes, or 0 if it is unknown.
 #[must_use]
-pub fn resident() -> u64 {
+pub fn resident_memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kilobytes = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());

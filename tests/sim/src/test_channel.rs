@@ -6,10 +6,10 @@ use std::sync::Arc;
 use weave_mesh::channel::{Channel, ChannelContext, Channels, GossipData, Rejected};
 use weave_types::name::PeerName;
 
-use super::Site;
+use super::Application;
 
 /// Name of the test channel.
-pub(crate) const TOY: &str = "toy";
+pub(crate) const TEST_CHANNEL: &str = "toy";
 /// Payload that the channel rejects, which closes the connection.
 pub const POISON: &[u8] = b"poison!!";
 
@@ -30,7 +30,7 @@ pub struct TestChannel {
 #[derive(Default)]
 pub struct TestChannels {
     /// State of the test channel, if the peer has it.
-    pub toy: Option<TestChannel>,
+    pub test_channel: Option<TestChannel>,
 }
 
 fn decode(payload: &[u8]) -> BTreeSet<u64> {
@@ -74,7 +74,7 @@ impl Channel for TestChannel {
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
         if payload == POISON {
-            return Err(Rejected("the toy is broken".to_owned()));
+            return Err(Rejected("the test channel rejects this payload".to_owned()));
         }
         let new: BTreeSet<u64> = decode(payload).difference(&self.numbers).copied().collect();
         self.numbers.extend(&new);
@@ -94,18 +94,18 @@ impl Channel for TestChannel {
     }
 }
 
-impl Site for TestChannels {
-    const CHANNEL: &'static str = TOY;
+impl Application for TestChannels {
+    const CHANNEL: &'static str = TEST_CHANNEL;
 }
 
 impl Channels for TestChannels {
     fn names(&self) -> Vec<&'static str> {
-        self.toy.iter().map(|_| TOY).collect()
+        self.test_channel.iter().map(|_| TEST_CHANNEL).collect()
     }
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
-        self.toy
+        self.test_channel
             .as_mut()
-            .filter(|_| name == TOY)
-            .map(|toy| toy as &mut dyn Channel)
+            .filter(|_| name == TEST_CHANNEL)
+            .map(|test_channel| test_channel as &mut dyn Channel)
     }
 }

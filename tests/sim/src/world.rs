@@ -15,14 +15,14 @@ use weave_types::name::ShortId;
 
 use super::link::{Faults, Pipe, end_of};
 use super::traffic::Traffic;
-use super::{PORT, Settings, Site, address, name};
+use super::{Application, PORT, Settings, address, name};
 
 /// Simulated peer.
 pub struct Node<S> {
     /// Mesh of the peer.
     pub mesh: Mesh,
-    /// Other parts of the peer.
-    pub site: S,
+    /// Application that runs on top of the mesh.
+    pub app: S,
     /// Whether the peer's process runs.
     pub up: bool,
     /// Number of its partition. Peers with different numbers cannot reach each other.
@@ -30,7 +30,7 @@ pub struct Node<S> {
     /// Error of its clock, in seconds.
     pub skew: i64,
     /// Whether the peer behaves like Weave Net 2.
-    pub original: bool,
+    pub is_weave_net: bool,
     /// Number of bytes sent since the start of the simulation.
     pub sent: u64,
     pub(super) incarnation: u64,
@@ -110,9 +110,9 @@ pub struct World<S> {
     sequence: u64,
 }
 
-impl<S: Site> World<S> {
-    /// Creates the network with running peers that have no connections. `site` creates the other parts of each peer.
-    pub fn new(settings: Settings, mut site: impl FnMut(usize) -> S) -> Self {
+impl<S: Application> World<S> {
+    /// Creates the network with running peers that have no connections. `app` creates the application of each peer.
+    pub fn new(settings: Settings, mut app: impl FnMut(usize) -> S) -> Self {
         let mut world = Self {
             now: Duration::ZERO,
             rng: SmallRng::seed_from_u64(settings.seed),
@@ -132,17 +132,17 @@ impl<S: Site> World<S> {
             let mesh = world.fresh_mesh(n);
             world.nodes.push(Node {
                 mesh,
-                site: site(n),
+                app: app(n),
                 up: true,
                 group: 0,
                 skew: 0,
-                original: false,
+                is_weave_net: false,
                 sent: 0,
                 incarnation: 0,
                 tick_at: None,
                 crash_point: None,
             });
-            world.begin(n);
+            world.start_timers(n);
         }
         world
     }
@@ -166,18 +166,18 @@ impl<S: Site> World<S> {
         Mesh::new(config, self.now)
     }
 
-    fn begin(&mut self, node: usize) {
+    fn start_timers(&mut self, node: usize) {
         let incarnation = self.nodes[node].incarnation;
         if let Some(every) = S::TICK_INTERVAL {
             let first = self.rng.random_range(0..every.as_millis() as u64);
-            self.after(first, Event::PeriodicTick { node, incarnation });
+            self.schedule_after(first, Event::PeriodicTick { node, incarnation });
         }
         self.schedule_tick(node);
     }
 
     /// Returns the indexes of all running peers.
     #[must_use]
-    pub fn up(&self) -> Vec<usize> {
+    pub fn running_nodes(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].up).collect()
     }
 
@@ -209,7 +209,7 @@ impl<S: Site> World<S> {
                 side: 1 - side,
                 error: "connection reset by peer",
             };
-            self.after(wait, event);
+            self.schedule_after(wait, event);
         }
     }
 
@@ -224,14 +224,14 @@ impl<S: Site> World<S> {
         self.crash(node);
     }
 
-    /// Starts a new process with the state in `site` and the targets `direct`.
-    pub fn restart(&mut self, node: usize, site: S, direct: &[usize]) {
+    /// Starts a new process with the state in `app` and the targets `direct`.
+    pub fn restart(&mut self, node: usize, app: S, direct: &[usize]) {
         let mesh = self.fresh_mesh(node);
         let entry = &mut self.nodes[node];
         entry.mesh = mesh;
-        entry.site = site;
+        entry.app = app;
         (entry.up, entry.tick_at, entry.incarnation) = (true, None, entry.incarnation + 1);
-        self.begin(node);
+        self.start_timers(node);
         self.connect(node, direct);
     }
 
@@ -248,10 +248,10 @@ impl<S: Site> World<S> {
         }
     }
 
-    /// Breaks one in `of` connections, on average.
-    pub fn lose_connections(&mut self, of: usize) {
+    /// Breaks one in `one_in` connections, on average.
+    pub fn lose_connections(&mut self, one_in: usize) {
         for pipe in self.pipes.keys().copied().collect::<Vec<_>>() {
-            if self.rng.random_range(0..of) == 0 {
+            if self.rng.random_range(0..one_in) == 0 {
                 self.break_connection(pipe, 1000, "connection reset by peer");
             }
         }
@@ -261,22 +261,22 @@ impl<S: Site> World<S> {
     fn break_connection(&mut self, pipe: usize, within: u64, error: &'static str) {
         for side in 0..2 {
             let wait = self.rng.random_range(0..within);
-            self.after(wait, Event::Broken { pipe, side, error });
+            self.schedule_after(wait, Event::Broken { pipe, side, error });
         }
     }
 
-    pub(super) fn after(&mut self, millis: u64, event: Event) {
-        self.at(self.now + Duration::from_millis(millis), event);
+    pub(super) fn schedule_after(&mut self, millis: u64, event: Event) {
+        self.schedule_at(self.now + Duration::from_millis(millis), event);
     }
 
-    pub(super) fn at(&mut self, when: Now, event: Event) {
+    pub(super) fn schedule_at(&mut self, when: Now, event: Event) {
         self.sequence += 1;
         self.events.push(Reverse((when, self.sequence, event)));
     }
 
     /// Runs the simulation until `condition` holds, and returns the time this took. The condition is checked every
     /// second; after `limit` seconds, the run fails.
-    pub fn until(
+    pub fn run_until(
         &mut self,
         what: &str,
         limit: u64,
@@ -328,53 +328,53 @@ impl<S: Site> World<S> {
                 if self.nodes[node].up && self.nodes[node].tick_at == Some(self.now) {
                     self.nodes[node].tick_at = None;
                     self.input(node, Input::Tick);
-                    let due = self.nodes[node].site.next_deadline();
+                    let due = self.nodes[node].app.next_deadline();
                     if self.nodes[node].up && due.is_some_and(|at| at <= self.now) {
-                        self.act(node, |site, out| site.on_deadline(out));
+                        self.act(node, |app, out| app.on_deadline(out));
                     }
                 }
             }
             Event::PeriodicTick { node, incarnation } => {
                 if self.nodes[node].up && self.nodes[node].incarnation == incarnation {
-                    self.act(node, |site, out| site.on_tick(out));
+                    self.act(node, |app, out| app.on_tick(out));
                     let every = S::TICK_INTERVAL.unwrap_or(Duration::MAX);
-                    self.at(self.now + every, Event::PeriodicTick { node, incarnation });
+                    self.schedule_at(self.now + every, Event::PeriodicTick { node, incarnation });
                 }
             }
             Event::Dialled {
                 node,
                 incarnation,
                 target,
-            } => self.dialled(node, incarnation, target),
+            } => self.on_dialled(node, incarnation, target),
             Event::HandshakeDone { pipe, side } => self.on_handshake(pipe, side),
-            Event::Arrived { pipe, side, body } => self.arrived(pipe, side, body),
-            Event::Written { pipe, side } => self.written(pipe, side),
-            Event::Established { pipe, side } => self.established(pipe, side),
-            Event::Broken { pipe, side, error } => self.broken(pipe, side, error),
+            Event::Arrived { pipe, side, body } => self.on_arrived(pipe, side, body),
+            Event::Written { pipe, side } => self.on_written(pipe, side),
+            Event::Established { pipe, side } => self.on_established(pipe, side),
+            Event::Broken { pipe, side, error } => self.on_broken(pipe, side, error),
         }
     }
 
     /// Returns the time that a peer's clock shows, in seconds since 1970.
     #[must_use]
-    pub fn unix(&self, node: usize) -> i64 {
+    pub fn unix_time(&self, node: usize) -> i64 {
         1_700_000_000 + self.now.as_secs() as i64 + self.nodes[node].skew
     }
 
     /// Passes an event to a peer's mesh, and handles the results.
     pub fn input(&mut self, node: usize, input: Input) {
-        let unix = self.unix(node);
+        let unix_time = self.unix_time(node);
         let entry = &mut self.nodes[node];
-        let outputs = entry.mesh.handle(self.now, unix, input, &mut entry.site);
+        let outputs = entry.mesh.handle(self.now, unix_time, input, &mut entry.app);
         self.finish_event(node, outputs);
     }
 
-    /// Runs `act` on the other parts of a peer, and handles the results.
+    /// Runs `act` on the application of a peer, and handles the results.
     pub fn act<R>(&mut self, node: usize, act: impl FnOnce(&mut S, &mut dyn ChannelContext) -> R) -> R {
-        let unix = self.unix(node);
+        let unix_time = self.unix_time(node);
         let entry = &mut self.nodes[node];
         let (result, outputs) = entry
             .mesh
-            .with_outlet(self.now, unix, S::CHANNEL, &mut entry.site, act);
+            .with_context(self.now, unix_time, S::CHANNEL, &mut entry.app, act);
         self.finish_event(node, outputs);
         result
     }
@@ -385,13 +385,13 @@ impl<S: Site> World<S> {
         match entry.crash_point.take() {
             Some(CrashPoint::BeforeSaving) => return self.crash(node),
             Some(CrashPoint::BeforeSending) => {
-                entry.site.save();
+                entry.app.save();
                 return self.crash(node);
             }
             None => {}
         }
-        entry.site.save();
-        entry.site.answer(self.now);
+        entry.app.save();
+        entry.app.answer(self.now);
         for output in outputs {
             match output {
                 Output::Dial { target } => {
@@ -402,15 +402,15 @@ impl<S: Site> World<S> {
                         incarnation,
                         target,
                     };
-                    self.after(wait, event);
+                    self.schedule_after(wait, event);
                 }
-                Output::Added { conn, remote, .. } => self.added(conn, remote),
+                Output::Added { conn, remote, .. } => self.on_added(conn, remote),
                 Output::Close { conn, reason } => {
                     // Digits are removed to group similar reasons.
                     let end = reason.find(|c: char| c.is_ascii_digit()).unwrap_or(reason.len());
                     let text = reason.get(..end).unwrap_or_default().to_owned();
                     *self.closed.entry(text).or_default() += 1;
-                    self.closed_by_mesh(conn);
+                    self.on_closed_by_mesh(conn);
                 }
                 Output::Ready { conn } => {
                     let (pipe, side) = end_of(conn);
@@ -433,7 +433,7 @@ impl<S: Site> World<S> {
     fn schedule_tick(&mut self, node: usize) {
         let deadlines = [
             self.nodes[node].mesh.next_deadline(),
-            self.nodes[node].site.next_deadline(),
+            self.nodes[node].app.next_deadline(),
         ];
         let deadline = deadlines.into_iter().flatten().min();
         let planned = self.nodes[node].tick_at;
@@ -441,7 +441,7 @@ impl<S: Site> World<S> {
             && planned.is_none_or(|planned| at < planned)
         {
             self.nodes[node].tick_at = Some(at);
-            self.at(at, Event::Tick(node));
+            self.schedule_at(at, Event::Tick(node));
         }
     }
 }

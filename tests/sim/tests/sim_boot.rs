@@ -55,7 +55,7 @@ impl Targets {
 
 struct Boot {
     world: World,
-    book: Rc<RefCell<AddressLedger>>,
+    ledger: Rc<RefCell<AddressLedger>>,
     /// Targets of each peer.
     targets: Vec<Vec<usize>>,
 }
@@ -69,7 +69,7 @@ impl Boot {
             conn_limit: 0,
             same_short_id: false,
         };
-        let book = Rc::<RefCell<AddressLedger>>::default();
+        let ledger = Rc::<RefCell<AddressLedger>>::default();
         let allocation_range = "10.32.0.0/24".parse().unwrap();
         let config = |node: usize| Config {
             name: name(node),
@@ -80,13 +80,17 @@ impl Boot {
             mode: InitMode::default(),
             seed,
         };
-        let mut world = World::new(settings, |node| Peer::new(config(node), &book));
+        let mut world = World::new(settings, |node| Peer::new(config(node), &ledger));
         world.replay = format!("shape {shape:?}, seed {seed}");
         let peers = world.nodes.len();
         let targets = (0..peers)
             .map(|node| shape.targets(node, peers, &mut world.rng))
             .collect();
-        Self { world, book, targets }
+        Self {
+            world,
+            ledger,
+            targets,
+        }
     }
 
     fn launch(&mut self) {
@@ -112,8 +116,8 @@ impl Boot {
     fn request_random(&mut self) {
         let node = self.world.rng.random_range(0..self.world.nodes.len());
         let id = format!("c{node}.{}", self.world.rng.random_range(0..4));
-        self.world.ask(node, ClientRequest::Allocate(id));
-        self.world.check_book(&self.book);
+        self.world.send_request(node, ClientRequest::Allocate(id));
+        self.world.check_ledger(&self.ledger);
     }
 
     /// Sends random requests for a while, and checks that all are answered in the end.
@@ -122,14 +126,14 @@ impl Boot {
             self.request_random();
             let wait = self.world.rng.random_range(0..30);
             self.world.run_for(Duration::from_millis(wait * wait));
-            self.world.check_book(&self.book);
+            self.world.check_ledger(&self.ledger);
         }
-        let book = Rc::clone(&self.book);
+        let ledger = Rc::clone(&self.ledger);
         self.world
-            .until("all requests to be answered from one ring", 60, |world| {
-                world.check_book(&book);
+            .run_until("all requests to be answered from one ring", 60, |world| {
+                world.check_ledger(&ledger);
                 world.rings_agree()?;
-                book.borrow().unanswered().map_or(Ok(()), Err)
+                ledger.borrow().unanswered().map_or(Ok(()), Err)
             });
     }
 }
@@ -153,7 +157,8 @@ fn requests_arrive_while_the_first_peer_is_down() {
     for seed in 0..SEEDS / 2 {
         let shape = ALL_TARGETS[seed as usize % 4];
         let mut boot = Boot::new(seed, shape);
-        boot.world.ask(0, ClientRequest::Allocate("first".to_owned()));
+        boot.world
+            .send_request(0, ClientRequest::Allocate("first".to_owned()));
         boot.world.run_for(Duration::from_millis(10));
         boot.world.crash(0);
         boot.launch();
@@ -162,12 +167,12 @@ fn requests_arrive_while_the_first_peer_is_down() {
         for _ in 0..20 {
             let node = 1 + boot.world.rng.random_range(0..others);
             boot.world
-                .ask(node, ClientRequest::Allocate(format!("c{node}.0")));
+                .send_request(node, ClientRequest::Allocate(format!("c{node}.0")));
             boot.world.run_for(Duration::from_millis(away / 20));
         }
         let uid = boot.world.rng.random();
-        let site = boot.world.nodes[0].site.next(uid);
-        boot.world.restart(0, site, &[]);
+        let app = boot.world.nodes[0].app.after_restart(uid);
+        boot.world.restart(0, app, &[]);
         boot.request_until_served();
     }
 }
@@ -204,7 +209,7 @@ const RETURNS: [Return; 4] = [Return::Resumed, Return::Reset, Return::Removed, R
 impl Boot {
     /// Stops a peer and starts it again in the given way. It receives requests immediately.
     fn return_to_cluster(&mut self, node: usize, how: Return) {
-        let backup = self.world.nodes[node].site.disk();
+        let backup = self.world.nodes[node].app.disk();
         self.request_until_served();
         let others: Vec<usize> = (0..self.world.nodes.len()).filter(|n| *n != node).collect();
         if matches!(how, Return::Reset | Return::Removed) {
@@ -219,38 +224,38 @@ impl Boot {
         self.world.crash(node);
         self.world.run(60);
         if let Return::Removed = how {
-            let heir = others[self.world.rng.random_range(0..others.len())];
-            self.world.remove(heir, node);
+            let successor = others[self.world.rng.random_range(0..others.len())];
+            self.world.remove(successor, node);
             self.world.run(3);
         }
         for _ in 0..20 {
             let other = others[self.world.rng.random_range(0..others.len())];
             let id = format!("late{other}.{}", self.world.rng.random_range(0..40));
-            self.world.ask(other, ClientRequest::Allocate(id));
+            self.world.send_request(other, ClientRequest::Allocate(id));
             self.world.run_for(Duration::from_millis(100));
         }
         let uid = self.world.rng.random();
-        let old = &self.world.nodes[node].site;
-        let site = match how {
+        let old = &self.world.nodes[node].app;
+        let app = match how {
             Return::Reset => old.reset(uid),
-            Return::Backup => old.restored(uid, backup),
-            Return::Resumed | Return::Removed => old.next(uid),
+            Return::Backup => old.after_restore(uid, backup),
+            Return::Resumed | Return::Removed => old.after_restart(uid),
         };
-        self.world.restart(node, site, &others);
+        self.world.restart(node, app, &others);
         // The daemon claims the addresses of containers that are still attached.
         let attached: Vec<(u32, String)> = self
-            .book
+            .ledger
             .borrow()
-            .of(node)
+            .addresses_owned_at(node)
             .map(|(addr, id)| (addr, id.to_owned()))
             .collect();
         for (addr, id) in attached {
-            self.world.ask(node, ClientRequest::Claim(id, addr));
+            self.world.send_request(node, ClientRequest::Claim(id, addr));
         }
         for id in 0..8 {
             self.world
-                .ask(node, ClientRequest::Allocate(format!("c{node}.{id}")));
-            self.world.check_book(&self.book);
+                .send_request(node, ClientRequest::Allocate(format!("c{node}.{id}")));
+            self.world.check_ledger(&self.ledger);
         }
         self.request_until_served();
     }

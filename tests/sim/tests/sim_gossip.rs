@@ -1,5 +1,5 @@
 //! Simulation of the gossip protocol between peers that reconcile their topology, and between them and peers that run
-//! Weave Net 2 (originals).
+//! Weave Net 2.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ type World = AnyWorld<TestChannels>;
 const TOPOLOGY: (u8, &str) = (4, "topology");
 const RECONCILE: (u8, &str) = (17, "");
 
-fn world(seed: u64, peers: usize, discovery: bool, original: impl Fn(usize) -> bool) -> World {
+fn world(seed: u64, peers: usize, discovery: bool, is_weave_net: impl Fn(usize) -> bool) -> World {
     let settings = Settings {
         seed,
         peers,
@@ -26,7 +26,7 @@ fn world(seed: u64, peers: usize, discovery: bool, original: impl Fn(usize) -> b
     };
     let mut world = World::new(settings, |_| TestChannels::default());
     for (n, node) in world.nodes.iter_mut().enumerate() {
-        node.original = original(n);
+        node.is_weave_net = is_weave_net(n);
     }
     world
 }
@@ -55,7 +55,7 @@ fn check_no_skipped(world: &World) {
 fn reconciling_peers_send_no_full_state_and_little_when_idle() {
     let mut world = world(1, 24, true, |_| false);
     join(&mut world, 0);
-    world.until("a full mesh", 120, World::full_mesh);
+    world.run_until("a full mesh", 120, World::full_mesh);
     world.run(60);
     let before = world.traffic.clone();
     world.run(300);
@@ -71,8 +71,8 @@ fn reconciling_peers_send_no_full_state_and_little_when_idle() {
 
 #[test]
 fn joining_costs_less_traffic_than_with_originals() {
-    let bytes = |originals: bool| {
-        let mut world = world(2, 24, true, |_| originals);
+    let bytes = |with_weave_net: bool| {
+        let mut world = world(2, 24, true, |_| with_weave_net);
         for node in 1..20 {
             world.connect(node, &[node - 1]);
         }
@@ -85,14 +85,14 @@ fn joining_costs_less_traffic_than_with_originals() {
                 Err(String::new())
             }
         };
-        world.until("a full mesh of twenty peers", 120, joined);
+        world.run_until("a full mesh of twenty peers", 120, joined);
         let before = world.traffic.clone();
         join(&mut world, 20);
-        world.until("a full mesh of all peers", 120, World::full_mesh);
+        world.run_until("a full mesh of all peers", 120, World::full_mesh);
         world.traffic.since(&before).total().bytes
     };
     let (ours, theirs) = (bytes(false), bytes(true));
-    assert!(ours * 4 < theirs, "{ours} bytes, originals {theirs}");
+    assert!(ours * 4 < theirs, "{ours} bytes, Weave Net peers {theirs}");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn meshes_with_originals_settle() {
         let discovery = seed % 2 == 0;
         let mut world = world(seed, 15, discovery, |n| n % 3 == seed as usize % 3);
         join(&mut world, 0);
-        world.until("a settled mesh with originals", 120, World::settled);
+        world.run_until("a converged mesh with Weave Net peers", 120, World::converged);
         for _ in 0..4 {
             let node = world.rng.random_range(1..15);
             world.crash(node);
@@ -111,10 +111,10 @@ fn meshes_with_originals_settle() {
         }
         world.lose_connections(8);
         world.run(3);
-        world.until(
-            "a settled mesh with originals after restarts",
+        world.run_until(
+            "a converged mesh with Weave Net peers after restarts",
             600,
-            World::settled,
+            World::converged,
         );
         world.run(120);
         assert!(
@@ -134,28 +134,32 @@ fn meshes_settle_despite_lost_duplicated_and_reordered_messages() {
             delayed: 100,
         };
         join(&mut world, 0);
-        world.until("a full mesh", 900, World::full_mesh);
+        world.run_until("a full mesh", 900, World::full_mesh);
         world.crash(3);
         world.run(20);
         world.restart(3, TestChannels::default(), &[5]);
         world.lose_connections(10);
         world.run(3);
-        world.until("a full mesh after a restart", 900, World::full_mesh);
+        world.run_until("a full mesh after a restart", 900, World::full_mesh);
     }
 }
 
-/// Changes must spread as fast as between originals, not only through the digests that peers exchange every 30 s.
+/// Changes must spread as fast as between Weave Net peers, not only through the digests that peers exchange every 30 s.
 #[test]
 fn topology_changes_spread_within_seconds() {
     let mut world = world(5, 30, false, |_| false);
     for node in 1..30 {
         world.connect(node, &[(node - 1) / 2]);
     }
-    world.until("a settled tree", 60, World::settled);
+    world.run_until("a converged tree", 60, World::converged);
     world.run(31);
     for round in 0..5 {
         world.connect(29 - round, &[20 - round]);
-        world.until("a settled mesh with an additional connection", 8, World::settled);
+        world.run_until(
+            "a converged mesh with an additional connection",
+            8,
+            World::converged,
+        );
     }
 }
 
@@ -173,18 +177,20 @@ fn peers_at_their_connection_limit_accept_isolated_peers() {
             world.connect(node, &[node - 1]);
         }
         let all: Vec<usize> = (0..12).collect();
-        world.until("a settled mesh of twelve peers", 300, |w| w.settled_among(&all));
+        world.run_until("a converged mesh of twelve peers", 300, |w| {
+            w.converged_among(&all)
+        });
         // All peers open connections until they reach their limit.
         for node in 0..12 {
             world.connect(node, &[(node + 3) % 12, (node + 5) % 12]);
         }
         world.run(120);
         world.connect(12, &[seed as usize]);
-        world.until("a settled mesh with the new peer", 120, World::settled);
+        world.run_until("a converged mesh with the new peer", 120, World::converged);
         world.crash(4);
         world.run(60);
         world.restart(4, TestChannels::default(), &[7]);
-        world.until("a settled mesh with the restarted peer", 120, World::settled);
+        world.run_until("a converged mesh with the restarted peer", 120, World::converged);
         for node in &world.nodes {
             assert!(node.mesh.own().unwrap().connections.len() <= 4);
         }
@@ -197,7 +203,7 @@ fn the_rate_of_relayed_messages_is_limited() {
     let mut world = world(7, 3, false, |_| false);
     world.connect(0, &[1]);
     world.connect(1, &[2]);
-    world.until("a settled line", 60, World::settled);
+    world.run_until("a converged line", 60, World::converged);
     let before = world.traffic.clone();
     let conn = world.nodes[1].mesh.connection_to(name(0)).unwrap();
     for tick in 0..400 {
@@ -226,5 +232,5 @@ fn the_rate_of_relayed_messages_is_limited() {
     assert!(world.nodes[1].mesh.counters().relays_limited > 30_000);
     // Other traffic is not affected.
     world.run(10);
-    world.settled().unwrap();
+    world.converged().unwrap();
 }

@@ -15,7 +15,7 @@ use weave_sim::{Settings, World, address, name};
 use weave_types::Now;
 use weave_types::name::ShortId;
 
-fn false_summary(rng: &mut SmallRng) -> PeerSummary {
+fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
     let links = rng.random_range(0..12);
     let link = |rng: &mut SmallRng| ConnectionSummary {
         name: name(rng.random_range(0..20)),
@@ -38,8 +38,8 @@ fn false_summary(rng: &mut SmallRng) -> PeerSummary {
     }
 }
 
-fn false_message(rng: &mut SmallRng) -> Message {
-    let summaries: Vec<PeerSummary> = (0..rng.random_range(0..4)).map(|_| false_summary(rng)).collect();
+fn forged_message(rng: &mut SmallRng) -> Message {
+    let summaries: Vec<PeerSummary> = (0..rng.random_range(0..4)).map(|_| forged_summary(rng)).collect();
     let mut payload = encode_topology(&summaries);
     if rng.random_range(0..20) == 0 {
         payload.truncate(rng.random_range(0..=payload.len()));
@@ -62,7 +62,7 @@ fn false_message(rng: &mut SmallRng) -> Message {
     }
 }
 
-fn false_input(rng: &mut SmallRng) -> Input {
+fn forged_input(rng: &mut SmallRng) -> Input {
     let conn = rng.random_range(0..12);
     let target = address(rng.random_range(0..20));
     match rng.random_range(0..14) {
@@ -116,7 +116,7 @@ fn false_input(rng: &mut SmallRng) -> Input {
         },
         _ => Input::Received {
             conn,
-            message: false_message(rng),
+            message: forged_message(rng),
         },
     }
 }
@@ -173,20 +173,20 @@ fn false_input_does_not_corrupt_the_state() {
             same_short_id: true,
         };
         let mut world = World::new(settings, |_| TestChannels {
-            toy: Some(TestChannel::default()),
+            test_channel: Some(TestChannel::default()),
         });
         let mut rng = SmallRng::seed_from_u64(seed);
         for _ in 0..400 {
             world.now += Now::from_millis([0, 1, 50, 700, 3000][rng.random_range(0..5)]);
-            let input = false_input(&mut rng);
-            let unix = world.unix(0);
+            let input = forged_input(&mut rng);
+            let unix_time = world.unix_time(0);
             let node = &mut world.nodes[0];
-            node.mesh.handle(world.now, unix, input, &mut node.site);
+            node.mesh.handle(world.now, unix_time, input, &mut node.app);
             if rng.random() {
                 let conn = rng.random_range(0..12);
-                while node.mesh.poll_send(conn, unix, &mut node.site).is_some() {}
+                while node.mesh.poll_send(conn, unix_time, &mut node.app).is_some() {}
             }
-            node.mesh.handle(world.now, unix, Input::Tick, &mut node.site);
+            node.mesh.handle(world.now, unix_time, Input::Tick, &mut node.app);
             check_consistent(&mut world);
         }
     }

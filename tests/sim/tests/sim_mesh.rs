@@ -27,7 +27,7 @@ fn world(settings: Settings) -> World {
     World::new(settings, |_| TestChannels::default())
 }
 
-/// Connects the peers to a random tree with some additional connections. Returns the targets of each peer.
+/// Connects the peers in a random tree with some additional connections. Returns the targets of each peer.
 fn connect_sparsely(world: &mut World) -> Vec<Vec<usize>> {
     let mut dials = vec![Vec::new(); world.nodes.len()];
     let mut order: Vec<usize> = (0..world.nodes.len()).collect();
@@ -57,7 +57,7 @@ fn connected_world(settings: Settings) -> World {
 fn discovery_makes_a_full_mesh() {
     for (seed, peers) in (0..12).map(|s| (s, 2 + s as usize)).chain([(100, 25)]) {
         let mut world = connected_world(settings(seed, peers));
-        world.until("a full mesh", 120, World::full_mesh);
+        world.run_until("a full mesh", 120, World::full_mesh);
         assert!(
             !world.closed.keys().any(|reason| reason.contains("keep up")),
             "{:?}",
@@ -70,10 +70,10 @@ fn discovery_makes_a_full_mesh() {
 #[test]
 fn discovery_makes_a_large_full_mesh() {
     let mut world = connected_world(settings(1, LARGE_MESH));
-    world.until("a large full mesh", 120, World::full_mesh);
+    world.run_until("a large full mesh", 120, World::full_mesh);
     world.lose_connections(20);
     world.run(2);
-    world.until("a large full mesh after lost connections", 600, World::full_mesh);
+    world.run_until("a large full mesh after lost connections", 600, World::full_mesh);
 }
 
 /// Restarts some peers with their original targets, and closes some connections.
@@ -98,12 +98,12 @@ fn a_sparse_mesh_of_a_hundred_peers_recovers_from_faults() {
             ..settings(seed, 100)
         });
         let dials = connect_sparsely(&mut world);
-        world.until("a settled sparse mesh", 120, World::settled);
+        world.run_until("a converged sparse mesh", 120, World::converged);
         disturb(&mut world, &dials);
         world.partition(|n| n / 50);
         world.run(40);
         world.partition(|_| 0);
-        world.until("a settled sparse mesh after a partition", 900, World::settled);
+        world.run_until("a converged sparse mesh after a partition", 900, World::converged);
     }
 }
 
@@ -115,11 +115,11 @@ fn sparse_meshes_settle_without_discovery() {
             ..settings(seed, peers)
         });
         connect_sparsely(&mut world);
-        world.until("a settled sparse mesh", 120, World::settled);
+        world.run_until("a converged sparse mesh", 120, World::converged);
     }
 }
 
-/// The first peers must not use all their connections among themselves: later and restarted peers have to find a place.
+/// The first peers must not use all their connections among themselves: later and restarted peers must be able to join.
 #[test]
 fn connection_limits_are_kept_without_isolating_peers() {
     for seed in 0..6 {
@@ -127,23 +127,23 @@ fn connection_limits_are_kept_without_isolating_peers() {
             conn_limit: 5,
             ..settings(seed, 16)
         });
-        world.until("a settled mesh with a connection limit", 300, World::settled);
+        world.run_until("a converged mesh with a connection limit", 300, World::converged);
         let node = world.rng.random_range(1..16);
         world.crash(node);
         world.run(40);
         world.restart(node, TestChannels::default(), &[node - 1]);
-        world.until(
-            "a settled mesh with a connection limit after a restart",
+        world.run_until(
+            "a converged mesh with a connection limit after a restart",
             300,
-            World::settled,
+            World::converged,
         );
         world.partition(|n| n % 2);
         world.run(60);
         world.partition(|_| 0);
-        world.until(
-            "a settled mesh with a connection limit after a partition",
+        world.run_until(
+            "a converged mesh with a connection limit after a partition",
             900,
-            World::settled,
+            World::converged,
         );
         for node in &world.nodes {
             assert!(node.mesh.own().unwrap().connections.len() <= 5);
@@ -158,7 +158,7 @@ fn equal_short_ids_become_unique() {
             same_short_id: true,
             ..settings(seed, 12)
         });
-        world.until("a full mesh with unique short IDs", 120, World::full_mesh);
+        world.run_until("a full mesh with unique short IDs", 120, World::full_mesh);
     }
 }
 
@@ -166,7 +166,7 @@ fn equal_short_ids_become_unique() {
 fn restarted_peers_rejoin_the_mesh() {
     for seed in 0..8 {
         let mut world = connected_world(settings(seed, 8));
-        world.until("a full mesh", 120, World::full_mesh);
+        world.run_until("a full mesh", 120, World::full_mesh);
         for round in 0..3 {
             let node = world.rng.random_range(0..8);
             world.crash(node);
@@ -175,7 +175,7 @@ fn restarted_peers_rejoin_the_mesh() {
             }
             world.restart(node, TestChannels::default(), &[(node + 1 + round) % 8]);
         }
-        world.until("a full mesh after restarts", 600, World::full_mesh);
+        world.run_until("a full mesh after restarts", 600, World::full_mesh);
     }
 }
 
@@ -191,14 +191,14 @@ fn a_restarted_peer_replaces_its_remembered_topology_entry() {
             world.connect(n, &[n - 1]);
         }
         for _ in 0..4 {
-            world.until("a settled line", 120, World::settled);
+            world.run_until("a converged line", 120, World::converged);
             world.crash(3);
             world.restart(3, TestChannels::default(), &[2]);
         }
-        world.until("a settled line", 120, World::settled);
+        world.run_until("a converged line", 120, World::converged);
         world.crash(2);
         world.restart(2, TestChannels::default(), &[1, 3]);
-        world.until("a settled line after a restart", 120, World::settled);
+        world.run_until("a converged line after a restart", 120, World::converged);
     }
 }
 
@@ -207,14 +207,22 @@ fn all_peers_forget_a_stopped_peer() {
     for seed in 0..6 {
         let mut world = connected_world(settings(seed, 9));
         for node in &mut world.nodes {
-            node.site.toy = Some(TestChannel::default());
+            node.app.test_channel = Some(TestChannel::default());
         }
-        world.until("a full mesh", 120, World::full_mesh);
+        world.run_until("a full mesh", 120, World::full_mesh);
         world.crash(3);
         world.crash(7);
-        world.until("a full mesh without the stopped peers", 60, World::full_mesh);
+        world.run_until("a full mesh without the stopped peers", 60, World::full_mesh);
         for node in world.nodes.iter().filter(|n| n.up) {
-            let gone: BTreeSet<_> = node.site.toy.as_ref().unwrap().gone.iter().copied().collect();
+            let gone: BTreeSet<_> = node
+                .app
+                .test_channel
+                .as_ref()
+                .unwrap()
+                .gone
+                .iter()
+                .copied()
+                .collect();
             assert!(
                 gone.contains(&name(3)) && gone.contains(&name(7)),
                 "channels were not informed of stopped peers: {gone:?}"
@@ -227,16 +235,16 @@ fn all_peers_forget_a_stopped_peer() {
 fn a_full_mesh_returns_after_a_partition() {
     for seed in 0..6 {
         let mut world = connected_world(settings(seed, 10));
-        world.until("a full mesh", 120, World::full_mesh);
+        world.run_until("a full mesh", 120, World::full_mesh);
         world.partition(|n| n % 2);
         for half in 0..2 {
             let group: Vec<usize> = (0..10).filter(|n| n % 2 == half).collect();
-            world.until("a settled half of the mesh", 120, |w| w.settled_among(&group));
+            world.run_until("a converged half of the mesh", 120, |w| w.converged_among(&group));
         }
         world.run(seed * 20);
         world.partition(|_| 0);
         // Across the partition, only targets given at launch are dialled.
-        world.until("a full mesh after a partition", 900, World::full_mesh);
+        world.run_until("a full mesh after a partition", 900, World::full_mesh);
     }
 }
 
@@ -249,15 +257,15 @@ fn peers_relay_messages_of_unknown_channels() {
             ..settings(seed, peers)
         });
         for n in (0..peers).filter(|n| n % 3 != 2) {
-            world.nodes[n].site.toy = Some(TestChannel::default());
+            world.nodes[n].app.test_channel = Some(TestChannel::default());
         }
         connect_sparsely(&mut world);
-        world.until("a settled sparse mesh", 120, World::settled);
-        let with_toy: Vec<usize> = (0..peers)
-            .filter(|n| world.nodes[*n].site.toy.is_some())
+        world.run_until("a converged sparse mesh", 120, World::converged);
+        let with_channel: Vec<usize> = (0..peers)
+            .filter(|n| world.nodes[*n].app.test_channel.is_some())
             .collect();
-        for &from in &with_toy {
-            for &to in with_toy.iter().filter(|to| **to != from) {
+        for &from in &with_channel {
+            for &to in with_channel.iter().filter(|to| **to != from) {
                 world.act(from, |_, out| {
                     out.unicast(name(to), vec![from as u8, to as u8]).unwrap()
                 });
@@ -265,11 +273,11 @@ fn peers_relay_messages_of_unknown_channels() {
             world.act(from, |_, out| out.broadcast(test_channel::data([from as u64])));
         }
         world.run(5);
-        for &here in &with_toy {
-            let toy = world.nodes[here].site.toy.as_mut().unwrap();
-            toy.unicasts.sort();
-            toy.broadcasts.sort();
-            let others = with_toy.iter().filter(|n| **n != here);
+        for &here in &with_channel {
+            let test_channel = world.nodes[here].app.test_channel.as_mut().unwrap();
+            test_channel.unicasts.sort();
+            test_channel.broadcasts.sort();
+            let others = with_channel.iter().filter(|n| **n != here);
             let unicasts: Vec<_> = others
                 .clone()
                 .map(|n| (name(*n), vec![*n as u8, here as u8]))
@@ -277,9 +285,12 @@ fn peers_relay_messages_of_unknown_channels() {
             let broadcasts: Vec<_> = others
                 .map(|n| (name(*n), (*n as u64).to_be_bytes().to_vec()))
                 .collect();
-            assert_eq!(toy.unicasts, unicasts, "seed {seed}, unicasts at peer {here}");
             assert_eq!(
-                toy.broadcasts, broadcasts,
+                test_channel.unicasts, unicasts,
+                "seed {seed}, unicasts at peer {here}"
+            );
+            assert_eq!(
+                test_channel.broadcasts, broadcasts,
                 "seed {seed}, broadcasts at peer {here}"
             );
         }
@@ -298,19 +309,19 @@ fn peers_relay_gossip_of_unknown_channels() {
         for n in 1..peers {
             world.connect(n, &[n - 1]);
         }
-        world.until("a settled line", 120, World::settled);
+        world.run_until("a converged line", 120, World::converged);
         for n in (0..peers).step_by(2) {
-            world.nodes[n].site.toy = Some(TestChannel {
+            world.nodes[n].app.test_channel = Some(TestChannel {
                 numbers: BTreeSet::from([n as u64]),
                 ..TestChannel::default()
             });
         }
-        world.until("all peers to know all numbers", 600, |w| {
+        world.run_until("all peers to know all numbers", 600, |w| {
             let full = |t: &TestChannel| t.numbers.len() == peers / 2;
             let lagging = w
                 .nodes
                 .iter()
-                .filter_map(|n| n.site.toy.as_ref())
+                .filter_map(|n| n.app.test_channel.as_ref())
                 .filter(|t| !full(t))
                 .count();
             if lagging == 0 {
@@ -326,17 +337,23 @@ fn peers_relay_gossip_of_unknown_channels() {
 fn a_channel_error_closes_the_connection_with_its_reason() {
     let mut world = world(settings(3, 2));
     for node in &mut world.nodes {
-        node.site.toy = Some(TestChannel::default());
+        node.app.test_channel = Some(TestChannel::default());
     }
     world.connect(0, &[1]);
-    world.until("two connected peers", 60, World::full_mesh);
+    world.run_until("two connected peers", 60, World::full_mesh);
     let poison = u64::from_be_bytes(test_channel::POISON.try_into().unwrap());
-    world.nodes[1].site.toy.as_mut().unwrap().numbers.insert(poison);
-    world.until("the reason in the status of connections", 60, |w| {
+    world.nodes[1]
+        .app
+        .test_channel
+        .as_mut()
+        .unwrap()
+        .numbers
+        .insert(poison);
+    world.run_until("the reason in the status of connections", 60, |w| {
         let status = w.nodes[0].mesh.connections_status(w.now);
         let found = status
             .iter()
-            .any(|s| s.error.as_deref() == Some("the toy is broken"));
+            .any(|s| s.error.as_deref() == Some("the test channel rejects this payload"));
         if found { Ok(()) } else { Err(format!("{status:?}")) }
     });
 }

@@ -9,7 +9,7 @@ use rand::RngExt;
 use weave_dns::entry::Id;
 use weave_dns::names::{CHANNEL, Filter, Names, TOMBSTONE_LIFE};
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
-use weave_sim::{Faults, Settings, Site, World as AnyWorld, name, node_of};
+use weave_sim::{Application, Faults, Settings, World as AnyWorld, name, node_of};
 
 const DOMAIN: &str = "weave.local.";
 
@@ -38,7 +38,7 @@ impl Channels for Dns {
     }
 }
 
-impl Site for Dns {
+impl Application for Dns {
     const CHANNEL: &'static str = CHANNEL;
     const TICK_INTERVAL: Option<Duration> = Some(Duration::from_secs(5));
 
@@ -52,7 +52,7 @@ type World = AnyWorld<Dns>;
 /// Expected DNS entries: index of the owning peer, and name.
 type Model = BTreeSet<(usize, String)>;
 
-fn world(seed: u64, peers: usize, original: impl Fn(usize) -> bool) -> (World, Model) {
+fn world(seed: u64, peers: usize, is_weave_net: impl Fn(usize) -> bool) -> (World, Model) {
     let settings = Settings {
         seed,
         peers,
@@ -62,7 +62,7 @@ fn world(seed: u64, peers: usize, original: impl Fn(usize) -> bool) -> (World, M
     };
     let mut world = World::new(settings, Dns::new);
     for (n, node) in world.nodes.iter_mut().enumerate() {
-        node.original = original(n);
+        node.is_weave_net = is_weave_net(n);
     }
     for node in 1..peers {
         let to = world.rng.random_range(0..node);
@@ -89,10 +89,10 @@ fn delete(world: &mut World, model: &mut Model, node: usize, what: &str) {
 
 /// Checks that all running peers know exactly the names of running peers.
 fn check_names(world: &World, model: &Model) -> Result<(), String> {
-    let up = world.up();
+    let up = world.running_nodes();
     let expected: Model = model.iter().filter(|(n, _)| up.contains(n)).cloned().collect();
-    for node in up.into_iter().filter(|node| !world.nodes[*node].site.off) {
-        let live = world.nodes[node].site.names.entries();
+    for node in up.into_iter().filter(|node| !world.nodes[*node].app.off) {
+        let live = world.nodes[node].app.names.entries();
         let live = live.filter(|(_, state)| state.is_live()).map(|(id, _)| id);
         let live: Model = live
             .map(|id: &Id| (node_of(id.origin()), id.hostname().to_owned()))
@@ -107,21 +107,22 @@ fn check_names(world: &World, model: &Model) -> Result<(), String> {
 }
 
 fn wait_names(world: &mut World, model: &Model, what: &str, limit: u64) {
-    world.until(what, limit, |world| check_names(world, model));
+    world.run_until(what, limit, |world| check_names(world, model));
 }
 
 #[test]
 fn names_converge_after_crashes_partitions_and_deletions() {
     for seed in 0..6 {
-        // Depending on the seed, no peer, a third of the peers, or all of them use the gossip protocol of originals.
+        // Depending on the seed, no peer, a third of the peers, or all of them use the gossip protocol of Weave Net
+        // peers.
         let (mut world, mut model) = world(seed, 9, |n| match seed % 3 {
             0 => false,
             1 => n % 3 == 0,
             _ => true,
         });
         for node in 0..9 {
-            // All clocks are wrong. With originals the error must be small, because it extends the life of tombstones
-            // (records of deleted names).
+            // All clocks are wrong. With Weave Net peers the error must be small, because it extends the life of
+            // tombstones (records of deleted names).
             let most = if seed % 3 == 0 { 3600 } else { 100 };
             world.nodes[node].skew = (seed as i64 - 3) * (node as i64 % 3) * most;
             add(&mut world, &mut model, node, "same");
@@ -177,8 +178,8 @@ fn names_converge_after_crashes_partitions_and_deletions() {
         // Tombstones expire in the end, and no deleted name returns.
         world.run(TOMBSTONE_LIFE.as_secs() + 900);
         check_names(&world, &model).unwrap();
-        for node in world.up() {
-            let names = &world.nodes[node].site.names;
+        for node in world.running_nodes() {
+            let names = &world.nodes[node].app.names;
             let live = model.iter().filter(|(n, _)| *n != 8).count();
             assert_eq!(names.entries().count(), live, "seed {seed}, {node}");
             assert_eq!(names.skipped(), 0);
@@ -189,10 +190,10 @@ fn names_converge_after_crashes_partitions_and_deletions() {
 /// Changes must spread quickly over many hops, not only through the digests that peers exchange every 30 s.
 #[test]
 fn changes_of_names_spread_within_seconds() {
-    for (seed, originals) in [(1, false), (3, true)] {
-        let (mut world, mut model) = world(seed, 16, |n| originals && n % 4 == 1);
+    for (seed, with_weave_net) in [(1, false), (3, true)] {
+        let (mut world, mut model) = world(seed, 16, |n| with_weave_net && n % 4 == 1);
         wait_names(&mut world, &model, "all peers to know all names", 60);
-        world.until("a settled mesh", 120, World::settled);
+        world.run_until("a converged mesh", 120, World::converged);
         world.run(31);
         for round in 0..8 {
             add(&mut world, &mut model, round, "new");
@@ -216,10 +217,10 @@ fn peers_without_dns_relay_names() {
     let mut world: World = AnyWorld::new(settings, Dns::new);
     let mut model = Model::new();
     for node in 1..5 {
-        world.nodes[node].site.off = (1..4).contains(&node);
+        world.nodes[node].app.off = (1..4).contains(&node);
         world.connect(node, &[node - 1]);
     }
-    world.until("a settled line", 120, World::settled);
+    world.run_until("a converged line", 120, World::converged);
     for node in [0, 4] {
         add(&mut world, &mut model, node, &format!("own{node}"));
     }

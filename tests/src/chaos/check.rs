@@ -16,7 +16,7 @@ use crate::process::wait_for;
 use crate::soak::{Usage, sample};
 
 /// Maximum time for the daemons to agree after all faults have ended.
-const CONVERGENCE: Duration = Duration::from_secs(240);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Waits until all daemons agree, and are connected to all others by the fast path. Returns how long this took.
 ///
@@ -24,7 +24,7 @@ const CONVERGENCE: Duration = Duration::from_secs(240);
 /// With the last difference, if this does not happen within the time limit.
 pub(crate) fn converged(lab: &Lab) -> Result<Duration> {
     let start = Instant::now();
-    wait_for("all daemons to agree", CONVERGENCE, || {
+    wait_for("all daemons to agree", CONVERGENCE_TIMEOUT, || {
         let reports: Vec<Report> = lab.hosts().iter().map(http::report).collect::<Result<_>>()?;
         agree(lab, &reports).map(Some)
     })?;
@@ -154,7 +154,7 @@ pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
             "{address} was attached on {name}, but is owned by {owner:?}"
         );
     }
-    for ((host, id), address) in &world.held {
+    for ((host, id), address) in &world.allocations {
         let wanted = format!("{id} on {}", lab.host(host + 1)?.name());
         let owner = owners.get(address);
         ensure!(

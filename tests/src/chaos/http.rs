@@ -13,26 +13,28 @@ use crate::load::{self, CONTROL};
 ///
 /// # Errors
 /// If there is no response within `limit`, or its status is not a success.
-pub fn ask(host: &Host, method: &'static str, path: &str, limit: Duration) -> Result<String> {
-    let answer = netns::inside(host.netns(), || load::ask(CONTROL.parse()?, method, path, limit));
+pub fn request(host: &Host, method: &'static str, path: &str, limit: Duration) -> Result<String> {
+    let answer = netns::inside(host.netns(), || {
+        load::request(CONTROL.parse()?, method, path, limit)
+    });
     answer.with_context(|| format!("{method} {path} on {}", host.name()))
 }
 
 /// Returns the daemon's report.
 ///
 /// # Errors
-/// As [`ask`].
+/// As [`request`].
 pub fn report(host: &Host) -> Result<Report> {
-    let text = ask(host, "GET", "/report", Duration::from_secs(20))?;
+    let text = request(host, "GET", "/report", Duration::from_secs(20))?;
     serde_json::from_str(&text).with_context(|| format!("the report of {} cannot be parsed", host.name()))
 }
 
 /// Returns all addresses that are allocated on the host, with their owners.
 ///
 /// # Errors
-/// As [`ask`].
+/// As [`request`].
 pub fn owned(host: &Host) -> Result<Vec<(String, Ipv4Addr)>> {
-    let text = ask(host, "GET", "/ip", Duration::from_secs(20))?;
+    let text = request(host, "GET", "/ip", Duration::from_secs(20))?;
     let page: serde_json::Value = serde_json::from_str(&text)?;
     let owners = page.get("owned").and_then(|owned| owned.as_array());
     let mut found = Vec::new();

@@ -21,7 +21,7 @@ use crate::soak::Usage;
 /// Minimum time between two steps of the plan.
 const STEP: Duration = Duration::from_millis(1500);
 /// Percentage of pings that may be lost without a known fault, because the machine is busy.
-const LOSS: usize = 2;
+const TOLERATED_LOSS_PERCENT: usize = 2;
 /// Number of pings that each pair may lose without a known fault. Changes of the path take longer on a busy machine.
 const TOLERATED_LOSSES: usize = 25;
 
@@ -135,8 +135,8 @@ impl Chaos {
             actions += step.len();
             std::thread::sleep(STEP.saturating_sub(start.elapsed()));
         }
-        let settled = check::converged(lab)?;
-        world.complete()?;
+        let recovery_time = check::converged(lab)?;
+        world.restore_containers_and_pings()?;
         check::addresses(lab, world)?;
         let pairs = check::reachability(lab, &world.members)?;
         world.end_pings(|_| true)?;
@@ -150,7 +150,7 @@ impl Chaos {
             hosts: self.hosts,
             actions,
             refused: world.refused,
-            converged: (launched, settled),
+            converged: (launched, recovery_time),
             pairs,
             sent: world.ping_results.iter().map(|ping| ping.sent).sum(),
             lost: world.ping_results.iter().map(|ping| ping.lost.len()).sum(),
@@ -171,7 +171,8 @@ impl Chaos {
                 .filter(|at| !known_faults.explain(ping.pair, **at))
                 .collect();
             ensure!(
-                !self.strict || bad.len() <= TOLERATED_LOSSES.max(ping.sent as usize * LOSS / 100),
+                !self.strict
+                    || bad.len() <= TOLERATED_LOSSES.max(ping.sent as usize * TOLERATED_LOSS_PERCENT / 100),
                 "h{} to h{}: {} of {} pings were lost without a known fault, {:.1} s to {:.1} s before the end",
                 ping.pair.0 + 1,
                 ping.pair.1 + 1,

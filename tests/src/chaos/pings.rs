@@ -129,7 +129,7 @@ struct Fault {
     margin: f64,
     /// Whether packets can use another path during the fault. Then pings may be lost only while the path changes,
     /// unless a daemon is not running that would have to change it.
-    passes: bool,
+    has_fallback_path: bool,
 }
 
 /// All faults and stopped daemons, to decide whether a lost ping has a known reason.
@@ -141,28 +141,28 @@ pub struct KnownFaults {
 }
 
 /// Time in seconds for reconnecting after a link or host is available again.
-const RECONNECT: f64 = 30.0;
+const RECONNECT_SECONDS: f64 = 30.0;
 /// Time in seconds for changing from one overlay to the other.
-const SWITCH: f64 = 6.0;
+const OVERLAY_SWITCH_SECONDS: f64 = 6.0;
 
 impl KnownFaults {
     /// Records the start of a fault that blocks all packets.
     pub(crate) fn start_outage(&mut self, scope: Scope) {
-        self.add(scope, RECONNECT, false);
+        self.add(scope, RECONNECT_SECONDS, false);
     }
 
     /// Records the start of a fault that blocks only the fast path.
     pub(crate) fn start_fast_path_block(&mut self, scope: Scope) {
-        self.add(scope, SWITCH, true);
+        self.add(scope, OVERLAY_SWITCH_SECONDS, true);
     }
 
-    fn add(&mut self, scope: Scope, margin: f64, passes: bool) {
+    fn add(&mut self, scope: Scope, margin: f64, has_fallback_path: bool) {
         self.faults.push(Fault {
             scope,
             from: now(),
             to: None,
             margin,
-            passes,
+            has_fallback_path,
         });
     }
 
@@ -191,18 +191,18 @@ impl KnownFaults {
 
     /// Returns whether a known fault explains the loss of a ping that was sent at `at`, in seconds since 1970.
     pub fn explain(&self, pair: (usize, usize), at: f64) -> bool {
-        let mut mine = self.faults.iter().filter(|one| one.scope.affects(pair));
-        mine.any(|one| {
+        let mut relevant = self.faults.iter().filter(|one| one.scope.affects(pair));
+        relevant.any(|one| {
             let to = one.to.unwrap_or(f64::INFINITY);
             let mut end = to + one.margin;
-            let mut whole = !one.passes;
+            let mut whole = !one.has_fallback_path;
             // A daemon that was stopped during or shortly before the fault adapts only after it runs again.
             for (host, from, back) in &self.stopped_daemons {
                 let back = back.unwrap_or(f64::INFINITY);
                 let concerns = *host == pair.0 || *host == pair.1;
-                if concerns && *from <= end && back + RECONNECT >= one.from {
+                if concerns && *from <= end && back + RECONNECT_SECONDS >= one.from {
                     whole = true;
-                    end = end.max(back + RECONNECT);
+                    end = end.max(back + RECONNECT_SECONDS);
                 }
             }
             let inside = at >= one.from - CLOCK_TOLERANCE && at <= end + CLOCK_TOLERANCE;
@@ -232,20 +232,20 @@ mod tests {
         assert_eq!(tenths, [10005, 10007, 10011]);
     }
 
-    fn past_fault(scope: Scope, from: f64, to: f64, margin: f64, passes: bool) -> Fault {
+    fn past_fault(scope: Scope, from: f64, to: f64, margin: f64, has_fallback_path: bool) -> Fault {
         let to = Some(to);
         Fault {
             scope,
             from,
             to,
             margin,
-            passes,
+            has_fallback_path,
         }
     }
 
     #[test]
     fn a_failed_link_explains_losses_of_its_host_for_a_limited_time() {
-        let cut = past_fault(Scope::Host(1), 100.0, 110.0, RECONNECT, false);
+        let cut = past_fault(Scope::Host(1), 100.0, 110.0, RECONNECT_SECONDS, false);
         let known_faults = KnownFaults {
             faults: vec![cut],
             stopped_daemons: Vec::new(),
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_blocked_fast_path_explains_losses_during_the_change_of_the_path() {
-        let block = past_fault(Scope::Pair(0, 1), 100.0, 150.0, SWITCH, true);
+        let block = past_fault(Scope::Pair(0, 1), 100.0, 150.0, OVERLAY_SWITCH_SECONDS, true);
         let mut known_faults = KnownFaults {
             faults: vec![block],
             stopped_daemons: Vec::new(),
@@ -276,7 +276,13 @@ mod tests {
 
     #[test]
     fn a_partition_explains_losses_between_its_groups() {
-        let split = past_fault(Scope::Split(vec![true, false, true]), 0.0, 10.0, RECONNECT, false);
+        let split = past_fault(
+            Scope::Split(vec![true, false, true]),
+            0.0,
+            10.0,
+            RECONNECT_SECONDS,
+            false,
+        );
         let known_faults = KnownFaults {
             faults: vec![split],
             stopped_daemons: Vec::new(),

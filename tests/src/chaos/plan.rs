@@ -55,7 +55,7 @@ pub enum Action {
         one_way: bool,
     },
     /// Ends [`Self::Block`].
-    Lift {
+    Unblock {
         /// Index of the first host.
         a: usize,
         /// Index of the second host.
@@ -120,7 +120,7 @@ impl fmt::Display for Action {
                     h(b)
                 )
             }
-            Self::Lift { a, b } => write!(f, "fast path between {} and {} no longer blocked", h(a), h(b)),
+            Self::Unblock { a, b } => write!(f, "fast path between {} and {} no longer blocked", h(a), h(b)),
             Self::Pause(host) => write!(f, "daemon of {} stopped by SIGSTOP", h(host)),
             Self::Continue(host) => write!(f, "daemon of {} continued", h(host)),
             Self::DeleteInterfaces(host) => write!(f, "interfaces deleted on {}", h(host)),
@@ -150,9 +150,9 @@ struct Planner {
     busy: BTreeMap<usize, usize>,
     blocked: BTreeSet<(usize, usize)>,
     /// Step until which some hosts cannot reach each other.
-    apart: usize,
+    partitioned_until: usize,
     /// Step until which a host is leaving or joining the cluster.
-    changing: usize,
+    membership_change_until: usize,
 }
 
 /// Returns the actions for `hosts` hosts. All faults have ended after the last step.
@@ -168,8 +168,8 @@ pub fn plan(seed: u64, hosts: usize, steps: usize) -> Steps {
         ends: BTreeMap::new(),
         busy: BTreeMap::new(),
         blocked: BTreeSet::new(),
-        apart: 0,
-        changing: 0,
+        partitioned_until: 0,
+        membership_change_until: 0,
     };
     (0..steps).map(|step| planner.step(step)).collect()
 }
@@ -179,12 +179,12 @@ impl Planner {
         self.step = step;
         let mut actions = self.ends.remove(&step).unwrap_or_default();
         for action in &actions {
-            if let Action::Lift { a, b } = action {
+            if let Action::Unblock { a, b } = action {
                 self.blocked.remove(&(*a, *b));
             }
         }
-        let news = if self.random.chance(30) { 2 } else { 1 };
-        for _ in 0..news {
+        let new_actions = if self.random.chance(30) { 2 } else { 1 };
+        for _ in 0..new_actions {
             // A randomly chosen action may be impossible at this moment, so there are several attempts.
             actions.extend((0..4).find_map(|_| self.next_action()));
         }
@@ -217,17 +217,18 @@ impl Planner {
             return None;
         }
         let kind = self.random.below(100);
-        let trouble = (0..self.hosts).filter(|host| !self.is_free(*host)).count();
-        let quiet = self.is_free(host) && self.changing < self.step && trouble * 2 < self.hosts;
+        let faulty_hosts = (0..self.hosts).filter(|host| !self.is_free(*host)).count();
+        let can_start_fault =
+            self.is_free(host) && self.membership_change_until < self.step && faulty_hosts * 2 < self.hosts;
         match kind {
-            0..15 if quiet => {
+            0..15 if can_start_fault => {
                 let resume = self.random.chance(50);
                 let end = Action::Launch { host, resume };
                 let until = self.schedule(5, end);
                 self.busy.insert(host, until);
                 Some(Action::Kill(host))
             }
-            15..25 if quiet => {
+            15..25 if can_start_fault => {
                 let resume = self.random.chance(50);
                 let keep = self.random.chance(50);
                 let end = Action::Launch { host, resume };
@@ -235,35 +236,35 @@ impl Planner {
                 self.busy.insert(host, until);
                 Some(Action::Stop { host, keep })
             }
-            25..28 if quiet => {
+            25..28 if can_start_fault => {
                 let until = self.schedule(2, Action::WaitForInterfaces(host));
                 self.busy.insert(host, until);
                 Some(Action::DeleteInterfaces(host))
             }
-            28..30 if quiet && self.apart < self.step => {
+            28..30 if can_start_fault && self.partitioned_until < self.step => {
                 let until = self.schedule(8, Action::Return(host));
                 self.busy.insert(host, until);
-                self.apart = until;
+                self.partitioned_until = until;
                 Some(Action::Move(host))
             }
-            30..33 if quiet => {
+            30..33 if can_start_fault => {
                 let until = self.schedule(4, Action::Continue(host));
                 self.busy.insert(host, until);
                 Some(Action::Pause(host))
             }
-            33..41 if quiet && self.apart < self.step => {
+            33..41 if can_start_fault && self.partitioned_until < self.step => {
                 let until = self.schedule(8, Action::Reconnect(host));
                 self.busy.insert(host, until);
-                self.apart = until;
+                self.partitioned_until = until;
                 Some(Action::Disconnect(host))
             }
-            41..48 if quiet && self.apart < self.step => {
+            41..48 if can_start_fault && self.partitioned_until < self.step => {
                 let mut one: Vec<bool> = (0..self.hosts).map(|_| self.random.chance(50)).collect();
                 // Each group must have at least one host.
                 if let [first, .., last] = one.as_mut_slice() {
                     (*first, *last) = (true, false);
                 }
-                self.apart = self.schedule(10, Action::Heal);
+                self.partitioned_until = self.schedule(10, Action::Heal);
                 Some(Action::Partition(one))
             }
             48..60 => {
@@ -273,13 +274,13 @@ impl Planner {
                     return None;
                 }
                 let (a, b) = pair;
-                self.schedule(8, Action::Lift { a, b });
+                self.schedule(8, Action::Unblock { a, b });
                 let one_way = self.random.chance(40);
                 Some(Action::Block { a, b, one_way })
             }
             60..68
-                if self.changing < self.step
-                    && self.apart < self.step
+                if self.membership_change_until < self.step
+                    && self.partitioned_until < self.step
                     && self.all_free()
                     && self.step + 8 < self.last =>
             {
@@ -293,7 +294,7 @@ impl Planner {
                 self.ends.entry(back).or_default().push(Action::Join(host));
                 self.busy.insert(host, back);
                 // No other host may leave or be disconnected at the same time.
-                (self.changing, self.apart) = (back + 2, back + 2);
+                (self.membership_change_until, self.partitioned_until) = (back + 2, back + 2);
                 Some(if leaves {
                     Action::Reset(host)
                 } else {
@@ -339,7 +340,7 @@ mod tests {
                     Action::Disconnect(_) => cut += 1,
                     Action::Reconnect(_) => cut -= 1,
                     Action::Block { .. } => blocked += 1,
-                    Action::Lift { .. } => blocked -= 1,
+                    Action::Unblock { .. } => blocked -= 1,
                     Action::Partition(_) => parted += 1,
                     Action::Heal => parted -= 1,
                     Action::Reset(_) | Action::Lose(_) => {

@@ -32,11 +32,11 @@ pub struct Member {
 /// Lab with active faults, and the state that is expected afterwards.
 pub struct World<'a> {
     lab: &'a Lab,
-    begun: Instant,
+    started: Instant,
     /// Attached containers.
     pub members: Vec<Member>,
     /// Addresses allocated through the HTTP API, by index of the host and ID of the owner.
-    pub held: BTreeMap<(usize, String), Ipv4Addr>,
+    pub allocations: BTreeMap<(usize, String), Ipv4Addr>,
     /// Faults that explain lost pings.
     pub known_faults: KnownFaults,
     /// Results of pings that have ended.
@@ -48,9 +48,9 @@ pub struct World<'a> {
     pings: Vec<Ping>,
     blocks: BTreeMap<(usize, usize), Block>,
     partition: Option<(Block, Vec<bool>)>,
-    /// Indexes of hosts whose link is off.
-    cut: Vec<usize>,
-    numbers: usize,
+    /// Indexes of hosts whose link is down.
+    disconnected: Vec<usize>,
+    last_id: usize,
 }
 
 impl<'a> World<'a> {
@@ -61,9 +61,9 @@ impl<'a> World<'a> {
     pub fn new(lab: &'a Lab) -> Result<Self> {
         let mut world = Self {
             lab,
-            begun: Instant::now(),
+            started: Instant::now(),
             members: Vec::new(),
-            held: BTreeMap::new(),
+            allocations: BTreeMap::new(),
             known_faults: KnownFaults::default(),
             ping_results: Vec::new(),
             journal: String::new(),
@@ -71,8 +71,8 @@ impl<'a> World<'a> {
             pings: Vec::new(),
             blocks: BTreeMap::new(),
             partition: None,
-            cut: Vec::new(),
-            numbers: 0,
+            disconnected: Vec::new(),
+            last_id: 0,
         };
         for host in 0..lab.hosts().len() {
             world.attach(host, true, LIMIT)?;
@@ -134,7 +134,7 @@ impl<'a> World<'a> {
         let _infallible = writeln!(
             self.journal,
             "{:6.1} s  {action}",
-            self.begun.elapsed().as_secs_f64()
+            self.started.elapsed().as_secs_f64()
         );
         self.execute(action).with_context(|| format!("{action}"))
     }
@@ -180,12 +180,12 @@ impl<'a> World<'a> {
             }
             Action::Disconnect(host) => {
                 self.known_faults.start_outage(Scope::Host(*host));
-                self.cut.push(*host);
+                self.disconnected.push(*host);
                 self.lab.link(self.host(*host)?, false)
             }
             Action::Reconnect(host) => {
                 self.lab.link(self.host(*host)?, true)?;
-                self.cut.retain(|cut| cut != host);
+                self.disconnected.retain(|disconnected| disconnected != host);
                 self.end_interruption(*host);
                 Ok(())
             }
@@ -196,7 +196,7 @@ impl<'a> World<'a> {
             }
             Action::Heal => {
                 if let Some((block, side)) = self.partition.take() {
-                    block.lift()?;
+                    block.unblock()?;
                     self.known_faults.end(&Scope::Split(side));
                 }
                 Ok(())
@@ -211,9 +211,9 @@ impl<'a> World<'a> {
                 self.blocks.insert((*a, *b), block);
                 Ok(())
             }
-            Action::Lift { a, b } => {
+            Action::Unblock { a, b } => {
                 if let Some(block) = self.blocks.remove(&(*a, *b)) {
-                    block.lift()?;
+                    block.unblock()?;
                 }
                 self.known_faults.end(&Scope::Pair(*a, *b));
                 Ok(())
@@ -240,9 +240,9 @@ impl<'a> World<'a> {
                 wait_for("the bridge and all its ports", LIMIT, || {
                     let links = on.exec(&["ip", "-o", "link"])?.ok()?;
                     let ours = links.lines().filter(|line| line.contains(": v"));
-                    let plugged = |line: &str| line.contains("master weave");
+                    let is_attached = |line: &str| line.contains("master weave");
                     ensure!(links.contains(": weave:") && ours.clone().count() > 2, "{links}");
-                    ensure!(ours.clone().all(plugged), "{links}");
+                    ensure!(ours.clone().all(is_attached), "{links}");
                     Ok(Some(()))
                 })?;
                 self.end_interruption(*host);
@@ -271,7 +271,7 @@ impl<'a> World<'a> {
     }
 
     fn end_interruption(&mut self, host: usize) {
-        if !self.cut.contains(&host) {
+        if !self.disconnected.contains(&host) {
             self.known_faults.end(&Scope::Host(host));
         }
     }
@@ -292,9 +292,9 @@ impl<'a> World<'a> {
 
     /// Launches the daemon while a container is being attached, as may happen at boot.
     fn launch_during_attach(&mut self, host: usize, resume: bool) -> Result<()> {
-        self.numbers += 1;
+        self.last_id += 1;
         let on = self.host(host)?;
-        let container = on.container(&format!("c{}", self.numbers))?;
+        let container = on.container(&format!("c{}", self.last_id))?;
         let id = container.id();
         let attempt = || {
             let printed =
@@ -349,7 +349,7 @@ impl<'a> World<'a> {
     fn leave(&mut self, host: usize) -> Result<()> {
         self.known_faults.start_outage(Scope::Host(host));
         self.end_pings(|(a, b)| a == host || b == host)?;
-        self.held.retain(|(holder, _), _| *holder != host);
+        self.allocations.retain(|(holder, _), _| *holder != host);
         let (gone, stay) = self.members.drain(..).partition(|member| member.host == host);
         self.members = stay;
         let gone: Vec<Member> = gone;
@@ -370,9 +370,9 @@ impl<'a> World<'a> {
     }
 
     fn attach(&mut self, host: usize, first: bool, limit: Duration) -> Result<()> {
-        self.numbers += 1;
+        self.last_id += 1;
         let on = self.host(host)?;
-        let container = on.container(&format!("c{}", self.numbers))?;
+        let container = on.container(&format!("c{}", self.last_id))?;
         let id = container.id();
         let attached = process::run(on.command("weave-ctl")?.args(["attach", &id]), limit)
             .and_then(process::Output::ok)
@@ -425,13 +425,13 @@ impl<'a> World<'a> {
 
     fn allocate(&mut self, host: usize, count: usize) {
         for _ in 0..count {
-            self.numbers += 1;
-            let id = format!("chaos-{}", self.numbers);
+            self.last_id += 1;
+            let id = format!("chaos-{}", self.last_id);
             let Ok(on) = self.host(host) else { return };
-            let answer = http::ask(on, "POST", &format!("/ip/{id}"), REQUEST_LIMIT);
+            let answer = http::request(on, "POST", &format!("/ip/{id}"), REQUEST_LIMIT);
             match answer.and_then(|text| http::address_of(&text)) {
                 Ok(address) => {
-                    self.held.insert((host, id), address);
+                    self.allocations.insert((host, id), address);
                 }
                 Err(error) => return self.record_failure(&error),
             }
@@ -439,10 +439,15 @@ impl<'a> World<'a> {
     }
 
     fn free(&mut self, host: usize) -> Result<()> {
-        let mine: Vec<(usize, String)> = self.held.keys().filter(|(on, _)| *on == host).cloned().collect();
+        let mine: Vec<(usize, String)> = self
+            .allocations
+            .keys()
+            .filter(|(on, _)| *on == host)
+            .cloned()
+            .collect();
         for key in mine {
-            http::ask(self.host(host)?, "DELETE", &format!("/ip/{}", key.1), LIMIT)?;
-            self.held.remove(&key);
+            http::request(self.host(host)?, "DELETE", &format!("/ip/{}", key.1), LIMIT)?;
+            self.allocations.remove(&key);
         }
         Ok(())
     }
@@ -451,7 +456,7 @@ impl<'a> World<'a> {
     ///
     /// # Errors
     /// If a container cannot be attached.
-    pub fn complete(&mut self) -> Result<()> {
+    pub fn restore_containers_and_pings(&mut self) -> Result<()> {
         for host in 0..self.lab.hosts().len() {
             if !self
                 .members

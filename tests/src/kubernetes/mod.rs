@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 pub use files::{BOX, contrib, programs};
-pub use pod::{PORT, Pod, Reply, ask_tcp, ask_udp, network_policy, pod_spec};
+pub use pod::{PORT, Pod, Reply, network_policy, pod_spec, request_tcp, request_udp};
 use serde_json::{Value, json};
 
 use crate::lab::{Host, Lab, netns};
@@ -25,7 +25,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(300);
 /// Address of the nodes' router, from which clients outside the cluster connect: see [`Lab::underlay`].
 pub const OUTSIDE: &str = "172.30.0.254";
 /// Shell function that runs a program in the background and restarts it, like a service manager.
-const KEEP: &str = "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1 || :; sleep 1; done & }\n";
+const SUPERVISOR_FUNCTION: &str = "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1 || :; sleep 1; done & }\n";
 
 /// Handle of the cluster on a lab. All its state is in files.
 pub struct Cluster<'a> {
@@ -40,7 +40,7 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// With [`crate::case::Unsupported`] if a program is missing, otherwise if the cluster does not start.
     pub fn start(lab: &'a Lab, programs: &Path) -> Result<Self> {
-        let (cluster, first) = (Self::of(lab)?, lab.host(1)?);
+        let (cluster, first) = (Self::from_lab(lab)?, lab.host(1)?);
         files::write(lab, &cluster.folder, programs)?;
         netns::ip(&[
             "-n",
@@ -77,7 +77,7 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     /// If the lab has no hosts.
-    pub fn of(lab: &'a Lab) -> Result<Self> {
+    pub fn from_lab(lab: &'a Lab) -> Result<Self> {
         let folder = lab.host(1)?.run_dir().with_file_name("cluster");
         Ok(Self { lab, folder })
     }
@@ -117,7 +117,7 @@ impl<'a> Cluster<'a> {
         let log = File::create(folder.join("script.log"))?;
         let mut command = self.command(host, "sh")?;
         command
-            .args(["-ec", &[KEEP, script].concat()])
+            .args(["-ec", &[SUPERVISOR_FUNCTION, script].concat()])
             .current_dir(folder)
             .process_group(0);
         command.env("CLUSTER", &self.folder).envs([
@@ -125,7 +125,7 @@ impl<'a> Cluster<'a> {
             ("ADDRESS", host.ipv4()?.to_string()),
             ("GROUP", host.netns().to_owned()),
             ("SANDBOX", BOX.to_owned()),
-            ("INIT", [KEEP, include_str!("node.sh")].concat()),
+            ("INIT", [SUPERVISOR_FUNCTION, include_str!("node.sh")].concat()),
         ]);
         let mut child = command
             .stdin(Stdio::null())

@@ -145,7 +145,7 @@ impl Pod {
 ///
 /// # Errors
 /// If there is no answer within `limit`.
-pub fn ask_tcp(from: &str, to: SocketAddr, limit: Duration) -> Result<(Reply, TcpStream)> {
+pub fn request_tcp(from: &str, to: SocketAddr, limit: Duration) -> Result<(Reply, TcpStream)> {
     let stream = netns::inside(from, || Ok(TcpStream::connect_timeout(&to, limit)?))?;
     stream.set_read_timeout(Some(limit))?;
     Ok((reply(&stream)?, stream))
@@ -154,8 +154,8 @@ pub fn ask_tcp(from: &str, to: SocketAddr, limit: Duration) -> Result<(Reply, Tc
 /// Sends `length` bytes from an unconnected socket in a network namespace to [`Pod::serve`].
 ///
 /// # Errors
-/// If there is no answer within `limit`, or it has another source than `to`.
-pub fn ask_udp(from: &str, to: SocketAddr, length: usize, limit: Duration) -> Result<Reply> {
+/// If there is no answer within `limit`, or it has a source other than `to`.
+pub fn request_udp(from: &str, to: SocketAddr, length: usize, limit: Duration) -> Result<Reply> {
     let socket = netns::inside(from, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.set_read_timeout(Some(limit))?;
     socket.send_to(&vec![0; length], to)?;

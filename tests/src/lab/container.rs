@@ -43,7 +43,7 @@ impl Container {
     /// Runs a program in the container and waits until it ends.
     ///
     /// # Errors
-    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is no error.
+    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an error.
     pub fn exec(&self, args: &[&str]) -> Result<Output> {
         netns::run_in(&self.netns, args)
     }

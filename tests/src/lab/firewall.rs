@@ -16,7 +16,7 @@ pub const SLEEVE_PORT: u16 = 6783;
 /// UDP port of the fast path (VXLAN).
 pub const VXLAN_PORT: u16 = 6784;
 
-/// Firewall rules that drop packets, until this value is dropped or [`Block::lift`] removes them.
+/// Firewall rules that drop packets, until this value is dropped or [`Block::unblock`] removes them.
 #[derive(Debug)]
 pub struct Block {
     netns: String,
@@ -77,7 +77,7 @@ impl Block {
     ///
     /// # Errors
     /// If nft fails.
-    pub fn lift(self) -> Result<()> {
+    pub fn unblock(self) -> Result<()> {
         let result = self.delete();
         std::mem::forget(self);
         result
@@ -102,7 +102,7 @@ fn match_addresses(from: IpAddr, to: IpAddr) -> String {
 }
 
 /// Returns nftables matches for packets in both directions between two hosts.
-fn between(a: &Host, b: &Host) -> Result<Vec<String>> {
+fn match_both_directions(a: &Host, b: &Host) -> Result<Vec<String>> {
     let pairs = a.pairs_with(b);
     ensure!(!pairs.is_empty(), "{} cannot reach {}", a.name(), b.name());
     Ok(pairs
@@ -137,7 +137,7 @@ impl Lab {
     }
 
     fn block_udp(&self, a: &Host, b: &Host, port: u16) -> Result<Block> {
-        let rules = between(a, b)?.into_iter();
+        let rules = match_both_directions(a, b)?.into_iter();
         Block::new(
             self,
             &rules
@@ -151,7 +151,7 @@ impl Lab {
     /// # Errors
     /// As [`Lab::block_vxlan`].
     pub fn block_all(&self, a: &Host, b: &Host) -> Result<Block> {
-        Block::new(self, &between(a, b)?)
+        Block::new(self, &match_both_directions(a, b)?)
     }
 
     /// Divides the hosts into two groups that cannot reach each other. `side` contains the group of each host, in the
@@ -169,7 +169,7 @@ impl Lab {
         let mut rules = Vec::new();
         for one in hosts(true) {
             for other in hosts(false) {
-                rules.extend(between(one, other)?);
+                rules.extend(match_both_directions(one, other)?);
             }
         }
         Block::new(self, &rules)

@@ -56,7 +56,7 @@ impl Host {
 
     /// Connects the host to a segment of the underlay by a veth pair: `ethK` on the host, `pN-S` on the segment's
     /// bridge.
-    pub(super) fn plug_in(&mut self, underlay: &str, segment: u8, mtu: u32) -> Result<()> {
+    pub(super) fn connect_to_segment(&mut self, underlay: &str, segment: u8, mtu: u32) -> Result<()> {
         let device = format!("eth{}", self.segments.len());
         self.segments.push(segment);
         let port = format!("p{}-{segment}", self.number);
@@ -67,7 +67,7 @@ impl Host {
                     "peer", "name", &device, "mtu", &mtu, "netns", here])?;
         netns::ip(&["-n", underlay, "link", "set", &port, "master", &bridge, "up"])?;
         for address in self.underlay.addresses(segment, self.number) {
-            let cidr = underlay::prefix(address);
+            let cidr = underlay::to_cidr(address);
             // The option is for IPv6: the address is used at once.
             netns::ip(&["-n", here, "address", "add", &cidr, "dev", &device, "nodad"])?;
         }
@@ -279,7 +279,7 @@ impl Host {
     /// Runs a program on the host and waits until it ends.
     ///
     /// # Errors
-    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is no error.
+    /// If the program cannot be started or exceeds its time limit. A non-zero exit status is not an error.
     pub fn exec(&self, args: &[&str]) -> Result<Output> {
         let (program, args) = args.split_first().context("no command given")?;
         process::run(self.command(program)?.args(args), LIMIT)
@@ -471,8 +471,11 @@ impl Host {
         let what = format!("{count} connections {state} on {}", self.name());
         process::wait_for(&what, Duration::from_secs(60), || {
             let page = self.weave(&["status", "connections"])?.ok()?;
-            let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-            let found = page.lines().filter(|line| words(line).contains(state)).count();
+            let normalize_spaces = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+            let found = page
+                .lines()
+                .filter(|line| normalize_spaces(line).contains(state))
+                .count();
             ensure!(found == count, "{}", page.trim_end());
             Ok(Some(()))
         })

@@ -36,8 +36,8 @@ pub struct Plan {
     mtu: u32,
     binary: Option<PathBuf>,
     open: bool,
-    everywhere: Options,
-    somewhere: Vec<(u8, Options)>,
+    default_options: Options,
+    options_by_host: Vec<(u8, Options)>,
     underlay: Underlay,
     other_underlays: Vec<(u8, Underlay)>,
 }
@@ -51,8 +51,8 @@ impl Plan {
             mtu: 1500,
             binary: None,
             open: false,
-            everywhere: Options::new(),
-            somewhere: Vec::new(),
+            default_options: Options::new(),
+            options_by_host: Vec::new(),
             underlay: Underlay::from_env(),
             other_underlays: Vec::new(),
         }
@@ -75,14 +75,14 @@ impl Plan {
     /// Sets the launch options of all hosts.
     pub fn options(self, options: Options) -> Self {
         Self {
-            everywhere: options,
+            default_options: options,
             ..self
         }
     }
 
     /// Sets the launch options of one host, which replace those of [`Plan::options`]. `number` is counted from 1.
     pub fn host_options(mut self, number: u8, options: Options) -> Self {
-        self.somewhere.push((number, options));
+        self.options_by_host.push((number, options));
         self
     }
 
@@ -102,7 +102,7 @@ impl Plan {
         Self { open: true, ..self }
     }
 
-    /// Uses another `weave-ctl` than the one in the folder of this program.
+    /// Uses a `weave-ctl` other than the one in the folder of this program.
     pub fn binary(self, path: impl Into<PathBuf>) -> Self {
         Self {
             binary: Some(path.into()),
@@ -143,8 +143,8 @@ impl Lab {
     fn build(plan: Plan, prefix: String, keep: bool) -> Result<Self> {
         need_root()?;
         need_bpf_fs()?;
-        sweep::sweep_dead();
-        sweep::on_signal();
+        sweep::remove_orphaned_labs();
+        sweep::install_signal_handlers();
         let binary = plan.binary.clone().map_or_else(default_binary, Ok)?;
         // If a later step fails, dropping this value removes what has been created.
         let mut lab = Self {
@@ -174,8 +174,8 @@ impl Lab {
             ])?;
         }
         for number in 1..=plan.hosts {
-            let own = plan.somewhere.iter().rfind(|(host, _)| *host == number);
-            let options = own.map_or(&plan.everywhere, |(_, options)| options);
+            let own = plan.options_by_host.iter().rfind(|(host, _)| *host == number);
+            let options = own.map_or(&plan.default_options, |(_, options)| options);
             let mut host = Host::create(&lab.prefix, number, &binary, options.clone())?;
             let other = plan.other_underlays.iter().rfind(|(host, _)| *host == number);
             host.set_underlay(other.map_or(plan.underlay, |(_, underlay)| *underlay));
@@ -185,7 +185,7 @@ impl Lab {
                 vec![0]
             };
             for segment in attached {
-                host.plug_in(&underlay, segment, plan.mtu)?;
+                host.connect_to_segment(&underlay, segment, plan.mtu)?;
             }
             if !plan.open {
                 host_firewall::set_up(host.netns())?;
@@ -350,8 +350,8 @@ fn need_bpf_fs() -> Result<()> {
 
 /// Returns the path of `weave-ctl` from the same build. It is in `target/PROFILE/`, and tests are one folder below.
 fn default_binary() -> Result<PathBuf> {
-    let me = std::env::current_exe()?;
-    let found = me
+    let current_exe = std::env::current_exe()?;
+    let found = current_exe
         .ancestors()
         .skip(1)
         .take(2)
@@ -361,7 +361,7 @@ fn default_binary() -> Result<PathBuf> {
         Some(path) => Ok(path),
         None => bail!(
             "no weave-ctl beside {}; build it first: cargo build",
-            me.parent().unwrap_or(Path::new("/")).display()
+            current_exe.parent().unwrap_or(Path::new("/")).display()
         ),
     }
 }

@@ -75,7 +75,7 @@ fn remove_cgroup(path: &Path) -> std::io::Result<()> {
 }
 
 /// Removes labs whose process has ended.
-pub(super) fn sweep_dead() {
+pub(super) fn remove_orphaned_labs() {
     let mut names = netns::list("wl");
     for root in [Path::new(BPF_ROOT), &state_root()] {
         names.extend(entries(root, "wl").filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())));
@@ -106,7 +106,7 @@ fn entries(root: &Path, prefix: &str) -> impl Iterator<Item = PathBuf> {
 static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);
 
 /// Installs handlers for SIGINT, SIGTERM and SIGHUP, which remove all labs of this process before it ends.
-pub(super) fn on_signal() {
+pub(super) fn install_signal_handlers() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let mut ends = [0; 2];

@@ -17,7 +17,7 @@ pub enum Underlay {
 }
 
 impl Underlay {
-    /// The kind that tests have which do not choose one.
+    /// Returns the default for tests that do not choose an underlay.
     pub(super) fn from_env() -> Self {
         match std::env::var(VARIABLE).as_deref() {
             Ok("ipv6") => Self::Ipv6,
@@ -38,8 +38,8 @@ impl Underlay {
     }
 }
 
-/// Options with which `ip address add` takes the address at once.
-pub(super) fn prefix(address: IpAddr) -> String {
+/// Returns the address with the prefix length of its segment.
+pub(super) fn to_cidr(address: IpAddr) -> String {
     match address {
         IpAddr::V4(ip) => format!("{ip}/24"),
         IpAddr::V6(ip) => format!("{ip}/64"),

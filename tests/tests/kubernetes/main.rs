@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_report::Ipam;
 use weave_tests::case::Unsupported;
-use weave_tests::kubernetes::{Cluster, PORT, Pod, Reply, ask_tcp, contrib, eventually, programs};
+use weave_tests::kubernetes::{Cluster, PORT, Pod, Reply, contrib, eventually, programs, request_tcp};
 use weave_tests::lab::{Host, Plan, Underlay, netns};
 
 /// Time limit for one of several attempts to get an answer.
@@ -53,7 +53,7 @@ fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr>
 /// Waits until `server` answers a connection from a network namespace. Returns the source address that it has seen.
 fn reach(from: &str, to: SocketAddr, server: &Pod) -> Result<IpAddr> {
     let what = format!("{} to answer {from} at {to}", server.name);
-    let (Reply { server: name, client }, _) = eventually(&what, || ask_tcp(from, to, ATTEMPT))?;
+    let (Reply { server: name, client }, _) = eventually(&what, || request_tcp(from, to, ATTEMPT))?;
     ensure!(name == server.name, "{name} has answered at {to}");
     Ok(client)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::kubernetes::{
-    Cluster, Pod, ask_tcp, ask_udp, contrib, eventually, network_policy, pod_spec,
+    Cluster, Pod, contrib, eventually, network_policy, pod_spec, request_tcp, request_udp,
 };
 
 use super::{ATTEMPT, reach, service, step, with_cluster};
@@ -38,7 +38,7 @@ impl Server {
             for client in allowed {
                 ensure!(reach(&client.netns, to, &self.pod)? == client.ip);
                 eventually(&format!("UDP from {} to {to}", client.name), || {
-                    ask_udp(&client.netns, to, 1, ATTEMPT)
+                    request_udp(&client.netns, to, 1, ATTEMPT)
                 })?;
             }
         }
@@ -49,12 +49,12 @@ impl Server {
 /// Checks that a client gets no answer.
 pub fn is_blocked(client: &Pod, to: SocketAddr) -> Result<()> {
     ensure!(
-        ask_tcp(&client.netns, to, SILENCE).is_err(),
+        request_tcp(&client.netns, to, SILENCE).is_err(),
         "{} reaches {to} by TCP",
         client.name
     );
     ensure!(
-        ask_udp(&client.netns, to, 1, SILENCE).is_err(),
+        request_udp(&client.netns, to, 1, SILENCE).is_err(),
         "{} reaches {to} by UDP",
         client.name
     );

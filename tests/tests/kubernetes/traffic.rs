@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use weave_tests::kubernetes::{Cluster, OUTSIDE, Pod, ask_tcp, ask_udp, eventually, pod_spec};
-use weave_tests::process::{LIMIT, wait_for_moment};
+use weave_tests::kubernetes::{Cluster, OUTSIDE, Pod, eventually, pod_spec, request_tcp, request_udp};
+use weave_tests::process::{LIMIT, wait_for_without_backoff};
 
 use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
 
@@ -84,7 +84,7 @@ fn fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     };
     rule("-I")?;
     for client in clients {
-        echo(&ask_tcp(&client.netns, web.address(), LIMIT)?.1)?;
+        echo(&request_tcp(&client.netns, web.address(), LIMIT)?.1)?;
     }
     rule("-D")
 }
@@ -96,7 +96,7 @@ fn cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod;
             "{} is masqueraded",
             client.name
         );
-        echo(&ask_tcp(&client.netns, address, LIMIT)?.1)?;
+        echo(&request_tcp(&client.netns, address, LIMIT)?.1)?;
         // The longer datagram is fragmented.
         for (to, length) in [
             (address, 10),
@@ -105,7 +105,9 @@ fn cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod;
             (web.address(), 4000),
         ] {
             let what = format!("{to} to answer {length} bytes from {}", client.name);
-            ensure!(eventually(&what, || ask_udp(&client.netns, to, length, ATTEMPT))?.client == client.ip);
+            ensure!(
+                eventually(&what, || request_udp(&client.netns, to, length, ATTEMPT))?.client == client.ip
+            );
         }
         // The ICMP error crosses the bridge, although connection tracking has not seen the datagram.
         refused("a closed UDP port", || {
@@ -121,7 +123,7 @@ fn cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod;
     reach(&web.netns, address, web).context("hairpin")?;
     let empty = service(cluster, "empty", json!({}))?;
     refused("a Service without pods", || {
-        ask_tcp(&clients[0].netns, empty, ATTEMPT)
+        request_tcp(&clients[0].netns, empty, ATTEMPT)
     })
 }
 
@@ -153,7 +155,7 @@ fn node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     cluster.kubectl(r#"patch service/web --patch={"spec":{"externalTrafficPolicy":"Local"}}"#)?;
     eventually("the address of the outside client", || {
         for port in [port, HOST_PORT] {
-            let seen = ask_tcp(&outside, (own, port).into(), ATTEMPT)?.0.client;
+            let seen = request_tcp(&outside, (own, port).into(), ATTEMPT)?.0.client;
             ensure!(seen.to_string() == OUTSIDE, "port {port} shows {seen}");
         }
         Ok(())
@@ -166,7 +168,7 @@ fn update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3])
         .iter()
         .flat_map(|client| [address, web.address()].map(|to| client.udp_to(to)));
     let sockets: Vec<UdpSocket> = pairs.collect::<Result<_>>()?;
-    let (_, idle) = ask_tcp(&clients[0].netns, address, LIMIT)?;
+    let (_, idle) = request_tcp(&clients[0].netns, address, LIMIT)?;
     let daemons = || -> BTreeSet<i32> {
         cluster
             .lab()
@@ -228,7 +230,7 @@ fn crash(cluster: &Cluster, web: &Pod) -> Result<()> {
     has_pods(1)?;
     let names: Vec<String> = (0..8).map(|number| format!("new{number}")).collect();
     cluster.apply(&names.iter().map(|name| pod_spec(name, "h3")).collect::<Vec<_>>())?;
-    wait_for_moment("the first new interface", LIMIT, || {
+    wait_for_without_backoff("the first new interface", LIMIT, || {
         Ok((ports()? > 1).then_some(()))
     })?;
     for pid in host.daemon_pids() {

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_tests::lab::{Host, Plan};
-use weave_tests::policy::{self, App, network_policy, with_file};
+use weave_tests::policy::{self, App, network_policy, run_with_file};
 use weave_tests::process::{LIMIT, wait_for};
 
 const ALLOW_WEB: &str = "\
@@ -38,13 +38,13 @@ fn list(host: &Host) -> Result<String> {
 #[test]
 fn denials_are_explained_counted_and_logged() {
     Plan::mesh(2).test("pol-why", |lab| {
-        let ([client, stranger, server], one, two) = (App::trio(lab)?, lab.host(1)?, lab.host(2)?);
+        let ([client, stranger, server], one, two) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         let listener = server.listen(8080)?;
         let bad = format!(
             "{ALLOW_WEB}---\n{}",
             ALLOW_WEB.replace("allow-web", "second").replace("8080", "80800")
         );
-        let refused = with_file(one, &["apply"], &bad)?.fails_with(1)?;
+        let refused = run_with_file(one, &["apply"], &bad)?.fails_with(1)?;
         ensure!(
             refused.contains("policy.yaml:27: spec.ingress[0].ports[0].port: must be a number"),
             "{refused}"
@@ -52,11 +52,13 @@ fn denials_are_explained_counted_and_logged() {
         ensure!(list(one)?.starts_with("No policies"));
 
         let watch = two.spawn(&["weave-ctl", "policy", "watch"])?;
-        with_file(one, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
+        run_with_file(one, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
         wait_text(&format!("audit TCP {}:", stranger.ip), || {
             stranger.connect(&listener).and_then(|_| watch.printed())
         })?;
-        ensure!(with_file(one, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n");
+        ensure!(
+            run_with_file(one, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n"
+        );
         client.connect(&listener)?;
         wait_text(&format!("denied TCP {}:", stranger.ip), || {
             stranger.cannot_connect(&listener).and_then(|()| watch.printed())
@@ -121,12 +123,13 @@ fn denials_are_explained_counted_and_logged() {
                 .contains("no attached container")
         );
 
-        let weakened = with_file(one, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
+        let weakened =
+            run_with_file(one, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
         ensure!(
             weakened.contains("NO LONGER ENFORCED") && weakened.contains("there are none yet"),
             "{weakened}"
         );
-        with_file(one, &["apply"], ALLOW_WEB)?.ok()?;
+        run_with_file(one, &["apply"], ALLOW_WEB)?.ok()?;
         let moved = one.weave(&["attach", "--namespace=shop", &client.container.id()])?;
         ensure!(
             moved.success() && moved.stderr.contains("no longer has app=client"),

@@ -39,7 +39,7 @@ fn port(host: &Host) -> Result<String> {
 #[test]
 fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
     Plan::mesh(2).test("pol-reset", |lab| {
-        let ([client, stranger, server], host) = (App::trio(lab)?, lab.host(1)?);
+        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, stranger.listen(40000)?);
         let (allowed, forbidden) = (client.connect(&listener)?, stranger.connect(&listener)?);
         // These listeners close once they have their connection.
@@ -78,7 +78,7 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
 #[test]
 fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
     Plan::mesh(1).test("pol-atomic", |lab| {
-        let ([client, stranger, server], host) = (App::trio(lab)?, lab.host(1)?);
+        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let by_label = only_between("client", "server", 80);
         // Each change renumbers identities and rule sets.
         let mut by_address = by_label.clone();
@@ -96,10 +96,10 @@ fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
             while !changing.is_finished() {
                 bad.send_to(b"x", (server.ip, 80))?;
                 good.send_to(b"x", (server.ip, 80))?;
-                let from = policy::sender(&echo)?;
+                let from = policy::receive_sender_address(&echo)?;
                 ensure!(from.ip() == client.ip, "packet from {from}");
                 echo.send_to(b"x", from)?;
-                policy::sender(&good)?;
+                policy::receive_sender_address(&good)?;
             }
             changing.join().unwrap()
         })
@@ -114,7 +114,7 @@ fn new_containers_neither_leak_nor_lose_their_first_packet() {
 #[test]
 fn an_address_brings_no_rights_to_its_next_container() {
     Plan::mesh(2).test("pol-reuse", |lab| {
-        let ([client, _, server], host) = (App::trio(lab)?, lab.host(1)?);
+        let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         apply(host, &only_between("client", "server", 80))?;
         let listener = server.listen(80)?;
         client.connect(&listener)?;
@@ -139,7 +139,7 @@ fn an_address_brings_no_rights_to_its_next_container() {
 #[test]
 fn the_policy_outlives_the_daemon_and_is_repaired() {
     Plan::mesh(2).test("pol-life", |lab| {
-        let ([client, stranger, server], host) = (App::trio(lab)?, lab.host(2)?);
+        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
         apply(host, &only_between("client", "server", 80))?;
         let mut listener = server.listen(80)?;
         let lasting = client.connect(&listener)?;
@@ -209,7 +209,7 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
         .test("pol-nobpf", |lab| {
             let host = lab.host(1)?;
             host.launch(&[])?;
-            let applied = policy::with_file(
+            let applied = policy::run_with_file(
                 host,
                 &["apply"],
                 &network_policy("closed", "db", json!({})).to_string(),

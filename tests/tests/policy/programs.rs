@@ -131,7 +131,7 @@ impl Kernel {
             ifindex,
             bytes,
             is_from_host: false,
-            is_dry: false,
+            is_dry_run: false,
         };
         self.0.test(direction, &frame).unwrap().action != Verdict::DENY
     }

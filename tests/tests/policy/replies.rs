@@ -22,7 +22,7 @@ fn is_dropped(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> std::io::Resul
 }
 
 fn replies(lab: &Lab) -> Result<()> {
-    let [client, stranger, server] = App::trio(lab)?;
+    let [client, stranger, server] = App::launch_trio(lab)?;
     let host = lab.host(2)?;
     apply(host, &only_between("client", "server", 80))?;
 
@@ -31,7 +31,10 @@ fn replies(lab: &Lab) -> Result<()> {
     let connected = client.udp(0)?;
     connected.connect((server.ip, 80))?;
     connected.send(b"x")?;
-    ensure!(policy::sender(&connected).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
+    ensure!(
+        policy::receive_sender_address(&connected)
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    );
 
     let listener = server.listen(80)?;
     for cookies in ["net.ipv4.tcp_syncookies=2", "net.ipv4.tcp_syncookies=1"] {
@@ -132,7 +135,7 @@ fn tcp_does_not_need_the_table_of_flows() {
 #[test]
 fn replies_to_a_connected_udp_socket_are_not_taken_for_requests() {
     Plan::mesh(1).test("pol-udp", |lab| {
-        let ([client, _, server], host) = (App::trio(lab)?, lab.host(1)?);
+        let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let (socket, echo) = (client.udp(4000)?, server.udp(80)?);
         socket.connect((server.ip, 80))?;
         let [mut egress, _] = only_between("client", "server", 80);
@@ -140,8 +143,8 @@ fn replies_to_a_connected_udp_socket_are_not_taken_for_requests() {
             egress["spec"]["policyTypes"] = types;
             apply(host, std::slice::from_ref(&egress))?;
             socket.send(b"x")?;
-            echo.send_to(b"x", policy::sender(&echo)?)?;
-            policy::sender(&socket)?;
+            echo.send_to(b"x", policy::receive_sender_address(&echo)?)?;
+            policy::receive_sender_address(&socket)?;
             ensure!(policy::report(host)?.usage.flows == 0);
         }
         Ok(())

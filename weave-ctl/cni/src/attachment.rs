@@ -1,4 +1,4 @@
-//! Identity of an attachment: network, container and interface.
+//! Identity of a CNI attachment: network, container and interface.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Call of the plugin program, as it forwards the call to the daemon (control.md 5.2).
+//! Invocation of the CNI or netavark plugin, as the plugin program forwards it to the daemon (control.md 5.2).
 
 use std::collections::BTreeMap;
 

@@ -13,7 +13,7 @@ pub enum Code {
     Unsupported = 2,
     /// An environment variable is missing or invalid.
     Environment = 4,
-    /// The configuration is no valid JSON.
+    /// The configuration is not valid JSON.
     Decode = 6,
     /// The configuration has an invalid value.
     Config = 7,
@@ -56,6 +56,6 @@ impl CniError {
         if !self.details.is_empty() {
             object["details"] = self.details.as_str().into();
         }
-        super::outcome::pretty(&object)
+        super::outcome::to_pretty_json(&object)
     }
 }

@@ -1,4 +1,4 @@
-//! Requests of netavark, which calls plugins for podman 5 (<https://github.com/containers/netavark>, plugin-API.md).
+//! Requests from netavark, which calls plugins for podman 5 (<https://github.com/containers/netavark>, plugin-API.md).
 
 use std::net::IpAddr;
 
@@ -9,14 +9,14 @@ use super::attachment::Attachment;
 use super::call::Call;
 use super::config::{Config, Ipam};
 use super::error::{CniError, Code};
-use super::outcome::{Outcome, pretty};
+use super::outcome::{Outcome, to_pretty_json};
 use super::request::{ChosenAddress, Command, Request};
 use super::version::Version;
 
 /// Version of the interface between netavark and its plugins.
 const API_VERSION: &str = "1.0.0";
 
-/// Call of netavark.
+/// Call from netavark.
 #[derive(Debug, Clone, PartialEq)]
 pub enum NetavarkCall {
     /// Answered at once with this text.
@@ -58,7 +58,7 @@ struct NetworkOptions {
 pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniError>> {
     let parsed = match call.variable("NETAVARK_COMMAND") {
         "" => return None,
-        "info" => Ok(NetavarkCall::Answer(pretty(&json!({
+        "info" => Ok(NetavarkCall::Answer(to_pretty_json(&json!({
             "version": version,
             "api_version": API_VERSION,
         })))),
@@ -73,13 +73,13 @@ pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniE
     Some(parsed)
 }
 
-fn invalid(error: &serde_json::Error) -> CniError {
-    CniError::new(Code::Decode, format!("invalid request of netavark: {error}"))
+fn decode_error(error: &serde_json::Error) -> CniError {
+    CniError::new(Code::Decode, format!("invalid request from netavark: {error}"))
 }
 
 /// Checks the configuration of a new network. Podman stores the answer.
 fn create(input: &[u8]) -> Result<String, CniError> {
-    let mut network: Map<String, Value> = serde_json::from_slice(input).map_err(|e| invalid(&e))?;
+    let mut network: Map<String, Value> = serde_json::from_slice(input).map_err(|e| decode_error(&e))?;
     let subnets = network
         .get("subnets")
         .and_then(Value::as_array)
@@ -94,11 +94,11 @@ fn create(input: &[u8]) -> Result<String, CniError> {
     network.insert("ipam_options".to_owned(), json!({"driver": "none"}));
     // Podman's name server does not serve networks of plugins.
     network.insert("dns_enabled".to_owned(), false.into());
-    Ok(pretty(&network.into()))
+    Ok(to_pretty_json(&network.into()))
 }
 
 fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
-    let input: Input = serde_json::from_slice(call.input).map_err(|e| invalid(&e))?;
+    let input: Input = serde_json::from_slice(call.input).map_err(|e| decode_error(&e))?;
     let is_internal = input.network.internal == Some(true);
     // Netavark passes the ports to all networks of a container. Internal ones ignore them.
     if command == Command::Add && !is_internal && input.port_mappings.is_some_and(|ports| !ports.is_empty()) {
@@ -150,13 +150,13 @@ pub fn status_block(outcome: &Outcome) -> String {
         let status = json!({"mac_address": interface.mac, "subnets": subnets});
         interfaces.insert(interface.name.clone(), status);
     }
-    pretty(&json!({"dns_search_domains": [], "dns_server_ips": [], "interfaces": interfaces}))
+    to_pretty_json(&json!({"dns_search_domains": [], "dns_server_ips": [], "interfaces": interfaces}))
 }
 
 /// Formats an error. Netavark ignores the code; the plugin program reads it.
 #[must_use]
 pub fn error(error: &CniError) -> String {
-    pretty(&json!({"error": error.msg, "code": error.code as u32}))
+    to_pretty_json(&json!({"error": error.msg, "code": error.code as u32}))
 }
 
 #[cfg(test)]
@@ -164,7 +164,7 @@ pub fn error(error: &CniError) -> String {
 mod tests {
     use super::*;
 
-    fn parsed(command: &str, input: &str) -> Result<NetavarkCall, CniError> {
+    fn parse_command(command: &str, input: &str) -> Result<NetavarkCall, CniError> {
         let body = format!("NETAVARK_COMMAND={command}\0NETAVARK_NETNS=/run/netns/a\0\0{input}");
         parse(&Call::parse(body.as_bytes()).unwrap(), "3.0.0").unwrap()
     }
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn requests_are_translated() {
-        let Ok(NetavarkCall::Request(request)) = parsed("setup", SETUP) else {
+        let Ok(NetavarkCall::Request(request)) = parse_command("setup", SETUP) else {
             unreachable!("no request")
         };
         assert_eq!(request.attachment.to_string(), "cni:example1:752947ff:eth0");
@@ -199,23 +199,28 @@ mod tests {
 
     #[test]
     fn information_and_networks_are_answered_at_once() {
-        let Ok(NetavarkCall::Answer(info)) = parsed("info", "") else {
+        let Ok(NetavarkCall::Answer(info)) = parse_command("info", "") else {
             unreachable!("no answer")
         };
         let info: Value = serde_json::from_str(&info).unwrap();
         assert_eq!(info, json!({"version": "3.0.0", "api_version": "1.0.0"}));
         assert!(matches!(
-            parsed("create", r#"{"name": "a"}"#),
+            parse_command("create", r#"{"name": "a"}"#),
             Ok(NetavarkCall::Answer(_))
         ));
-        assert!(parsed("create", r#"{"subnets": [{}, {}]}"#).is_err());
-        assert!(parsed("setup", "{}").is_err() && parsed("dance", "").is_err());
+        assert!(parse_command("create", r#"{"subnets": [{}, {}]}"#).is_err());
+        assert!(parse_command("setup", "{}").is_err() && parse_command("dance", "").is_err());
     }
 
     #[test]
     fn ports_are_refused() {
         let input = SETUP.replace("\"port_mappings\": null", "\"port_mappings\": [{}]");
-        assert!(parsed("setup", &input).unwrap_err().msg.contains("published"));
-        assert!(parsed("teardown", &input).is_ok());
+        assert!(
+            parse_command("setup", &input)
+                .unwrap_err()
+                .msg
+                .contains("published")
+        );
+        assert!(parse_command("teardown", &input).is_ok());
     }
 }

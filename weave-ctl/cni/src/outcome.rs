@@ -1,4 +1,4 @@
-//! Result of a successful ADD, in the form of each version of the specification.
+//! Result of a successful CNI ADD, in the form of each version of the specification.
 
 use std::net::IpAddr;
 
@@ -56,7 +56,7 @@ impl Outcome {
         }
         let dns = self.previous["dns"].as_object().filter(|_| self.dns.is_empty());
         object.insert("dns".to_owned(), dns.unwrap_or(&self.dns).clone().into());
-        pretty(&Value::Object(object))
+        to_pretty_json(&Value::Object(object))
     }
 
     /// Adds `ip4` and `ip6`, the form before version 0.3.0.
@@ -131,7 +131,7 @@ fn route(route: &Route) -> Value {
 }
 
 /// Formats JSON like the plugins of the CNI project: with four spaces and a final newline.
-pub(crate) fn pretty(value: &Value) -> String {
+pub(crate) fn to_pretty_json(value: &Value) -> String {
     let mut text = Vec::new();
     let mut serializer = Serializer::with_formatter(&mut text, PrettyFormatter::with_indent(b"    "));
     // Writing to memory does not fail.
@@ -161,11 +161,13 @@ impl Expected {
                 && sandbox.is_some_and(|s| !s.is_empty())
         };
         let own = interfaces.iter().position(is_own);
-        let of_other = |ip: &Value| {
+        let is_on_other_interface = |ip: &Value| {
             let interface = ip.get("interface").and_then(Value::as_u64);
             interface.is_some_and(|index| usize::try_from(index).ok() != own)
         };
-        let ips = list(result, "ips").into_iter().filter(|ip| !of_other(ip));
+        let ips = list(result, "ips")
+            .into_iter()
+            .filter(|ip| !is_on_other_interface(ip));
         let mac = own.and_then(|own| interfaces.get(own)?.get("mac")?.as_str().map(str::to_owned));
         Self {
             addresses: ips

@@ -1,4 +1,4 @@
-//! Requests of a CNI runtime (control.md 5.2).
+//! Requests from a CNI runtime (control.md 5.2).
 
 use std::net::IpAddr;
 
@@ -62,7 +62,7 @@ impl Request {
         })?;
         let text = config.cni_version.clone().unwrap_or_default();
         let Some(version) = Version::parse(&text) else {
-            return Err((incompatible(&text), Version::default()));
+            return Err((incompatible_version_error(&text), Version::default()));
         };
         Self::new(call, command, config, version).map_err(|error| (error, version))
     }
@@ -107,8 +107,8 @@ impl Request {
     }
 }
 
-/// Parses the configuration. DEL reads only the name and the version: runtimes send it after a refused ADD, with the same
-/// invalid options, and cannot remove the pod until it succeeds.
+/// Parses the configuration. DEL reads only the name and the version: runtimes send it after a refused ADD, with the
+/// same invalid options, and cannot remove the pod until it succeeds.
 fn read_config(command: Command, input: &[u8]) -> serde_json::Result<Config> {
     if command != Command::Del {
         return serde_json::from_slice(input);
@@ -143,7 +143,7 @@ fn command(call: &Call<'_>) -> Result<Command, CniError> {
     Err(CniError::new(Code::Environment, text))
 }
 
-fn incompatible(version: &str) -> CniError {
+fn incompatible_version_error(version: &str) -> CniError {
     let supported = Version::ALL.map(|version| format!("{:?}", version.text()));
     CniError {
         code: Code::IncompatibleVersion,
@@ -186,13 +186,13 @@ fn chosen_addresses(config: &Config, args: &str) -> Result<Vec<ChosenAddress>, C
     let runtime = config.runtime_config.as_ref();
     let capability = runtime.and_then(|runtime| runtime.ips.clone());
     let split = |text: &str| text.split([',', ' ']).map(str::to_owned).collect();
-    let of_args = || argument(args, "IP").map(split);
-    let of_config = || config.args.as_ref()?.cni.as_ref()?.ips.clone();
+    let from_args = || argument(args, "IP").map(split);
+    let from_config = || config.args.as_ref()?.cni.as_ref()?.ips.clone();
     let annotation = || Some(split(runtime?.annotations.as_ref()?.get(ANNOTATION)?));
     let texts = capability
         .filter(|ips| !ips.is_empty())
-        .or_else(of_args)
-        .or_else(of_config)
+        .or_else(from_args)
+        .or_else(from_config)
         .or_else(annotation);
     let texts = texts.unwrap_or_default();
     let given = texts.iter().filter(|text| !text.is_empty());
@@ -217,11 +217,11 @@ fn chosen_address(text: &str) -> Result<ChosenAddress, CniError> {
 fn chosen_mac(config: &Config, args: &str) -> Option<String> {
     let runtime = config.runtime_config.as_ref();
     let capability = runtime.and_then(|runtime| runtime.mac.clone());
-    let of_config = || config.args.as_ref()?.cni.as_ref()?.mac.clone();
+    let from_config = || config.args.as_ref()?.cni.as_ref()?.mac.clone();
     let mac = capability
         .filter(|mac| !mac.is_empty())
         .or_else(|| argument(args, "MAC").map(str::to_owned))
-        .or_else(of_config);
+        .or_else(from_config);
     mac.filter(|mac| !mac.is_empty())
 }
 

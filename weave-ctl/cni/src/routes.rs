@@ -1,4 +1,4 @@
-//! Routes of a container (control.md 5.4).
+//! Routes of a container that is attached through CNI (control.md 5.4).
 
 use std::net::IpAddr;
 
@@ -33,14 +33,14 @@ pub fn plan(ipam: Option<&Ipam>, address: IpNetwork, gateway: Option<IpAddr>) ->
         gw: None,
     });
     let default = Route {
-        dst: all(address),
+        dst: default_destination(address),
         gw: Some(gateway),
     };
     direct.into_iter().chain([default]).collect()
 }
 
 /// Returns the network of all addresses of the same family.
-fn all(like: IpNetwork) -> IpNetwork {
+fn default_destination(like: IpNetwork) -> IpNetwork {
     let unspecified = match like {
         IpNetwork::V4(_) => IpAddr::from([0; 4]),
         IpNetwork::V6(_) => IpAddr::from([0; 16]),
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     /// Returns the routes as texts, for this `ipam` section.
-    fn planned(ipam: &str, gateway: &str) -> Vec<String> {
+    fn planned_routes(ipam: &str, gateway: &str) -> Vec<String> {
         let ipam: Option<Ipam> = serde_json::from_str(ipam).unwrap();
         let routes = plan(
             ipam.as_ref(),
@@ -71,23 +71,26 @@ mod tests {
 
     #[test]
     fn the_default_route_needs_a_gateway_that_is_reachable() {
-        assert_eq!(planned("null", "10.32.0.1"), ["0.0.0.0/0 via 10.32.0.1"]);
+        assert_eq!(planned_routes("null", "10.32.0.1"), ["0.0.0.0/0 via 10.32.0.1"]);
         assert_eq!(
-            planned("{}", "10.50.0.1"),
+            planned_routes("{}", "10.50.0.1"),
             ["10.50.0.1/32", "0.0.0.0/0 via 10.50.0.1"]
         );
-        assert!(planned("{}", "").is_empty());
+        assert!(planned_routes("{}", "").is_empty());
     }
 
     #[test]
     fn listed_routes_replace_the_default_one() {
-        assert!(planned(r#"{"routes": []}"#, "10.32.0.1").is_empty());
+        assert!(planned_routes(r#"{"routes": []}"#, "10.32.0.1").is_empty());
         let listed = r#"{"routes": [{"dst": "10.1.0.0/16"}, {"dst": "10.2.0.0/16", "gw": "10.32.0.9"}, {"dst": "fd00::/8"}]}"#;
         assert_eq!(
-            planned(listed, "10.32.0.1"),
+            planned_routes(listed, "10.32.0.1"),
             ["10.1.0.0/16 via 10.32.0.1", "10.2.0.0/16 via 10.32.0.9"]
         );
-        assert_eq!(planned(listed, ""), ["10.1.0.0/16", "10.2.0.0/16 via 10.32.0.9"]);
+        assert_eq!(
+            planned_routes(listed, ""),
+            ["10.1.0.0/16", "10.2.0.0/16 via 10.32.0.9"]
+        );
     }
 
     #[test]

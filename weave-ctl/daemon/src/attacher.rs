@@ -305,7 +305,7 @@ impl Attacher {
             }
         };
         let recorded = self.context.attachments.get(id).await;
-        let words = resolved.waits().then(|| {
+        let words = resolved.uses_wait_program().then(|| {
             rules::requested_addresses(
                 &resolved.network_mode,
                 &resolved.env,
@@ -398,7 +398,7 @@ impl Attacher {
             (waits && of_options) || recorded.is_some_and(of_record)
         };
         if either(options.rewrite_hosts, |recorded| recorded.rewrite_hosts)
-            && let Some(hosts) = Hosts::of(
+            && let Some(hosts) = Hosts::for_container(
                 resolved,
                 &recorded.map(Attachment::static_hosts).unwrap_or_default(),
             )

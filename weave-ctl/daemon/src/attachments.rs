@@ -49,7 +49,7 @@ impl Attachments {
             return Err(BackendError::BadRequest(text));
         }
         let joined = match &known {
-            Some(known) => known.clone().merged(attachment),
+            Some(known) => known.clone().merge(attachment),
             None => attachment,
         };
         if known.as_ref() != Some(&joined) {

@@ -86,7 +86,7 @@ fn features_for(remote: SocketAddr, local_features: &LocalFeatures, encryption: 
         .clone();
     Features {
         conn_id: rand::random(),
-        trusted: encryption.trusted_subnets.contain(remote.ip()),
+        trusted: encryption.trusted_subnets.contains(remote.ip()),
         ..local_features
     }
 }
@@ -469,7 +469,7 @@ mod tests {
     async fn a_peer_with_the_previous_password_is_reached() {
         let [old, new] = ["old", "new"].map(|text| text.parse::<Password>().unwrap());
         let encryption = Encryption::new(Some(old.clone()), TrustedSubnets::default());
-        encryption.replace(encryption.passwords().unwrap().changed(new));
+        encryption.replace(encryption.passwords().unwrap().change_to(new));
         let listener = transport::listen(Some([127, 0, 0, 1].into()), 0).unwrap();
         let target = listener.local_addr().unwrap();
         let accepting = tokio::spawn(async move {

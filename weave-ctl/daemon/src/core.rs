@@ -313,7 +313,7 @@ impl Daemon {
         };
         let (result, outputs) = self
             .mesh
-            .with_outlet(now, unix_now(), CHANNEL, &mut self.channels, act);
+            .with_context(now, unix_now(), CHANNEL, &mut self.channels, act);
         self.outputs.extend(outputs);
         result
     }
@@ -347,7 +347,7 @@ impl Daemon {
                 }
             }
         };
-        let ((), outputs) = self.mesh.with_outlet(
+        let ((), outputs) = self.mesh.with_context(
             now,
             unix_now(),
             takeover_channel::CHANNEL,
@@ -361,7 +361,7 @@ impl Daemon {
     fn forget_departed<'a>(&mut self, messages: impl Iterator<Item = &'a TakeoverMessage>) {
         for message in messages {
             if let TakeoverMessage::Left { peer } = message {
-                self.mesh.has_left(&peer.to_string());
+                self.mesh.mark_left(&peer.to_string());
                 self.forget_containers_of(*peer);
             }
         }

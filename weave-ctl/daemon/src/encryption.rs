@@ -91,7 +91,7 @@ impl Daemon {
             ));
         }
         if new != passwords.current {
-            self.encryption.replace(passwords.changed(new));
+            self.encryption.replace(passwords.change_to(new));
             tracing::info!("the password was changed; the previous one is still accepted");
             let all: Vec<ConnId> = self.neighbours.iter().map(|(conn, _)| conn).collect();
             for conn in all {
@@ -117,7 +117,7 @@ impl Daemon {
         let others = self.neighbours_by_password();
         let others = others.filter(|(_, _, standing)| *standing != PasswordMatch::Same);
         let others: Vec<ConnId> = others.map(|(conn, ..)| conn).collect();
-        self.encryption.replace(passwords.finished());
+        self.encryption.replace(passwords.finish_change());
         tracing::info!("the previous password is no longer accepted");
         for conn in others {
             self.transport.connections.close(conn);
@@ -206,9 +206,9 @@ mod tests {
         let encryption = Encryption::new(Some(old.clone()), TrustedSubnets::default());
         let made = Proofs::new(&SessionKey::new([7; 32]), true, &old);
         assert!(encryption.admits(Some(&made)));
-        encryption.replace(encryption.passwords().unwrap().changed(new));
+        encryption.replace(encryption.passwords().unwrap().change_to(new));
         assert!(encryption.admits(Some(&made)));
-        encryption.replace(encryption.passwords().unwrap().finished());
+        encryption.replace(encryption.passwords().unwrap().finish_change());
         assert!(!encryption.admits(Some(&made)));
         assert!(Encryption::default().admits(None));
     }

@@ -57,7 +57,7 @@ impl Daemon {
         self.forwarding
             .tables
             .forget_next_hops(|hop| match hop.flags & NextHop::ENCRYPTED {
-                0 => has_password && !trusted.contain(ip_addr(hop.remote_ip)),
+                0 => has_password && !trusted.contains(ip_addr(hop.remote_ip)),
                 _ => !has_password || !tunnels.is_ok_and(|tunnels| tunnels.protects(remote_of(hop))),
             });
         let written = self.update_forwarding();

@@ -58,7 +58,7 @@ pub(crate) enum Event {
     },
     /// A connection has been closed by an error.
     Closed { conn: ConnId, error: String },
-    /// A writer has sent a message and can take another.
+    /// A connection's writer has sent a message and can take another.
     WriterFree { conn: ConnId },
     /// Sleeve has received a control packet.
     Sleeve { conn: ConnId, arrived: PathEvent },
@@ -66,7 +66,7 @@ pub(crate) enum Event {
     Heartbeat(weave_common::Heartbeat),
     /// A call from the API or a background task.
     Call(CallPhase, Call),
-    /// Names and peers have been written to disk.
+    /// DNS names and peers have been written to disk.
     WritesDone,
     /// The initial peers are set.
     PeersSet,

@@ -108,7 +108,7 @@ impl Start<'_> {
         if !adopts {
             self.clear_bpf().await;
         }
-        let load = || Ok(self.load_programs()?.only_checking()?);
+        let load = || Ok(self.load_programs()?.without_forwarding()?);
         let programs = no_bpf.map_or_else(|| load().map_err(|error| one_line(&error)), Err);
         if programs.is_err() {
             self.clear_bpf().await;

@@ -287,7 +287,7 @@ impl Daemon {
             .map(|peer| peer.name)
             .filter(|name| *name != self.local.name);
         View {
-            own,
+            own_id: own,
             own_name: Some(self.local.name),
             peers: peers.filter_map(|name| Some((name, owns(name)?))).collect(),
             routes: mesh

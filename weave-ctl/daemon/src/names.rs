@@ -31,7 +31,7 @@ impl Daemon {
         };
         let (result, outputs) = self
             .mesh
-            .with_outlet(now, unix_now(), CHANNEL, &mut self.channels, act);
+            .with_context(now, unix_now(), CHANNEL, &mut self.channels, act);
         self.outputs.extend(outputs);
         result
     }

@@ -179,7 +179,7 @@ async fn userspace(
     let events = events.clone();
     let engine = Engine::start(
         engine::Config {
-            own: name,
+            own_name: name,
             port: options.port,
             host: options.host,
             tap: TAP.to_owned(),

@@ -151,7 +151,11 @@ pub(super) fn listen(
 
 fn bind(options: &PluginOptions, inherited: &mut inherited::Sockets) -> anyhow::Result<Sockets> {
     let is_v2 = options.v2_multicast.is_some();
-    let scope = if is_v2 { Scope::Global } else { Scope::Stored };
+    let scope = if is_v2 {
+        Scope::Global
+    } else {
+        Scope::GlobalIfClusterStore
+    };
     let mut sockets = Sockets::default();
     for (path, scope, ipam) in [
         (&options.socket, scope, false),

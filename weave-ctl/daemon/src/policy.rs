@@ -240,7 +240,7 @@ impl Daemon {
     fn with_policy(&mut self, act: impl FnOnce(&mut PolicyChannel, &mut dyn ChannelContext)) {
         let act =
             |channels: &mut GossipChannels, out: &mut dyn ChannelContext| act(&mut channels.policy, out);
-        let ((), outputs) = self.mesh.with_outlet(
+        let ((), outputs) = self.mesh.with_context(
             self.started.elapsed(),
             unix_now(),
             CHANNEL,

@@ -191,7 +191,7 @@ impl Daemon {
                 (bridge, flags),
                 links,
             ),
-            engine.failed(),
+            engine.error(),
         ) {
             (Some(fault), _) if found.is_none() => (fault.to_owned(), true),
             (_, Some(error)) => (format!("did not work ({error})"), true),

@@ -49,7 +49,7 @@ impl Daemon {
         // The report sends no messages, so its outputs are empty.
         let (ipam, _) = self
             .mesh
-            .with_outlet(now, unix_now(), CHANNEL, &mut self.channels, report);
+            .with_context(now, unix_now(), CHANNEL, &mut self.channels, report);
         let ipv6_prefix = self.options.ipv6().map(|range| range.prefix().to_string());
         let ipam = ipam.map(|ipam| weave_report::Ipam { ipv6_prefix, ..ipam });
         Report {
@@ -435,7 +435,7 @@ impl Daemon {
         };
         let counters = engine.counters();
         weave_report::Sleeve {
-            trouble: engine.failed(),
+            trouble: engine.error(),
             counters: sleeve::counters::Counters::NAMES
                 .iter()
                 .map(|n| (*n).to_owned())

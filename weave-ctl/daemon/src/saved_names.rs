@@ -69,7 +69,7 @@ impl Daemon {
     /// Returns whether the user has removed this name of a container.
     pub(super) fn is_removed(&self, container: &str, addr: IpAddr, name: &str) -> bool {
         let names = self.channels.names.as_ref();
-        let hostname = names.and_then(|names| names.qualified(name));
+        let hostname = names.and_then(|names| names.qualify(name));
         hostname.is_some_and(|hostname| {
             let name = encode(container, addr, &hostname);
             self.dns.saved_names.removed.contains(&name)

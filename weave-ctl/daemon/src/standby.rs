@@ -44,7 +44,7 @@ pub(crate) fn start(
     let mut inherited: Vec<RawFd> = Vec::new();
     for (socket, driver) in sockets {
         let fd = socket.as_raw_fd();
-        let stored = driver.scope == Scope::Stored;
+        let stored = driver.scope == Scope::GlobalIfClusterStore;
         command.arg(format!(
             "{fd}:{}:{}:{}",
             u8::from(stored),
@@ -135,7 +135,7 @@ fn socket(text: &str) -> Option<(RawFd, Driver)> {
     let mut next = || parts.next();
     let (fd, stored, ipam, name) = (next()?.parse().ok()?, next()?, next()?, next()?);
     let scope = if stored == "1" {
-        Scope::Stored
+        Scope::GlobalIfClusterStore
     } else {
         Scope::Local
     };

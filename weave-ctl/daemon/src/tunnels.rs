@@ -122,7 +122,7 @@ impl Tunnels {
         let add = |key| session.add_state(&self.xfrm, Direction::Out, remote, key);
         tunnel
             .states
-            .send_with(now, keys.iter().map(add).collect::<Result<_, _>>()?);
+            .replace_outbound(now, keys.iter().map(add).collect::<Result<_, _>>()?);
         let outbound = Policy::all(remote).filter(|policy| policy.lane.is_some());
         for (policy, key) in outbound.zip(keys.iter().cycle()) {
             tunnel.policies.insert(policy, key.spi);

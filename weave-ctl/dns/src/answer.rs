@@ -81,7 +81,7 @@ pub(crate) enum Access {
 }
 
 impl Client {
-    fn near(&self, addr: Option<Ipv4Addr>) -> bool {
+    fn shares_subnet_with(&self, addr: Option<Ipv4Addr>) -> bool {
         self.subnet.zip(addr).is_some_and(|((network, mask), addr)| {
             u32::from(addr) & u32::from(mask) == u32::from(network) & u32::from(mask)
         })
@@ -112,7 +112,7 @@ pub(crate) enum Verdict {
     Refused,
     /// Not answered: upstream servers must be asked.
     Forward,
-    /// Not answered: the message is no query.
+    /// Not answered: the message is not a query.
     Ignore,
 }
 
@@ -183,29 +183,29 @@ impl<R: Rng> ResponseBuilder<R> {
             && name
                 .first()
                 .is_some_and(|label| usize::from(*label) + 2 == length);
-        let mut ours = ends_with(name, &self.local.domain);
+        let mut is_local_name = ends_with(name, &self.local.domain);
         let beside_docker = self.local.beside_docker;
-        if (bare || beside_docker) && !ours {
+        if (bare || beside_docker) && !is_local_name {
             let (at, end) = (length - 1, length - 1 + self.local.domain.len());
             if let Some(rest) = buffer.get_mut(at..end) {
                 rest.copy_from_slice(&self.local.domain);
-                let below = buffer.get(..end).unwrap_or_default();
-                ours = !beside_docker || !zone.answers(below).is_empty();
+                let qualified = buffer.get(..end).unwrap_or_default();
+                is_local_name = !beside_docker || !zone.answers(qualified).is_empty();
             } else if !beside_docker {
-                return missing(&query, question, out);
+                return put_nxdomain(&query, question, out);
             }
-            if ours {
+            if is_local_name {
                 length = end;
             } else if let Some(root) = buffer.get_mut(at) {
                 *root = 0;
             }
             name = buffer.get(..length).unwrap_or_default();
         }
-        if ours {
-            return self.local(&query, question, name, zone, client, out);
+        if is_local_name {
+            return self.answer_local_name(&query, question, name, zone, client, out);
         }
         if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
-            return self.reverse(&query, question, name, zone, out);
+            return self.answer_reverse(&query, question, name, zone, out);
         }
         if query.header.flags & wire::OPCODE != 0 {
             put_head(out, query.header, Some(question), rcode::NOTIMP);
@@ -214,7 +214,7 @@ impl<R: Rng> ResponseBuilder<R> {
         Verdict::Forward
     }
 
-    fn local(
+    fn answer_local_name(
         &mut self,
         query: &Query<'_>,
         question: Question<'_>,
@@ -225,7 +225,7 @@ impl<R: Rng> ResponseBuilder<R> {
     ) -> Verdict {
         let answers = zone.answers(name);
         if answers.is_empty() || query.header.counts[0] != 1 {
-            return missing(query, question, out);
+            return put_nxdomain(query, question, out);
         }
         put_head(out, query.header, Some(question), rcode::OK);
         let mut flags = wire::AA;
@@ -247,7 +247,7 @@ impl<R: Rng> ResponseBuilder<R> {
                 _ => {}
             }
         }
-        amend(out, flags, fit);
+        finish_header(out, flags, fit);
         Verdict::Local
     }
 
@@ -261,11 +261,12 @@ impl<R: Rng> ResponseBuilder<R> {
         self.chosen.extend(useful);
         if self.chosen.len() > 1 {
             self.chosen.shuffle(&mut self.rng);
-            self.chosen.sort_by_key(|a| (!client.near(a.addr), !a.local));
+            self.chosen
+                .sort_by_key(|a| (!client.shares_subnet_with(a.addr), !a.local));
         }
     }
 
-    fn reverse(
+    fn answer_reverse(
         &mut self,
         query: &Query<'_>,
         question: Question<'_>,
@@ -275,25 +276,25 @@ impl<R: Rng> ResponseBuilder<R> {
     ) -> Verdict {
         let address = address(name).filter(|_| query.header.counts[0] == 1 && question.kind == wire::PTR);
         let Some(address) = address else {
-            return missing(query, question, out);
+            return put_nxdomain(query, question, out);
         };
         let Some(hostname) = zone.hostname(address) else {
             return Verdict::Forward;
         };
         put_head(out, query.header, Some(question), rcode::OK);
         put_record(out, wire::PTR, self.local.ttl, hostname);
-        amend(out, wire::AA, 1);
+        finish_header(out, wire::AA, 1);
         Verdict::Reverse
     }
 }
 
-fn missing(query: &Query<'_>, question: Question<'_>, out: &mut Vec<u8>) -> Verdict {
+fn put_nxdomain(query: &Query<'_>, question: Question<'_>, out: &mut Vec<u8>) -> Verdict {
     put_head(out, query.header, Some(question), rcode::NXDOMAIN);
     Verdict::Missing
 }
 
 /// Writes a SERVFAIL response.
-pub(crate) fn failure(request: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn put_servfail(request: &[u8], out: &mut Vec<u8>) {
     out.clear();
     if let Ok(query) = Query::read(request) {
         put_head(out, query.header, query.question, rcode::SERVFAIL);
@@ -349,10 +350,10 @@ fn ipv4_address(name: &[u8]) -> Option<Ipv4Addr> {
 }
 
 /// Writes the header of a response without records, and the question.
-fn put_head(out: &mut Vec<u8>, asked: Header, question: Option<Question<'_>>, rcode: u16) {
-    let copied = asked.flags & (wire::OPCODE | wire::RD | wire::CD);
+fn put_head(out: &mut Vec<u8>, query_header: Header, question: Option<Question<'_>>, rcode: u16) {
+    let copied = query_header.flags & (wire::OPCODE | wire::RD | wire::CD);
     let header = Header {
-        id: asked.id,
+        id: query_header.id,
         flags: wire::QR | wire::RA | copied | rcode,
         counts: [question.is_some().into(), 0, 0, 0],
     };
@@ -361,7 +362,7 @@ fn put_head(out: &mut Vec<u8>, asked: Header, question: Option<Question<'_>>, rc
 }
 
 /// Adds flags and the number of answers to a response.
-fn amend(out: &mut [u8], flags: u16, answers: usize) {
+fn finish_header(out: &mut [u8], flags: u16, answers: usize) {
     let [high, low] = flags.to_be_bytes();
     let answers = u16::try_from(answers).unwrap_or(u16::MAX).to_be_bytes();
     if let [_, _, first, second, _, _, count @ ..] = out {

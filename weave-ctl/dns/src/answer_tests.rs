@@ -1,7 +1,6 @@
-//! Tests of the answers to DNS queries, without sockets.
+//! Tests of the answers to DNS queries, without sockets. Another implementation (hickory) parses the responses.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
-//! Tests of the responses, parsed by another implementation (hickory), and of malformed queries.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,7 +12,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use weave_types::name::PeerName;
 
-use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, failure};
+use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::cache::put_answer;
 use super::zone::{Answer, Zone};
 
@@ -23,7 +22,7 @@ const UDP: Client = Client {
     access: Access::Full,
 };
 
-fn at(addr: [u8; 4]) -> Answer {
+fn answer_with(addr: [u8; 4]) -> Answer {
     Answer {
         addr: Some(addr.into()),
         ipv6: None,
@@ -40,7 +39,7 @@ fn query(name: &str, kind: RecordType) -> Message {
     message
 }
 
-fn answerer(seed: u64) -> ResponseBuilder<StdRng> {
+fn builder(seed: u64) -> ResponseBuilder<StdRng> {
     ResponseBuilder::new(
         LocalDomain::new("Weave.local", 1).unwrap(),
         StdRng::seed_from_u64(seed),
@@ -49,19 +48,19 @@ fn answerer(seed: u64) -> ResponseBuilder<StdRng> {
 
 fn zone() -> Zone {
     let mut zone = Zone::default();
-    zone.set("seven.weave.local.", vec![at([10, 32, 0, 7])]);
-    zone.set("a.sub.weave.local.", vec![at([10, 32, 0, 8])]);
+    zone.set("seven.weave.local.", vec![answer_with([10, 32, 0, 7])]);
+    zone.set("a.sub.weave.local.", vec![answer_with([10, 32, 0, 8])]);
     zone.set_reverse([10, 32, 0, 7].into(), Some("Seven.weave.local."));
-    let many = (0..50).map(|i| at([10, 32, 1, i])).collect();
+    let many = (0..50).map(|i| answer_with([10, 32, 1, i])).collect();
     zone.set("many.weave.local.", many);
     zone
 }
 
 /// Returns the response as parsed by hickory.
-fn answered(request: &Message, client: Client) -> (Verdict, Message) {
+fn respond_to(request: &Message, client: Client) -> (Verdict, Message) {
     let mut out = Vec::new();
     let request = request.to_vec().unwrap();
-    let verdict = answerer(1).answer(&request, &zone(), client, &mut out);
+    let verdict = builder(1).answer(&request, &zone(), client, &mut out);
     (verdict, Message::from_vec(&out).unwrap())
 }
 
@@ -82,20 +81,20 @@ fn ipv6_addresses_of_names() {
     let mut zone = zone();
     let both = Answer {
         ipv6: Some("fd77::7".parse().unwrap()),
-        ..at([10, 32, 0, 7])
+        ..answer_with([10, 32, 0, 7])
     };
     let given = Answer {
         addr: None,
         ipv6: Some("fd00:1::5".parse().unwrap()),
-        ..at([0; 4])
+        ..answer_with([0; 4])
     };
     zone.set("both.weave.local.", vec![given, both]);
     zone.set("six.weave.local.", vec![given]);
     zone.set_reverse("fd00:1::5".parse().unwrap(), Some("Six.weave.local."));
     let mut out = Vec::new();
-    let mut ask = |name: &str, kind| {
+    let mut resolve = |name: &str, kind| {
         let request = query(name, kind).to_vec().unwrap();
-        let verdict = answerer(1).answer(&request, &zone, UDP, &mut out);
+        let verdict = builder(1).answer(&request, &zone, UDP, &mut out);
         if verdict == Verdict::Forward {
             return None;
         }
@@ -132,7 +131,7 @@ fn ipv6_addresses_of_names() {
         ("ip6.arpa.", T::PTR, Some((R::NXDomain, ""))),
     ] {
         let expected = expected.map(|(code, text)| (code, text.to_owned()));
-        assert_eq!(ask(name, kind), expected, "{name} {kind}");
+        assert_eq!(resolve(name, kind), expected, "{name} {kind}");
     }
 }
 
@@ -140,7 +139,7 @@ fn ipv6_addresses_of_names() {
 #[test]
 fn unknown_names_are_forwarded_beside_docker() {
     let local = LocalDomain::new("Weave.local", 1).unwrap().beside_docker();
-    let mut answerer = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
+    let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
     let longest = ["a"; 125].join(".");
     for (name, verdict) in [
         ("seven.", Verdict::Local),
@@ -155,7 +154,7 @@ fn unknown_names_are_forwarded_beside_docker() {
         ("7.0.32.10.in-addr.arpa.", Verdict::Missing),
     ] {
         let request = query(name, RecordType::A).to_vec().unwrap();
-        let found = answerer.answer(&request, &zone(), UDP, &mut Vec::new());
+        let found = builder.answer(&request, &zone(), UDP, &mut Vec::new());
         assert_eq!(found, verdict, "{name}");
     }
 }
@@ -199,7 +198,7 @@ fn names_and_types() {
         ("in-addr.arpa.", T::PTR, Verdict::Missing, R::NXDomain, 0),
     ] {
         let asked = query(name, kind);
-        let (got, message) = answered(&asked, UDP);
+        let (got, message) = respond_to(&asked, UDP);
         let context = format!("{name} {kind}");
         assert_eq!(
             (got, message.metadata.response_code),
@@ -235,7 +234,7 @@ fn names_and_types() {
 
 #[test]
 fn a_reverse_answer_has_the_name_as_registered() {
-    let (_, message) = answered(&query("7.0.32.10.in-addr.arpa.", RecordType::PTR), UDP);
+    let (_, message) = respond_to(&query("7.0.32.10.in-addr.arpa.", RecordType::PTR), UDP);
     let RData::PTR(name) = &message.answers[0].data else {
         panic!("{:?}", message.answers)
     };
@@ -253,14 +252,14 @@ fn other_names_are_forwarded() {
     ] {
         let mut out = vec![1];
         let request = query(name, kind).to_vec().unwrap();
-        let verdict = answerer(1).answer(&request, &zone(), UDP, &mut out);
+        let verdict = builder(1).answer(&request, &zone(), UDP, &mut out);
         assert_eq!((verdict, out.len()), (Verdict::Forward, 0), "{name}");
     }
     // The bytes of the domain start inside a label here.
     let mut request = query("a.x.", RecordType::A).to_vec().unwrap();
     request.splice(12..17, *b"\x01a\x07x\x05weave\x05local\0");
     assert_eq!(
-        answerer(1).answer(&request, &zone(), UDP, &mut Vec::new()),
+        builder(1).answer(&request, &zone(), UDP, &mut Vec::new()),
         Verdict::Forward
     );
 }
@@ -288,7 +287,7 @@ fn responses_fit_the_clients_limit() {
             bytes[place..place + 2].copy_from_slice(&u16::to_be_bytes(size));
         }
         let mut out = Vec::new();
-        answerer(2).answer(&bytes, &zone(), Client { tcp, ..UDP }, &mut out);
+        builder(2).answer(&bytes, &zone(), Client { tcp, ..UDP }, &mut out);
         let message = Message::from_vec(&out).unwrap();
         let whole = 12 + 22 + 50 * 16;
         assert!(out.len() <= limit, "{size:?} {tcp}");
@@ -309,15 +308,15 @@ fn local_addresses_come_first_in_random_order() {
     let all: Vec<Answer> = (0..6)
         .map(|i| Answer {
             local: i < 2,
-            ..at([10, 32, 0, i])
+            ..answer_with([10, 32, 0, i])
         })
         .collect();
     zone.set("x.weave.local.", all.clone());
     let request = query("x.weave.local.", RecordType::A).to_vec().unwrap();
-    let mut answerer = answerer(3);
+    let mut builder = builder(3);
     let mut out = Vec::new();
-    let mut ask = |zone: &Zone, client| {
-        answerer.answer(&request, zone, client, &mut out);
+    let mut resolve = |zone: &Zone, client| {
+        builder.answer(&request, zone, client, &mut out);
         let octets = addresses(&Message::from_vec(&out).unwrap())
             .into_iter()
             .map(|a| a.octets()[3]);
@@ -325,7 +324,7 @@ fn local_addresses_come_first_in_random_order() {
     };
     let (mut firsts, mut thirds) = (BTreeSet::new(), BTreeSet::new());
     for _ in 0..200 {
-        let got = ask(&zone, UDP);
+        let got = resolve(&zone, UDP);
         assert_eq!(got.len(), 6);
         firsts.insert(got[0]);
         thirds.insert(got[2]);
@@ -336,7 +335,7 @@ fn local_addresses_come_first_in_random_order() {
         subnet: Some(([10, 32, 0, 5].into(), [255, 255, 255, 254].into())),
         ..UDP
     };
-    let got = ask(&zone, near);
+    let got = resolve(&zone, near);
     assert_eq!(BTreeSet::from([got[0], got[1]]), [4, 5].into(), "{got:?}");
 
     let gone = |reachable: fn(u8) -> bool| {
@@ -347,10 +346,10 @@ fn local_addresses_come_first_in_random_order() {
         all.iter().map(set).collect()
     };
     zone.set("x.weave.local.", gone(|last| last == 3));
-    assert_eq!(ask(&zone, UDP), [3], "unreachable addresses are left out");
+    assert_eq!(resolve(&zone, UDP), [3], "unreachable addresses are left out");
     zone.set("x.weave.local.", gone(|_| false));
     assert_eq!(
-        ask(&zone, UDP).len(),
+        resolve(&zone, UDP).len(),
         6,
         "unreachable addresses are returned if there are no others"
     );
@@ -359,23 +358,23 @@ fn local_addresses_come_first_in_random_order() {
 #[test]
 fn malformed_queries() {
     let good = query("seven.weave.local.", RecordType::A).to_vec().unwrap();
-    let ask = |request: &[u8]| {
+    let resolve = |request: &[u8]| {
         let mut out = Vec::new();
-        let verdict = answerer(1).answer(request, &zone(), UDP, &mut out);
+        let verdict = builder(1).answer(request, &zone(), UDP, &mut out);
         (verdict, out)
     };
     let with = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut request = good.clone();
         change(&mut request);
-        ask(&request)
+        resolve(&request)
     };
     assert_eq!(with(&|r| r[2] |= 0x80), (Verdict::Ignore, vec![]), "a response");
-    assert_eq!(ask(&good[..11]), (Verdict::Ignore, vec![]));
+    assert_eq!(resolve(&good[..11]), (Verdict::Ignore, vec![]));
     for (request, what) in [
         (with(&|r| r[5] = 0), "no question"),
         (with(&|r| r[11] = 1), "a record that is missing"),
         (with(&|r| r[12] = 0xc0), "a compressed question"),
-        (ask(&good[..good.len() - 1]), "cut off"),
+        (resolve(&good[..good.len() - 1]), "cut off"),
     ] {
         let (verdict, out) = request;
         assert_eq!((verdict, out.len()), (Verdict::Malformed, 12), "{what}");
@@ -392,7 +391,7 @@ fn malformed_queries() {
     assert_eq!(with(&|r| r[2] |= 0x28).0, Verdict::Local);
     let mut update = query("example.com.", RecordType::A).to_vec().unwrap();
     update[2] |= 0x28;
-    let (verdict, out) = ask(&update);
+    let (verdict, out) = resolve(&update);
     assert_eq!(
         (verdict, out[2] & 0x78, out[3] & 15),
         (Verdict::Malformed, 0x28, 4)
@@ -413,16 +412,16 @@ fn local_domains() {
     );
     // The domain makes this bare name too long.
     let domain = format!("{0}.{0}.{0}", "d".repeat(63));
-    let mut answerer = ResponseBuilder::new(LocalDomain::new(&domain, 1).unwrap(), StdRng::seed_from_u64(1));
+    let mut builder = ResponseBuilder::new(LocalDomain::new(&domain, 1).unwrap(), StdRng::seed_from_u64(1));
     let request = query(&"x".repeat(63), RecordType::A).to_vec().unwrap();
-    let verdict = answerer.answer(&request, &zone(), UDP, &mut Vec::new());
+    let verdict = builder.answer(&request, &zone(), UDP, &mut Vec::new());
     assert_eq!(verdict, Verdict::Missing);
 }
 
 #[test]
 fn a_failure_repeats_the_question() {
     let mut out = Vec::new();
-    failure(&query("Example.com.", RecordType::A).to_vec().unwrap(), &mut out);
+    put_servfail(&query("Example.com.", RecordType::A).to_vec().unwrap(), &mut out);
     let message = Message::from_vec(&out).unwrap();
     assert_eq!(message.metadata.response_code, ResponseCode::ServFail);
     assert_eq!(message.queries[0].name.to_ascii(), "Example.com.");
@@ -460,7 +459,7 @@ proptest! {
     #[test]
     fn hostile_queries(request in prop_oneof![prop::collection::vec(any::<u8>(), 0..600), mangled()], tcp: bool) {
         let mut out = Vec::new();
-        let verdict = answerer(1).answer(&request, &zone(), Client { tcp, ..UDP }, &mut out);
+        let verdict = builder(1).answer(&request, &zone(), Client { tcp, ..UDP }, &mut out);
         prop_assert_eq!(out.is_empty(), matches!(verdict, Verdict::Forward | Verdict::Ignore));
         if !out.is_empty() {
             prop_assert_eq!(&out[..2], &request[..2]);
@@ -469,7 +468,7 @@ proptest! {
             prop_assert!(verdict != Verdict::Malformed || out.len() <= request.len());
         }
         let mut out = Vec::new();
-        failure(&request, &mut out);
+        put_servfail(&request, &mut out);
         put_answer(&request, &request, 5, &mut out);
         prop_assert_eq!(out.len(), request.len());
     }
@@ -488,7 +487,7 @@ fn access_limits_the_names_a_client_may_resolve() {
     ] {
         for (query, expected) in [(&ours, of_ours), (&others, of_others)] {
             let (bytes, mut out) = (query.to_vec().unwrap(), Vec::new());
-            let verdict = answerer(1).answer(&bytes, &zone(), Client { access, ..UDP }, &mut out);
+            let verdict = builder(1).answer(&bytes, &zone(), Client { access, ..UDP }, &mut out);
             assert_eq!(verdict, expected);
             if verdict == Verdict::Refused {
                 let answer = Message::from_vec(&out).unwrap();
@@ -506,7 +505,7 @@ fn access_limits_the_names_a_client_may_resolve() {
     };
     let mut out = Vec::new();
     assert_eq!(
-        answerer(1).answer(&[0xff; 40], &zone(), client, &mut out),
+        builder(1).answer(&[0xff; 40], &zone(), client, &mut out),
         Verdict::Ignore
     );
     assert!(out.is_empty());

@@ -58,12 +58,12 @@ impl Batch {
         let mut addresses = [const { MaybeUninit::<libc::sockaddr_in>::zeroed() }; MAX_BATCH];
         let mut vectors = [const { MaybeUninit::<libc::iovec>::zeroed() }; MAX_BATCH];
         let mut controls = [const { MaybeUninit::<Control>::zeroed() }; MAX_BATCH];
-        let places = headers
+        let slots = headers
             .iter_mut()
             .zip(&mut addresses)
             .zip(&mut vectors)
             .zip(&mut controls);
-        for (query, (((header, address), vector), control)) in self.queries.iter_mut().zip(places) {
+        for (query, (((header, address), vector), control)) in self.queries.iter_mut().zip(slots) {
             let vector = vector.write(libc::iovec {
                 iov_base: query.as_mut_ptr().cast(),
                 iov_len: MAX_QUERY,
@@ -89,7 +89,7 @@ impl Batch {
         };
         let count = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
         let filled = headers.iter().zip(&addresses).zip(&controls).take(count);
-        for (place, ((header, address), control)) in filled.enumerate() {
+        for (index, ((header, address), control)) in filled.enumerate() {
             // SAFETY: all three were zeroed, which is a valid value for each of their fields; the kernel wrote to
             // them.
             let (header, address, control) = unsafe {
@@ -109,15 +109,15 @@ impl Batch {
                 client: SocketAddrV4::new(ip(address.sin_addr), u16::from_be(address.sin_port)),
                 server: has_info.then(|| ip(control.info.ipi_spec_dst)),
             };
-            self.received.push((endpoints, place, header.msg_len as usize));
+            self.received.push((endpoints, index, header.msg_len as usize));
         }
         Ok(())
     }
 
     /// Returns the datagrams received by the last call of [`Batch::receive`].
     pub(crate) fn queries(&self) -> impl Iterator<Item = (Endpoints, &[u8])> {
-        self.received.iter().filter_map(|(endpoints, place, length)| {
-            let query = self.queries.get(*place)?;
+        self.received.iter().filter_map(|(endpoints, index, length)| {
+            let query = self.queries.get(*index)?;
             Some((*endpoints, query.get(..*length)?))
         })
     }
@@ -133,13 +133,13 @@ pub(crate) fn send<'a>(socket: &impl AsRawFd, answers: impl Iterator<Item = (End
     let mut addresses = [const { MaybeUninit::<libc::sockaddr_in>::zeroed() }; MAX_BATCH];
     let mut vectors = [const { MaybeUninit::<libc::iovec>::zeroed() }; MAX_BATCH];
     let mut controls = [const { MaybeUninit::<Control>::zeroed() }; MAX_BATCH];
-    let places = headers
+    let slots = headers
         .iter_mut()
         .zip(&mut addresses)
         .zip(&mut vectors)
         .zip(&mut controls);
     let mut count = 0;
-    for ((endpoints, answer), (((header, address), vector), control)) in answers.zip(places) {
+    for ((endpoints, answer), (((header, address), vector), control)) in answers.zip(slots) {
         count += 1;
         let vector = vector.write(libc::iovec {
             iov_base: answer.as_ptr().cast_mut().cast(),

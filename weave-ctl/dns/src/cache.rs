@@ -1,4 +1,4 @@
-//! Cache of responses from upstream servers, kept as long as their TTLs allow.
+//! Cache of responses from upstream DNS servers, kept as long as their TTLs allow.
 //!
 //! The key is the whole query without its ID and the letter case of the name, so all clients that share a response
 //! have sent the same flags, size and options. The response is returned unchanged except for the client's ID and
@@ -112,10 +112,10 @@ fn size(key: &[u8], answer: &[u8]) -> usize {
 
 /// Returns the time for which a response may be cached, in seconds; 0 if it may not.
 fn lifetime(answer: &[u8]) -> u32 {
-    whole_lifetime(answer).unwrap_or(0)
+    parse_lifetime(answer).unwrap_or(0)
 }
 
-fn whole_lifetime(answer: &[u8]) -> Option<u32> {
+fn parse_lifetime(answer: &[u8]) -> Option<u32> {
     let mut reader = Reader::new(answer);
     let header = reader.header()?;
     let code = header.flags & wire::RCODE;

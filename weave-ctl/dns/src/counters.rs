@@ -40,7 +40,7 @@ pub struct Counts {
     pub(crate) cached: u64,
     /// Queries that no upstream server answered.
     pub(crate) failed: u64,
-    /// Datagrams dropped without a response, as they are no queries.
+    /// Datagrams dropped without a response, as they are not queries.
     pub(crate) dropped: u64,
 }
 
@@ -91,8 +91,8 @@ impl Counters {
     }
 
     /// Counts a query for upstream servers.
-    pub(crate) fn count_forwarded(&self, how: ForwardOutcome) {
-        let counter = match how {
+    pub(crate) fn count_forwarded(&self, outcome: ForwardOutcome) {
+        let counter = match outcome {
             ForwardOutcome::Forwarded => &self.forwarded,
             ForwardOutcome::Cached => &self.cached,
             ForwardOutcome::Failed => &self.failed,

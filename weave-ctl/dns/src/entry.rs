@@ -92,10 +92,10 @@ impl Id {
     }
 
     /// Returns the lower bound of a lower-cased hostname's entries in storage order.
-    pub(super) fn first_of(lower: &str) -> Self {
+    pub(super) fn lower_bound(lower: &str) -> Self {
         Self {
             lower: lower.into(),
-            origin: PeerName::LEAST,
+            origin: PeerName::MIN,
             container: String::new(),
             addr: Ipv4Addr::UNSPECIFIED.into(),
             hostname: "".into(),
@@ -244,7 +244,7 @@ mod tests {
             text,
             ["ONE 1 a", "one 1 a", "One 1 a", "one 1 b", "one 2 a", "two 1 a"]
         );
-        let first = Id::first_of("one.weave.local.");
+        let first = Id::lower_bound("one.weave.local.");
         assert!(ids.iter().all(|id| (first < *id) == (*id.lower >= *first.lower)));
     }
 

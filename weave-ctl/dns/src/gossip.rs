@@ -37,11 +37,11 @@ enum Queued {
 }
 
 /// Returns gossip with the given entries.
-pub(super) fn some(ids: Ids) -> GossipData {
+pub(super) fn partial_gossip(ids: Ids) -> GossipData {
     Arc::new(Queued::Some(ids))
 }
 
-fn everything() -> GossipData {
+fn full_gossip() -> GossipData {
     Arc::new(Queued::Everything)
 }
 
@@ -155,7 +155,7 @@ impl Names {
             );
             self.warn(out, &text);
         }
-        if let Some(neighbour) = out.neighbour().filter(|n| n.original && directly) {
+        if let Some(neighbour) = out.neighbour().filter(|n| n.is_weave_net && directly) {
             self.remember_clock(neighbour.name, skew);
         }
         let mut result = MergeResult::default();
@@ -214,7 +214,7 @@ impl Channel for Names {
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
         let result = self.receive(out, payload, false).unwrap_or_default();
-        Ok((!result.present.is_empty()).then(|| some(result.present)))
+        Ok((!result.present.is_empty()).then(|| partial_gossip(result.present)))
     }
 
     fn on_gossip(
@@ -223,17 +223,17 @@ impl Channel for Names {
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
         let result = self.receive(out, payload, true).unwrap_or_default();
-        Ok((!result.merged.is_empty()).then(|| some(result.merged)))
+        Ok((!result.merged.is_empty()).then(|| partial_gossip(result.merged)))
     }
 
     fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
-        Some(everything())
+        Some(full_gossip())
     }
 
     fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
         match (old.downcast_ref(), new.downcast_ref()) {
-            (Some(Queued::Some(a)), Some(Queued::Some(b))) => some(a.union(b).cloned().collect()),
-            _ => everything(),
+            (Some(Queued::Some(a)), Some(Queued::Some(b))) => partial_gossip(a.union(b).cloned().collect()),
+            _ => full_gossip(),
         }
     }
 

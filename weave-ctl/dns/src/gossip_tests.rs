@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use weave_testkit::{unhex, vector};
 
-use super::super::sim::{FakeOutlet, UNIX, peer};
+use super::super::sim::{FakeContext, UNIX, peer};
 use super::*;
 
 /// Returns a message that Weave Net sent when names were added or deleted.
@@ -25,22 +25,22 @@ fn entry(
     (id, State { version, tombstone })
 }
 
-fn outlet() -> FakeOutlet {
-    FakeOutlet {
+fn context() -> FakeContext {
+    FakeContext {
         unix: UNIX,
         known: (0..3).map(peer).collect(),
-        ..FakeOutlet::default()
+        ..FakeContext::default()
     }
 }
 
-fn from_original() -> FakeOutlet {
+fn from_weave_net() -> FakeContext {
     let neighbour = Some(Neighbour {
         name: peer(1),
-        original: true,
+        is_weave_net: true,
     });
-    FakeOutlet {
+    FakeContext {
         neighbour,
-        ..outlet()
+        ..context()
     }
 }
 
@@ -101,7 +101,7 @@ fn captured_messages_are_decoded() {
 
 #[test]
 fn gossip_relays_new_entries_and_broadcasts_relay_all() {
-    let (mut names, mut out) = (names(), from_original());
+    let (mut names, mut out) = (names(), from_weave_net());
     let (gossip, other) = (vector("dns-two"), {
         let three = entry("c3", 2, 3, "three.weave.local.", (0, 0));
         let pending = entry("c4", 99, 4, "four.weave.local.", (0, 0));
@@ -142,7 +142,7 @@ fn gossip_relays_new_entries_and_broadcasts_relay_all() {
 
 #[test]
 fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
-    let (mut names, mut out) = (names(), from_original());
+    let (mut names, mut out) = (names(), from_weave_net());
     let three = entry("c3", 2, 3, "three.weave.local.", (0, 0));
     let later = (
         three.0.clone(),
@@ -170,7 +170,7 @@ fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
 
 #[test]
 fn clock_differences_do_not_end_connections() {
-    let (mut names, mut out) = (names(), from_original());
+    let (mut names, mut out) = (names(), from_weave_net());
     let hour = 3600;
     let live = entry("c3", 2, 3, "three.weave.local.", (0, 0));
     let dead = entry("c3", 2, 3, "four.weave.local.", (1, UNIX + 2 * hour - 60));
@@ -181,7 +181,7 @@ fn clock_differences_do_not_end_connections() {
     assert_eq!(names.age(&dead.0), Duration::from_secs(60));
     // Weave Net would reject the local time, so it gets its own; other peers get the local time.
     let time = |names: &mut Names, neighbour: Option<Neighbour>| {
-        let data = names.full_state(&mut outlet()).unwrap();
+        let data = names.full_state(&mut context()).unwrap();
         decode(&names.encode_for(neighbour.unwrap(), UNIX, &data))
             .unwrap()
             .timestamp
@@ -189,7 +189,7 @@ fn clock_differences_do_not_end_connections() {
     assert_eq!(time(&mut names, out.neighbour), UNIX + 2 * hour);
     let other = Neighbour {
         name: peer(2),
-        original: true,
+        is_weave_net: true,
     };
     assert_eq!(time(&mut names, Some(other)), UNIX);
     // The neighbour's clock has been corrected.
@@ -200,7 +200,7 @@ fn clock_differences_do_not_end_connections() {
 proptest! {
     #[test]
     fn damaged_messages_never_panic(at in any::<prop::sample::Index>(), byte: u8, cut in any::<prop::sample::Index>()) {
-        let (mut names, mut out) = (names(), from_original());
+        let (mut names, mut out) = (names(), from_weave_net());
         let mut bytes = vector("dns-two");
         let index = at.index(bytes.len());
         bytes[index] = byte;

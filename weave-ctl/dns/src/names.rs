@@ -120,7 +120,7 @@ struct Pending {
 /// Table of DNS entries; see the module documentation.
 #[derive(Debug)]
 pub struct Names {
-    us: PeerName,
+    local_peer: PeerName,
     domain: String,
     entries: BTreeMap<Arc<Id>, Stored>,
     by_key: BTreeMap<u64, Arc<Id>>,
@@ -132,7 +132,7 @@ pub struct Names {
     pub(super) changed: BTreeSet<u64>,
     changed_answers: ChangedAnswers,
     /// Entries of this host that were registered or deleted since [`Names::take_changes`].
-    ours: Ids,
+    local_changes: Ids,
     /// Time of the latest call.
     latest: Now,
     next_sweep: Now,
@@ -152,10 +152,10 @@ fn tombstone(out: &dyn ChannelContext) -> i64 {
 impl Names {
     /// Creates an empty table. The final dot of the domain is optional.
     #[must_use]
-    pub fn new(us: PeerName, domain: &str) -> Self {
+    pub fn new(local_peer: PeerName, domain: &str) -> Self {
         let domain = domain.trim_matches('.');
         Self {
-            us,
+            local_peer,
             domain: format!("{domain}."),
             entries: BTreeMap::new(),
             by_key: BTreeMap::new(),
@@ -164,7 +164,7 @@ impl Names {
             pending: BTreeMap::new(),
             changed: BTreeSet::new(),
             changed_answers: ChangedAnswers::default(),
-            ours: Ids::new(),
+            local_changes: Ids::new(),
             latest: Now::ZERO,
             next_sweep: SWEEP_INTERVAL,
             next_make_room: Now::ZERO,
@@ -193,7 +193,7 @@ impl Names {
     /// Returns the live entries of a lower-cased hostname in storage order.
     pub fn answers<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = &'a Id> {
         self.entries
-            .range::<Id, _>(Id::first_of(lower)..)
+            .range::<Id, _>(Id::lower_bound(lower)..)
             .take_while(move |(id, _)| **id.lower() == *lower)
             .filter(|(_, stored)| stored.state.is_live())
             .map(|(id, _)| &**id)
@@ -225,7 +225,7 @@ impl Names {
     /// Returns the entries of this host that were registered or deleted since the last call, each with true if it is
     /// live.
     pub fn take_changes(&mut self) -> Vec<(Arc<Id>, bool)> {
-        let ours = std::mem::take(&mut self.ours).into_iter();
+        let ours = std::mem::take(&mut self.local_changes).into_iter();
         ours.map(|id| {
             let live = self.state(&id).is_some_and(State::is_live);
             (id, live)
@@ -243,7 +243,7 @@ impl Names {
 
     /// Returns the fully qualified form of a name, or `None` if the name is outside the local domain (control.md
     /// 2.3).
-    pub fn qualified(&self, name: &str) -> Option<String> {
+    pub fn qualify(&self, name: &str) -> Option<String> {
         let dotted = format!("{}.", name.strip_suffix('.').unwrap_or(name));
         let is_domain = dotted.eq_ignore_ascii_case(&self.domain);
         let head = dotted.len().checked_sub(self.domain.len());
@@ -268,10 +268,10 @@ impl Names {
         addr: IpAddr,
         name: &str,
     ) -> Result<(), NameError> {
-        let Some(hostname) = self.qualified(name) else {
+        let Some(hostname) = self.qualify(name) else {
             tracing::info!(
                 "[nameserver {}] Ignoring registration {name} {} {container} (not a subdomain of {})",
-                self.us,
+                self.local_peer,
                 addr,
                 self.domain
             );
@@ -312,7 +312,7 @@ impl Names {
         addr: IpAddr,
         hostname: &str,
     ) -> Result<(), NameError> {
-        let id = Id::new(container, self.us, addr, hostname);
+        let id = Id::new(container, self.local_peer, addr, hostname);
         let id = id.ok_or_else(|| NameError::Invalid(hostname.to_owned()))?;
         let (id, state) = match self.stored(&id) {
             Some((_, stored)) if stored.state.is_live() => return Ok(()),
@@ -326,7 +326,9 @@ impl Names {
                     },
                 )
             }
-            None if !self.make_room(out.now(), self.us) => return Err(NameError::TooMany(MAX_PER_ORIGIN)),
+            None if !self.make_room(out.now(), self.local_peer) => {
+                return Err(NameError::TooMany(MAX_PER_ORIGIN));
+            }
             None => (Arc::new(id), State::default()),
         };
         self.set(&id, state, Now::ZERO);
@@ -338,7 +340,7 @@ impl Names {
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
         let name = match &filter.name {
             None => None,
-            Some(name) => match self.qualified(name) {
+            Some(name) => match self.qualify(name) {
                 Some(name) => Some(name),
                 None => return 0,
             },
@@ -369,9 +371,9 @@ impl Names {
         });
     }
 
-    fn delete_where(&mut self, out: &mut dyn ChannelContext, which: impl Fn(&Id) -> bool) -> usize {
+    fn delete_where(&mut self, out: &mut dyn ChannelContext, predicate: impl Fn(&Id) -> bool) -> usize {
         let ours = |(id, stored): &(&Arc<Id>, &Stored)| {
-            id.origin() == self.us && stored.state.is_live() && !is_range(id) && which(id)
+            id.origin() == self.local_peer && stored.state.is_live() && !is_range(id) && predicate(id)
         };
         let deleted = self.entries.iter().filter(ours);
         let deleted: Vec<(Arc<Id>, u64)> = deleted
@@ -395,7 +397,7 @@ impl Names {
     pub(super) fn announce(&mut self, out: &mut dyn ChannelContext, ids: Ids) {
         if !ids.is_empty() {
             self.changed.extend(ids.iter().map(|id| id.key()));
-            out.broadcast(super::gossip::some(ids));
+            out.broadcast(super::gossip::partial_gossip(ids));
         }
     }
 
@@ -421,9 +423,9 @@ impl Names {
     }
 
     fn is_full(&self, origin: PeerName) -> bool {
-        let of = |peer| self.per_origin.get(&peer).copied().unwrap_or_default();
-        let others = self.entries.len() - of(self.us);
-        of(origin) >= MAX_PER_ORIGIN || (origin != self.us && others >= MAX_ENTRIES)
+        let count_of = |peer| self.per_origin.get(&peer).copied().unwrap_or_default();
+        let others = self.entries.len() - count_of(self.local_peer);
+        count_of(origin) >= MAX_PER_ORIGIN || (origin != self.local_peer && others >= MAX_ENTRIES)
     }
 
     /// Returns true if a peer may have one more entry. A full table drops tombstones early: a peer that had to
@@ -445,22 +447,22 @@ impl Names {
             *self.per_origin.entry(id.origin()).or_default() += 1;
         }
         if before.is_some_and(|stored| stored.state.is_live()) != state.is_live() {
-            self.touch(id);
-            if id.origin() == self.us && !is_range(id) {
-                self.ours.insert(Arc::clone(id));
+            self.mark_answer_changed(id);
+            if id.origin() == self.local_peer && !is_range(id) {
+                self.local_changes.insert(Arc::clone(id));
             }
         }
     }
 
-    fn touch(&mut self, id: &Id) {
+    fn mark_answer_changed(&mut self, id: &Id) {
         self.changed_answers.names.insert(Arc::clone(id.lower()));
         self.changed_answers.addrs.insert(id.ip());
     }
 
-    fn remove_where(&mut self, which: impl Fn(&Id, Stored) -> bool) {
+    fn remove_where(&mut self, predicate: impl Fn(&Id, Stored) -> bool) {
         let gone: Vec<(Arc<Id>, Stored)> = self
             .entries
-            .extract_if(.., |id, stored| which(id, *stored))
+            .extract_if(.., |id, stored| predicate(id, *stored))
             .collect();
         for (id, stored) in gone {
             if self.by_key.get(&id.key()) == Some(&id) {
@@ -480,7 +482,7 @@ impl Names {
                 }
             }
             if stored.state.is_live() {
-                self.touch(&id);
+                self.mark_answer_changed(&id);
             }
         }
     }
@@ -501,7 +503,7 @@ impl Names {
         self.latest = now;
         let stored = self.stored(&id);
         let mut corrects = false;
-        if id.origin() == self.us {
+        if id.origin() == self.local_peer {
             // Only this host changes its entries: another version stems from an earlier run of this daemon.
             if let Some((id, stored)) = stored {
                 let differs =
@@ -597,7 +599,7 @@ impl Names {
     fn gossip_changes(&mut self, out: &mut dyn ChannelContext, ids: Ids) {
         if !ids.is_empty() {
             self.changed.extend(ids.iter().map(|id| id.key()));
-            out.gossip(super::gossip::some(ids));
+            out.gossip(super::gossip::partial_gossip(ids));
         }
     }
 

@@ -86,7 +86,7 @@ mod tests {
         let others: Vec<Vec<Slot>> = (3..7).map(take_all).collect();
         assert!(others.iter().all(|slots| !slots.is_empty()), "{others:?}");
         drop((greedy, second, others));
-        assert_eq!(take_all(8).len(), 50, "free again");
+        assert_eq!(take_all(8).len(), 50, "dropped slots must be free again");
         assert!(quota.used().by_client.is_empty());
     }
 }

@@ -33,11 +33,11 @@ impl Reconcile for Names {
         false
     }
 
-    fn last_version(&self) -> u64 {
+    fn max_version(&self) -> u64 {
         MAX_VERSION
     }
 
-    fn spreads(&self) -> bool {
+    fn forwards_by_gossip(&self) -> bool {
         true
     }
 
@@ -99,9 +99,11 @@ impl Reconcile for Names {
         Some(result.merged.iter().map(|id| id.key()).collect())
     }
 
-    fn news(&self, keys: &BTreeSet<u64>) -> Option<GossipData> {
+    fn gossip_for(&self, keys: &BTreeSet<u64>) -> Option<GossipData> {
         let ids = keys.iter().filter_map(|key| self.id_of_key(*key));
-        Some(super::gossip::some(ids.map(Arc::clone).collect::<Ids>()))
+        Some(super::gossip::partial_gossip(
+            ids.map(Arc::clone).collect::<Ids>(),
+        ))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Upstream servers from resolv.conf(5), read again when the file changes (control.md 2.4).
+//! Upstream DNS servers from resolv.conf(5), read again when the file changes (control.md 2.4).
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
@@ -15,11 +15,11 @@ const MAX_BYTES: u64 = 64 * 1024;
 pub(crate) fn parse(text: &str, port: u16, is_own: impl Fn(IpAddr) -> bool) -> Vec<SocketAddr> {
     let mut servers = Vec::new();
     for line in text.lines() {
-        let mut words = line.split_whitespace();
-        if words.next() != Some("nameserver") {
+        let mut fields = line.split_whitespace();
+        if fields.next() != Some("nameserver") {
             continue;
         }
-        let server = words.next().and_then(|word| server(word, port));
+        let server = fields.next().and_then(|field| server(field, port));
         if let Some(server) = server.filter(|s| !is_own(s.ip()) && !servers.contains(s)) {
             servers.push(server);
         }
@@ -51,16 +51,16 @@ struct Stamp {
 
 /// Upstream servers and the state of the file that lists them.
 #[derive(Debug)]
-pub(crate) struct Resolv {
+pub(crate) struct ResolvConf {
     path: Option<PathBuf>,
     port: u16,
     own: Vec<IpAddr>,
     servers: Vec<SocketAddr>,
     stamp: Option<Stamp>,
-    checked: Option<Instant>,
+    last_check: Option<Instant>,
 }
 
-impl Resolv {
+impl ResolvConf {
     /// Reads the servers from a file; `None` for no servers.
     pub(crate) fn new(path: Option<PathBuf>, port: u16) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl Resolv {
             own: Vec::new(),
             servers: Vec::new(),
             stamp: None,
-            checked: None,
+            last_check: None,
         }
     }
 
@@ -82,10 +82,10 @@ impl Resolv {
     }
 
     /// Sets the addresses of this server, which must not query itself. 0.0.0.0 stands for all addresses of this host.
-    pub(crate) fn set_own(&mut self, own: Vec<IpAddr>) {
+    pub(crate) fn set_own_addresses(&mut self, own: Vec<IpAddr>) {
         if own != self.own {
             self.own = own;
-            (self.stamp, self.checked) = (None, None);
+            (self.stamp, self.last_check) = (None, None);
         }
     }
 
@@ -94,14 +94,14 @@ impl Resolv {
     pub(crate) fn servers(&mut self, now: Instant) -> (&[SocketAddr], bool) {
         let fresh = |at: Instant| now.saturating_duration_since(at) < CHECK_INTERVAL;
         let mut changed = false;
-        if !self.checked.is_some_and(fresh) {
-            self.checked = Some(now);
-            changed = self.check();
+        if !self.last_check.is_some_and(fresh) {
+            self.last_check = Some(now);
+            changed = self.reload();
         }
         (&self.servers, changed)
     }
 
-    fn check(&mut self) -> bool {
+    fn reload(&mut self) -> bool {
         let Some((stamp, text)) = self.read() else {
             return false;
         };
@@ -172,8 +172,8 @@ mod tests {
     fn changes_of_the_file_are_noticed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
-        let mut resolv = Resolv::new(Some(path.clone()), 53);
-        resolv.set_own(vec!["172.17.0.1".parse().unwrap()]);
+        let mut resolv = ResolvConf::new(Some(path.clone()), 53);
+        resolv.set_own_addresses(vec!["172.17.0.1".parse().unwrap()]);
         let start = Instant::now();
         let later = |checks: u32| start + checks * CHECK_INTERVAL;
         assert_eq!(resolv.servers(start), (&[][..], false), "no file");
@@ -208,12 +208,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         std::fs::write(&path, "nameserver 127.0.0.53\nnameserver 192.0.2.1\n").unwrap();
-        let mut resolv = Resolv::new(Some(path), 53);
+        let mut resolv = ResolvConf::new(Some(path), 53);
         for (own, servers) in [
             ("0.0.0.0", &["192.0.2.1"][..]),
             ("172.17.0.1", &["127.0.0.53", "192.0.2.1"]),
         ] {
-            resolv.set_own(vec![own.parse().unwrap()]);
+            resolv.set_own_addresses(vec![own.parse().unwrap()]);
             assert_eq!(texts(resolv.servers(Instant::now()).0), servers);
         }
     }

@@ -121,17 +121,17 @@ pub(super) struct ClientNetworks {
 
 impl ClientNetworks {
     /// Classifies a client by its address and the address of this server that it used.
-    pub(crate) fn client(&self, tcp: bool, client: Ipv4Addr, asked: Option<Ipv4Addr>) -> Client {
+    pub(crate) fn client(&self, tcp: bool, client: Ipv4Addr, local_address: Option<Ipv4Addr>) -> Client {
         let within = |(address, mask): &&Subnet| {
             u32::from(client) & u32::from(*mask) == u32::from(*address) & u32::from(*mask)
         };
         let subnet = self.bridge.iter().find(within).copied();
         // The kernel drops packets from outside that carry an address of this host as source.
-        let is_near = subnet.is_some()
+        let is_trusted = subnet.is_some()
             || client.is_loopback()
-            || asked == Some(client)
+            || local_address == Some(client)
             || self.containers.iter().any(|subnet| within(&subnet));
-        let access = match (is_near, self.open) {
+        let access = match (is_trusted, self.open) {
             (true, _) => Access::Full,
             (false, true) => Access::Local,
             (false, false) => Access::Denied,
@@ -190,7 +190,7 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the runtime does not accept the sockets.
-    pub fn start_inside(&self, sockets: Sockets) -> io::Result<Server> {
+    pub fn start_in_container(&self, sockets: Sockets) -> io::Result<Server> {
         let Shared {
             local,
             zone,
@@ -211,7 +211,7 @@ impl Handle {
             (counters.clone(), responder.clone()),
             Listen::At(address),
         );
-        let listener = Listener::start_inside(&server.0.0, udp, tcp, address);
+        let listener = Listener::start_in_container(&server.0.0, udp, tcp, address);
         server.0.0.add_single(listener);
         Ok(server)
     }
@@ -256,7 +256,7 @@ impl Shared {
     /// Adds the listener of a server that has only one address.
     fn add_single(&self, listener: Listener) {
         let address = *listener.address.ip();
-        self.upstream.set_own(vec![IpAddr::V4(address)]);
+        self.upstream.set_own_addresses(vec![IpAddr::V4(address)]);
         lock(&self.listeners).all.insert(address, listener);
     }
 
@@ -294,7 +294,7 @@ impl Shared {
         }
         // The server must not send queries to itself.
         self.upstream
-            .set_own(listeners.all.keys().map(|ip| IpAddr::V4(*ip)).collect());
+            .set_own_addresses(listeners.all.keys().map(|ip| IpAddr::V4(*ip)).collect());
     }
 }
 
@@ -364,7 +364,7 @@ impl Listener {
         })
     }
 
-    fn start_inside(
+    fn start_in_container(
         shared: &Arc<Shared>,
         udp: Arc<tokio::net::UdpSocket>,
         tcp: TcpListener,

@@ -1,7 +1,6 @@
-//! Tests of the DNS server, over real sockets.
+//! Tests of the DNS server over loopback sockets, with simulated upstream servers.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
-//! Tests of the whole server on loopback addresses, with simulated upstream servers.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
@@ -21,7 +20,7 @@ use super::server::{Config, Listen, Server};
 use super::zone::{Answer, SharedZone};
 
 /// Limit for every wait, far above the normal duration.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const ANY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
 
 fn query(name: &str, id: u16) -> Message {
@@ -32,7 +31,7 @@ fn query(name: &str, id: u16) -> Message {
 }
 
 fn zone() -> SharedZone {
-    let at = |addr: [u8; 4]| Answer {
+    let answer_with = |addr: [u8; 4]| Answer {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
@@ -40,8 +39,9 @@ fn zone() -> SharedZone {
         reachable: true,
     };
     let zone = SharedZone::default();
-    zone.write().set("seven.weave.local.", vec![at([10, 32, 0, 7])]);
-    let many = (0..50).map(|i| at([10, 32, 1, i])).collect();
+    zone.write()
+        .set("seven.weave.local.", vec![answer_with([10, 32, 0, 7])]);
+    let many = (0..50).map(|i| answer_with([10, 32, 1, i])).collect();
     zone.write().set("many.weave.local.", many);
     zone
 }
@@ -50,7 +50,7 @@ fn config(listen: SocketAddrV4) -> Config {
     Config {
         local: LocalDomain::new("weave.local.", 1).unwrap(),
         listen: Listen::At(listen),
-        fallback_timeout: LIMIT,
+        fallback_timeout: TIMEOUT,
         resolv_conf: None,
         upstream_port: 53,
     }
@@ -71,7 +71,7 @@ fn start(config: &Config) -> Server {
 fn client(to: SocketAddrV4) -> UdpSocket {
     let socket = UdpSocket::bind(ANY).unwrap();
     socket.connect(to).unwrap();
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
@@ -81,7 +81,7 @@ fn receive(socket: &UdpSocket) -> Message {
     Message::from_vec(&buffer[..length]).unwrap()
 }
 
-fn ask(to: SocketAddrV4, query: &Message) -> Message {
+fn resolve(to: SocketAddrV4, query: &Message) -> Message {
     let socket = client(to);
     socket.send(&query.to_vec().unwrap()).unwrap();
     receive(&socket)
@@ -89,7 +89,7 @@ fn ask(to: SocketAddrV4, query: &Message) -> Message {
 
 fn connect(to: SocketAddrV4) -> TcpStream {
     let stream = TcpStream::connect(to).unwrap();
-    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
@@ -137,24 +137,27 @@ impl UpstreamServer {
             .unwrap();
         let address = SocketAddrV4::new(*listen.ip(), tcp.local_addr().unwrap().port());
         let asked = Arc::new(Mutex::new(Vec::new()));
-        let (note, socket, replies) = (asked.clone(), udp.try_clone().unwrap(), reply.clone());
+        let (query_log, socket, replies) = (asked.clone(), udp.try_clone().unwrap(), reply.clone());
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok((length @ 1.., from)) = socket.recv_from(&mut buffer) {
                 let query = Message::from_vec(&buffer[..length]).unwrap();
-                note.lock().unwrap().push(first_label(&query));
+                query_log.lock().unwrap().push(first_label(&query));
                 for answer in replies(query, false) {
                     socket.send_to(&answer.to_vec().unwrap(), from).unwrap();
                 }
             }
         });
-        let (note, listener) = (asked.clone(), tcp.try_clone().unwrap());
+        let (query_log, listener) = (asked.clone(), tcp.try_clone().unwrap());
         std::thread::spawn(move || {
             while let Ok((mut stream, _)) = listener.accept() {
                 let Ok(query) = read_frame(&mut stream) else {
                     continue;
                 };
-                note.lock().unwrap().push(format!("tcp {}", first_label(&query)));
+                query_log
+                    .lock()
+                    .unwrap()
+                    .push(format!("tcp {}", first_label(&query)));
                 for answer in reply(query, true) {
                     let _ = stream.write_all(&frame(&answer));
                 }
@@ -168,7 +171,7 @@ impl UpstreamServer {
         }
     }
 
-    fn asked(&self) -> Vec<String> {
+    fn queried_labels(&self) -> Vec<String> {
         self.asked.lock().unwrap().clone()
     }
 }
@@ -206,7 +209,7 @@ fn silent(_: Message, _: bool) -> Vec<Message> {
     vec![]
 }
 
-fn on(last: u8, port: u16) -> SocketAddrV4 {
+fn loopback(last: u8, port: u16) -> SocketAddrV4 {
     SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, last), port)
 }
 
@@ -237,7 +240,7 @@ async fn answers_over_both_transports() {
     let server = start(&config(ANY));
     let to = server.handle().address();
     assert_eq!(
-        address(&ask(to, &query("Seven.weave.local.", 1))),
+        address(&resolve(to, &query("Seven.weave.local.", 1))),
         Some([10, 32, 0, 7].into())
     );
 
@@ -248,16 +251,16 @@ async fn answers_over_both_transports() {
             .collect()
     };
     let mut asked = query("many.weave.local.", 2);
-    let plain = ask(to, &asked);
+    let plain = resolve(to, &asked);
     assert!(plain.metadata.truncation && got(&plain).is_subset(&all));
     let mut edns = Edns::new();
     edns.set_max_payload(700);
     asked.set_edns(edns.clone());
-    let larger = ask(to, &asked);
+    let larger = resolve(to, &asked);
     assert!(larger.metadata.truncation && larger.answers.len() > plain.answers.len());
     edns.set_max_payload(4096);
     asked.set_edns(edns);
-    let largest = ask(to, &asked);
+    let largest = resolve(to, &asked);
     assert!(!largest.metadata.truncation && got(&largest) == all);
 
     let mut stream = connect(to);
@@ -265,7 +268,7 @@ async fn answers_over_both_transports() {
     let whole = read_frame(&mut stream).unwrap();
     assert!(!whole.metadata.truncation && got(&whole) == all);
 
-    let nowhere = ask(to, &query("example.com.", 4));
+    let nowhere = resolve(to, &query("example.com.", 4));
     assert_eq!(
         nowhere.metadata.response_code,
         ResponseCode::ServFail,
@@ -300,16 +303,16 @@ async fn port_is_free_only_after_stop() {
     read_frame(&mut stream).unwrap();
     server.stop().await;
     let again = Server::start(config(to), zone()).expect("free");
-    assert!(address(&ask(to, &query("seven.weave.local.", 1))).is_some());
+    assert!(address(&resolve(to, &query("seven.weave.local.", 1))).is_some());
     again.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_leave_from_the_queried_address() {
     let server = start(&config(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0)));
-    let to = on(77, server.handle().address().port());
+    let to = loopback(77, server.handle().address().port());
     // A connected socket accepts only responses from the address that it queried.
-    assert!(address(&ask(to, &query("seven.weave.local.", 1))).is_some());
+    assert!(address(&resolve(to, &query("seven.weave.local.", 1))).is_some());
     let mut stream = connect(to);
     stream.write_all(&frame(&query("seven.weave.local.", 1))).unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
@@ -318,7 +321,7 @@ async fn responses_leave_from_the_queried_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_follow_the_addresses_of_the_bridge() {
-    let (ours, others, gone) = (on(78, 0), on(79, 0), on(80, 0));
+    let (ours, others, gone) = (loopback(78, 0), loopback(79, 0), loopback(80, 0));
     // Another program uses the port on one of the addresses.
     let holder = TcpListener::bind(others).unwrap();
     let port = holder.local_addr().unwrap().port();
@@ -345,7 +348,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     assert_eq!(listening(&server), [*ours.ip(), *gone.ip()]);
     let to = |address: SocketAddrV4| SocketAddrV4::new(*address.ip(), port);
     for address_of_ours in [ours, gone] {
-        assert!(address(&ask(to(address_of_ours), &query("seven.weave.local.", 1))).is_some());
+        assert!(address(&resolve(to(address_of_ours), &query("seven.weave.local.", 1))).is_some());
     }
     // The server must release the removed address and use the one that has become free.
     drop(holder);
@@ -356,7 +359,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     assert_eq!(listening(&server), [*ours.ip(), *others.ip()]);
     UdpSocket::bind(to(gone)).expect("free again");
     for address_of_ours in [ours, others] {
-        assert!(address(&ask(to(address_of_ours), &query("seven.weave.local.", 1))).is_some());
+        assert!(address(&resolve(to(address_of_ours), &query("seven.weave.local.", 1))).is_some());
     }
     // With Docker, the server listens on Docker's bridge and releases the loopback address.
     let docker = Some(*gone.ip());
@@ -366,20 +369,20 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
         .await;
     assert_eq!(server.handle().address(), to(gone));
     assert_eq!(server.handle().addresses(), [to(ours), to(gone)]);
-    assert!(address(&ask(to(gone), &query("seven.weave.local.", 1))).is_some());
+    assert!(address(&resolve(to(gone), &query("seven.weave.local.", 1))).is_some());
     server.stop().await;
     TcpListener::bind(to(ours)).expect("free again");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_upstream_server_does_not_delay_clients() {
-    let dead = UpstreamServer::new(on(31, 0), silent);
-    let live = UpstreamServer::new(on(32, dead.address.port()), with_address([192, 0, 2, 32]));
-    let (server, _dir) = start_with(&[&dead, &live], LIMIT);
+    let dead = UpstreamServer::new(loopback(31, 0), silent);
+    let live = UpstreamServer::new(loopback(32, dead.address.port()), with_address([192, 0, 2, 32]));
+    let (server, _dir) = start_with(&[&dead, &live], TIMEOUT);
     let to = server.handle().address();
     assert_eq!(server.handle().upstream().len(), 2);
     for i in 0..20 {
-        let answer = ask(to, &query(&format!("a{i}.example."), i));
+        let answer = resolve(to, &query(&format!("a{i}.example."), i));
         assert_eq!(
             (answer.metadata.id, address(&answer)),
             (i, Some([192, 0, 2, 32].into()))
@@ -388,18 +391,18 @@ async fn dead_upstream_server_does_not_delay_clients() {
     let mut stream = connect(to);
     stream.write_all(&frame(&query("b.example.", 1))).unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
-    assert!(live.asked().len() >= 21 && live.asked().contains(&"tcp b".to_owned()));
-    assert!(!dead.asked().is_empty(), "the dead server was asked too");
+    assert!(live.queried_labels().len() >= 21 && live.queried_labels().contains(&"tcp b".to_owned()));
+    assert!(!dead.queried_labels().is_empty(), "the dead server was asked too");
     assert_eq!(server.handle().counts().forwarded, 21);
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_upstream_servers_cause_servfail() {
-    let dead = UpstreamServer::new(on(33, 0), silent);
+    let dead = UpstreamServer::new(loopback(33, 0), silent);
     let (server, _dir) = start_with(&[&dead], Duration::from_millis(300));
     let to = server.handle().address();
-    let answer = ask(to, &query("Example.com.", 5));
+    let answer = resolve(to, &query("Example.com.", 5));
     assert_eq!(
         (answer.metadata.id, answer.metadata.response_code),
         (5, ResponseCode::ServFail)
@@ -411,21 +414,24 @@ async fn silent_upstream_servers_cause_servfail() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_upstream_server_is_asked_after_a_refusal() {
-    let poor = UpstreamServer::new(on(34, 0), |query, _| {
+    let refusing = UpstreamServer::new(loopback(34, 0), |query, _| {
         let mut answer = reply(&query, [0; 4]);
         answer.answers.clear();
         answer.metadata.response_code = ResponseCode::Refused;
         vec![answer]
     });
-    let good = UpstreamServer::new(on(35, poor.address.port()), with_address([192, 0, 2, 35]));
-    let (server, dir) = start_with(&[&poor, &good], LIMIT);
-    let answer = ask(server.handle().address(), &query("a.example.", 5));
+    let good = UpstreamServer::new(
+        loopback(35, refusing.address.port()),
+        with_address([192, 0, 2, 35]),
+    );
+    let (server, dir) = start_with(&[&refusing, &good], TIMEOUT);
+    let answer = resolve(server.handle().address(), &query("a.example.", 5));
     assert_eq!(address(&answer), Some([192, 0, 2, 35].into()));
     server.stop().await;
 
-    write_resolv_conf(&dir.path().join("resolv.conf"), &[&poor]);
-    let (server, _dir) = start_with(&[&poor], LIMIT);
-    let answer = ask(server.handle().address(), &query("a.example.", 5));
+    write_resolv_conf(&dir.path().join("resolv.conf"), &[&refusing]);
+    let (server, _dir) = start_with(&[&refusing], TIMEOUT);
+    let answer = resolve(server.handle().address(), &query("a.example.", 5));
     assert_eq!(
         answer.metadata.response_code,
         ResponseCode::Refused,
@@ -436,7 +442,7 @@ async fn next_upstream_server_is_asked_after_a_refusal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forged_responses_are_ignored() {
-    let other = UpstreamServer::new(on(36, 0), |query, _| {
+    let other = UpstreamServer::new(loopback(36, 0), |query, _| {
         let forged = |change: &dyn Fn(&mut Message)| {
             let mut answer = reply(&query, [203, 0, 113, 1]);
             change(&mut answer);
@@ -450,8 +456,8 @@ async fn forged_responses_are_ignored() {
             reply(&query, [192, 0, 2, 36]),
         ]
     });
-    let (server, _dir) = start_with(&[&other], LIMIT);
-    let answer = ask(server.handle().address(), &query("a.example.", 5));
+    let (server, _dir) = start_with(&[&other], TIMEOUT);
+    let answer = resolve(server.handle().address(), &query("a.example.", 5));
     assert_eq!(address(&answer), Some([192, 0, 2, 36].into()));
     server.stop().await;
 }
@@ -460,12 +466,12 @@ async fn forged_responses_are_ignored() {
 async fn identical_queries_are_sent_upstream_once() {
     let gate = Arc::new((Mutex::new(false), std::sync::Condvar::new()));
     let waiting = gate.clone();
-    let other = UpstreamServer::new(on(37, 0), move |query, _| {
+    let other = UpstreamServer::new(loopback(37, 0), move |query, _| {
         let open = waiting.0.lock().unwrap();
         drop(waiting.1.wait_while(open, |open| !*open).unwrap());
         vec![reply(&query, [192, 0, 2, 37])]
     });
-    let (server, _dir) = start_with(&[&other], LIMIT);
+    let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
     let clients: Vec<_> = (0..20u16)
         .map(|i| {
@@ -489,25 +495,25 @@ async fn identical_queries_are_sent_upstream_once() {
         );
         assert_eq!(answer.queries[0].name.to_ascii(), *name);
     }
-    let first = other.asked().len();
+    let first = other.queried_labels().len();
     assert!(
         first <= 3,
         "only repetitions of one query may be sent: {:?}",
-        other.asked()
+        other.queried_labels()
     );
-    let cached = ask(to, &query("same.EXAMPLE.", 99));
+    let cached = resolve(to, &query("same.EXAMPLE.", 99));
     assert_eq!(
         (cached.metadata.id, cached.queries[0].name.to_ascii()),
         (99, "same.EXAMPLE.".to_owned())
     );
-    assert_eq!(other.asked().len(), first);
+    assert_eq!(other.queried_labels().len(), first);
     assert!(server.handle().counts().cached >= 1);
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn truncated_responses_make_clients_use_tcp() {
-    let other = UpstreamServer::new(on(38, 0), |query, tcp| {
+    let other = UpstreamServer::new(loopback(38, 0), |query, tcp| {
         let mut answer = reply(&query, [192, 0, 2, 38]);
         if !tcp {
             answer.answers.clear();
@@ -515,10 +521,10 @@ async fn truncated_responses_make_clients_use_tcp() {
         }
         vec![answer]
     });
-    let (server, _dir) = start_with(&[&other], LIMIT);
+    let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
     for _ in 0..2 {
-        let answer = ask(to, &query("large.example.", 1));
+        let answer = resolve(to, &query("large.example.", 1));
         assert!(answer.metadata.truncation && answer.answers.is_empty());
         let mut stream = connect(to);
         stream.write_all(&frame(&query("large.example.", 1))).unwrap();
@@ -526,7 +532,7 @@ async fn truncated_responses_make_clients_use_tcp() {
         assert!(!answer.metadata.truncation && address(&answer).is_some());
     }
     assert_eq!(
-        other.asked(),
+        other.queried_labels(),
         ["large", "tcp large", "large"],
         "only complete responses are cached"
     );
@@ -535,30 +541,30 @@ async fn truncated_responses_make_clients_use_tcp() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_upstream_servers_are_used() {
-    let old = UpstreamServer::new(on(39, 0), with_address([192, 0, 2, 39]));
-    let new = UpstreamServer::new(on(40, old.address.port()), with_address([192, 0, 2, 40]));
-    let (server, dir) = start_with(&[&old], LIMIT);
+    let old = UpstreamServer::new(loopback(39, 0), with_address([192, 0, 2, 39]));
+    let new = UpstreamServer::new(loopback(40, old.address.port()), with_address([192, 0, 2, 40]));
+    let (server, dir) = start_with(&[&old], TIMEOUT);
     let to = server.handle().address();
     let asked = query("a.example.", 1);
-    assert_eq!(address(&ask(to, &asked)), Some([192, 0, 2, 39].into()));
+    assert_eq!(address(&resolve(to, &asked)), Some([192, 0, 2, 39].into()));
     write_resolv_conf(&dir.path().join("resolv.conf"), &[&new]);
     let started = std::time::Instant::now();
-    while started.elapsed() < LIMIT && server.handle().upstream() != [new.address.to_string()] {
+    while started.elapsed() < TIMEOUT && server.handle().upstream() != [new.address.to_string()] {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let answer = ask(to, &asked);
+    let answer = resolve(to, &asked);
     assert_eq!(
         address(&answer),
         Some([192, 0, 2, 40].into()),
-        "responses of the old server are not in the cache"
+        "responses from the old server are not in the cache"
     );
     server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_connections_with_several_queries() {
-    let other = UpstreamServer::new(on(41, 0), with_address([192, 0, 2, 41]));
-    let (server, _dir) = start_with(&[&other], LIMIT);
+    let other = UpstreamServer::new(loopback(41, 0), with_address([192, 0, 2, 41]));
+    let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
     let mut streams: Vec<_> = (0..100).map(|_| connect(to)).collect();
     for (i, stream) in (0u16..).zip(&mut streams) {
@@ -618,11 +624,11 @@ async fn garbage_does_not_stop_the_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_cannot_exhaust_the_server() {
-    let other = UpstreamServer::new(on(42, 0), |query, _| match first_label(&query).as_str() {
+    let other = UpstreamServer::new(loopback(42, 0), |query, _| match first_label(&query).as_str() {
         "slow" => Vec::new(),
         _ => vec![reply(&query, [192, 0, 2, 42])],
     });
-    let (server, _dir) = start_with(&[&other], LIMIT);
+    let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
     let greedy = client(to);
     for id in 0..2000 {
@@ -634,9 +640,9 @@ async fn one_client_cannot_exhaust_the_server() {
     assert_eq!(refused.metadata.response_code, ResponseCode::ServFail);
     let connections: Vec<TcpStream> = (0..300).map(|_| connect(to)).collect();
     // A client with another address.
-    let socket = UdpSocket::bind(on(43, 0)).unwrap();
+    let socket = UdpSocket::bind(loopback(43, 0)).unwrap();
     socket.connect(to).unwrap();
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     for id in 0..20 {
         socket
             .send(&query(&format!("n{id}.example."), id).to_vec().unwrap())
@@ -644,10 +650,10 @@ async fn one_client_cannot_exhaust_the_server() {
         assert!(address(&receive(&socket)).is_some());
     }
     let second = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    second.bind(&on(43, 0).into()).unwrap();
+    second.bind(&loopback(43, 0).into()).unwrap();
     second.connect(&to.into()).unwrap();
     let mut second = TcpStream::from(second);
-    second.set_read_timeout(Some(LIMIT)).unwrap();
+    second.set_read_timeout(Some(TIMEOUT)).unwrap();
     second.write_all(&frame(&query("seven.weave.local.", 1))).unwrap();
     assert!(address(&read_frame(&mut second).unwrap()).is_some());
     drop(connections);

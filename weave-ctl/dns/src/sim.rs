@@ -1,4 +1,4 @@
-//! Simulation of a few peers on a bad network: lost, duplicated and late messages, partitions, restarts, wrong
+//! Simulation of DNS gossip on a bad network: lost, duplicated and late messages, partitions, restarts, wrong
 //! clocks, and peers that gossip like Weave Net. Afterwards all peers must know exactly the names that their owners
 //! have.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
@@ -27,7 +27,7 @@ pub(super) fn peer(n: usize) -> PeerName {
 }
 
 #[derive(Default)]
-pub(super) struct FakeOutlet {
+pub(super) struct FakeContext {
     pub(crate) now: Now,
     pub(crate) unix: i64,
     pub(crate) known: BTreeSet<PeerName>,
@@ -36,7 +36,7 @@ pub(super) struct FakeOutlet {
     pub(crate) gossip: Vec<GossipData>,
 }
 
-impl ChannelContext for FakeOutlet {
+impl ChannelContext for FakeContext {
     fn now(&self) -> Now {
         self.now
     }
@@ -89,7 +89,7 @@ struct Message {
 
 struct Peer {
     names: Names,
-    original: bool,
+    is_weave_net: bool,
     /// Difference of the peer's clock from the right time, in seconds.
     skew: i64,
     group: u8,
@@ -116,13 +116,17 @@ impl World {
         let mut rng = SmallRng::seed_from_u64(seed);
         let count = rng.random_range(2..6);
         let all: BTreeSet<PeerName> = (0..count).map(peer).collect();
-        let originals: Vec<bool> = (0..count).map(|_| rng.random_bool(0.2)).collect();
+        let weave_net_flags: Vec<bool> = (0..count).map(|_| rng.random_bool(0.2)).collect();
         // The age of a tombstone from Weave Net depends on the clocks alone.
-        let most = if originals.contains(&true) { 400 } else { 7200 };
-        let peers = originals.iter().enumerate().map(|(n, &original)| Peer {
+        let max_skew = if weave_net_flags.contains(&true) {
+            400
+        } else {
+            7200
+        };
+        let peers = weave_net_flags.iter().enumerate().map(|(n, &is_weave_net)| Peer {
             names: Names::new(peer(n), "weave.local"),
-            original,
-            skew: rng.random_range(-most..=most),
+            is_weave_net,
+            skew: rng.random_range(-max_skew..=max_skew),
             group: 0,
             known: all.clone(),
             removed: false,
@@ -144,23 +148,23 @@ impl World {
         &mut self,
         n: usize,
         from: Option<usize>,
-        run_step: impl FnOnce(&mut Names, &mut FakeOutlet),
+        run_step: impl FnOnce(&mut Names, &mut FakeContext),
     ) {
         let neighbour = from.map(|from| Neighbour {
             name: peer(from),
-            original: self.peers[from].original,
+            is_weave_net: self.peers[from].is_weave_net,
         });
         let at = &mut self.peers[n];
         if at.removed {
             return;
         }
         let unix = UNIX + at.skew + i64::try_from(self.now.as_secs()).unwrap();
-        let mut out = FakeOutlet {
+        let mut out = FakeContext {
             now: self.now - at.since,
             unix,
             known: at.known.clone(),
             neighbour,
-            ..FakeOutlet::default()
+            ..FakeContext::default()
         };
         run_step(&mut at.names, &mut out);
         let sent = out.broadcasts.into_iter().map(|data| (Kind::Broadcast, data));
@@ -171,7 +175,7 @@ impl World {
             return;
         }
         let at = &mut self.peers[n];
-        let (group, original, keys) = (at.group, at.original, at.names.changed());
+        let (group, is_weave_net, keys) = (at.group, at.is_weave_net, at.names.changed());
         for (kind, data) in sent {
             for to in 0..self.peers.len() {
                 if to == n || self.peers[to].group != group {
@@ -179,7 +183,7 @@ impl World {
                 }
                 // Announcement, request and reply in one step.
                 let mut wanted: Stamps = keys.iter().map(|key| (*key, Default::default())).collect();
-                let (kind, payload) = match original || self.peers[to].original {
+                let (kind, payload) = match is_weave_net || self.peers[to].is_weave_net {
                     true => (kind, self.peers[n].names.encode(unix, &data)),
                     false => (
                         Kind::Records,
@@ -240,10 +244,10 @@ impl World {
             return;
         }
         for (from, to) in [(a, b), (b, a)] {
-            let (kind, payload) = if self.peers[a].original || self.peers[b].original {
+            let (kind, payload) = if self.peers[a].is_weave_net || self.peers[b].is_weave_net {
                 let unix = UNIX + self.peers[from].skew + i64::try_from(self.now.as_secs()).unwrap();
                 let names = &mut self.peers[from].names;
-                let data = names.full_state(&mut FakeOutlet::default()).unwrap();
+                let data = names.full_state(&mut FakeContext::default()).unwrap();
                 (Kind::Gossip, names.encode(unix, &data))
             } else {
                 let has = self.peers[to].names.stamps();
@@ -310,8 +314,8 @@ impl World {
 
     fn update_membership(&mut self, n: usize) {
         for other in 0..self.peers.len() {
-            let there = self.peers[other].group == self.peers[n].group && !self.peers[other].removed;
-            if there {
+            let is_reachable = self.peers[other].group == self.peers[n].group && !self.peers[other].removed;
+            if is_reachable {
                 self.peers[n].known.insert(peer(other));
             } else if self.peers[n].known.remove(&peer(other)) {
                 self.run_step(n, None, |names, out| names.on_peer_removed(out, peer(other)));

@@ -1,4 +1,4 @@
-//! Sockets for queries to upstream servers, each on an unpredictable port (RFC 5452).
+//! Sockets for queries to upstream DNS servers, each on an unpredictable port (RFC 5452).
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::upstream::BESIDE_DOCKER;
+use super::upstream::IN_CONTAINER_ADDRESS;
 use weave_net::Netns;
 
 /// Time for which a socket may be reused. Creating a socket costs more than the rest of a query, and a short time
@@ -21,7 +21,7 @@ const MAX_IDLE: usize = 64;
 pub(crate) struct PooledSocket {
     pub(crate) socket: UdpSocket,
     server: SocketAddr,
-    made: Instant,
+    created: Instant,
 }
 
 /// Pool of sockets for queries of one DNS server.
@@ -35,7 +35,7 @@ pub(crate) struct SocketPool {
 
 impl SocketPool {
     /// Creates a pool for queries to Docker's server in the container to which this socket belongs.
-    pub fn inside(container: Arc<UdpSocket>) -> Self {
+    pub fn in_container(container: Arc<UdpSocket>) -> Self {
         Self {
             container: Some(container),
             ..Self::default()
@@ -54,7 +54,7 @@ impl SocketPool {
         };
         let inside = Netns::of_socket(&**container).map_err(io::Error::other)?;
         let socket = inside.run(open).await.map_err(io::Error::other)??;
-        socket.bind(&SocketAddrV4::new(BESIDE_DOCKER, 0).into())?;
+        socket.bind(&SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0).into())?;
         Ok(socket)
     }
 
@@ -65,21 +65,25 @@ impl SocketPool {
         }
         let socket = UdpSocket::from_std(self.open(server, Type::DGRAM).await?.into())?;
         socket.connect(server).await?;
-        let made = Instant::now();
-        Ok(PooledSocket { socket, server, made })
+        let created = Instant::now();
+        Ok(PooledSocket {
+            socket,
+            server,
+            created,
+        })
     }
 
     fn take(&self, server: SocketAddr) -> Option<PooledSocket> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        idle.retain(|known| known.made.elapsed() < MAX_AGE);
-        let place = idle.iter().rposition(|known| known.server == server)?;
-        Some(idle.swap_remove(place))
+        idle.retain(|known| known.created.elapsed() < MAX_AGE);
+        let index = idle.iter().rposition(|known| known.server == server)?;
+        Some(idle.swap_remove(index))
     }
 
     /// Returns a socket to the pool after use.
     pub(crate) fn put_back(&self, used: PooledSocket) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < MAX_IDLE && used.made.elapsed() < MAX_AGE {
+        if idle.len() < MAX_IDLE && used.created.elapsed() < MAX_AGE {
             idle.push(used);
         }
     }
@@ -101,7 +105,7 @@ mod tests {
         let other = sockets.get(two).await.unwrap();
         assert_eq!(other.socket.peer_addr().unwrap(), two);
         sockets.put_back(PooledSocket {
-            made: Instant::now().checked_sub(MAX_AGE).unwrap(),
+            created: Instant::now().checked_sub(MAX_AGE).unwrap(),
             ..other
         });
         assert_eq!(
@@ -112,7 +116,7 @@ mod tests {
         let again = sockets.take(one).unwrap();
         assert_eq!(port(&again), used);
         sockets.idle.lock().unwrap().push(PooledSocket {
-            made: Instant::now().checked_sub(MAX_AGE).unwrap(),
+            created: Instant::now().checked_sub(MAX_AGE).unwrap(),
             ..again
         });
         assert!(

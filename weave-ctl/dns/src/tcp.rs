@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use weave_types::sockopt;
 
-use super::answer::{ResponseBuilder, Verdict, failure};
+use super::answer::{ResponseBuilder, Verdict, put_servfail};
 use super::cache::{put_answer, put_key};
 use super::counters::ForwardOutcome;
 use super::quota::Quota;
@@ -39,7 +39,7 @@ pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<StdListener> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    sockopt::allow_absent(&socket)?;
+    sockopt::set_freebind(&socket)?;
     socket.bind(&listen.into())?;
     socket.listen(128)?;
     Ok(socket.into())
@@ -74,12 +74,12 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
 
 async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr) -> io::Result<()> {
     let _ = stream.set_nodelay(true);
-    let asked = match stream.local_addr()?.ip() {
-        IpAddr::V4(asked) => Some(asked),
+    let local_address = match stream.local_addr()?.ip() {
+        IpAddr::V4(local_address) => Some(local_address),
         IpAddr::V6(_) => None,
     };
-    let client = shared.networks().client(true, from, asked);
-    let mut answerer = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
+    let client = shared.networks().client(true, from, local_address);
+    let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
     let mut read = Vec::new();
     let mut until = Instant::now() + IDLE_TIMEOUT;
@@ -90,18 +90,18 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         {
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
-            let verdict = answerer.answer(&request, &shared.zone.read(), client, &mut out);
+            let verdict = builder.answer(&request, &shared.zone.read(), client, &mut out);
             shared.counters.count(verdict);
             match verdict {
-                Verdict::Forward => waiting.push(ask_upstream(shared, request, from)),
+                Verdict::Forward => waiting.push(resolve_upstream(shared, request, from)),
                 Verdict::Ignore => return Ok(()),
                 _ => ready.push_back(out),
             }
         }
         let answer = match ready.is_empty() {
-            false => ready.into_iter().flat_map(framed).collect(),
+            false => ready.into_iter().flat_map(encode_frame).collect(),
             true => tokio::select! {
-                Some(answer) = waiting.next() => framed(answer),
+                Some(answer) = waiting.next() => encode_frame(answer),
                 count = stream.read_buf(&mut read), if waiting.len() < MAX_PENDING => match count? {
                     0 => return Ok(()),
                     _ => continue,
@@ -113,7 +113,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     }
 }
 
-async fn ask_upstream(shared: &Shared, request: Vec<u8>, from: Ipv4Addr) -> Vec<u8> {
+async fn resolve_upstream(shared: &Shared, request: Vec<u8>, from: Ipv4Addr) -> Vec<u8> {
     let (mut key, mut out) = (Vec::new(), Vec::new());
     if !put_key(&request, true, &mut key) {
         return out;
@@ -126,7 +126,7 @@ async fn ask_upstream(shared: &Shared, request: Vec<u8>, from: Ipv4Addr) -> Vec<
         None => match shared.pending.acquire(from) {
             Some(slot) => forward_one(shared, key.into(), &request, slot, true, &mut out).await,
             None => {
-                failure(&request, &mut out);
+                put_servfail(&request, &mut out);
                 shared.counters.count_forwarded(ForwardOutcome::Refused);
             }
         },
@@ -142,7 +142,7 @@ fn take_frame(read: &mut Vec<u8>) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-fn framed(answer: Vec<u8>) -> Vec<u8> {
+fn encode_frame(answer: Vec<u8>) -> Vec<u8> {
     // No DNS message is longer than 65,535 bytes.
     let length = u16::try_from(answer.len()).unwrap_or(u16::MAX);
     let mut out = length.to_be_bytes().to_vec();

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use weave_types::sockopt;
 
-use super::answer::{LocalDomain, ResponseBuilder, Verdict, failure};
+use super::answer::{LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::batch::{Batch, Endpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
 use super::counters::ForwardOutcome;
@@ -29,7 +29,7 @@ const MAX_REFUSALS: u32 = 100;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Query that upstream servers have to answer.
-pub(crate) struct Job {
+pub(crate) struct ForwardedQuery {
     endpoints: Endpoints,
     key: Box<[u8]>,
     request: Box<[u8]>,
@@ -42,7 +42,7 @@ pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<UdpSocket> {
     if listen.ip().is_unspecified() {
         sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_PKTINFO, 1)?;
     }
-    sockopt::allow_absent(&socket)?;
+    sockopt::set_freebind(&socket)?;
     socket.bind(&listen.into())?;
     Ok(socket.into())
 }
@@ -53,7 +53,7 @@ pub(crate) fn serve(
     socket: &UdpSocket,
     address: Ipv4Addr,
     stopped: &AtomicBool,
-    jobs: &mpsc::Sender<Job>,
+    jobs: &mpsc::Sender<ForwardedQuery>,
 ) {
     let mut responder = Responder::new(shared.local.clone());
     loop {
@@ -76,7 +76,7 @@ pub(crate) async fn serve_task(
     shared: Arc<Shared>,
     socket: Arc<tokio::net::UdpSocket>,
     address: Ipv4Addr,
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<ForwardedQuery>,
 ) {
     loop {
         let answered = socket.async_io(Interest::READABLE, || {
@@ -94,9 +94,9 @@ pub(crate) async fn serve_task(
 
 /// Buffers for a batch of queries and their responses.
 pub(crate) struct Responder {
-    answerer: ResponseBuilder<StdRng>,
+    builder: ResponseBuilder<StdRng>,
     batch: Batch,
-    outs: Vec<Vec<u8>>,
+    responses: Vec<Vec<u8>>,
     endpoints: Vec<Endpoints>,
     key: Vec<u8>,
     refusals: (Instant, u32),
@@ -106,9 +106,9 @@ impl Responder {
     /// Creates buffers for a server that answers for this domain.
     pub fn new(local: LocalDomain) -> Self {
         Self {
-            answerer: ResponseBuilder::new(local, StdRng::seed_from_u64(rand::random())),
+            builder: ResponseBuilder::new(local, StdRng::seed_from_u64(rand::random())),
             batch: Batch::default(),
-            outs: vec![Vec::new(); MAX_BATCH],
+            responses: vec![Vec::new(); MAX_BATCH],
             endpoints: Vec::with_capacity(MAX_BATCH),
             key: Vec::new(),
             refusals: (Instant::now(), 0),
@@ -121,25 +121,27 @@ impl Responder {
         shared: &Shared,
         socket: &impl AsRawFd,
         address: Ipv4Addr,
-        jobs: &mpsc::Sender<Job>,
+        jobs: &mpsc::Sender<ForwardedQuery>,
     ) {
         let Self {
-            answerer,
+            builder,
             batch,
-            outs,
+            responses,
             endpoints,
             key,
             refusals,
         } = self;
         endpoints.clear();
-        let mut places = outs.iter_mut();
-        let mut place = places.next();
+        let mut buffers = responses.iter_mut();
+        let mut next_buffer = buffers.next();
         let (zone, clients) = (shared.zone.read(), shared.networks());
         for (from, request) in batch.queries() {
-            let Some(out) = place.as_deref_mut() else { break };
+            let Some(out) = next_buffer.as_deref_mut() else {
+                break;
+            };
             let own = from.server.unwrap_or(address);
             let client = clients.client(false, *from.client.ip(), Some(own));
-            let verdict = answerer.answer(request, &zone, client, out);
+            let verdict = builder.answer(request, &zone, client, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();
@@ -151,14 +153,17 @@ impl Responder {
                         shared.counters.count_forwarded(ForwardOutcome::Cached);
                     }
                     None => {
-                        let job = shared.pending.acquire(*from.client.ip()).map(|slot| Job {
-                            endpoints: from,
-                            key: key.as_slice().into(),
-                            request: request.into(),
-                            slot,
-                        });
+                        let job = shared
+                            .pending
+                            .acquire(*from.client.ip())
+                            .map(|slot| ForwardedQuery {
+                                endpoints: from,
+                                key: key.as_slice().into(),
+                                request: request.into(),
+                                slot,
+                            });
                         if job.is_none_or(|job| jobs.try_send(job).is_err()) {
-                            failure(request, out);
+                            put_servfail(request, out);
                             shared.counters.count_forwarded(ForwardOutcome::Refused);
                         }
                     }
@@ -166,13 +171,13 @@ impl Responder {
             }
             if !out.is_empty() {
                 endpoints.push(from);
-                place = places.next();
+                next_buffer = buffers.next();
             }
         }
         drop((zone, clients));
         send(
             socket,
-            endpoints.iter().copied().zip(outs.iter().map(Vec::as_slice)),
+            endpoints.iter().copied().zip(responses.iter().map(Vec::as_slice)),
         );
     }
 }
@@ -190,7 +195,7 @@ fn may_refuse((since, count): &mut (Instant, u32)) -> bool {
 pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
     shared: Arc<Shared>,
     socket: Arc<S>,
-    mut jobs: mpsc::Receiver<Job>,
+    mut jobs: mpsc::Receiver<ForwardedQuery>,
 ) {
     let mut waiting = JoinSet::new();
     loop {
@@ -218,13 +223,13 @@ pub(crate) async fn forward_one(
     tcp: bool,
     out: &mut Vec<u8>,
 ) {
-    match shared.upstream.ask(key, request, slot, tcp).await {
+    match shared.upstream.resolve(key, request, slot, tcp).await {
         Some(answer) => {
             put_answer(&answer, request, 0, out);
             shared.counters.count_forwarded(ForwardOutcome::Forwarded);
         }
         None => {
-            failure(request, out);
+            put_servfail(request, out);
             shared.counters.count_forwarded(ForwardOutcome::Failed);
         }
     }

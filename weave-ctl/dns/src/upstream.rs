@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::cache::{Cache, Key};
 use super::quota::Slot;
-use super::resolv::Resolv;
+use super::resolv::ResolvConf;
 use super::socket_pool::SocketPool;
 use super::wire::{self, Query, Question, Reader, rcode};
 
@@ -37,10 +37,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_UDP: usize = 65_535;
 
 /// Docker's DNS server inside containers on user-defined networks.
-pub const DOCKER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
+pub const DOCKER_DNS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 /// Address of Weave's DNS server inside such containers. Its queries to Docker's server leave from this address too,
 /// which distinguishes them from queries of the container.
-pub const BESIDE_DOCKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
+pub const IN_CONTAINER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
 /// Source of the upstream servers' addresses.
 pub(crate) enum ServerSource {
@@ -50,12 +50,12 @@ pub(crate) enum ServerSource {
     Docker(Arc<UdpSocket>),
 }
 
-/// Response of an upstream server; `None` if none has answered.
+/// Response from an upstream server; `None` if none has answered.
 pub(crate) type Reply = Option<Arc<[u8]>>;
 
 /// Client for upstream servers.
 pub(crate) struct Upstream {
-    resolv: Mutex<Resolv>,
+    resolv: Mutex<ResolvConf>,
     timeout: Duration,
     /// `None` for Docker's server: its records have a TTL of ten minutes, but change earlier.
     cache: Option<Mutex<Cache>>,
@@ -74,11 +74,15 @@ impl Upstream {
     pub fn new(source: ServerSource, timeout: Duration) -> Self {
         let (resolv, cache, sockets) = match source {
             ServerSource::File(path, port) => (
-                Resolv::new(path, port),
+                ResolvConf::new(path, port),
                 Some(Mutex::default()),
                 SocketPool::default(),
             ),
-            ServerSource::Docker(at) => (Resolv::fixed(DOCKER.into()), None, SocketPool::inside(at)),
+            ServerSource::Docker(at) => (
+                ResolvConf::fixed(DOCKER_DNS.into()),
+                None,
+                SocketPool::in_container(at),
+            ),
         };
         Self {
             resolv: Mutex::new(resolv),
@@ -96,9 +100,9 @@ impl Upstream {
         self.timeout
     }
 
-    /// Sets the addresses of this server; see [`Resolv::set_own`].
-    pub(crate) fn set_own(&self, own: Vec<IpAddr>) {
-        lock(&self.resolv).set_own(own);
+    /// Sets the addresses of this server; see [`ResolvConf::set_own_addresses`].
+    pub(crate) fn set_own_addresses(&self, own: Vec<IpAddr>) {
+        lock(&self.resolv).set_own_addresses(own);
     }
 
     /// Returns the current servers in the order of the file. Clears the cache if they have changed.
@@ -126,7 +130,7 @@ impl Upstream {
     /// Resolves a query, or waits for the response to an identical one that is in progress. Uses TCP if the client
     /// does, as the response may be large. The quota slot stays taken until there is a response, even if the client
     /// disconnects.
-    pub(crate) async fn ask(self: &Arc<Self>, key: Key, request: &[u8], slot: Slot, tcp: bool) -> Reply {
+    pub(crate) async fn resolve(self: &Arc<Self>, key: Key, request: &[u8], slot: Slot, tcp: bool) -> Reply {
         let (mut result, _slot) = self.start_query(key, request, slot, tcp);
         let reply = result.wait_for(Option::is_some).await.ok()?;
         reply.clone().flatten()
@@ -168,11 +172,11 @@ impl Upstream {
         let Some((preferred, since)) = preferred else {
             return (servers, Duration::ZERO);
         };
-        let place = servers.iter().position(|server| *server == preferred);
-        let Some(place) = place else {
+        let index = servers.iter().position(|server| *server == preferred);
+        let Some(index) = index else {
             return (servers, Duration::ZERO);
         };
-        if let Some(before) = servers.get_mut(..=place) {
+        if let Some(before) = servers.get_mut(..=index) {
             before.rotate_right(1);
         }
         let known = since.elapsed() < PREFER_FOR;
@@ -199,7 +203,7 @@ impl Upstream {
             count + MAX_RETRIES
         };
         let mut asked = 0;
-        let mut poor: Option<Vec<u8>> = None;
+        let mut error_response: Option<Vec<u8>> = None;
         let mut running = FuturesUnordered::new();
         let deadline = tokio::time::Instant::now() + self.timeout;
         let mut next_at = tokio::time::Instant::now();
@@ -208,7 +212,7 @@ impl Upstream {
                 biased;
                 Some(ended) = running.next() => {
                     let (server, answer): (SocketAddr, io::Result<Vec<u8>>) = ended;
-                    if answer.as_deref().is_ok_and(is_good) {
+                    if answer.as_deref().is_ok_and(is_conclusive) {
                         self.prefer(server);
                         return answer.ok();
                     }
@@ -219,14 +223,14 @@ impl Upstream {
                     } else if answer.is_ok() {
                         left = 0;
                     }
-                    poor = poor.or(answer.ok());
+                    error_response = error_response.or(answer.ok());
                 }
                 () = tokio::time::sleep_until(next_at), if left > 0 => {
                     let Some(server) = order.next() else { break };
                     running.push(async move {
                         let answer = match tcp {
-                            true => over_tcp(&self.sockets, server, request).await,
-                            false => over_udp(&self.sockets, server, request).await,
+                            true => query_over_tcp(&self.sockets, server, request).await,
+                            false => query_over_udp(&self.sockets, server, request).await,
                         };
                         (server, answer)
                     });
@@ -241,12 +245,12 @@ impl Upstream {
                 () = tokio::time::sleep_until(deadline) => break,
             }
         }
-        poor
+        error_response
     }
 }
 
 /// Returns false for response codes that say more about the server than about the name.
-fn is_good(answer: &[u8]) -> bool {
+fn is_conclusive(answer: &[u8]) -> bool {
     let header = Reader::new(answer).header();
     header.is_some_and(|header| {
         let code = header.flags & wire::RCODE;
@@ -255,7 +259,7 @@ fn is_good(answer: &[u8]) -> bool {
 }
 
 /// Returns true if a message is the response to the request that was sent with this ID.
-fn answers<'a>(message: &'a [u8], request: &'a [u8], id: u16) -> bool {
+fn is_response_to<'a>(message: &'a [u8], request: &'a [u8], id: u16) -> bool {
     let mut reader = Reader::new(message);
     let Some(header) = reader.header() else {
         return false;
@@ -286,7 +290,7 @@ fn with_new_id(request: &[u8]) -> (u16, Vec<u8>) {
     (id, sent)
 }
 
-async fn over_udp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_over_udp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
     let connected = sockets.get(server).await?;
     let (id, sent) = with_new_id(request);
     connected.socket.send(&sent).await?;
@@ -294,14 +298,14 @@ async fn over_udp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> i
     loop {
         answer.clear();
         connected.socket.recv_buf(&mut answer).await?;
-        if answers(&answer, request, id) {
+        if is_response_to(&answer, request, id) {
             sockets.put_back(connected);
             return Ok(answer);
         }
     }
 }
 
-async fn over_tcp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_over_tcp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
     let (id, sent) = with_new_id(request);
     let length = u16::try_from(sent.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let dialled = timeout(CONNECT_TIMEOUT, async {
@@ -316,7 +320,7 @@ async fn over_tcp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> i
     let mut stream = dialled.await.map_err(|_| io::ErrorKind::TimedOut)??;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
-    match answers(&answer, request, id) {
+    match is_response_to(&answer, request, id) {
         true => Ok(answer),
         false => Err(io::ErrorKind::InvalidData.into()),
     }

@@ -1,4 +1,4 @@
-//! Live names in the format of DNS queries, from which the server answers.
+//! Local DNS zone: the live names and addresses from which the server answers.
 //!
 //! Names are stored in wire format (length and bytes of each label), so that a lookup needs no conversion to text.
 
@@ -122,7 +122,7 @@ pub(crate) fn wire(text: &str) -> Option<Box<[u8]>> {
     while let Some(byte) = bytes.next() {
         match byte {
             b'.' => length_at = end_label(&mut out, length_at)?,
-            b'\\' => out.push(escaped(&mut bytes)?),
+            b'\\' => out.push(parse_escape(&mut bytes)?),
             byte => out.push(byte),
         }
     }
@@ -133,7 +133,7 @@ pub(crate) fn wire(text: &str) -> Option<Box<[u8]>> {
 }
 
 /// Returns the byte that an escape sequence stands for: three decimal digits, or the byte itself.
-fn escaped(bytes: &mut std::str::Bytes<'_>) -> Option<u8> {
+fn parse_escape(bytes: &mut std::str::Bytes<'_>) -> Option<u8> {
     let first = bytes.next()?;
     if !first.is_ascii_digit() {
         return Some(first);

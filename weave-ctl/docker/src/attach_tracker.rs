@@ -245,7 +245,7 @@ impl PendingStart {
     ///
     /// # Errors
     /// The reason why the container could not be attached.
-    pub(crate) async fn attached(mut self) -> Outcome {
+    pub(crate) async fn wait_for_attachment(mut self) -> Outcome {
         self.update(|client| client.started = true);
         let outcome = match tokio::time::timeout(EVENT_TIMEOUT, &mut self.receiver).await {
             Ok(outcome) => outcome,
@@ -293,10 +293,10 @@ mod tests {
         let clients = tracker.take_clients("a");
         assert!(!clients.is_empty());
         // A restart during the attempt.
-        let second = tokio::spawn(tracker.expect_start("a").attached());
+        let second = tokio::spawn(tracker.expect_start("a").wait_for_attachment());
         assert!(tracker.begin("a").is_none(), "two attempts at once");
         assert!(tracker.end("a", clients, &Err("no".to_owned())), "not repeated");
-        assert_eq!(first.attached().await, Err("no".to_owned()));
+        assert_eq!(first.wait_for_attachment().await, Err("no".to_owned()));
         let clients = tracker.take_clients("a");
         assert!(!tracker.end("a", clients, &Ok(())));
         assert_eq!(second.await.unwrap(), Ok(()));
@@ -328,7 +328,7 @@ mod tests {
             idle.await;
         }
         // The paused attempt takes over the next start.
-        let attached = tokio::spawn(tracker.expect_start("a").attached());
+        let attached = tokio::spawn(tracker.expect_start("a").wait_for_attachment());
         assert!(tracker.begin("a").is_none());
         clients.extend(tracker.take_clients("a"));
         let mut idle = std::pin::pin!(tracker.wait_until_idle("a"));
@@ -342,7 +342,7 @@ mod tests {
     async fn only_starts_that_docker_has_answered_are_listed() {
         let tracker = AttachTracker::default();
         let _pending = tracker.expect_start("a");
-        let attached = tokio::spawn(tracker.expect_start("b").attached());
+        let attached = tokio::spawn(tracker.expect_start("b").wait_for_attachment());
         while tracker.started_with_clients().is_empty() {
             tokio::task::yield_now().await;
         }

@@ -72,7 +72,7 @@ impl Attachment {
 
     /// Merges a later `weave attach` of the same container: adds its addresses and takes its options.
     #[must_use]
-    pub fn merged(mut self, newer: Self) -> Self {
+    pub fn merge(mut self, newer: Self) -> Self {
         let new = |kept: &AttachedAddress| self.addresses.iter().all(|known| known.cidr != kept.cidr);
         let more: Vec<AttachedAddress> = newer.addresses.iter().copied().filter(new).collect();
         self.addresses.extend(more);
@@ -114,7 +114,7 @@ mod tests {
             multicast_route: true,
             ..attachment(&["10.32.0.1/12", "10.3.0.1/24"])
         };
-        let both = first.merged(newer);
+        let both = first.merge(newer);
         let texts: Vec<String> = both.addresses.iter().map(AttachedAddress::text).collect();
         assert_eq!(texts, ["net:10.32.0.1/12", "10.2.0.1/24", "10.3.0.1/24"]);
         assert!(both.multicast_route, "the newer options");

@@ -33,7 +33,7 @@ impl Hosts {
     /// Combines the lines of `docker run --add-host` with those in `given`. Returns `None` if Docker reports no hosts
     /// file.
     #[must_use]
-    pub fn of(container: &Resolved, given: &[StaticHost]) -> Option<Self> {
+    pub fn for_container(container: &Resolved, given: &[StaticHost]) -> Option<Self> {
         let docker = container.docker.as_ref()?;
         let path = docker.hosts_file.clone()?;
         let present = fs::read_to_string(&path).unwrap_or_default();

@@ -14,11 +14,11 @@ use crate::proxy::rules::{self, NotAttached, WeaveCidr};
 /// Folder in containers at which the wait program is mounted (control.md 4.4).
 pub(crate) const WAIT_MOUNT: &str = "/w";
 /// Program that waits for the interface; first word of the entrypoint of attached containers (control.md 4.4).
-pub const WAIT_PROGRAM: &str = "/w/w";
+pub(crate) const WAIT_PROGRAM: &str = "/w/w";
 
 /// Container that the Docker engine has described.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "Wire")]
+#[serde(from = "InspectResponse")]
 pub struct DockerContainer {
     /// Full ID, 64 hexadecimal digits.
     pub id: String,
@@ -72,18 +72,18 @@ pub(crate) struct NetworkEndpoint {
 }
 
 impl DockerContainer {
-    /// True if the container was created through the proxy: its entrypoint starts with the wait program.
+    /// True if the container was created through the Docker API proxy: its entrypoint starts with the wait program.
     #[must_use]
-    pub fn waits(&self) -> bool {
+    pub fn uses_wait_program(&self) -> bool {
         self.entrypoint
             .first()
             .is_some_and(|program| program == WAIT_PROGRAM)
     }
 
-    /// True if `text` is the container's name, or its short or full ID. Docker also finds containers by any beginning of
-    /// their ID, which a name like `db` is by chance.
+    /// True if `text` is the container's name, or its short or full ID. Docker also finds containers by any beginning
+    /// of their ID, which a name like `db` is by chance.
     #[must_use]
-    pub fn is_called(&self, text: &str) -> bool {
+    pub fn has_name_or_id(&self, text: &str) -> bool {
         self.name == text || text.len() >= 12 && self.id.starts_with(text)
     }
 
@@ -131,7 +131,7 @@ impl DockerContainer {
 /// JSON of the engine. Old engines list volumes, newer ones mounts.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Wire {
+struct InspectResponse {
     id: String,
     #[serde(default)]
     name: String,
@@ -199,8 +199,8 @@ struct Mount {
     destination: String,
 }
 
-impl From<Wire> for DockerContainer {
-    fn from(wire: Wire) -> Self {
+impl From<InspectResponse> for DockerContainer {
+    fn from(wire: InspectResponse) -> Self {
         let text = |t: String| Some(t).filter(|t| !t.is_empty());
         let path = |t: String| Some(PathBuf::from(t)).filter(|p| p.is_absolute());
         let mut mounts = wire.mounts.iter().flatten();
@@ -222,8 +222,8 @@ impl From<Wire> for DockerContainer {
             network_mode: wire.host_config.network_mode.unwrap_or_default(),
             env: wire.config.env.unwrap_or_default(),
             entrypoint: match wire.config.entrypoint {
-                Some(Entrypoint::Several(words)) => words,
-                Some(Entrypoint::One(word)) => vec![word],
+                Some(Entrypoint::Several(args)) => args,
+                Some(Entrypoint::One(program_path)) => vec![program_path],
                 None => Vec::new(),
             },
             has_wait_mount: mounted || wire.volumes.is_some_and(|v| v.contains_key(WAIT_MOUNT)),
@@ -263,7 +263,7 @@ mod tests {
         let text = r#"{"Id":"a","Config":{"Hostname":"h","Entrypoint":["/w/w","x"],"Env":["WEAVE_CIDR=none"]},
             "HostConfig":{"NetworkMode":"default"},"Mounts":[{"Type":"bind","Destination":"/w"}],"Other":[1]}"#;
         let container: DockerContainer = serde_json::from_str(text).unwrap();
-        assert!(container.waits() && container.has_wait_mount);
+        assert!(container.uses_wait_program() && container.has_wait_mount);
         assert_eq!(container.hostname.as_deref(), Some("h"));
         assert_eq!(
             container.requested_addresses(true).unwrap_err(),
@@ -272,7 +272,7 @@ mod tests {
         let old =
             r#"{"Id":"a","Config":{"Entrypoint":null,"Env":null},"HostConfig":{},"Volumes":{"/w":"/x"}}"#;
         let old: DockerContainer = serde_json::from_str(old).unwrap();
-        assert!(!old.waits() && old.has_wait_mount && old.requested_addresses(true).is_ok());
+        assert!(!old.uses_wait_program() && old.has_wait_mount && old.requested_addresses(true).is_ok());
         let none: DockerContainer = serde_json::from_str(r#"{"Id":"a","Volumes":null,"Mounts":[]}"#).unwrap();
         assert!(!none.has_wait_mount && none.requested_addresses(false).is_err());
     }

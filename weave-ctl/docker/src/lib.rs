@@ -19,5 +19,6 @@ pub mod wait_folders;
 
 pub use inspect::{DockerContainer, WAIT_PROGRAM};
 pub use lookup::{
-    ContainerState, ask_default, container_state, find_at, has_ended, kill, list_all_at, resolve, resolve_at,
+    ContainerState, container_state, find_at, get_from_default_host, has_ended, kill, list_all_at, resolve,
+    resolve_at,
 };

@@ -35,9 +35,9 @@ pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
-pub async fn ask_default<T: serde::de::DeserializeOwned>(path: &str) -> Result<T, String> {
-    let asked = client::get(&default_host(), path).await;
-    asked.map_err(Failure::reason)
+pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -> Result<T, String> {
+    let result = client::get(&default_host(), path).await;
+    result.map_err(Failure::reason)
 }
 
 /// True if the engine at `host` says that the container does not exist or does not run; false if the engine does not
@@ -173,7 +173,7 @@ mod tests {
         let web = resolve_at(&host, "web").await.unwrap();
         assert_eq!(web.id.len(), 64);
         assert_eq!((web.running, web.pid), (true, Some(4711)));
-        assert!(web.waits());
+        assert!(web.uses_wait_program());
         assert_eq!(web.hostname.as_deref(), Some("web"));
         assert_eq!(web.domain.as_deref(), Some("weave.local"));
         assert_eq!(web.fqdn().as_deref(), Some("web.weave.local"));
@@ -188,7 +188,7 @@ mod tests {
         );
         let done = resolve_at(&host, "done").await.unwrap();
         assert_eq!((done.running, done.pid, &done.domain), (false, None, &None));
-        assert!(!done.waits() && done.entrypoint == ["sh"]);
+        assert!(!done.uses_wait_program() && done.entrypoint == ["sh"]);
         assert_eq!(list_running_at(&host).await.unwrap().len(), 2);
         for (name, gone) in [
             ("web", false),

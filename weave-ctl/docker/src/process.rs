@@ -3,12 +3,12 @@
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
-/// Kills a process if `is_it` returns true. The process is held by a file descriptor meanwhile, so that its ID cannot
-/// pass to another process. A process that has ended is no error.
+/// Kills a process if `is_target` returns true. The process is held by a file descriptor meanwhile, so that its ID
+/// cannot pass to another process. A process that has ended is not an error.
 ///
 /// # Errors
 /// The kernel's error.
-pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_it: impl FnOnce() -> F) -> io::Result<()> {
+pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_target: impl FnOnce() -> F) -> io::Result<()> {
     // SAFETY: no pointers are passed.
     let opened = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
     let process = match i32::try_from(opened) {
@@ -16,7 +16,7 @@ pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_it: impl FnOnce() ->
         Ok(fd) if fd >= 0 => unsafe { OwnedFd::from_raw_fd(fd) },
         _ => return ignore_missing(io::Error::last_os_error()),
     };
-    if !is_it().await {
+    if !is_target().await {
         return Ok(());
     }
     let none: *const libc::siginfo_t = std::ptr::null();

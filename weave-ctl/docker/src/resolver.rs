@@ -86,9 +86,9 @@ async fn server(nl: &Netlink, bridge: &str, address: Ipv4Addr, addrs: &[Cidr]) -
 }
 
 async fn reaches(container: &Container, server: Ipv4Addr) -> bool {
-    let Ok(guest) = Netlink::open(&container.ns).await else {
+    let Ok(container_nl) = Netlink::open(&container.ns).await else {
         return false;
     };
-    let path = underlay::path_to(&guest, server).await;
+    let path = underlay::path_to(&container_nl, server).await;
     path.is_ok_and(|path| !path.local)
 }

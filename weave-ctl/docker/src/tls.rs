@@ -1,4 +1,4 @@
-//! TLS 1.2 and 1.3 for the proxy's TCP listeners (control.md 4.8) and for connections to the Docker engine.
+//! TLS 1.2 and 1.3 for the Docker API proxy's TCP listeners (control.md 4.8) and for connections to the Docker engine.
 
 use std::fs;
 use std::io;
@@ -20,9 +20,9 @@ const VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS
 const PROTOCOL: &[u8] = b"http/1.1";
 /// Name of the file with the certificates of the authority, as Docker's programs name it.
 pub const CA: &str = "ca.pem";
-/// Name of the file with the own certificate.
+/// Name of the file with this side's certificate.
 pub const CERT: &str = "cert.pem";
-/// Name of the file with the own private key.
+/// Name of the file with this side's private key.
 pub const KEY: &str = "key.pem";
 
 /// Certificate files of the proxy's listeners.
@@ -64,13 +64,13 @@ pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
         .with_protocol_versions(&VERSIONS)
         .map_err(|e| failed(&e))?;
     let builder = if options.verify {
-        let roots = Arc::new(authority(&options.ca)?);
+        let roots = Arc::new(load_ca(&options.ca)?);
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build();
         builder.with_client_cert_verifier(verifier.map_err(|e| failed(&e))?)
     } else {
         builder.with_no_client_auth()
     };
-    let (chain, key) = pair(&options.cert, &options.key)?;
+    let (chain, key) = load_key_pair(&options.cert, &options.key)?;
     let certified =
         CertifiedKey::from_der(chain, key, &provider).map_err(|e| key_mismatch(&options.key, &e))?;
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertificate(Arc::new(certified))));
@@ -78,7 +78,7 @@ pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-fn authority(path: &Path) -> Result<RootCertStore, TlsError> {
+fn load_ca(path: &Path) -> Result<RootCertStore, TlsError> {
     let unreadable = |error: &dyn std::fmt::Display| {
         TlsError(format!(
             "Couldn't read CA certificate: open {}: {error}",
@@ -99,10 +99,10 @@ fn authority(path: &Path) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-type Pair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+type KeyPair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// Certificate chain and its private key.
-fn pair(cert: &Path, key: &Path) -> Result<Pair, TlsError> {
+/// Reads a certificate chain and its private key.
+fn load_key_pair(cert: &Path, key: &Path) -> Result<KeyPair, TlsError> {
     let read = |path: &Path| fs::read(path).map_err(|e| file_error(path, &e));
     let (chain, secret) = (read(cert)?, read(key)?);
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain).collect();
@@ -127,13 +127,13 @@ fn file_error(path: &Path, error: &dyn std::fmt::Display) -> TlsError {
 }
 
 /// Environment variable with the folder of the client certificates.
-pub const CERTIFICATES: &str = "DOCKER_CERT_PATH";
+pub const CERT_PATH_VARIABLE: &str = "DOCKER_CERT_PATH";
 
 /// Returns the folder of the client certificates: `DOCKER_CERT_PATH`, or `~/.docker`.
 pub fn client_folder(lookup: impl Fn(&str) -> Option<String>) -> PathBuf {
     let set = |name| lookup(name).filter(|value| !value.is_empty());
     let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
-    set(CERTIFICATES).map_or_else(home, PathBuf::from)
+    set(CERT_PATH_VARIABLE).map_or_else(home, PathBuf::from)
 }
 
 /// Returns the folder of the client certificates if `DOCKER_TLS_VERIFY` asks for TLS, else `None`.
@@ -148,8 +148,8 @@ pub(super) fn client_folder_if_enabled() -> Option<PathBuf> {
 /// # Errors
 /// Fails if the certificates in `DOCKER_CERT_PATH` are missing or damaged.
 pub fn check_client(address: &str) -> Result<(), String> {
-    let made = client_folder_if_enabled().map(|folder| connector(&folder, address));
-    made.transpose().map(drop).map_err(|error| error.0)
+    let created = client_folder_if_enabled().map(|folder| connector(&folder, address));
+    created.transpose().map(drop).map_err(|error| error.0)
 }
 
 /// Starts TLS with the engine at `address`, whose certificate must be issued by the authority in the folder.
@@ -160,7 +160,7 @@ pub(super) async fn connect(folder: &Path, address: &str, stream: TcpStream) -> 
 
 fn connector(folder: &Path, address: &str) -> Result<(TlsConnector, ServerName<'static>), TlsError> {
     let failed = |error: &dyn std::fmt::Display| TlsError(format!("TLS, for DOCKER_TLS_VERIFY: {error}"));
-    let roots = authority(&folder.join(CA)).map_err(|e| failed(&e.0))?;
+    let roots = load_ca(&folder.join(CA)).map_err(|e| failed(&e.0))?;
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&VERSIONS)
         .map_err(|e| failed(&e))?
@@ -168,7 +168,7 @@ fn connector(folder: &Path, address: &str) -> Result<(TlsConnector, ServerName<'
     let (cert, key) = (folder.join(CERT), folder.join(KEY));
     // Without a client certificate the engine may still accept the connection, as with Docker's own client.
     let mut config = if cert.exists() || key.exists() {
-        let (chain, secret) = pair(&cert, &key).map_err(|e| failed(&e.0))?;
+        let (chain, secret) = load_key_pair(&cert, &key).map_err(|e| failed(&e.0))?;
         let config = builder.with_client_auth_cert(chain, secret);
         config.map_err(|e| failed(&key_mismatch(&key, &e).0))?
     } else {
@@ -222,8 +222,8 @@ mod tests {
     fn client_needs_the_authority_but_no_certificate() {
         let dir = tempfile::tempdir().unwrap();
         let error = || {
-            let made = connector(dir.path(), "127.0.0.1:2376").map(drop);
-            made.map_err(|e| e.0).err().unwrap_or_default()
+            let created = connector(dir.path(), "127.0.0.1:2376").map(drop);
+            created.map_err(|e| e.0).err().unwrap_or_default()
         };
         assert!(error().contains("Couldn't read CA certificate"), "{}", error());
     }

@@ -1,4 +1,4 @@
-//! Host folders with the wait helper, which the proxy mounts into containers at `/w` (control.md 4.4).
+//! Host folders with the wait helper, which the Docker API proxy mounts into containers at `/w` (control.md 4.4).
 //!
 //! The folders are in the data directory, not below /run: containers refer to them for life, Docker starts containers
 //! before weave when the host boots, and /run may be mounted `noexec`.
@@ -65,9 +65,9 @@ impl WaitFolders {
             (&folders.noop, Some("noop")),
         ];
         for (folder, mode_file) in modes {
-            let made = DirBuilder::new().recursive(true).mode(0o755).create(folder);
+            let created = DirBuilder::new().recursive(true).mode(0o755).create(folder);
             // The umask does not apply to an explicit chmod.
-            let opened = made.and_then(|()| set_mode(folder, 0o755));
+            let opened = created.and_then(|()| set_mode(folder, 0o755));
             opened.map_err(|e| with_path(folder, &e))?;
             match mode_file {
                 Some(mode_file) => replace(&folder.join(MODE_FILE), mode_file.as_bytes(), 0o444)?,

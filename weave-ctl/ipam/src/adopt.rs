@@ -1,4 +1,4 @@
-//! Resolution of a ring conflict: this peer discards its ring and adopts the other side's. Weave Net has no
+//! Resolution of an IPAM ring conflict: this peer discards its ring and adopts the other side's. Weave Net has no
 //! such operation; its users had to delete files.
 
 use std::time::Duration;
@@ -94,7 +94,7 @@ impl Allocator {
             peer: us,
             ..conflict.ring.clone()
         };
-        let addresses = self.addresses_inside();
+        let addresses = self.addresses_in_range();
         self.orphans.requests.clear();
         self.takeovers.automatic.taken.clear();
         self.rebuild();

@@ -1,5 +1,5 @@
-//! Allocator of one peer: state, creation, and the steps that keep ring, address space and records consistent
-//! (control.md 1).
+//! IP address allocator of one peer: state, creation, and the steps that keep ring, address space and records
+//! consistent (control.md 1).
 //!
 //! The owner of an [`Allocator`] calls its methods one after the other. After each call, the changes from
 //! [`Allocator::take_changes`] must be saved before any result leaves the process: messages, replies, and the
@@ -140,7 +140,7 @@ impl Allocator {
     /// Restores the saved state, if it belongs to this peer and allocation range. Returns the state as a
     /// voter.
     fn restore(&mut self, persisted: Persisted) -> Option<Voter> {
-        self.saved = Saved::of(&persisted);
+        self.saved = Saved::from_persisted(&persisted);
         let Persisted {
             peer,
             mut ring,
@@ -240,7 +240,7 @@ impl Allocator {
     }
 
     /// Returns the addresses in use on this host inside the allocation range, with their owners' IDs.
-    pub(super) fn addresses_inside(&self) -> Vec<(String, Cidr)> {
+    pub(super) fn addresses_in_range(&self) -> Vec<(String, Cidr)> {
         let addresses = self.owned.addresses();
         addresses
             .filter(|(_, cidr)| self.ring.range.contains(cidr.addr))

@@ -1,4 +1,4 @@
-//! Tests of single allocators, and of several on a reliable network.
+//! Tests of single IP address allocators, and of several on a reliable network.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +14,7 @@ use super::message::{State, Unicast};
 use super::mode::InitMode;
 use super::operations::{ANONYMOUS, ClaimOptions, MAX_PENDING, Reply};
 use super::ring::Ring;
-use super::sim::{FakeOutlet, Sent, UNIX, peer};
+use super::sim::{FakeContext, Sent, UNIX, peer};
 
 pub(super) fn cidr(text: &str) -> Cidr {
     text.parse().unwrap()
@@ -39,7 +39,7 @@ pub(super) fn config(index: usize, allocation_range: &str, mode: InitMode) -> Co
 /// Allocators of several peers in one process. Messages arrive at once and in order.
 pub(super) struct Net {
     pub(crate) allocators: Vec<Allocator>,
-    pub(crate) out: FakeOutlet,
+    pub(crate) out: FakeContext,
     pub(crate) cut_off: Vec<usize>,
 }
 
@@ -50,10 +50,10 @@ impl Net {
         };
         Self {
             allocators: modes.iter().enumerate().map(make).collect(),
-            out: FakeOutlet {
+            out: FakeContext {
                 known: (0..modes.len()).map(peer).collect(),
                 targets,
-                ..FakeOutlet::default()
+                ..FakeContext::default()
             },
             cut_off: Vec::new(),
         }
@@ -91,7 +91,7 @@ impl Net {
                         .on_unicast(&mut self.out, name, payload)
                         .unwrap(),
                     None => {
-                        let state = self.encoded(from);
+                        let state = self.encode_state(from);
                         self.allocators[receiver]
                             .on_broadcast(&mut self.out, name, &state)
                             .unwrap();
@@ -103,7 +103,7 @@ impl Net {
         result
     }
 
-    pub(crate) fn encoded(&mut self, n: usize) -> Vec<u8> {
+    pub(crate) fn encode_state(&mut self, n: usize) -> Vec<u8> {
         let data = self.allocators[n].full_state(&mut self.out).unwrap();
         self.allocators[n].encode(UNIX, &data)
     }
@@ -111,7 +111,7 @@ impl Net {
     pub(crate) fn gossip(&mut self) {
         for from in 0..self.allocators.len() {
             for to in 0..self.allocators.len() {
-                let state = self.encoded(from);
+                let state = self.encode_state(from);
                 self.at(to, |a, out| a.on_gossip(out, &state).map(|_| ()))
                     .unwrap();
             }
@@ -142,7 +142,7 @@ impl Net {
     pub(crate) fn answer(&mut self, n: usize) -> Option<String> {
         let mut replies = self.allocators[n].take_replies();
         assert!(replies.len() <= 1);
-        Some(show(replies.pop()?.1))
+        Some(format_reply(replies.pop()?.1))
     }
 
     pub(crate) fn tokens(&self, n: usize) -> Vec<String> {
@@ -155,7 +155,7 @@ impl Net {
     }
 }
 
-pub(super) fn show(reply: Reply) -> String {
+pub(super) fn format_reply(reply: Reply) -> String {
     match reply {
         Reply::Allocated(cidr) => cidr.to_string(),
         Reply::Done => "done".to_owned(),
@@ -213,7 +213,7 @@ fn allocation_matches_three_weave_net_peers() {
     assert_eq!(net.allocate(2, "c3", subnet), some("10.47.0.0/12"));
     net.cut_off.clear();
     net.out.known.insert(peer(0));
-    let state = net.encoded(1);
+    let state = net.encode_state(1);
     net.at(0, |a, out| a.on_gossip(out, &state).map(|_| ())).unwrap();
     let report = net.status(0);
     let entries = report
@@ -350,7 +350,7 @@ fn requests_wait_for_consensus() {
     let replies = net.allocators[0].take_replies();
     let replies: Vec<_> = replies
         .into_iter()
-        .map(|(request, r)| (request, show(r)))
+        .map(|(request, r)| (request, format_reply(r)))
         .collect();
     assert_eq!(replies, [(9, "done".to_owned()), (1, "10.32.0.1/12".to_owned())]);
     assert_eq!(net.tokens(1), ["10.32.0.0 1", "10.40.0.0 2"]);
@@ -390,7 +390,7 @@ fn cancelled_requests_get_no_further_reply() {
         let replies = net.allocators[0].take_replies();
         replies
             .into_iter()
-            .map(|(request, r)| (request, show(r)))
+            .map(|(request, r)| (request, format_reply(r)))
             .collect()
     };
     net.allocators[0].cancel(1);
@@ -413,7 +413,7 @@ fn cancelled_requests_get_no_further_reply() {
 #[test]
 fn pending_operations_are_limited() {
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::Observer]);
-    net.allocators[0].pending.primes = vec![0; MAX_PENDING];
+    net.allocators[0].pending.ring_waiters = vec![0; MAX_PENDING];
     assert!(
         net.allocate(0, "a", "10.2.0.0/16")
             .unwrap()
@@ -552,8 +552,8 @@ fn bad_gossip_is_skipped() {
     let allocator = &mut net.allocators[0];
     for payload in [vec![], vec![9, 9, 9], state.encode(UNIX)] {
         assert!(matches!(allocator.on_gossip(&mut net.out, &payload), Ok(None)));
-        let heard = allocator.on_broadcast(&mut net.out, peer(1), &payload);
-        assert!(matches!(heard, Ok(None)));
+        let forwarded = allocator.on_broadcast(&mut net.out, peer(1), &payload);
+        assert!(matches!(forwarded, Ok(None)));
     }
     assert_eq!(*allocator.ring(), before);
     assert_eq!(allocator.messages_skipped(), 6);
@@ -563,7 +563,7 @@ fn bad_gossip_is_skipped() {
 
 fn rejection(ours: Allocator, theirs: &mut Net) -> String {
     let mut ours = ours;
-    let state = theirs.encoded(0);
+    let state = theirs.encode_state(0);
     assert!(matches!(ours.on_gossip(&mut theirs.out, &state), Ok(None)));
     ours.conflicts().next().unwrap().text.clone()
 }
@@ -636,8 +636,8 @@ fn a_restarted_voter_keeps_its_promise() {
     let mode = InitMode::Consensus(Some(3));
     let mut second = Allocator::new(config(1, "10.2.0.0/16", mode.clone()), None);
     let mut first = Allocator::new(config(0, "10.2.0.0/16", mode.clone()), None);
-    let mut out = FakeOutlet::default();
-    let exchange = |from: &mut Allocator, to: &mut Allocator, out: &mut FakeOutlet| {
+    let mut out = FakeContext::default();
+    let exchange = |from: &mut Allocator, to: &mut Allocator, out: &mut FakeContext| {
         let data = from.full_state(out).unwrap();
         let state = from.encode(UNIX, &data);
         to.on_broadcast(out, peer(7), &state).unwrap();
@@ -758,7 +758,7 @@ fn recorded_weave_net_messages_are_understood() {
     use weave_mesh::message::Message;
     use weave_testkit::capture;
     let mut allocator = Allocator::new(config(8, "10.32.0.0/24", InitMode::Observer), None);
-    let mut out = FakeOutlet::default();
+    let mut out = FakeContext::default();
     let mut counts = [0; 3];
     for stream in capture::streams(capture::IPAM).values() {
         let (_, _, bodies) = capture::parts(stream);

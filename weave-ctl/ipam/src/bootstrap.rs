@@ -1,4 +1,4 @@
-//! Vote on the first ring: which peers must take part, and when (control.md 1.11).
+//! Vote on the first IPAM ring: which peers must take part, and when (control.md 1.11).
 //!
 //! Weave Net requires a majority of the peers named on the command line. In a chain or a star, that is too
 //! few: two peers without targets would each create a ring of their own, although a third peer connects them.
@@ -58,7 +58,7 @@ pub(super) struct Bootstrap {
 }
 
 impl Bootstrap {
-    fn waited(&mut self, now: Now) -> Duration {
+    fn time_waited(&mut self, now: Now) -> Duration {
         now.saturating_sub(*self.since.get_or_insert(now))
     }
 
@@ -150,7 +150,7 @@ impl Allocator {
             ..
         } = out.membership();
         let now = out.now();
-        let waited = self.bootstrap.waited(now);
+        let waited = self.bootstrap.time_waited(now);
         let complete = !(growing || connecting) || waited >= MAX_WAIT;
         let ready = complete && (!missing || waited >= MAX_WAIT_FOR_MISSING);
         self.bootstrap.next_attempt = (!ready).then(|| now + CHECK_INTERVAL);

@@ -1,4 +1,4 @@
-//! Tests of rings that cannot be merged, and of the ways to resolve the conflict.
+//! Tests of IPAM rings that cannot be merged, and of the ways to resolve the conflict.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::time::Duration;
@@ -7,11 +7,11 @@ use weave_mesh::channel::{Channel, Neighbour};
 
 use super::adopt::Adopted;
 use super::allocator::Allocator;
-use super::allocator_tests::{Net, cidr, config, show};
+use super::allocator_tests::{Net, cidr, config, format_reply};
 use super::conflicts::MAX_CONFLICTS;
 use super::mode::InitMode;
 use super::operations::Reply;
-use super::sim::{FakeOutlet, UNIX, peer};
+use super::sim::{FakeContext, UNIX, peer};
 
 const SUBNET: &str = "10.2.0.0/24";
 
@@ -34,9 +34,9 @@ fn two_clusters() -> Net {
     net
 }
 
-fn neighbour(n: usize, original: bool) -> Neighbour {
+fn neighbour(n: usize, is_weave_net: bool) -> Neighbour {
     let name = peer(n);
-    Neighbour { name, original }
+    Neighbour { name, is_weave_net }
 }
 
 fn texts(allocator: &Allocator) -> Vec<String> {
@@ -49,7 +49,7 @@ fn adopted(net: &mut Net, n: usize, from: Option<&str>) -> Adopted {
         if let Some((_, reply)) = net.allocators[n].take_replies().pop() {
             match reply {
                 Reply::Adopted(adopted) => return adopted,
-                other => panic!("{}", show(other)),
+                other => panic!("{}", format_reply(other)),
             }
         }
         net.out.now += Duration::from_secs(5);
@@ -77,12 +77,12 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
         "during a conflict the full state is sent"
     );
     // A broadcast from the other side is not forwarded.
-    let state = net.encoded(1);
-    let heard = net.allocators[0].on_broadcast(&mut net.out, peer(1), &state);
-    assert!(matches!(heard, Ok(None)));
+    let state = net.encode_state(1);
+    let forwarded = net.allocators[0].on_broadcast(&mut net.out, peer(1), &state);
+    assert!(matches!(forwarded, Ok(None)));
     // The other side starts again without a ring.
     net.allocators[1] = Allocator::new(config(1, SUBNET, InitMode::default()), None);
-    let state = net.encoded(1);
+    let state = net.encode_state(1);
     net.out.neighbour = Some(neighbour(1, true));
     net.at(0, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
     net.out.neighbour = None;
@@ -138,7 +138,7 @@ fn conflicts_are_limited_and_expire() {
         other
             .allocators
             .push(Allocator::new(config(n, SUBNET, seed(n)), None));
-        let state = other.encoded(0);
+        let state = other.encode_state(0);
         net.out.known.insert(peer(n));
         net.at(0, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
     }
@@ -194,7 +194,7 @@ fn adopting_a_ring_keeps_addresses_that_are_free_there() {
     // A second adoption is refused without harm.
     net.at(1, |a, out| a.adopt(out, 9, Some("host1")));
     assert_eq!(
-        show(net.allocators[1].take_replies().pop().unwrap().1),
+        format_reply(net.allocators[1].take_replies().pop().unwrap().1),
         "there is no conflict with host1; see 'weave status ipam'"
     );
 }
@@ -250,7 +250,7 @@ fn a_ring_of_another_range_cannot_be_adopted() {
     net.gossip();
     assert_eq!(texts(&net.allocators[1]).len(), 1);
     net.at(1, |a, out| a.adopt(out, 9, None));
-    let answer = show(net.allocators[1].take_replies().pop().unwrap().1);
+    let answer = format_reply(net.allocators[1].take_replies().pop().unwrap().1);
     assert!(
         answer.contains("received: 10.2.0.0/24, ours: 10.3.0.0/24"),
         "{answer}"
@@ -295,7 +295,7 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
     let mut net = Net::new(SUBNET, 0, &[seeds.clone(), seeds]);
     net.gossip();
     net.allocate(1, "b1", SUBNET);
-    let theirs = net.encoded(1);
+    let theirs = net.encode_state(1);
     net.cut_off(1);
     net.at(0, |a, out| a.take_over(out, peer(1)));
     net.out.neighbour = Some(neighbour(1, true));
@@ -323,7 +323,7 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
 #[test]
 fn clock_offsets_of_neighbours_are_reported() {
     let mut net = two_clusters();
-    let state = net.encoded(1);
+    let state = net.encode_state(1);
     let payload = super::message::State::decode(&state).unwrap().encode(UNIX + 3600);
     net.out.neighbour = Some(neighbour(1, false));
     net.allocators[0].on_gossip(&mut net.out, &payload).unwrap();
@@ -332,6 +332,6 @@ fn clock_offsets_of_neighbours_are_reported() {
         [(peer(1), 3600)]
     );
     assert_eq!(net.status(0).clock_skew[0].seconds, 3600);
-    net.allocators[0].on_peer_removed(&mut FakeOutlet::default(), peer(1));
+    net.allocators[0].on_peer_removed(&mut FakeContext::default(), peer(1));
     assert_eq!(net.allocators[0].clock_skew().count(), 0);
 }

@@ -1,4 +1,4 @@
-//! Conflicts: rings of other peers that cannot be merged with this peer's (control.md 1.8). Conflicts are
+//! Conflicts: IPAM rings of other peers that cannot be merged with this peer's (control.md 1.8). Conflicts are
 //! recorded and reported, and do not close the connection.
 //!
 //! Topology and traffic still cross between both sides. IPAM data does not, until the cause is removed: one

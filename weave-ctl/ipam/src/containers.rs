@@ -61,19 +61,19 @@ impl Allocator {
     }
 
     /// Sets the addresses that are assigned to network interfaces on this host.
-    pub fn set_attached_addresses(&mut self, plugged: HashSet<Address>) {
-        self.containers.attached = plugged;
+    pub fn set_attached_addresses(&mut self, attached: HashSet<Address>) {
+        self.containers.attached = attached;
     }
 
     /// Releases the addresses of a container. Schedules another attempt if the change cannot be saved, or if
     /// an address is still on an interface: another container may share the network namespace.
     fn release_container(&mut self, id: &str, died: Now) {
-        let is_plugged = self
+        let is_attached = self
             .owned
-            .of(id)
+            .addresses_of(id)
             .iter()
             .any(|cidr| self.containers.attached.contains(&cidr.addr));
-        if is_plugged || self.free_all(id) == Err(IpamError::NotSaved) {
+        if is_attached || self.free_all(id) == Err(IpamError::NotSaved) {
             self.containers.dead.insert(id.to_owned(), died);
         }
     }
@@ -103,7 +103,7 @@ impl Allocator {
     /// Returns the addresses of `id` in all subnets.
     #[must_use]
     pub fn addresses_of(&self, id: &str) -> &[Cidr] {
-        self.owned.of(id)
+        self.owned.addresses_of(id)
     }
 
     fn containers_except(&self, running: &[String]) -> Vec<String> {

@@ -1,5 +1,5 @@
 //! Detection of addresses in use on two hosts. Both halves of a partitioned cluster may have allocated the
-//! same address. If their rings cannot be merged, all peers announce the addresses in use and compare them.
+//! same address. If their IPAM rings cannot be merged, all peers announce the addresses in use and compare them.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,7 +18,7 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a duplicate is forgotten if no peer announces the address.
 const EXPIRY: Duration = Duration::from_secs(45);
 /// Maximum number of addresses in one message, far below the limit of the message size.
-const CHUNK: usize = 128;
+const ADDRESSES_PER_MESSAGE: usize = 128;
 /// Maximum number of addresses announced, and of duplicates remembered.
 const MAX_ADDRESSES: usize = 4096;
 
@@ -53,9 +53,9 @@ impl Allocator {
             return;
         }
         self.conflicts.duplicates.announced_at = Some(now);
-        let mut all = self.addresses_inside();
+        let mut all = self.addresses_in_range();
         all.truncate(MAX_ADDRESSES);
-        for part in all.chunks(CHUNK) {
+        for part in all.chunks(ADDRESSES_PER_MESSAGE) {
             let addresses = part
                 .iter()
                 .map(|(id, cidr)| (Ipv4Addr::from(cidr.addr), display_id(id)));

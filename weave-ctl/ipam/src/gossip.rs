@@ -118,7 +118,7 @@ impl Allocator {
     /// Merges another peer's ring, or records the conflict with that peer. Returns whether the ring was
     /// merged.
     pub(super) fn on_ring(&mut self, out: &mut dyn ChannelContext, theirs: &Ring) -> bool {
-        match self.merged(out, theirs) {
+        match self.try_merge(out, theirs) {
             Ok(merged) => {
                 let Merged {
                     changed, corrected, ..
@@ -128,8 +128,10 @@ impl Allocator {
                 if corrected > 0 {
                     self.publish_corrections(out, theirs.peer, corrected);
                 }
-                let original = out.neighbour().filter(|n| n.original && n.name == theirs.peer);
-                match original.and_then(|_| self.ring.refused_by(theirs)) {
+                let weave_net = out
+                    .neighbour()
+                    .filter(|n| n.is_weave_net && n.name == theirs.peer);
+                match weave_net.and_then(|_| self.ring.refused_by(theirs)) {
                     Some(error) => self.on_conflict(out, theirs, &error, Kind::Refused),
                     None => self.end_conflict(theirs.peer),
                 }
@@ -173,7 +175,7 @@ impl Allocator {
     }
 
     /// Decodes gossip; returns `None` if the payload is invalid.
-    fn read(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> Option<State> {
+    fn decode_state(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> Option<State> {
         match State::decode_with_clock(payload) {
             Ok((state, clock)) => {
                 if let Some(neighbour) = out.neighbour() {
@@ -198,11 +200,11 @@ impl Allocator {
         // During a conflict, the requester has a different ring. While allocation is paused, the space may
         // already belong to another peer. In read-only mode, no grant can be saved. The requester asks again
         // later.
-        let not_now = self.in_conflict(from)
+        let must_wait = self.in_conflict(from)
             || self.is_paused()
             || self.lifecycle.read_only
             || !self.is_synchronised(out);
-        if self.ring.is_empty() || from == self.config.name || not_now {
+        if self.ring.is_empty() || from == self.config.name || must_wait {
             return;
         }
         match self.donate(range) {
@@ -263,7 +265,7 @@ impl Channel for Allocator {
         from: PeerName,
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
-        let state = self.read(out, payload);
+        let state = self.decode_state(out, payload);
         let used = state.is_some_and(|state| self.on_state(out, Some(from), state));
         self.finish();
         Ok(used.then(current_state))
@@ -275,10 +277,10 @@ impl Channel for Allocator {
         payload: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
         let had_ring = self.has_ring();
-        if let Some(state) = self.read(out, payload) {
+        if let Some(state) = self.decode_state(out, payload) {
             self.on_state(out, None, state);
             if let Some(neighbour) = out.neighbour() {
-                self.gossip.initial_sync.synchronised(neighbour.name);
+                self.gossip.initial_sync.mark_synchronised(neighbour.name);
             }
         }
         self.finish();
@@ -301,7 +303,7 @@ impl Channel for Allocator {
 
     fn wants_gossip(&self, neighbour: Neighbour) -> bool {
         // A Weave Net peer closes the connection when it receives a conflicting ring.
-        !neighbour.original || !self.in_conflict(neighbour.name)
+        !neighbour.is_weave_net || !self.in_conflict(neighbour.name)
     }
 
     fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {

@@ -1,4 +1,4 @@
-//! Initial synchronisation: after its start, a peer waits for its neighbours' rings before it allocates
+//! Initial synchronisation: after its start, a peer waits for its neighbours' IPAM rings before it allocates
 //! addresses. Its space may have been taken over during its absence, or its saved data may be outdated.
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ pub(super) struct InitialSync {
 
 impl InitialSync {
     /// Records that the neighbour's whole ring has been received.
-    pub(crate) fn synchronised(&mut self, neighbour: PeerName) {
+    pub(crate) fn mark_synchronised(&mut self, neighbour: PeerName) {
         if !self.done {
             self.synchronised.insert(neighbour);
         }

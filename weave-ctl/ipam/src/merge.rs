@@ -1,4 +1,4 @@
-//! Merging of another peer's ring (control.md 1.8).
+//! Merging of another peer's address ring, the table of which peer owns which IP range (control.md 1.8).
 //!
 //! Weave Net peers that disagree about a merge close each other's connections for ever. The rules are
 //! therefore the same as in Weave Net, with three exceptions:
@@ -25,7 +25,7 @@ pub(crate) enum MergePolicy<'a> {
     WeaveNet,
     /// Accept the new owner, because a takeover was possible.
     AcceptNewOwner,
-    /// Keep this peer's ranges, except for the listed ones: gained recently, their former owners can still
+    /// Keep this peer's ranges, except for the listed ones: they were gained recently, so their former owners can
     /// claim them.
     KeepOwned(&'a [Range]),
 }

@@ -41,7 +41,7 @@ pub enum MessageError {
     /// Invalid gob value.
     #[error(transparent)]
     Gob(#[from] GobError),
-    /// Number that is no valid address, version, count or peer name.
+    /// Number that is not a valid address, version, count or peer name.
     #[error("IPallocation: {0} is out of range")]
     OutOfRange(&'static str),
     /// Ring with more than [`MAX_ENTRIES`] entries or seeds.
@@ -123,7 +123,7 @@ impl State {
     /// Decodes a state like [`State::decode`], together with the sender's clock (Unix time in seconds).
     pub(crate) fn decode_with_clock(payload: &[u8]) -> Result<(Self, i64), MessageError> {
         let value = Decoder::new(payload).require("IPallocation state")?;
-        Ok((Self::of(&value)?, value.int("Now")?))
+        Ok((Self::from_value(&value)?, value.int("Now")?))
     }
 
     /// Decodes a state. Skips invalid nicknames and voters; fails on an invalid ring.
@@ -131,7 +131,7 @@ impl State {
         Self::decode_with_clock(payload).map(|(state, _)| state)
     }
 
-    fn of(value: &Value<'_>) -> Result<Self, MessageError> {
+    fn from_value(value: &Value<'_>) -> Result<Self, MessageError> {
         let mut state = Self::default();
         for (name, nickname) in value.map("Nicknames")?.unwrap_or_default() {
             let nickname = nickname.as_str("Nicknames")?;
@@ -146,15 +146,15 @@ impl State {
             let mut known = Nodes::new();
             for (node, claims) in nodes {
                 if known.len() < MAX_NODES
-                    && let Some(node) = node_of(node)?
-                    && let Some(claims) = claims_of(claims)?
+                    && let Some(node) = decode_node(node)?
+                    && let Some(claims) = decode_claims(claims)?
                 {
                     known.insert(node, claims);
                 }
             }
             state.paxos = Some(known);
         }
-        state.ring = value.get("Ring")?.map(ring_of).transpose()?;
+        state.ring = value.get("Ring")?.map(decode_ring).transpose()?;
         Ok(state)
     }
 }
@@ -175,9 +175,9 @@ impl Unicast {
     pub(crate) fn decode(payload: &[u8]) -> Result<Self, MessageError> {
         let (kind, rest) = payload.split_first().ok_or(MessageError::UnknownKind)?;
         match kind {
-            0 => Ok(Self::SpaceRequest(range_of(rest)?)),
+            0 => Ok(Self::SpaceRequest(decode_range(rest)?)),
             1 => Ok(Self::RingUpdate(State::decode(rest)?)),
-            2 => Ok(Self::SpaceDenied(range_of(rest)?)),
+            2 => Ok(Self::SpaceDenied(decode_range(rest)?)),
             _ => Err(MessageError::UnknownKind),
         }
     }
@@ -254,7 +254,7 @@ fn uint32(value: &Value<'_>, field: &'static str) -> Result<u32, MessageError> {
     u32::try_from(value.uint(field)?).map_err(|_| MessageError::OutOfRange(field))
 }
 
-fn range_of(payload: &[u8]) -> Result<Range, MessageError> {
+fn decode_range(payload: &[u8]) -> Result<Range, MessageError> {
     let value = Decoder::new(payload).require("IPallocation range")?;
     fields_to_range(&value)
 }
@@ -268,16 +268,19 @@ fn fields_to_range(value: &Value<'_>) -> Result<Range, MessageError> {
 }
 
 /// Returns `None` if the peer name is invalid.
-fn node_of(value: &Value<'_>) -> Result<Option<NodeId>, MessageError> {
+fn decode_node(value: &Value<'_>) -> Result<Option<NodeId>, MessageError> {
     let uid = value.uint("UID")?;
     Ok(PeerName::from_u64(value.uint("Name")?).map(|name| NodeId { name, uid }))
 }
 
 /// Returns the inner error for a proposal without a valid proposer.
-fn proposal_of(value: &Value<'_>, field: &'static str) -> Result<Result<Option<Proposal>, ()>, MessageError> {
+fn decode_proposal(
+    value: &Value<'_>,
+    field: &'static str,
+) -> Result<Result<Option<Proposal>, ()>, MessageError> {
     let value = value.child(field)?;
     let round = value.uint("Round")?;
-    let proposer = node_of(value.child("Proposer")?)?;
+    let proposer = decode_node(value.child("Proposer")?)?;
     Ok(match (round, proposer) {
         (0, _) => Ok(None),
         (_, Some(proposer)) => Ok(Some(Proposal { round, proposer })),
@@ -286,11 +289,11 @@ fn proposal_of(value: &Value<'_>, field: &'static str) -> Result<Result<Option<P
 }
 
 /// Returns `None` for inconsistent claims.
-fn claims_of(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
-    let promise = proposal_of(value, "Promise")?;
-    let accepted = proposal_of(value, "Accepted")?;
+fn decode_claims(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
+    let promise = decode_proposal(value, "Promise")?;
+    let accepted = decode_proposal(value, "Accepted")?;
     let chosen = value.child("AcceptedVal")?;
-    let origin = proposal_of(chosen, "Origin")?;
+    let origin = decode_proposal(chosen, "Origin")?;
     let names = chosen.slice("Value")?;
     let (Ok(promise), Ok(accepted), Ok(origin)) = (promise, accepted, origin) else {
         return Ok(None);
@@ -299,7 +302,7 @@ fn claims_of(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
         let accepted = None;
         return Ok(Some(Claims { promise, accepted }));
     };
-    let (Some(origin), Ok(value)) = (origin, names_of(names, "Value")) else {
+    let (Some(origin), Ok(value)) = (origin, decode_names(names, "Value")) else {
         return Ok(None);
     };
     if value.len() > MAX_NODES {
@@ -313,7 +316,7 @@ fn claims_of(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
     Ok(Some(Claims { promise, accepted }))
 }
 
-fn names_of(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerName>, MessageError> {
+fn decode_names(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerName>, MessageError> {
     let name = |v: &Value<'_>| {
         let name = PeerName::from_u64(v.as_uint(field)?);
         name.ok_or(MessageError::OutOfRange(field))
@@ -323,7 +326,7 @@ fn names_of(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerName>, 
 
 /// Decodes a ring from a gob value, as used in messages and in Weave Net's data file. Does not check the
 /// ring's invariants.
-pub fn ring_of(value: &Value<'_>) -> Result<Ring, MessageError> {
+pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
     let name = |value: &Value<'_>| {
         let name = PeerName::from_u64(value.uint("Peer")?);
         name.ok_or(MessageError::OutOfRange("Peer"))
@@ -347,7 +350,7 @@ pub fn ring_of(value: &Value<'_>) -> Result<Ring, MessageError> {
         range: fields_to_range(value)?,
         peer: name(value)?,
         entries: entries.iter().map(entry).collect::<Result<_, _>>()?,
-        seeds: names_of(seeds, "Seeds")?,
+        seeds: decode_names(seeds, "Seeds")?,
     })
 }
 
@@ -460,12 +463,12 @@ mod tests {
 
         let backwards = range_value(Range { start: 5, end: 4 });
         assert_eq!(
-            range_of(&encode(&RANGE, &backwards)),
+            decode_range(&encode(&RANGE, &backwards)),
             Err(MessageError::OutOfRange("Start"))
         );
         let wide = Value::Struct(vec![("End", Value::Uint(1 << 32))]);
         assert_eq!(
-            range_of(&encode(&RANGE, &wide)),
+            decode_range(&encode(&RANGE, &wide)),
             Err(MessageError::OutOfRange("End"))
         );
     }

@@ -1,4 +1,4 @@
-//! Initialisation mode of the first ring: `--ipalloc-init` (control.md 1.11, cli.md 6).
+//! Initialisation mode of the first IPAM ring: `--ipalloc-init` (control.md 1.11, cli.md 6).
 
 use weave_types::name::{InvalidPeerName, PeerName};
 

@@ -1,4 +1,4 @@
-//! Address operations: allocate, claim, free, and waiting for the first ring (control.md 1.10).
+//! Address operations: allocate, claim, free, and waiting for the first IPAM ring (control.md 1.10).
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -78,7 +78,7 @@ pub enum IpamError {
         "{0} is still connected, to us or to another peer, and uses its addresses; see 'weave status peers'. \
          Stop it first ('weave reset' on it hands its addresses over), or use 'weave rmpeer --force'"
     )]
-    StillThere(String),
+    StillConnected(String),
     /// Peer that another host is removing at the same time.
     #[error(
         "{1} is taking over from {0} at this moment, or has just done so; run rmpeer on one host only, and see \
@@ -99,7 +99,7 @@ pub enum IpamError {
 /// Requests that wait for a ring, for free space, or for another peer's reply; oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
-    pub(crate) primes: Vec<RequestId>,
+    pub(crate) ring_waiters: Vec<RequestId>,
     pub(crate) claims: Vec<Claim>,
     pub(crate) allocates: Vec<Allocate>,
     /// Time since which allocations have been pending.
@@ -136,7 +136,7 @@ pub(super) struct Claim {
 
 impl Pending {
     fn is_full(&self) -> bool {
-        self.primes.len() + self.claims.len() + self.allocates.len() >= MAX_PENDING
+        self.ring_waiters.len() + self.claims.len() + self.allocates.len() >= MAX_PENDING
     }
 }
 
@@ -210,7 +210,12 @@ impl Allocator {
             return None;
         }
         let range = subnet.range();
-        if let Some(own) = self.owned.of(id).iter().find(|c| range.contains(c.addr)) {
+        if let Some(own) = self
+            .owned
+            .addresses_of(id)
+            .iter()
+            .find(|c| range.contains(c.addr))
+        {
             let addr = own.addr;
             if self.is_orphan(addr) {
                 // The new owner of the address has not replied yet whether the address can stay in use.
@@ -306,7 +311,7 @@ impl Allocator {
             return Some(Err(IpamError::NotSaved));
         }
         if !self.ring.range.contains(claim.cidr.addr) {
-            return Some(self.claim_outside(claim));
+            return Some(self.claim_outside_range(claim));
         }
         if !self.is_synchronised(out) {
             return None;
@@ -324,7 +329,7 @@ impl Allocator {
             if self.is_paused() && self.owned.owner(addr).is_none() {
                 return None;
             }
-            return Some(self.claim_here(claim));
+            return Some(self.claim_local(claim));
         }
         let reason = self
             .send(out, owner, &Unicast::SpaceRequest(single(addr)))
@@ -333,10 +338,10 @@ impl Allocator {
             self.answer_claim(claim, Ok(()));
             return None;
         }
-        (claim.tries > MAX_CLAIM_TRIES).then(|| Err(self.other_peer(claim.cidr, owner, Some(&reason))))
+        (claim.tries > MAX_CLAIM_TRIES).then(|| Err(self.other_peer_error(claim.cidr, owner, Some(&reason))))
     }
 
-    fn claim_outside(&mut self, claim: &Claim) -> Result<(), IpamError> {
+    fn claim_outside_range(&mut self, claim: &Claim) -> Result<(), IpamError> {
         let (id, cidr) = (&claim.id, claim.cidr);
         let Some(owner) = self.owned.owner(cidr.addr).map(str::to_owned) else {
             self.record(id, claim.options.is_container, cidr);
@@ -353,7 +358,7 @@ impl Allocator {
         Ok(())
     }
 
-    fn claim_here(&mut self, claim: &Claim) -> Result<(), IpamError> {
+    fn claim_local(&mut self, claim: &Claim) -> Result<(), IpamError> {
         let (id, cidr) = (&claim.id, claim.cidr);
         let Some(owner) = self.owned.owner(cidr.addr) else {
             self.space.claim(cidr.addr)?;
@@ -369,7 +374,7 @@ impl Allocator {
         Err(IpamError::OwnedBy(cidr, owner.to_owned()))
     }
 
-    fn other_peer(&self, cidr: Cidr, owner: PeerName, reason: Option<&str>) -> IpamError {
+    fn other_peer_error(&self, cidr: Cidr, owner: PeerName, reason: Option<&str>) -> IpamError {
         let mut details = String::new();
         if let Some(nickname) = self.peers.nicknames.get(&owner) {
             details += &format!(" ({nickname})");
@@ -390,7 +395,7 @@ impl Allocator {
             let addr = claim.cidr.addr;
             let requested = range.start == addr && range.size() == 1;
             if requested && self.ring.owner(addr) == Some(from) && from != self.config.name {
-                let error = self.other_peer(claim.cidr, from, None);
+                let error = self.other_peer_error(claim.cidr, from, None);
                 self.answer_claim(&mut claim, Err(error));
             } else {
                 self.pending.claims.push(claim);
@@ -403,25 +408,25 @@ impl Allocator {
         if self.lifecycle.stopping {
             self.outbox.reply(request, Reply::Done);
         } else if self.admit(request) {
-            self.pending.primes.push(request);
-            self.try_primes(out);
+            self.pending.ring_waiters.push(request);
+            self.answer_ring_waiters(out);
         }
         self.finish();
     }
 
-    fn try_primes(&mut self, out: &mut dyn ChannelContext) {
-        if !self.pending.primes.is_empty() && self.is_synchronised(out) {
+    fn answer_ring_waiters(&mut self, out: &mut dyn ChannelContext) {
+        if !self.pending.ring_waiters.is_empty() && self.is_synchronised(out) {
             self.start_bootstrap(out);
         }
         if !self.ring.is_empty() {
-            for request in std::mem::take(&mut self.pending.primes) {
+            for request in std::mem::take(&mut self.pending.ring_waiters) {
                 self.outbox.reply(request, Reply::Done);
             }
         }
     }
 
     pub(super) fn retry_pending(&mut self, out: &mut dyn ChannelContext) {
-        self.try_primes(out);
+        self.answer_ring_waiters(out);
         self.recover_orphans(out);
         for claim in std::mem::take(&mut self.pending.claims) {
             self.attempt_claim(out, claim);
@@ -435,7 +440,7 @@ impl Allocator {
     /// Cancels a request whose caller has disconnected. Allocated addresses stay with their ID.
     pub fn cancel(&mut self, request: RequestId) {
         let pending = &mut self.pending;
-        pending.primes.retain(|p| *p != request);
+        pending.ring_waiters.retain(|p| *p != request);
         pending.claims.retain(|c| c.answered || c.request != request);
         pending.allocates.retain(|a| a.request != request);
         self.pending.adoptions.retain(|a| a.request != request);
@@ -445,7 +450,7 @@ impl Allocator {
     /// Cancels all pending requests and refuses new ones.
     pub fn stop(&mut self) {
         self.lifecycle.stopping = true;
-        for request in std::mem::take(&mut self.pending.primes) {
+        for request in std::mem::take(&mut self.pending.ring_waiters) {
             self.outbox.reply(request, Reply::Done);
         }
         self.cancel_pending(|_| true);
@@ -467,7 +472,7 @@ impl Allocator {
     #[must_use]
     pub fn lookup(&self, id: &str, subnet: Option<Cidr>) -> Vec<Cidr> {
         let range = subnet.unwrap_or(self.config.default_subnet).host_range();
-        let cidrs = self.owned.of(id).iter().copied();
+        let cidrs = self.owned.addresses_of(id).iter().copied();
         cidrs.filter(|c| range.contains(c.addr)).collect()
     }
 
@@ -491,7 +496,7 @@ impl Allocator {
 
     /// Releases one address. Report success only after [`Allocator::take_changes`] has been saved.
     pub fn free(&mut self, id: &str, addr: Address) -> Result<(), IpamError> {
-        if self.lifecycle.read_only && self.owned.of(id).iter().any(|cidr| cidr.addr == addr) {
+        if self.lifecycle.read_only && self.owned.addresses_of(id).iter().any(|cidr| cidr.addr == addr) {
             return Err(IpamError::NotSaved);
         }
         if self.orphans.lost.get(&addr).is_some_and(|lost| lost.id == id) {
@@ -508,7 +513,7 @@ impl Allocator {
 
     /// Releases all addresses of an ID. Report success only after [`Allocator::take_changes`] has been saved.
     pub fn free_all(&mut self, id: &str) -> Result<(), IpamError> {
-        if self.lifecycle.read_only && !self.owned.of(id).is_empty() {
+        if self.lifecycle.read_only && !self.owned.addresses_of(id).is_empty() {
             return Err(IpamError::NotSaved);
         }
         let cidrs = self.owned.remove_all(id);

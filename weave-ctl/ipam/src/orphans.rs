@@ -1,5 +1,5 @@
 //! Recovery of orphaned addresses: in use on this host, although their range now belongs to another peer.
-//! They result from a takeover while this peer was unreachable, or from the adoption of another ring. Each
+//! They result from a takeover while this peer was unreachable, or from the adoption of another IPAM ring. Each
 //! address is claimed back from its new owner.
 
 use std::collections::{BTreeMap, BTreeSet};

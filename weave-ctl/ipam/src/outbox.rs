@@ -1,4 +1,4 @@
-//! Output of an allocator: replies to requests, and messages for the takeover channel.
+//! Output of the IP address allocator: replies to requests, and messages for the takeover channel.
 
 use weave_types::name::PeerName;
 

@@ -69,7 +69,7 @@ impl Owned {
         self.records.get(self.by_id.get(id)?)
     }
 
-    pub(crate) fn of(&self, id: &str) -> &[Cidr] {
+    pub(crate) fn addresses_of(&self, id: &str) -> &[Cidr] {
         self.get(id).map_or(&[], |r| &r.cidrs)
     }
 
@@ -122,7 +122,7 @@ impl Owned {
 
     /// Removes all addresses of `id` and returns them.
     pub(crate) fn remove_all(&mut self, id: &str) -> Vec<Cidr> {
-        let cidrs = self.of(id).to_vec();
+        let cidrs = self.addresses_of(id).to_vec();
         for cidr in &cidrs {
             self.remove(id, cidr.addr);
         }
@@ -165,6 +165,6 @@ mod tests {
         assert_eq!(owned.remove_all("b"), []);
         owned.add("b", false, cidr(9));
         let ids: Vec<&str> = owned.records().map(|r| r.id.as_str()).collect();
-        assert_eq!(ids, ["a", "b"], "the younger comes last");
+        assert_eq!(ids, ["a", "b"], "the newer record comes last");
     }
 }

@@ -1,4 +1,4 @@
-//! Protection of this peer's address ranges against wrong owners in other peers' rings.
+//! Protection of this peer's address ranges against wrong owners in other peers' IPAM rings.
 //!
 //! Only an unreachable peer can lose ranges to a takeover. A peer that has been in contact with all other
 //! owners therefore rejects a change of ownership by publishing a newer entry, so that wrong information from
@@ -20,15 +20,15 @@ use super::ring::{Entry, Ring, RingError};
 
 /// Time after the return of another owner in which that owner may still report a takeover.
 const ACCEPT_AFTER_RETURN: Duration = Duration::from_secs(40);
-/// Same time after the start of this process: each new neighbour sends its whole state at once.
+/// Replaces [`ACCEPT_AFTER_RETURN`] at the start of this process: each new neighbour sends its whole state at once.
 const ACCEPT_AFTER_START: Duration = Duration::from_secs(10);
 /// Time after the gain of a range in which its former owner can still claim the range.
-const RECENT: Duration = Duration::from_secs(120);
+const RECENT_GAIN_PERIOD: Duration = Duration::from_secs(120);
 /// Minimum time between two log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum rate of corrections. Two peers that both claim a range would correct each other for ever; above
 /// this rate the contradiction is reported as a conflict, which an administrator can resolve.
-const CORRECTIONS: Rate = Rate {
+const CORRECTION_RATE: Rate = Rate {
     burst: 50,
     every: Duration::from_secs(20),
 };
@@ -88,7 +88,7 @@ impl Ownership {
         let before = self.recent.len();
         self.recent.extend(ranges);
         if self.recent.len() > before {
-            self.recent_until = now + RECENT;
+            self.recent_until = now + RECENT_GAIN_PERIOD;
         }
     }
 
@@ -119,7 +119,7 @@ impl Allocator {
     }
 
     /// Returns the result of merging another peer's ring into this peer's, without applying it.
-    pub(super) fn merged(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
+    pub(super) fn try_merge(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
         let (us, merge_policy) = (self.config.name, self.merge_policy(out));
         let mut ring = self.ring.clone();
@@ -135,7 +135,7 @@ impl Allocator {
             .collect();
         let mut corrections = self.ownership.corrections;
         match corrected.first() {
-            Some(entry) if !corrections.take(out.now(), CORRECTIONS) => {
+            Some(entry) if !corrections.take(out.now(), CORRECTION_RATE) => {
                 Err(RingError::OwnedByUs(entry.peer, entry.token.into()))
             }
             _ => Ok(Merged {
@@ -151,7 +151,7 @@ impl Allocator {
     pub(super) fn publish_corrections(&mut self, out: &mut dyn ChannelContext, by: PeerName, count: usize) {
         super::gossip::broadcast(out);
         let now = out.now();
-        self.ownership.corrections.take(now, CORRECTIONS);
+        self.ownership.corrections.take(now, CORRECTION_RATE);
         let recently = |logged_at: Now| now.saturating_sub(logged_at) < LOG_INTERVAL;
         if !self.ownership.logged_at.is_some_and(recently) {
             self.ownership.logged_at = Some(now);

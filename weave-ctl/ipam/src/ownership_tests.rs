@@ -1,4 +1,4 @@
-//! Tests with a peer that sends wrong rings for a while and then leaves.
+//! Tests with a peer that sends wrong IPAM rings for a while and then leaves.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use std::collections::BTreeSet;

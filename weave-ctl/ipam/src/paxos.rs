@@ -155,7 +155,7 @@ impl Paxos {
     }
 
     /// Returns whether these votes are enough for a decision.
-    fn suffice<'a>(&self, votes: impl Iterator<Item = &'a NodeId>) -> bool {
+    fn is_quorum<'a>(&self, votes: impl Iterator<Item = &'a NodeId>) -> bool {
         let (mut count, mut needed) = (0, self.needed.clone());
         for vote in votes {
             count += 1;
@@ -234,7 +234,7 @@ impl Paxos {
     /// value, or a new one.
     fn choose(&self, promise: Proposal) -> Option<Accepted> {
         let promised = || self.nodes.iter().filter(|(_, c)| c.promise == Some(promise));
-        if !self.suffice(promised().map(|(node, _)| node)) {
+        if !self.is_quorum(promised().map(|(node, _)| node)) {
             return None;
         }
         let latest = promised()
@@ -269,7 +269,7 @@ impl Paxos {
         }
         let mut decided = accepted
             .into_values()
-            .filter(|(_, votes)| self.suffice(votes.iter().copied()));
+            .filter(|(_, votes)| self.is_quorum(votes.iter().copied()));
         decided.next().map(|(accepted, _)| accepted.value.clone())
     }
 }

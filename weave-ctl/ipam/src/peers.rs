@@ -1,4 +1,4 @@
-//! Knowledge about other peers: nicknames and clock offsets.
+//! Nicknames and clock offsets of other peers, as known to the IP address allocator.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use weave_types::name::PeerName;
 use super::allocator::Allocator;
 use super::message::{MAX_NICKNAME, MAX_NICKNAMES};
 
-/// Knowledge about other peers.
+/// Nicknames and clock offsets of peers.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     /// Nicknames, including that of this peer.

@@ -1,4 +1,4 @@
-//! Persistent state of an allocator, saved incrementally.
+//! Persistent state of the IP address allocator, saved incrementally.
 //!
 //! A change set contains the ring entries and address records that differ from the last save, so that the
 //! cost of a save depends on the number of changes, not on the size of the ring. A change set must be saved
@@ -42,7 +42,7 @@ pub struct Head {
 /// Difference between two saves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Whether all data saved before is void, because it belongs to another peer or allocation range.
+    /// Whether all data saved before is obsolete, because it belongs to another peer or allocation range.
     pub replaces_all: bool,
     /// New head, if changed.
     pub head: Option<Head>,
@@ -61,7 +61,7 @@ pub(super) struct Saved {
     entries: Vec<Entry>,
     voter: Option<Voter>,
     /// Whether the next save replaces all saved data.
-    void: bool,
+    replaces_all: bool,
 }
 
 impl Persisted {
@@ -146,7 +146,7 @@ impl Changes {
 
 impl Saved {
     /// Returns the comparison state for loaded data.
-    pub(crate) fn of(persisted: &Persisted) -> Self {
+    pub(crate) fn from_persisted(persisted: &Persisted) -> Self {
         let Persisted {
             peer, ring, voter, ..
         } = persisted;
@@ -154,14 +154,14 @@ impl Saved {
             head: Some(head(*peer, ring)),
             entries: ring.entries.clone(),
             voter: voter.clone(),
-            void: false,
+            replaces_all: false,
         }
     }
 
     /// Discards the loaded data.
     pub(crate) fn discard(&mut self) {
         *self = Self {
-            void: true,
+            replaces_all: true,
             ..Self::default()
         };
     }
@@ -179,13 +179,13 @@ impl Saved {
         let voter_changed = voter != self.voter;
         // A new head alone is not worth a save: without ring entries it has no meaning.
         let seeds_changed = self.head.as_ref().is_some_and(|h| h.seeds != ring.seeds);
-        if !(self.void || seeds_changed || voter_changed) && entries.is_empty() && owned.is_empty() {
+        if !(self.replaces_all || seeds_changed || voter_changed) && entries.is_empty() && owned.is_empty() {
             return None;
         }
         let head = head(peer, ring);
-        let new_head = (self.void || self.head.as_ref() != Some(&head)).then(|| head.clone());
+        let new_head = (self.replaces_all || self.head.as_ref() != Some(&head)).then(|| head.clone());
         let changes = Changes {
-            replaces_all: std::mem::take(&mut self.void),
+            replaces_all: std::mem::take(&mut self.replaces_all),
             head: new_head,
             entries,
             owned,
@@ -282,7 +282,7 @@ mod tests {
             let mut disk = None;
             Changes::all(states[0].clone()).apply(&mut disk);
             prop_assert_eq!(disk.as_ref(), Some(&states[0]));
-            let mut saved = Saved::of(&states[0]);
+            let mut saved = Saved::from_persisted(&states[0]);
             for pair in states.windows(2) {
                 let (old, new) = (&pair[0], &pair[1]);
                 let changes = saved.advance(new.peer, &new.ring, owners(old, new), new.voter.clone());

@@ -1,5 +1,5 @@
 //! Read-only mode, for times in which nothing can be saved: the allocator answers lookups and merges other
-//! peers' rings, but changes nothing itself.
+//! peers' IPAM rings, but changes nothing itself.
 //!
 //! Unsaved changes are undone, as after a crash; no other peer has seen them. Information from other peers is
 //! still merged and forwarded, because those peers can send it again.
@@ -35,7 +35,7 @@ impl Allocator {
         undone.orphans.lost = take(&mut self.orphans.lost);
         // The release of these containers' addresses was not saved, and no further event will trigger it.
         let released = undone.owned.records();
-        let released = released.filter(|r| r.is_container && self.owned.of(&r.id).is_empty());
+        let released = released.filter(|r| r.is_container && self.owned.addresses_of(&r.id).is_empty());
         let released: Vec<String> = released.map(|r| r.id.clone()).collect();
         undone
             .containers
@@ -108,8 +108,16 @@ mod tests {
             "the change cannot be saved, because writing to the data directory fails; see 'weave doctor'",
         );
         assert_eq!(net.allocators[0].lookup("a", None), [cidr("10.2.0.1/24")]);
-        assert_eq!(net.allocate(0, "a", ALL), some("10.2.0.1/24"), "it has one");
-        assert_eq!(net.claim(0, "b", "10.2.0.2/24"), some("done"), "it has it");
+        assert_eq!(
+            net.allocate(0, "a", ALL),
+            some("10.2.0.1/24"),
+            "an existing address is returned"
+        );
+        assert_eq!(
+            net.claim(0, "b", "10.2.0.2/24"),
+            some("done"),
+            "the ID already owns the address"
+        );
         assert_eq!(net.allocate(0, "late", ALL), refused);
         assert_eq!(net.claim(0, "late", "10.2.0.9/24"), refused);
         assert_eq!(net.claim(0, "late", "192.168.0.1/24"), refused);
@@ -127,7 +135,7 @@ mod tests {
         disk.save(&mut net);
         let owners = disk.0.as_ref().unwrap().owned.values();
         let owners: Vec<&str> = owners.map(|record| record.id.as_str()).collect();
-        assert_eq!(owners, ["a", "b"], "the dead one has left");
+        assert_eq!(owners, ["a", "b"], "the dead container's address is released");
         assert_eq!(net.allocate(0, "late", ALL), some("10.2.0.3/24"));
     }
 
@@ -151,10 +159,10 @@ mod tests {
         net.at(0, |a, out| a.tick(out));
         assert!(!net.allocators[0].has_ring() && net.allocators[0].take_changes().is_none());
 
-        let state = net.encoded(1);
+        let state = net.encode_state(1);
         net.at(0, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
         assert_eq!(net.allocators[0].ring().entries, net.allocators[1].ring().entries);
-        let state = net.encoded(0);
+        let state = net.encode_state(0);
         net.at(2, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
         assert!(net.allocators[2].has_ring());
     }

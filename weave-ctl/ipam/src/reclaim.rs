@@ -1,5 +1,5 @@
 //! Automatic takeover of the address space of peers that stay unreachable (`--reclaim-after`), decided by a
-//! majority of all ring owners.
+//! majority of the peers that own a range in the IPAM ring.
 //!
 //! A peer with this option pauses allocation once more than half of the owners have been unreachable for half of
 //! `--reclaim-after`: they may be about to take over its space, and no address must be allocated twice.
@@ -71,7 +71,7 @@ struct Proposal {
 }
 
 impl Reclaim {
-    pub(crate) fn withdraw(&mut self, peer: PeerName) {
+    pub(crate) fn cancel_proposal(&mut self, peer: PeerName) {
         self.proposal.take_if(|p| p.peer == peer);
     }
 }
@@ -236,13 +236,13 @@ impl Allocator {
         message: TakeoverMessage,
     ) {
         match message {
-            TakeoverMessage::Intend { peer } => self.on_intend(out, from, peer),
-            TakeoverMessage::Object { peer } => self.on_object(from, peer),
+            TakeoverMessage::Intend { peer } => self.on_removal_intent(out, from, peer),
+            TakeoverMessage::Object { peer } => self.on_objection(from, peer),
             TakeoverMessage::Ask {
                 peer,
                 number,
                 entries,
-            } => self.on_ask(out, from, (peer, number, entries)),
+            } => self.on_proposal(out, from, (peer, number, entries)),
             TakeoverMessage::InUse { addresses } => self.on_addresses(out.now(), from, addresses),
             TakeoverMessage::Vote { peer, number } => self.on_vote(out, from, peer, number),
             // Handled by the daemon, which stops connecting to the peer.
@@ -251,7 +251,7 @@ impl Allocator {
         self.finish();
     }
 
-    fn on_ask(
+    fn on_proposal(
         &mut self,
         out: &dyn ChannelContext,
         from: PeerName,

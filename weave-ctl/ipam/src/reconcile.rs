@@ -1,4 +1,4 @@
-//! Reconciliation of the ring between neighbours ([`weave_mesh::reconcile`]): only entries that differ are
+//! Reconciliation of the IPAM ring between neighbours ([`weave_mesh::reconcile`]): only entries that differ are
 //! sent.
 //!
 //! The key of an entry is its token; its stamp consists of version, owner and free count. A merge must never
@@ -26,7 +26,7 @@ use super::message::MAX_NICKNAME;
 use super::ring::{Entry, MAX_ENTRIES, Ring};
 
 /// Minimum encoded size of an entry and of an owner, in bytes.
-const LEAST: usize = 7;
+const MIN_ITEM_SIZE: usize = 7;
 
 /// Stamps of the entries announced to other peers.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ fn ring_stamps(ring: &Ring) -> Stamps {
 }
 
 /// Returns the keys whose stamps differ.
-fn differing(before: &Stamps, after: &Stamps) -> BTreeSet<u64> {
+fn changed_keys(before: &Stamps, after: &Stamps) -> BTreeSet<u64> {
     let new = after.iter().filter(|(key, stamp)| before.get(key) != Some(stamp));
     new.map(|(key, _)| *key).collect()
 }
@@ -61,11 +61,11 @@ impl Reconcile for Allocator {
         true
     }
 
-    fn last_version(&self) -> u64 {
+    fn max_version(&self) -> u64 {
         u32::MAX.into()
     }
 
-    fn spreads(&self) -> bool {
+    fn forwards_by_gossip(&self) -> bool {
         // A peer whose space was taken over during its absence must learn of that before it allocates an
         // address.
         false
@@ -83,7 +83,7 @@ impl Reconcile for Allocator {
 
     fn changed(&mut self) -> BTreeSet<u64> {
         let now = ring_stamps(&self.ring);
-        let changed = differing(&self.gossip.announced.0, &now);
+        let changed = changed_keys(&self.gossip.announced.0, &now);
         self.gossip.announced.0 = now;
         changed
     }
@@ -120,15 +120,15 @@ impl Reconcile for Allocator {
             entries,
             seeds: self.ring.seeds.clone(),
         };
-        if self.merged(out, &theirs).is_err() {
+        if self.try_merge(out, &theirs).is_err() {
             return None;
         }
         let before = ring_stamps(&self.ring);
         self.learn_nicknames(nicknames);
         self.on_ring(out, &theirs);
-        self.gossip.initial_sync.synchronised(from);
+        self.gossip.initial_sync.mark_synchronised(from);
         self.finish();
-        let changed = differing(&before, &ring_stamps(&self.ring));
+        let changed = changed_keys(&before, &ring_stamps(&self.ring));
         for key in &changed {
             if let Some(stamp) = self.stamp(*key) {
                 self.gossip.announced.0.insert(*key, stamp);
@@ -138,10 +138,10 @@ impl Reconcile for Allocator {
     }
 
     fn up_to_date(&mut self, neighbour: PeerName) {
-        self.gossip.initial_sync.synchronised(neighbour);
+        self.gossip.initial_sync.mark_synchronised(neighbour);
     }
 
-    fn met(&mut self, neighbour: PeerName, nickname: &str, (theirs, ours): (i64, i64)) {
+    fn on_digest(&mut self, neighbour: PeerName, nickname: &str, (theirs, ours): (i64, i64)) {
         self.record_clock(neighbour, theirs, ours);
         if !nickname.is_empty() {
             self.learn_nicknames(BTreeMap::from([(neighbour, nickname.to_owned())]));
@@ -173,7 +173,7 @@ type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>);
 fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
     let mut input = Reader(payload);
     let (mut owners, mut nicknames) = (Vec::new(), BTreeMap::new());
-    for _ in 0..input.count(LEAST)? {
+    for _ in 0..input.count(MIN_ITEM_SIZE)? {
         let name = PeerName::from_bytes(input.take(6)?).ok_or(WireError::OutOfRange("owner"))?;
         let nickname = printable(input.bytes()?);
         owners.push(name);
@@ -181,7 +181,7 @@ fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
             nicknames.insert(name, nickname.into_owned());
         }
     }
-    let count = input.count(LEAST)?;
+    let count = input.count(MIN_ITEM_SIZE)?;
     if count > MAX_ENTRIES {
         return Err(WireError::OutOfRange("number of entries"));
     }

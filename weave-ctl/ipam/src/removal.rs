@@ -20,7 +20,7 @@ const OBJECTION_TIME: Duration = Duration::from_secs(1);
 /// Time for which another peer's announcement is valid.
 const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
 /// Time after a takeover in which this peer objects to another one: by then all peers have the new ring.
-const RECENT: Duration = Duration::from_secs(60);
+const RECENT_TAKEOVER_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of announcements and takeovers remembered.
 const MAX_REMEMBERED: usize = 64;
 
@@ -73,7 +73,8 @@ impl Removals {
         let is_recent = |time: Now, limit: Duration| now.saturating_sub(time) < limit;
         self.others
             .retain(|other| is_recent(other.received, ANNOUNCEMENT_VALIDITY));
-        self.completed.retain(|(_, time)| is_recent(*time, RECENT));
+        self.completed
+            .retain(|(_, time)| is_recent(*time, RECENT_TAKEOVER_PERIOD));
     }
 }
 
@@ -119,7 +120,7 @@ impl Allocator {
             return Ok(None);
         };
         if out.is_known(peer) && !forced {
-            return Err(IpamError::StillThere(self.full_name(peer)));
+            return Err(IpamError::StillConnected(self.full_name(peer)));
         }
         self.takeovers.manual.forget_old(out.now());
         let removals = &self.takeovers.manual;
@@ -136,7 +137,7 @@ impl Allocator {
         Ok(Some(peer))
     }
 
-    pub(super) fn on_intend(&mut self, out: &dyn ChannelContext, by: PeerName, peer: PeerName) {
+    pub(super) fn on_removal_intent(&mut self, out: &dyn ChannelContext, by: PeerName, peer: PeerName) {
         let us = self.config.name;
         if by == us {
             return;
@@ -155,14 +156,14 @@ impl Allocator {
         if completed || (ours && us < by) {
             self.outbox.send(by, TakeoverMessage::Object { peer });
         } else if ours {
-            self.on_object(by, peer);
+            self.on_objection(by, peer);
         }
         // A takeover by an administrator has priority over an automatic one.
-        self.takeovers.automatic.withdraw(peer);
+        self.takeovers.automatic.cancel_proposal(peer);
     }
 
     /// Abandons this peer's takeover of `peer` in favour of the one by the peer `by`.
-    pub(super) fn on_object(&mut self, by: PeerName, peer: PeerName) {
+    pub(super) fn on_objection(&mut self, by: PeerName, peer: PeerName) {
         for removal in self.takeovers.manual.take(|r| r.peer == peer) {
             let error = IpamError::TakenOverBy(self.full_name(peer), self.full_name(by));
             self.outbox.fail(removal.request, error);

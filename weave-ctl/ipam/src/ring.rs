@@ -1,4 +1,4 @@
-//! Ring: assignment of the allocation range to peers (control.md 1.3, 1.4).
+//! IPAM ring: the replicated table of which peer owns which part of the allocation range (control.md 1.3, 1.4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -207,7 +207,7 @@ impl Ring {
     /// Returns the owner of `addr`; `None` if the ring is empty.
     #[must_use]
     pub(crate) fn owner(&self, addr: Address) -> Option<PeerName> {
-        let index = self.covering(addr)?;
+        let index = self.index_covering(addr)?;
         self.entries.get(index).map(|e| e.peer)
     }
 
@@ -219,7 +219,7 @@ impl Ring {
     }
 
     /// Returns the index of the entry that covers `addr`.
-    fn covering(&self, addr: Address) -> Option<usize> {
+    fn index_covering(&self, addr: Address) -> Option<usize> {
         let after = self.entries.partition_point(|e| e.token <= addr);
         after.checked_sub(1).or_else(|| self.entries.len().checked_sub(1))
     }
@@ -293,7 +293,7 @@ impl Ring {
     /// Assigns `range`, a non-empty range of this peer, to another peer.
     pub(crate) fn grant(&mut self, range: Range, to: PeerName) {
         let Range { start, end } = range;
-        let Some(prev) = self.covering(start) else {
+        let Some(prev) = self.index_covering(start) else {
             return;
         };
         let after_prev = self.next_token(prev);

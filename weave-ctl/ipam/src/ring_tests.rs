@@ -1,4 +1,4 @@
-//! Tests of the ring and its merge.
+//! Tests of the address ring (which peer owns which IP range), and of merging two rings.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use proptest::prelude::*;
@@ -174,15 +174,15 @@ fn peers_with_more_space_are_asked_first() {
         ],
     );
     let mut rng = SmallRng::seed_from_u64(1);
-    let mut ask = |start, end| {
+    let mut donors = |start, end| {
         let mut peers = ring.peers_with_space(Range { start, end }, &mut rng);
         peers.sort_unstable();
         peers.iter().map(|p| p.as_u64()).collect::<Vec<_>>()
     };
-    assert_eq!(ask(0, 100), [2, 3, 5]);
-    assert_eq!(ask(20, 80), [3]);
-    assert_eq!(ask(19, 81), [2, 3, 5]);
-    assert_eq!(ask(40, 80), [] as [u64; 0]);
+    assert_eq!(donors(0, 100), [2, 3, 5]);
+    assert_eq!(donors(20, 80), [3]);
+    assert_eq!(donors(19, 81), [2, 3, 5]);
+    assert_eq!(donors(40, 80), [] as [u64; 0]);
     let mut first = [0; 6];
     for _ in 0..1000 {
         let order = ring.peers_with_space(Range { start: 0, end: 100 }, &mut rng);
@@ -226,7 +226,7 @@ fn merge_errors() {
     let check = |theirs: &[Entry], text: &str| {
         let mut ours = base.clone();
         assert_eq!(merge(&mut ours, &ring(2, theirs), true), Err(text.to_owned()));
-        assert_eq!(ours, base, "nothing may change");
+        assert_eq!(ours, base, "a failed merge must not change the ring");
     };
     let name = |n: u64| peer(n).to_string();
     check(
@@ -305,7 +305,7 @@ type Decision<'a> = (&'a [Entry], &'a [Entry], &'a [Entry], bool);
 #[test]
 fn merge_decisions() {
     let cases: &[Decision<'_>] = &[
-        // The own entry is newer.
+        // The local entry is newer.
         (
             &[entry(0, 2, 5, 1)],
             &[entry(0, 3, 4, 2)],
@@ -319,7 +319,7 @@ fn merge_decisions() {
             &[entry(0, 2, 5, 1)],
             false,
         ),
-        // Two owners: more free space wins, the own entry on a tie.
+        // Two owners: more free space wins, the local entry on a tie.
         (
             &[entry(0, 2, 5, 1)],
             &[entry(0, 3, 5, 2)],

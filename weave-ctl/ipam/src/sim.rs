@@ -1,4 +1,4 @@
-//! Simulation of the allocators of many peers on an unreliable network, with crashes between any two steps.
+//! Simulation of many peers' IP address allocators on an unreliable network, with crashes between any two steps.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -33,7 +33,7 @@ pub(super) enum Sent {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct FakeOutlet {
+pub(super) struct FakeContext {
     pub(crate) now: Now,
     pub(crate) known: BTreeSet<PeerName>,
     pub(crate) targets: usize,
@@ -41,7 +41,7 @@ pub(super) struct FakeOutlet {
     pub(crate) sent: Vec<Sent>,
 }
 
-impl ChannelContext for FakeOutlet {
+impl ChannelContext for FakeContext {
     fn now(&self) -> Now {
         self.now
     }
@@ -102,7 +102,7 @@ enum Request {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
+enum NodeState {
     Up,
     Down,
     Removed,
@@ -114,21 +114,21 @@ struct Node {
     disk: Option<Persisted>,
     /// Changes that could not be saved because the disk is full.
     unsaved: Vec<Changes>,
-    life: Life,
+    state: NodeState,
     group: u8,
     requests: HashMap<RequestId, Request>,
 }
 
 /// Initialisation mode of the simulated peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Style {
+enum InitKind {
     Seeds,
     Guess,
     Count,
     Observers,
 }
 
-impl Style {
+impl InitKind {
     const ALL: [Self; 4] = [Self::Seeds, Self::Guess, Self::Count, Self::Observers];
 }
 
@@ -159,24 +159,24 @@ impl World {
         let mut rng = SmallRng::seed_from_u64(seed);
         let count = rng.random_range(2..=if seed.is_multiple_of(10) { 20 } else { 6 });
         let allocation_range = ["10.2.0.0/24", "10.2.0.0/22", "10.2.0.0/26"][rng.random_range(0..3)];
-        let style = Style::ALL[rng.random_range(0..4)];
-        Self::build(seed, count, style, allocation_range)
+        let init_kind = InitKind::ALL[rng.random_range(0..4)];
+        Self::build(seed, count, init_kind, allocation_range)
     }
 
-    fn build(seed: u64, count: usize, style: Style, allocation_range: &str) -> Self {
+    fn build(seed: u64, count: usize, init_kind: InitKind, allocation_range: &str) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let allocation_range: Cidr = allocation_range.parse().unwrap();
         let seeds: Vec<PeerName> = (0..rng.random_range(1..=count)).map(peer).collect();
-        let electors = if style == Style::Observers {
+        let voters = if init_kind == InitKind::Observers {
             count.div_ceil(2)
         } else {
             count
         };
         let nodes = (0..count).map(|index| {
-            let mode = match style {
-                Style::Seeds => InitMode::Seed(seeds.clone()),
-                Style::Guess => InitMode::Consensus(None),
-                _ if index < electors => InitMode::Consensus(Some(electors)),
+            let mode = match init_kind {
+                InitKind::Seeds => InitMode::Seed(seeds.clone()),
+                InitKind::Guess => InitMode::Consensus(None),
+                _ if index < voters => InitMode::Consensus(Some(voters)),
                 _ => InitMode::Observer,
             };
             let config = Config {
@@ -193,7 +193,7 @@ impl World {
                 allocator: None,
                 disk: None,
                 unsaved: Vec::new(),
-                life: Life::Down,
+                state: NodeState::Down,
                 group: 0,
                 requests: HashMap::new(),
             }
@@ -221,7 +221,7 @@ impl World {
     fn start(&mut self, n: usize) {
         let uid = self.rng.random();
         let node = &mut self.nodes[n];
-        if node.life != Life::Down {
+        if node.state != NodeState::Down {
             return;
         }
         let config = Config {
@@ -235,17 +235,17 @@ impl World {
         let mut allocator = Allocator::new(config, persisted);
         allocator.set_reclaim_after(self.reclaim_after);
         node.allocator = Some(allocator);
-        node.life = Life::Up;
+        node.state = NodeState::Up;
         self.step(n, |_, _| Ok(()));
     }
 
-    fn stop(&mut self, n: usize, life: Life) {
+    fn stop(&mut self, n: usize, state: NodeState) {
         let node = &mut self.nodes[n];
         node.allocator = None;
         node.unsaved.clear();
         node.requests.clear();
-        node.life = life;
-        if life == Life::Removed {
+        node.state = state;
+        if state == NodeState::Removed {
             node.disk = None;
             self.users.retain(|_, (user, _)| *user != n);
             self.in_flight.retain(|m| m.from != n && m.to != n);
@@ -254,7 +254,7 @@ impl World {
 
     fn up(&self) -> Vec<usize> {
         (0..self.nodes.len())
-            .filter(|n| self.nodes[*n].life == Life::Up)
+            .filter(|n| self.nodes[*n].state == NodeState::Up)
             .collect()
     }
 
@@ -272,11 +272,11 @@ impl World {
         n: usize,
         run: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> Result<(), Rejected>,
     ) {
-        let mut out = FakeOutlet {
+        let mut out = FakeContext {
             now: self.now,
             known: self.reachable(n).into_iter().map(peer).collect(),
             targets: self.nodes.len() - 1,
-            ..FakeOutlet::default()
+            ..FakeContext::default()
         };
         let seed = self.seed;
         let Some(allocator) = self.nodes[n].allocator.as_mut() else {
@@ -297,7 +297,7 @@ impl World {
         let changes = allocator.take_changes();
         let replies = allocator.take_replies();
         if self.chaos && self.rng.random_bool(self.crash) {
-            return self.stop(n, Life::Down);
+            return self.stop(n, NodeState::Down);
         }
         if let Some(changes) = changes
             && !self.save(n, changes)
@@ -305,7 +305,7 @@ impl World {
             return;
         }
         if self.chaos && self.rng.random_bool(self.crash) {
-            return self.stop(n, Life::Down);
+            return self.stop(n, NodeState::Down);
         }
         for (request, reply) in replies {
             self.on_reply(n, request, reply);
@@ -385,7 +385,7 @@ impl World {
         let Some(allocator) = self.nodes[n].allocator.as_mut() else {
             return;
         };
-        let data = allocator.full_state(&mut FakeOutlet::default()).unwrap();
+        let data = allocator.full_state(&mut FakeContext::default()).unwrap();
         let payload = allocator.encode(UNIX, &data);
         for to in others {
             self.send(Message {
@@ -471,7 +471,7 @@ impl World {
     }
 
     fn request(&mut self, n: usize, kind: Request) {
-        if self.nodes[n].life == Life::Up && self.nodes[n].requests.len() < 4 {
+        if self.nodes[n].state == NodeState::Up && self.nodes[n].requests.len() < 4 {
             self.request_without_limit(n, kind);
         }
     }
@@ -542,13 +542,13 @@ impl World {
     }
 
     fn stop_if_up(&mut self, n: usize) {
-        if self.nodes[n].life == Life::Up {
-            self.stop(n, Life::Down);
+        if self.nodes[n].state == NodeState::Up {
+            self.stop(n, NodeState::Down);
         }
     }
 
     /// Runs a reliable network without crashes until all rings are equal and all requests answered.
-    fn settle(&mut self, what: &str) {
+    fn converge(&mut self, what: &str) {
         self.chaos = false;
         for n in 0..self.nodes.len() {
             self.nodes[n].group = 0;
@@ -566,7 +566,7 @@ impl World {
                 deliveries += 1;
                 assert!(deliveries < 100_000, "seed {}: a storm of messages", self.seed);
             }
-            if self.is_settled() {
+            if self.has_converged() {
                 return;
             }
         }
@@ -574,10 +574,10 @@ impl World {
             let allocator = self.nodes[n].allocator.as_ref().unwrap();
             println!("{n}: {:?} {:?}", allocator.ring().entries, self.nodes[n].requests);
         }
-        panic!("seed {}: not settled: {what}", self.seed);
+        panic!("seed {}: not converged: {what}", self.seed);
     }
 
-    fn is_settled(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let mut rings = self
             .up()
             .into_iter()
@@ -630,14 +630,14 @@ impl World {
                 self.deliver(0);
             }
         }
-        self.stop(victim, Life::Removed);
-        self.settle("before the takeover");
-        let heir = self.up()[0];
-        self.step(heir, |allocator, out| {
+        self.stop(victim, NodeState::Removed);
+        self.converge("before the takeover");
+        let successor = self.up()[0];
+        self.step(successor, |allocator, out| {
             allocator.take_over(out, peer(victim));
             Ok(())
         });
-        self.settle("after the takeover");
+        self.converge("after the takeover");
         for n in self.up() {
             let ring = self.nodes[n].allocator.as_ref().unwrap().ring();
             assert!(!ring.owns(peer(victim)), "seed {}", self.seed);
@@ -657,13 +657,13 @@ fn run(seed: u64) -> usize {
             world.start(n);
         }
         world.make_room();
-        world.settle(&format!("round {round}"));
+        world.converge(&format!("round {round}"));
         world.remove_one_peer();
         // Each peer can allocate an address.
         for n in world.up() {
             world.request(n, Request::Allocate(format!("last{round}")));
         }
-        world.settle("one address for each");
+        world.converge("one address for each");
         for n in world.up() {
             assert!(
                 world.users.values().any(|u| *u == (n, format!("last{round}"))),
@@ -688,13 +688,13 @@ fn no_address_is_allocated_twice_and_all_requests_are_served() {
 fn crashes_lead_to_a_single_ring() {
     for seed in 0..400 {
         let count = 3 + (seed % 3) as usize;
-        let mut world = World::build(seed, count, Style::Count, "10.2.0.0/24");
+        let mut world = World::build(seed, count, InitKind::Count, "10.2.0.0/24");
         world.crash = 0.05;
         world.split = 1.0;
         for _ in 0..200 {
             world.random_event();
         }
-        world.settle("start");
+        world.converge("start");
     }
 }
 
@@ -702,7 +702,7 @@ fn crashes_lead_to_a_single_ring() {
 /// flood each other with requests.
 #[test]
 fn exhausted_space_causes_no_message_storm() {
-    let mut world = World::build(3, 5, Style::Seeds, "10.2.0.0/26");
+    let mut world = World::build(3, 5, InitKind::Seeds, "10.2.0.0/26");
     world.chaos = false;
     let want = world.allocation_range.size() as usize;
     for index in 0..want {
@@ -759,7 +759,7 @@ impl World {
 fn returning_peers_recover_reclaimed_addresses() {
     let mut reclaimed = 0;
     for seed in 0..40 {
-        let mut world = World::build(seed, 5, Style::Count, "10.2.0.0/22");
+        let mut world = World::build(seed, 5, InitKind::Count, "10.2.0.0/22");
         world.chaos = false;
         world.reclaim_after = Some(Duration::from_secs(60));
         for n in 0..5 {
@@ -777,15 +777,15 @@ fn returning_peers_recover_reclaimed_addresses() {
         world.run_for(seconds);
         if world.rng.random_bool(0.3) {
             let n = world.rng.random_range(0..5);
-            world.stop(n, Life::Down);
+            world.stop(n, NodeState::Down);
         }
         for node in &world.nodes {
             let owners = node.allocator.as_ref().map(|a| a.ring().owners().len());
             reclaimed += usize::from(owners.is_some_and(|count| count < 5));
         }
-        world.settle("after the return");
+        world.converge("after the return");
         world.run_for(60);
-        world.settle("a minute later");
+        world.converge("a minute later");
         for n in 0..5 {
             let allocator = world.nodes[n].allocator.as_ref().unwrap();
             assert!(

@@ -1,4 +1,4 @@
-//! Memory use of an allocator, for tests that check that nothing grows without limit.
+//! Memory use of the IP address allocator, for tests that check that nothing grows without limit.
 
 use super::allocator::Allocator;
 
@@ -22,7 +22,7 @@ impl Allocator {
         Sizes {
             entries: self.ring.entries.len(),
             nicknames: self.peers.nicknames.len(),
-            pending: pending.primes.len() + pending.claims.len() + pending.allocates.len(),
+            pending: pending.ring_waiters.len() + pending.claims.len() + pending.allocates.len(),
             dead: self.containers.dead.len(),
         }
     }

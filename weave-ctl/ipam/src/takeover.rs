@@ -77,7 +77,7 @@ impl Allocator {
             return;
         }
         // Addresses inside the allocation range now belong to the successor.
-        for (id, cidr) in self.addresses_inside() {
+        for (id, cidr) in self.addresses_in_range() {
             self.owned.remove(&id, cidr.addr);
         }
         info!("[allocator {us}] handed the address space of this peer over to {successor}");

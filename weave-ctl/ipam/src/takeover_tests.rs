@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_mesh::channel::{Channel, GossipData};
 use weave_types::name::PeerName;
 
-use super::allocator_tests::{Net, show};
+use super::allocator_tests::{Net, format_reply};
 use super::mode::InitMode;
 use super::sim::peer;
 use super::takeover_channel::{CHANNEL, TakeoverChannel, TakeoverMessage};
@@ -153,7 +153,7 @@ fn without_a_majority_of_all_owners_nothing_is_reclaimed() {
     three.cut_off(2);
     run_for(&mut three, 600);
     assert_eq!(owners(&three, 0).len(), 3);
-    // Two of four are no majority.
+    // Two of four are not a majority.
     let mut four = net(4);
     enable_reclaim(&mut four, &[0, 1]);
     four.cut_off(2);
@@ -213,7 +213,7 @@ fn of_two_proposers_at_most_one_takes_over() {
         assert_eq!(votes.len(), 2, "one vote each");
         for (voter, to, vote) in votes {
             let to = to.as_u64() as usize - 1;
-            let mut out = super::sim::FakeOutlet {
+            let mut out = super::sim::FakeContext {
                 now: net.out.now,
                 known: net.out.known.clone(),
                 ..Default::default()
@@ -254,7 +254,10 @@ fn allocation_is_paused_without_contact_to_a_majority() {
     run_for(&mut net, 5);
     let answers = net.allocators[0].take_replies();
     assert_eq!(
-        answers.into_iter().map(|(_, r)| show(r)).collect::<Vec<_>>(),
+        answers
+            .into_iter()
+            .map(|(_, r)| format_reply(r))
+            .collect::<Vec<_>>(),
         ["10.2.0.3/24"]
     );
     assert!(!net.status(0).withheld);
@@ -263,7 +266,7 @@ fn allocation_is_paused_without_contact_to_a_majority() {
 #[test]
 fn only_valid_takeover_messages_are_forwarded() {
     let mut channel = TakeoverChannel::default();
-    let mut out = super::sim::FakeOutlet::default();
+    let mut out = super::sim::FakeContext::default();
     let message = TakeoverMessage::Intend { peer: peer(3) };
     let bytes = message.encode();
     assert!(channel.on_broadcast(&mut out, peer(1), &bytes).unwrap().is_some());

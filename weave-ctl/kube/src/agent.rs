@@ -1,4 +1,4 @@
-//! Task beside the daemon that keeps the network and the cluster in step: it connects to the nodes, lists this peer,
+//! Kubernetes agent, which keeps the peers in sync with the nodes: it connects to the nodes, lists this peer,
 //! reports the node's network as available, and takes over the addresses of deleted nodes (control.md 5.6).
 
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::settings::Settings;
 use crate::watch::Resource;
 
 /// Delay for which changes are collected.
-const BATCH: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Range of the delay before unfinished work continues, in seconds. It is random, so that few nodes compete.
 const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 
-/// Reason why the daemon must start again: it waits for the address ring of other nodes, none of which is left.
+/// Reason why the daemon must start again: it waits for the IPAM ring of other nodes, none of which is left.
 #[derive(Debug)]
 pub struct RingIsLost;
 
@@ -75,7 +75,7 @@ pub async fn run(
                 continue;
             }
         }
-        due.get_or_insert_with(|| Instant::now() + BATCH);
+        due.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
     }
 }
 
@@ -92,7 +92,7 @@ struct Agent<'a, B> {
     nodes: Nodes,
     /// Addresses that the daemon was last told to connect to.
     targets: Option<Vec<String>>,
-    /// Name of this peer, once it has the address ring.
+    /// Name of this peer, once it has the IPAM ring.
     peer: Option<String>,
     /// Whether pods can use the network.
     is_ready: bool,
@@ -104,7 +104,7 @@ impl<B: Backend> Agent<'_, B> {
     /// Does the work that the current state needs. `list` is `None` until it has been received.
     async fn step(&mut self, list: Option<PeerList>) -> Result<Progress> {
         let node = &self.settings.node;
-        // A deleted node has no say in the cluster.
+        // A deleted node must not change the peer list.
         let Some(mut list) = list.filter(|_| self.nodes.contains(node)) else {
             return Ok(Progress::Done);
         };

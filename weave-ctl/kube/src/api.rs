@@ -1,4 +1,5 @@
-//! Requests to the API server. Objects are plain JSON, so that one program works with all versions of Kubernetes.
+//! Requests to the Kubernetes API server. Objects are plain JSON, so that one program works with all versions of
+//! Kubernetes.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::peer_list::{CONFIG_MAP, PeerList};
 /// Time limit for one request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of objects in one response to a list request.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// Path of all nodes.
 pub(crate) const NODES: &str = "/api/v1/nodes";
 /// HTTP status for an unknown object or kind.
@@ -43,12 +44,12 @@ impl Api {
 
     /// Returns all objects at `path` that match a field selector, and the resource version of the list.
     pub(crate) async fn list(&self, path: &str, fields: &str) -> Result<(Vec<Value>, String)> {
-        let mut params = ListParams::default().fields(fields).limit(PAGE);
+        let mut params = ListParams::default().fields(fields).limit(PAGE_SIZE);
         let mut objects = Vec::new();
         loop {
-            let mut page = limited(self.0.request(Request::new(path).list(&params)?)).await?;
+            let mut page = with_timeout(self.0.request(Request::new(path).list(&params)?)).await?;
             if let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) {
-                objects.extend(items.into_iter().map(pruned));
+                objects.extend(items.into_iter().map(prune));
             }
             match metadata(&page, "continue") {
                 "" => return Ok((objects, metadata(&page, "resourceVersion").to_owned())),
@@ -60,7 +61,7 @@ impl Api {
     /// Returns an object; `None` if it does not exist.
     pub(crate) async fn get(&self, path: &str, name: &str) -> Result<Option<Value>> {
         let request = Request::new(path).get(name, &GetParams::default())?;
-        match limited(self.0.request(request)).await {
+        match with_timeout(self.0.request(request)).await {
             Err(error) if status(&error) == Some(NOT_FOUND) => Ok(None),
             found => found.map(Some),
         }
@@ -84,7 +85,7 @@ impl Api {
             "" => maps.create(&params, body),
             _ => maps.replace(CONFIG_MAP, &params, body),
         };
-        Ok(PeerList::new(Some(limited(self.0.request(request?)).await?)))
+        Ok(PeerList::new(Some(with_timeout(self.0.request(request?)).await?)))
     }
 
     /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled there.
@@ -96,11 +97,11 @@ impl Api {
         }]}}));
         let request =
             Request::new(NODES).patch_subresource("status", node, &PatchParams::default(), &patch)?;
-        limited(self.0.request(request)).await.map(drop)
+        with_timeout(self.0.request(request)).await.map(drop)
     }
 }
 
-async fn limited(response: impl Future<Output = kube::Result<Value>>) -> Result<Value> {
+async fn with_timeout(response: impl Future<Output = kube::Result<Value>>) -> Result<Value> {
     let response = tokio::time::timeout(TIMEOUT, response).await;
     Ok(response.context("the API server does not respond")??)
 }
@@ -128,7 +129,7 @@ pub(crate) fn metadata<'a>(object: &'a Value, field: &str) -> &'a str {
 }
 
 /// Removes large fields that do not concern the network. They make up most of the memory of a list of pods.
-pub(crate) fn pruned(mut object: Value) -> Value {
+pub(crate) fn prune(mut object: Value) -> Value {
     let unused: [(&str, &[&str]); 3] = [
         ("metadata", &["managedFields"]),
         ("spec", &["affinity", "tolerations", "volumes"]),

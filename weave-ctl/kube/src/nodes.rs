@@ -1,4 +1,4 @@
-//! Nodes of the cluster, reduced to what the network needs.
+//! Kubernetes nodes, reduced to what the network needs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

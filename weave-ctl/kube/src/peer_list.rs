@@ -1,4 +1,4 @@
-//! List of the peers that share the address ring, with their nodes, and locks for the removal of peers. Both are
+//! List of the peers that share the IPAM ring, with their nodes, and locks for the removal of peers. Both are
 //! annotations of one ConfigMap, in Weave Net's format, so that a mixed cluster has one list (control.md 5.6).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ pub(crate) struct PeerList {
 }
 
 impl PeerList {
-    /// Parses the ConfigMap. A missing or damaged list is empty: running peers add themselves again.
+    /// Parses the ConfigMap. A missing or malformed list counts as empty: running peers add themselves again.
     pub(crate) fn new(config_map: Option<Value>) -> Self {
         let empty = || json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}});
         let object = config_map
@@ -80,13 +80,13 @@ impl PeerList {
         }
         self.entries.retain(|entry| entry.peer != own.peer);
         self.annotations.remove(&lock_name(&own.peer));
-        self.disown(|node| node == own.node);
+        self.make_orphans(|node| node == own.node);
         self.entries.push(own.clone());
         true
     }
 
     /// Separates peers from the selected nodes, so that their addresses are reclaimed even if the nodes exist.
-    pub(crate) fn disown(&mut self, is_selected: impl Fn(&str) -> bool) {
+    pub(crate) fn make_orphans(&mut self, is_selected: impl Fn(&str) -> bool) {
         for entry in self.entries.iter_mut().filter(|entry| is_selected(&entry.node)) {
             entry.node.clear();
         }
@@ -105,7 +105,7 @@ impl PeerList {
             return None;
         }
         let is_free = |entry: &&Entry| {
-            // The lock of a peer that was removed itself is void.
+            // A lock is ignored if its holder is no longer a member of the cluster.
             let holder = self.annotations.get(&lock_name(&entry.peer));
             !reachable.contains(&entry.peer)
                 && holder.is_none_or(|holder| holder == own || !members.contains(holder))

@@ -1,4 +1,4 @@
-//! Watches of the objects that network policy depends on (control.md 6.6).
+//! Watches of the Kubernetes objects that network policy depends on (control.md 6.6).
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use weave_policy::kubernetes::{Change, Kind};

@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 /// Folder at which Weave Net's manifest mounts the data directory.
-const ORIGINAL_DATA_DIR: &str = "/weavedb";
-/// Addresses of the metrics: those of Weave Net's daemon and of its policy controller.
+const WEAVE_NET_DATA_DIR: &str = "/weavedb";
+/// Listen addresses for metrics: those of Weave Net's daemon and of its policy controller.
 const METRICS: &str = "0.0.0.0:6782,0.0.0.0:6781";
 
 /// Settings of one node.
@@ -22,7 +22,7 @@ pub struct Settings {
     pub(crate) peers: Option<Vec<String>>,
     /// Method of the first division of the address range (`IPALLOC_INIT`).
     pub(crate) init: Option<String>,
-    /// Data directory, if `DB_PREFIX` names another than the usual one.
+    /// Data directory, if `DB_PREFIX` names one other than the default.
     pub data_dir: Option<String>,
     /// Options of `weave launch` that do not depend on the state of the cluster.
     pub flags: Vec<String>,
@@ -33,17 +33,17 @@ impl Settings {
     ///
     /// # Errors
     /// If the name of the node is missing.
-    pub fn of_process() -> Result<Self> {
+    pub fn from_env() -> Result<Self> {
         Self::from_lookup(|name| std::env::var(name).ok())
     }
 
     pub(crate) fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let set = |name: &str| lookup(name).filter(|value| !value.trim().is_empty());
-        let words = |name: &str| Some(set(name)?.split_whitespace().map(str::to_owned).collect());
+        let split_args = |name: &str| Some(set(name)?.split_whitespace().map(str::to_owned).collect());
         let is_on = |name: &str| set(name).is_none_or(|value| value != "0");
         let node = set("HOSTNAME").context("set the variable HOSTNAME to the name of this node")?;
         let policies = is_on("EXPECT_NPC");
-        let mut flags: Vec<String> = words("EXTRA_ARGS").unwrap_or_default();
+        let mut flags: Vec<String> = split_args("EXTRA_ARGS").unwrap_or_default();
         flags.extend(["--foreground", "--kubernetes", "--no-dns", "--docker-api="].map(str::to_owned));
         flags.push(format!("--nickname={node}"));
         flags.push(format!("--no-masq-local={}", is_on("NO_MASQ_LOCAL")));
@@ -62,12 +62,12 @@ impl Settings {
         Ok(Self {
             node,
             policies,
-            expose: words("WEAVE_EXPOSE_IP").unwrap_or_default(),
-            peers: words("KUBE_PEERS"),
+            expose: split_args("WEAVE_EXPOSE_IP").unwrap_or_default(),
+            peers: split_args("KUBE_PEERS"),
             init: set("IPALLOC_INIT"),
             data_dir: set("DB_PREFIX")
                 .and_then(folder)
-                .filter(|dir| dir != ORIGINAL_DATA_DIR),
+                .filter(|dir| dir != WEAVE_NET_DATA_DIR),
             flags,
         })
     }
@@ -103,8 +103,11 @@ pub(crate) mod tests {
         );
         assert_eq!((given.policies, given.expose.len()), (false, 2));
         assert_eq!(given.data_dir.as_deref(), Some("/data"));
-        let usual = settings(&[("DB_PREFIX", "/weavedb/weave-net"), ("KUBE_PEERS", " ")]);
-        assert_eq!((usual.policies, usual.data_dir, usual.peers), (true, None, None));
+        let defaults = settings(&[("DB_PREFIX", "/weavedb/weave-net"), ("KUBE_PEERS", " ")]);
+        assert_eq!(
+            (defaults.policies, defaults.data_dir, defaults.peers),
+            (true, None, None)
+        );
         assert!(Settings::from_lookup(|_| None).is_err());
     }
 }

@@ -1,5 +1,5 @@
 //! Decisions before the daemon of a node starts: its peers, whether its saved data are still valid, and whether it may
-//! create an address ring. They keep a cluster that is scaled to zero and back from getting two rings.
+//! create an IPAM ring. They keep a cluster that is scaled to zero and back from getting two rings.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// State that an earlier daemon has left on this node.
 #[derive(Debug, Clone, Copy)]
-pub struct Local {
+pub struct LocalState {
     /// Whether the data directory has files of weave or Weave Net.
     pub has_data: bool,
     /// Whether containers are attached to the bridge.
@@ -37,7 +37,7 @@ pub struct Start {
 }
 
 /// Asks the API server how to start. A node without pods waits until the server responds. `warn` receives each error.
-pub async fn prepare(api: &Api, settings: &Settings, local: Local, warn: impl Fn(&str)) -> Start {
+pub async fn prepare(api: &Api, settings: &Settings, local: LocalState, warn: impl Fn(&str)) -> Start {
     let until = Instant::now() + API_SERVER_TIMEOUT;
     loop {
         match attempt(api, settings, local).await {
@@ -59,7 +59,7 @@ pub async fn prepare(api: &Api, settings: &Settings, local: Local, warn: impl Fn
     }
 }
 
-async fn attempt(api: &Api, settings: &Settings, local: Local) -> Result<Start> {
+async fn attempt(api: &Api, settings: &Settings, local: LocalState) -> Result<Start> {
     // In this order, the node of each listed peer is found unless it was deleted.
     let before = api.peer_list().await?;
     let nodes = Nodes::new(&api.list(NODES, "").await?.0);
@@ -76,14 +76,14 @@ async fn attempt(api: &Api, settings: &Settings, local: Local) -> Result<Start> 
     Ok(start)
 }
 
-fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: Local) -> Start {
+fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalState) -> Start {
     let own = settings.node.as_str();
     // Running pods keep their addresses in any case; the allocator claims them back if necessary.
     let is_new = !(local.has_pods || local.has_data && list.has_node(own));
     let ring_exists = list.members(nodes).any(|entry| entry.node != own);
     if is_new {
         // Before a new ring is created, the data of all deleted nodes become invalid: they may return with the old one.
-        list.disown(|node| node == own || !ring_exists);
+        list.make_orphans(|node| node == own || !ring_exists);
     }
     Start {
         discard: is_new && local.has_data,
@@ -92,7 +92,7 @@ fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: Local)
     }
 }
 
-/// Returns the option for the first division. The quorum of a vote follows the number of nodes.
+/// Returns the option for the initial division of the address range. The quorum of a vote follows the number of nodes.
 fn init_flag(settings: &Settings, ring_exists: bool) -> String {
     let mode = if ring_exists { "observer" } else { "consensus" };
     format!("--ipalloc-init={}", settings.init.as_deref().unwrap_or(mode))
@@ -112,7 +112,7 @@ mod tests {
             &mut list,
             &nodes(existing),
             &settings(&[]),
-            Local { has_data, has_pods },
+            LocalState { has_data, has_pods },
         );
         let remaining = (1..9).filter(|n| list.has_node(&format!("n{n}"))).collect();
         (

@@ -1,5 +1,6 @@
-//! Endless stream of the changes to objects of one kind. After any error the stream continues where it stopped, or
-//! with a new list (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
+//! Endless stream of the changes to Kubernetes objects of one kind. After any error the stream continues where it
+//! stopped, or with a new list
+//! (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
 
 use std::time::Duration;
 
@@ -11,12 +12,12 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_policy::kubernetes::Change;
 
-use crate::api::{Api, NOT_FOUND, cause, metadata, pruned, status};
+use crate::api::{Api, NOT_FOUND, cause, metadata, prune, status};
 
 /// Time after which the server ends a watch, in seconds.
 const LIFETIME_S: u32 = 60;
 /// Silence after which the connection counts as dead, because the server would have ended the watch.
-const SILENCE: Duration = Duration::from_secs(LIFETIME_S as u64 + 15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(LIFETIME_S as u64 + 15);
 /// Minimum interval between two watch requests, and first delay after an error.
 const MIN_DELAY: Duration = Duration::from_millis(500);
 /// Longest delay after an error, and interval between checks whether an optional kind has been defined.
@@ -112,17 +113,17 @@ impl Watch {
                     .fields(&self.resource.fields)
                     .timeout(LIFETIME_S);
                 let request = Request::new(path.as_str()).watch(&params, version)?;
-                let events = timeout(SILENCE, self.api.0.request_events(request)).await;
+                let events = timeout(IDLE_TIMEOUT, self.api.0.request_events(request)).await;
                 self.events.insert(events.context(silent)??.boxed())
             }
         };
-        let Some(event) = timeout(SILENCE, events.next()).await.context(silent)? else {
+        let Some(event) = timeout(IDLE_TIMEOUT, events.next()).await.context(silent)? else {
             self.events = None;
             return Ok(None);
         };
         let mut seen = |object: Value| {
             metadata(&object, "resourceVersion").clone_into(version);
-            pruned(object)
+            prune(object)
         };
         match event? {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {

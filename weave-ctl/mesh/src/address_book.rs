@@ -1,4 +1,4 @@
-//! Address book: last known addresses of peers, dialled while they are out of sight. Without it, a host
+//! Address book: last known addresses of peers, dialled while they are unreachable. Without it, a host
 //! through which all others have joined would know no peer after a change of its own address.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +12,13 @@ const MAX_PEERS: usize = 256;
 /// Maximum number of remembered addresses per peer.
 const MAX_ADDRESSES: usize = 3;
 /// Time after which an absent peer is forgotten, in seconds: 14 days.
-const KEEP: i64 = 14 * DAY;
+const RETENTION: i64 = 14 * DAY;
 const DAY: i64 = 24 * 3600;
 /// Time after which an absent peer is forgotten that is known only from other peers, which may have invented
 /// it.
-const KEEP_HEARD: i64 = DAY;
+const INDIRECT_RETENTION: i64 = DAY;
 /// Resolution of the time at which a peer was last seen, in seconds: each change is written to disk.
-const COARSE: i64 = DAY / 4;
+const LAST_SEEN_RESOLUTION: i64 = DAY / 4;
 
 /// Permission to dial a peer at its former addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,19 +79,26 @@ impl AddressBook {
         known.flat_map(|peer| &peer.addresses).map(SocketAddr::ip)
     }
 
-    /// Returns whether this peer may be dialled when it is out of sight.
+    /// Returns whether the peer may be dialled when it is unreachable.
     #[must_use]
-    pub(crate) fn wants(&self, name: PeerName) -> bool {
+    pub(crate) fn may_dial(&self, name: PeerName) -> bool {
         let peer = self.peers.get(&name);
         peer.is_some_and(|peer| peer.standing == DialPermission::Wanted)
     }
 
-    /// Records a new connection. `asked`: the user has requested a connection to this address.
-    pub fn met(&mut self, name: PeerName, nickname: &str, addr: SocketAddr, asked: bool, unix_now: i64) {
+    /// Records a new connection. `requested`: the user has requested a connection to this address.
+    pub fn record_connection(
+        &mut self,
+        name: PeerName,
+        nickname: &str,
+        addr: SocketAddr,
+        requested: bool,
+        unix_now: i64,
+    ) {
         self.update(name, nickname, &[addr], true, unix_now);
         if let Some(peer) = self.peers.get_mut(&name) {
-            let back =
-                peer.standing == DialPermission::Left || asked && peer.standing == DialPermission::Forgotten;
+            let back = peer.standing == DialPermission::Left
+                || requested && peer.standing == DialPermission::Forgotten;
             if back {
                 peer.standing = DialPermission::Wanted;
                 self.changed = true;
@@ -100,7 +107,7 @@ impl AddressBook {
     }
 
     /// Records the addresses at which other peers are connected to a peer.
-    pub(crate) fn heard(
+    pub(crate) fn record_reported(
         &mut self,
         name: PeerName,
         nickname: &str,
@@ -112,9 +119,9 @@ impl AddressBook {
     }
 
     /// Updates the time at which a peer was last seen.
-    pub(crate) fn in_sight(&mut self, name: PeerName, unix_now: i64) {
+    pub(crate) fn mark_seen(&mut self, name: PeerName, unix_now: i64) {
         if let Some(peer) = self.peers.get_mut(&name)
-            && unix_now.saturating_sub(peer.seen) > COARSE
+            && unix_now.saturating_sub(peer.seen) > LAST_SEEN_RESOLUTION
         {
             peer.seen = unix_now;
             self.changed = true;
@@ -148,7 +155,7 @@ impl AddressBook {
             peer.seen = unix_now;
             self.changed = true;
         }
-        self.in_sight(name, unix_now);
+        self.mark_seen(name, unix_now);
     }
 
     /// Makes room for a new peer by removing one that was never connected or has been absent for a day.
@@ -156,27 +163,27 @@ impl AddressBook {
         if self.peers.len() < MAX_PEERS {
             return true;
         }
-        let least = self.peers.values().min_by_key(|peer| (peer.met, peer.seen));
-        let least = least.filter(|p| met && !p.met || unix_now.saturating_sub(p.seen) > DAY);
-        let least = least.map(|peer| peer.name);
-        least.and_then(|name| self.peers.remove(&name)).is_some()
+        let evicted = self.peers.values().min_by_key(|peer| (peer.met, peer.seen));
+        let evicted = evicted.filter(|p| met && !p.met || unix_now.saturating_sub(p.seen) > DAY);
+        let evicted = evicted.map(|peer| peer.name);
+        evicted.and_then(|name| self.peers.remove(&name)).is_some()
     }
 
     /// Removes peers that have been absent for too long.
-    pub(crate) fn age(&mut self, unix_now: i64) {
+    pub(crate) fn expire(&mut self, unix_now: i64) {
         let before = self.peers.len();
-        let keep = |peer: &KnownPeer| if peer.met { KEEP } else { KEEP_HEARD };
+        let keep = |peer: &KnownPeer| if peer.met { RETENTION } else { INDIRECT_RETENTION };
         self.peers
             .retain(|_, peer| unix_now.saturating_sub(peer.seen) <= keep(peer));
         self.changed |= self.peers.len() < before;
     }
 
-    /// Possible addresses of all peers that are out of sight.
+    /// Possible addresses of all peers that are unreachable.
     #[must_use]
-    pub(crate) fn away(&self, in_sight: impl Fn(PeerName) -> bool) -> BTreeSet<SocketAddr> {
+    pub(crate) fn absent_addresses(&self, is_reachable: impl Fn(PeerName) -> bool) -> BTreeSet<SocketAddr> {
         let peers = self.peers.values();
-        let away = peers.filter(|peer| peer.standing == DialPermission::Wanted && !in_sight(peer.name));
-        away.flat_map(|peer| &peer.addresses).copied().collect()
+        let absent = peers.filter(|peer| peer.standing == DialPermission::Wanted && !is_reachable(peer.name));
+        absent.flat_map(|peer| &peer.addresses).copied().collect()
     }
 
     /// Removes an address at which an unknown peer has answered.
@@ -196,24 +203,24 @@ impl AddressBook {
     }
 
     /// Handles `weave connect`: allows dialling all peers that are or were at that address.
-    pub(crate) fn want(&mut self, ip: IpAddr) {
-        let was_there = |peer: &KnownPeer| peer.addresses.iter().any(|addr| addr.ip() == ip);
-        self.set(DialPermission::Wanted, was_there);
+    pub(crate) fn allow_dialling(&mut self, ip: IpAddr) {
+        let had_address = |peer: &KnownPeer| peer.addresses.iter().any(|addr| addr.ip() == ip);
+        self.set(DialPermission::Wanted, had_address);
     }
 
     /// Handles `weave forget`: no longer dials the peer at that address. Peers that have moved since only
     /// lose the address.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
-        let is_there = |peer: &KnownPeer| peer.addresses.first().is_some_and(|addr| addr.ip() == ip);
-        self.set(DialPermission::Forgotten, is_there);
-        self.drop_address(|peer, addr| addr.ip() == ip && !is_there(peer));
+        let is_at_address = |peer: &KnownPeer| peer.addresses.first().is_some_and(|addr| addr.ip() == ip);
+        self.set(DialPermission::Forgotten, is_at_address);
+        self.drop_address(|peer, addr| addr.ip() == ip && !is_at_address(peer));
     }
 
     /// Records that a peer, given by name or nickname, has left for good.
-    pub(crate) fn has_left(&mut self, called: &str) {
+    pub(crate) fn mark_left(&mut self, name_or_nickname: &str) {
         self.set(DialPermission::Left, |peer| {
             peer.standing == DialPermission::Wanted
-                && (peer.name.to_string() == called || peer.nickname == called)
+                && (peer.name.to_string() == name_or_nickname || peer.nickname == name_or_nickname)
         });
     }
 

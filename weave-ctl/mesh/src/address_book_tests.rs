@@ -11,90 +11,112 @@ fn at(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-/// Addresses dialled when no peer is in sight.
-fn sought(memory: &AddressBook) -> Vec<String> {
-    memory.away(|_| false).iter().map(ToString::to_string).collect()
+/// Addresses dialled when no peer is reachable.
+fn dial_addresses(address_book: &AddressBook) -> Vec<String> {
+    address_book
+        .absent_addresses(|_| false)
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 #[test]
 fn absent_peers_are_dialled_at_former_addresses() {
-    let mut memory = AddressBook::default();
-    memory.met(name(1), "h1", at("10.0.0.1:6783"), false, 100);
-    memory.heard(name(2), "h2", &BTreeSet::from([at("10.0.0.2:6783")]), 100);
-    memory.met(name(3), "h3", at("[fd00::1]:6783"), false, 100);
+    let mut address_book = AddressBook::default();
+    address_book.record_connection(name(1), "h1", at("10.0.0.1:6783"), false, 100);
+    address_book.record_reported(name(2), "h2", &BTreeSet::from([at("10.0.0.2:6783")]), 100);
+    address_book.record_connection(name(3), "h3", at("[fd00::1]:6783"), false, 100);
     let all = ["10.0.0.1:6783", "10.0.0.2:6783", "[fd00::1]:6783"];
-    assert_eq!(sought(&memory), all);
-    assert!(memory.away(|_| true).is_empty());
+    assert_eq!(dial_addresses(&address_book), all);
+    assert!(address_book.absent_addresses(|_| true).is_empty());
 
-    let saved = memory.take_changed().unwrap();
-    assert_eq!(memory.take_changed(), None, "written when something changes");
-    memory.met(name(1), "h1", at("10.0.0.1:6783"), false, 200);
-    memory.in_sight(name(2), 200);
-    assert_eq!(memory.take_changed(), None);
-    assert_eq!(sought(&AddressBook::restore(saved)), sought(&memory));
+    let saved = address_book.take_changed().unwrap();
+    assert_eq!(
+        address_book.take_changed(),
+        None,
+        "written when something changes"
+    );
+    address_book.record_connection(name(1), "h1", at("10.0.0.1:6783"), false, 200);
+    address_book.mark_seen(name(2), 200);
+    assert_eq!(address_book.take_changed(), None);
+    assert_eq!(
+        dial_addresses(&AddressBook::restore(saved)),
+        dial_addresses(&address_book)
+    );
 
     for last in 3..9 {
-        memory.met(name(1), "h1", at(&format!("10.0.0.{last}:6783")), false, 300);
+        address_book.record_connection(name(1), "h1", at(&format!("10.0.0.{last}:6783")), false, 300);
     }
-    assert_eq!(memory.peers[&name(1)].addresses.len(), MAX_ADDRESSES);
-    assert_eq!(memory.peers[&name(1)].addresses[0], at("10.0.0.8:6783"));
+    assert_eq!(address_book.peers[&name(1)].addresses.len(), MAX_ADDRESSES);
+    assert_eq!(address_book.peers[&name(1)].addresses[0], at("10.0.0.8:6783"));
 }
 
 #[test]
 fn absent_peers_expire() {
-    let mut memory = AddressBook::default();
-    memory.met(name(1), "h1", at("10.0.0.1:6783"), false, 0);
-    memory.met(name(2), "h2", at("10.0.0.2:6783"), false, 0);
-    memory.in_sight(name(2), KEEP);
-    memory.age(KEEP + 1);
-    assert_eq!(sought(&memory), ["10.0.0.2:6783"]);
+    let mut address_book = AddressBook::default();
+    address_book.record_connection(name(1), "h1", at("10.0.0.1:6783"), false, 0);
+    address_book.record_connection(name(2), "h2", at("10.0.0.2:6783"), false, 0);
+    address_book.mark_seen(name(2), RETENTION);
+    address_book.expire(RETENTION + 1);
+    assert_eq!(dial_addresses(&address_book), ["10.0.0.2:6783"]);
 }
 
 #[test]
 fn forgotten_peers_are_not_dialled_again() {
-    let mut memory = AddressBook::default();
+    let mut address_book = AddressBook::default();
     let (one, two) = (at("10.0.0.1:6783"), at("10.0.0.2:6783"));
-    let meet = |memory: &mut AddressBook, asked| {
-        memory.met(name(1), "h1", one, asked, 100);
-        memory.met(name(2), "h2", two, asked, 100);
+    let meet = |address_book: &mut AddressBook, requested| {
+        address_book.record_connection(name(1), "h1", one, requested, 100);
+        address_book.record_connection(name(2), "h2", two, requested, 100);
     };
-    meet(&mut memory, false);
-    memory.forget(one.ip());
-    memory.has_left("h2");
-    assert_eq!(sought(&memory), [""; 0]);
-    assert!(!memory.wants(name(1)) && !memory.wants(name(2)));
-    let mut memory = AddressBook::restore(memory.take_changed().unwrap());
-    meet(&mut memory, false);
-    assert_eq!(sought(&memory), ["10.0.0.2:6783"], "who has left may come back");
-    meet(&mut memory, true);
-    assert_eq!(sought(&memory).len(), 2, "connected to as told");
-    memory.forget(one.ip());
-    memory.want(one.ip());
-    assert_eq!(sought(&memory).len(), 2);
-    memory.met(name(2), "h2", at("10.0.0.9:6783"), false, 100);
-    memory.forget(two.ip());
+    meet(&mut address_book, false);
+    address_book.forget(one.ip());
+    address_book.mark_left("h2");
+    assert_eq!(dial_addresses(&address_book), [""; 0]);
+    assert!(!address_book.may_dial(name(1)) && !address_book.may_dial(name(2)));
+    let mut address_book = AddressBook::restore(address_book.take_changed().unwrap());
+    meet(&mut address_book, false);
     assert_eq!(
-        sought(&memory),
+        dial_addresses(&address_book),
+        ["10.0.0.2:6783"],
+        "a peer that has left may return"
+    );
+    meet(&mut address_book, true);
+    assert_eq!(
+        dial_addresses(&address_book).len(),
+        2,
+        "a requested connection allows dialling again"
+    );
+    address_book.forget(one.ip());
+    address_book.allow_dialling(one.ip());
+    assert_eq!(dial_addresses(&address_book).len(), 2);
+    address_book.record_connection(name(2), "h2", at("10.0.0.9:6783"), false, 100);
+    address_book.forget(two.ip());
+    assert_eq!(
+        dial_addresses(&address_book),
         ["10.0.0.1:6783", "10.0.0.9:6783"],
         "it has moved"
     );
-    memory.remove_address(one);
-    assert_eq!(sought(&memory), ["10.0.0.9:6783"]);
+    address_book.remove_address(one);
+    assert_eq!(dial_addresses(&address_book), ["10.0.0.9:6783"]);
 }
 
 #[test]
 fn connected_peers_replace_peers_known_from_others() {
-    let mut memory = AddressBook::default();
+    let mut address_book = AddressBook::default();
     for number in 1..=2 * MAX_PEERS as u64 {
-        memory.heard(name(number), "", &BTreeSet::from([at("10.0.0.1:6783")]), 100);
+        address_book.record_reported(name(number), "", &BTreeSet::from([at("10.0.0.1:6783")]), 100);
     }
-    assert_eq!(memory.peers.len(), MAX_PEERS);
+    assert_eq!(address_book.peers.len(), MAX_PEERS);
     for number in 1..=MAX_PEERS as u64 {
-        memory.met(name(1000 + number), "", at("10.0.0.2:6783"), false, 100);
+        address_book.record_connection(name(1000 + number), "", at("10.0.0.2:6783"), false, 100);
     }
-    assert_eq!(sought(&memory), ["10.0.0.2:6783"]);
-    memory.met(name(5000), "", at("10.0.0.3:6783"), false, 200);
-    assert!(!memory.wants(name(5000)), "they were all here a moment ago");
-    memory.met(name(5000), "", at("10.0.0.3:6783"), false, 200 + DAY);
-    assert!(memory.wants(name(5000)) && memory.peers.len() == MAX_PEERS);
+    assert_eq!(dial_addresses(&address_book), ["10.0.0.2:6783"]);
+    address_book.record_connection(name(5000), "", at("10.0.0.3:6783"), false, 200);
+    assert!(
+        !address_book.may_dial(name(5000)),
+        "all stored peers were seen recently"
+    );
+    address_book.record_connection(name(5000), "", at("10.0.0.3:6783"), false, 200 + DAY);
+    assert!(address_book.may_dial(name(5000)) && address_book.peers.len() == MAX_PEERS);
 }

@@ -39,7 +39,7 @@ pub const FEATURE_IMPLEMENTATION: &str = "Implementation";
 pub struct Neighbour {
     pub name: PeerName,
     /// True for Weave Net, which closes a connection over gossip that it cannot merge.
-    pub original: bool,
+    pub is_weave_net: bool,
 }
 
 /// Peers that are reachable now, for decisions that need all of them.
@@ -131,7 +131,7 @@ pub trait Channel {
     fn on_peer_removed(&mut self, out: &mut dyn ChannelContext, peer: PeerName);
 }
 
-/// Channels of one peer, by name. Messages on unknown channels are relayed (see `surrogate`).
+/// Channels of one peer, by name. Messages on unknown channels are relayed (see `relayed_channels`).
 pub trait Channels {
     /// Names of all channels, for periodic gossip.
     fn names(&self) -> Vec<&'static str>;

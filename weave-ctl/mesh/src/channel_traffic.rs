@@ -59,21 +59,21 @@ impl Default for ChannelCounters {
 }
 
 impl ChannelCounters {
-    fn of(&mut self, channel: &str) -> &mut ChannelTraffic {
+    fn channel_mut(&mut self, channel: &str) -> &mut ChannelTraffic {
         let channel = self.0.get_key_value(channel).map_or(OTHERS, |(name, _)| *name);
         self.0.entry(channel).or_default()
     }
 
     pub(super) fn full(&mut self, channel: &str, bytes: usize) {
-        self.of(channel).full.add(bytes);
+        self.channel_mut(channel).full.add(bytes);
     }
 
     pub(super) fn unicast(&mut self, channel: &str, bytes: usize) {
-        self.of(channel).unicasts.add(bytes);
+        self.channel_mut(channel).unicasts.add(bytes);
     }
 
     pub(super) fn reconcile(&mut self, channel: &str, body: &Body, bytes: usize) {
-        let traffic = self.of(channel);
+        let traffic = self.channel_mut(channel);
         let sent = match body {
             Body::Digest { .. } => &mut traffic.digests,
             Body::Records(_) => &mut traffic.records,
@@ -83,7 +83,7 @@ impl ChannelCounters {
     }
 
     pub(super) fn received(&mut self, channel: &str, bytes: usize) {
-        self.of(channel).received.add(bytes);
+        self.channel_mut(channel).received.add(bytes);
     }
 
     /// Counts a received message, except for reconcile messages: their channel is known only after decoding.
@@ -143,6 +143,6 @@ mod tests {
             .map(|(name, t)| (*name, t.received.messages))
             .collect();
         assert_eq!(counted, [("other", 2), ("ours", 1), (TOPOLOGY, 1)]);
-        assert_eq!(counters.of("ours").received.bytes, 5);
+        assert_eq!(counters.channel_mut("ours").received.bytes, 5);
     }
 }

@@ -20,10 +20,10 @@ use super::routes::Edges;
 use super::targets::canonical;
 
 /// Time that a connection has to become established before one from another address may replace it.
-const TRIAL: Duration = Duration::from_secs(10);
+const ESTABLISH_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Number of connections admitted above the limit until they are established.
-fn trial_connections(limit: usize) -> usize {
+fn extra_connections(limit: usize) -> usize {
     limit.div_ceil(16)
 }
 
@@ -38,14 +38,14 @@ impl Mesh {
         if limit == 0 || self.connections.len() < limit {
             return Ok(());
         }
-        if let Some(conn) = self.replaceable(call, canonical(handshake.remote).ip()) {
+        if let Some(conn) = self.find_replaceable(call, canonical(handshake.remote).ip()) {
             self.close(call, conn, Refusal::Limit(limit).to_string());
             return Ok(());
         }
         let newcomer = handshake.features.name;
         let known_to_others = self.routes.next_hop(newcomer, Edges::All).is_some();
-        let on_trial = self.connections.len() < limit + trial_connections(limit);
-        if known_to_others || !on_trial || self.least_needed(newcomer).is_none() {
+        let has_extra_room = self.connections.len() < limit + extra_connections(limit);
+        if known_to_others || !has_extra_room || self.least_needed(newcomer).is_none() {
             return Err(Refusal::Limit(limit));
         }
         Ok(())
@@ -65,12 +65,12 @@ impl Mesh {
 
     /// Connection that is not established and can be closed for a new one from this address: either its own address
     /// has more such connections than the new one's would have, or its time has run out.
-    fn replaceable(&self, call: &Call<'_>, newcomer: IpAddr) -> Option<ConnId> {
+    fn find_replaceable(&self, call: &Call<'_>, newcomer: IpAddr) -> Option<ConnId> {
         let counts = self.count_by_address(|c| !c.established);
         let count = |ip: IpAddr| counts.get(&ip).copied().unwrap_or_default();
         let candidates = self.connections.iter().filter(|(_, c)| {
             let crowded = count(c.remote_addr.ip()) > count(newcomer) + 1;
-            !c.established && (crowded || c.added_at + TRIAL <= call.now)
+            !c.established && (crowded || c.added_at + ESTABLISH_GRACE_PERIOD <= call.now)
         });
         // Among equals the first one, which is the oldest.
         let (conn, _) = candidates.min_by_key(|(_, c)| Reverse(count(c.remote_addr.ip())))?;
@@ -101,9 +101,9 @@ impl Mesh {
         (links > 2).then_some(conn)
     }
 
-    fn count_by_address(&self, of: impl Fn(&Connection) -> bool) -> BTreeMap<IpAddr, usize> {
+    fn count_by_address(&self, matches: impl Fn(&Connection) -> bool) -> BTreeMap<IpAddr, usize> {
         let mut counts = BTreeMap::new();
-        for connection in self.connections.values().filter(|c| of(c)) {
+        for connection in self.connections.values().filter(|c| matches(c)) {
             *counts.entry(connection.remote_addr.ip()).or_default() += 1;
         }
         counts

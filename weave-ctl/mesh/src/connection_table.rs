@@ -31,8 +31,8 @@ pub(super) struct Connection {
     pub(super) uid: u64,
     pub(super) established: bool,
     pub(super) added_at: Now,
-    /// True if the remote does not identify itself as another program than Weave Net.
-    pub(super) original: bool,
+    /// True if the remote does not identify itself as a program other than Weave Net.
+    pub(super) is_weave_net: bool,
     /// True if the neighbours exchange single records instead of full states.
     pub(super) reconciles: bool,
     pub(super) heartbeat_at: Now,

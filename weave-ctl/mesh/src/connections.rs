@@ -17,7 +17,7 @@ use super::message::Message;
 use super::name_claim::{Claim, NameHolder, Standing};
 use super::peers::MAX_PEERS;
 use super::queue::{Item, Queue, Slot};
-use super::reconcile::pending::{Depth, PendingMessages};
+use super::reconcile::pending::{DigestSize, PendingMessages};
 use super::reconcile::{FEATURE, FEATURE_VALUE};
 use super::routes::Edges;
 use super::summary::{ConnectionSummary, PeerSummary};
@@ -63,7 +63,7 @@ impl Mesh {
         let verdict = self.admit(call, &handshake, dialled);
         self.connections.admitting = None;
         if let Some(target) = dialled {
-            self.targets.answered(target, remote, verdict.is_ok());
+            self.targets.record_answer(target, remote, verdict.is_ok());
         }
         if let Err(refusal) = verdict {
             self.refuse(call.now, conn, dialled, &refusal);
@@ -85,7 +85,7 @@ impl Mesh {
         let own = self.config.name;
         let may_be_unknown = !handshake.outbound
             || dialled.is_some_and(|target| self.targets.is_direct(target))
-            || self.address_book.wants(theirs.name);
+            || self.address_book.may_dial(theirs.name);
         let known = self.peers.get(theirs.name).is_some();
         if !known && !may_be_unknown {
             // Another cluster may use the address by now.
@@ -105,16 +105,16 @@ impl Mesh {
             let remote = format!("{}({})", theirs.name, theirs.nickname);
             return Err(Refusal::Collision(self.peers.full_name(own), remote));
         }
-        let shown = if known {
+        let full_name = if known {
             self.peers.full_name(theirs.name)
         } else {
             format!("{}({})", theirs.name, theirs.nickname)
         };
         if self.is_contested(handshake) {
             self.report_collision(call.now, handshake);
-            return Err(Refusal::Taken(shown));
+            return Err(Refusal::Taken(full_name));
         }
-        let multiple = Refusal::Multiple(shown, self.peers.full_name(own));
+        let multiple = Refusal::Multiple(full_name, self.peers.full_name(own));
         let uid = handshake.our_conn_id ^ theirs.conn_id;
         if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
             // A connection with an earlier process of the peer is dead, whatever its UID.
@@ -142,14 +142,14 @@ impl Mesh {
         let Some((_, old)) = self.connections.with_peer(theirs.name) else {
             return false;
         };
-        let (Some(held), Some(new)) = (old.claim, Claim::of(theirs)) else {
+        let (Some(held), Some(new)) = (old.claim, Claim::from_features(theirs)) else {
             return false;
         };
         held.uid != new.uid && (held.instance != new.instance || old.replaced_uid == Some(new.uid))
     }
 
     /// Tells both peers with the same name about each other, so that both come to the same decision (see
-    /// `claim`). The first one stays connected until then.
+    /// `name_claim`). The first one stays connected until then.
     fn report_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
         let theirs = &handshake.features;
         let full = self.peers.get(theirs.name).map(|p| p.nickname.clone());
@@ -167,7 +167,7 @@ impl Mesh {
             standing: claim.standing.min(Standing::Member(old.since)),
             ..claim
         });
-        let new = Claim::of(theirs);
+        let new = Claim::from_features(theirs);
         let newcomer_yields = new.is_some_and(|new| new.yields_to(held.as_ref()));
         let first = held.map(|claim| NameHolder {
             yields: newcomer_yields,
@@ -200,19 +200,19 @@ impl Mesh {
 
     fn refuse(&mut self, now: Now, conn: ConnId, dialled: Option<SocketAddr>, refusal: &Refusal) {
         tracing::info!(%refusal, "connection refused");
-        let hopeless = match refusal {
+        let is_permanent = match refusal {
             Refusal::Ourself => true,
             Refusal::Collision(..) => !self.collision_may_end(),
             _ => false,
         };
-        let ending = if hopeless {
+        let outcome = if is_permanent {
             Outcome::Permanent
         } else {
             Outcome::Failed
         };
         if let Some(target) = dialled {
             self.targets
-                .ended(now, target, ending, refusal.to_string(), &mut self.rng);
+                .record_end(now, target, outcome, refusal.to_string(), &mut self.rng);
         }
         self.statistics.terminations += u64::from(*refusal != Refusal::Ourself);
         self.timers.dial = Some(now);
@@ -243,10 +243,15 @@ impl Mesh {
         } else {
             self.config.port
         };
-        let listens = SocketAddr::new(remote_addr.ip(), port);
-        let asked = dialled.is_some_and(|target| self.targets.is_direct(target));
-        self.address_book
-            .met(remote, &features.nickname, listens, asked, call.unix_now);
+        let listen_addr = SocketAddr::new(remote_addr.ip(), port);
+        let requested = dialled.is_some_and(|target| self.targets.is_direct(target));
+        self.address_book.record_connection(
+            remote,
+            &features.nickname,
+            listen_addr,
+            requested,
+            call.unix_now,
+        );
         let known = self.peers.len();
         // A peer inserted just now has the same UID, but no route leads to it yet.
         let effect = self.peers.add_connected(PeerSummary {
@@ -274,7 +279,7 @@ impl Mesh {
                 remote,
                 remote_addr,
                 remote_uid: features.uid,
-                claim: Claim::of(&features),
+                claim: Claim::from_features(&features),
                 since: unix,
                 last_received: call.now,
                 contested_at: None,
@@ -284,7 +289,7 @@ impl Mesh {
                 uid,
                 established: false,
                 added_at: call.now,
-                original: !features.extra.contains_key(FEATURE_IMPLEMENTATION),
+                is_weave_net: !features.extra.contains_key(FEATURE_IMPLEMENTATION),
                 reconciles,
                 heartbeat_at: call.now + HEARTBEAT,
                 queue: Queue::default(),
@@ -335,7 +340,7 @@ impl Mesh {
     /// topology, as it starts an exchange in both directions.
     fn begin_reconciling(&mut self, call: &mut Call<'_>, conn: ConnId, outbound: bool) {
         if outbound {
-            let digest = Some(Depth::Long);
+            let digest = Some(DigestSize::Long);
             self.queue_reconcile(
                 conn,
                 &TOPOLOGY.into(),
@@ -356,7 +361,7 @@ impl Mesh {
         }
     }
 
-    pub(super) fn established(&mut self, call: &mut Call<'_>, conn: ConnId) {
+    pub(super) fn on_established(&mut self, call: &mut Call<'_>, conn: ConnId) {
         let Some(connection) = self.connections.get_mut(conn).filter(|c| !c.established) else {
             return;
         };
@@ -401,7 +406,7 @@ impl Mesh {
         self.statistics.terminations += 1;
         if let Some(target) = connection.dialled {
             self.targets
-                .ended(call.now, target, Outcome::Lost, error, &mut self.rng);
+                .record_end(call.now, target, Outcome::Lost, error, &mut self.rng);
         }
         self.collect_garbage(call);
         self.topology_changed(call.now);
@@ -419,7 +424,7 @@ impl Mesh {
         tracing::info!(%target, %error, "dial failed");
         self.statistics.terminations += u64::from(connected);
         self.targets
-            .ended(call.now, target, Outcome::Failed, error, &mut self.rng);
+            .record_end(call.now, target, Outcome::Failed, error, &mut self.rng);
         self.timers.dial.get_or_insert(call.now);
     }
 
@@ -449,17 +454,20 @@ impl Mesh {
         self.timers.dial = None;
         let links = self.links();
         let discovered = if self.config.discovery && self.targets.room(links.len()) > 0 {
-            self.discovered(&self.targets.ports(&links))
+            self.discover_addresses(&self.targets.ports(&links))
         } else {
             BTreeSet::new()
         };
         let remembered = if self.config.discovery {
-            let mut away = self.address_book.away(|name| self.peers.get(name).is_some());
+            let mut absent = self
+                .address_book
+                .absent_addresses(|name| self.peers.get(name).is_some());
             // A connected peer may have had another name before.
-            away.retain(|addr| !discovered.contains(addr) && links.iter().all(|l| l.addr.ip() != addr.ip()));
+            absent
+                .retain(|addr| !discovered.contains(addr) && links.iter().all(|l| l.addr.ip() != addr.ip()));
             // Zones are not remembered, as interfaces have other indexes after a reboot.
-            away.retain(|addr| !is_link_local(addr.ip()));
-            away
+            absent.retain(|addr| !is_link_local(addr.ip()));
+            absent
         } else {
             BTreeSet::new()
         };
@@ -479,7 +487,7 @@ impl Mesh {
     }
 
     /// Addresses of peers that are connected to other peers, but not to this one (wire.md 5.1).
-    fn discovered(&self, ports: &BTreeSet<u16>) -> BTreeSet<SocketAddr> {
+    fn discover_addresses(&self, ports: &BTreeSet<u16>) -> BTreeSet<SocketAddr> {
         let own = self.config.name;
         if self.connections.len() + 1 >= self.peers.len() {
             return BTreeSet::new();
@@ -495,32 +503,32 @@ impl Mesh {
             .filter(|p| p.name != own)
             .flat_map(|p| &p.connections)
             .filter(|l| unconnected.contains(&l.name))
-            .filter_map(|l| targets::discovered(&l.remote_addr, l.outbound, self.config.port, ports))
+            .filter_map(|l| targets::dialable_address(&l.remote_addr, l.outbound, self.config.port, ports))
             .collect()
     }
 
     /// Updates the remembered peers from the topology.
     pub(super) fn update_address_book(&mut self, unix_now: i64) {
-        let mut heard: BTreeMap<PeerName, BTreeSet<SocketAddr>> = BTreeMap::new();
+        let mut reported: BTreeMap<PeerName, BTreeSet<SocketAddr>> = BTreeMap::new();
         let ports = self.targets.ports(&self.links());
         if self.connections.len() + 1 < self.peers.len() {
             for link in self.peers.iter().flat_map(|peer| &peer.connections) {
                 if link.name != self.config.name && self.connections.id_of(link.name).is_none() {
                     let addr =
-                        targets::discovered(&link.remote_addr, link.outbound, self.config.port, &ports);
-                    heard.entry(link.name).or_default().extend(addr);
+                        targets::dialable_address(&link.remote_addr, link.outbound, self.config.port, &ports);
+                    reported.entry(link.name).or_default().extend(addr);
                 }
             }
         }
         for peer in self.peers.iter() {
-            match heard.get(&peer.name) {
+            match reported.get(&peer.name) {
                 Some(addrs) => self
                     .address_book
-                    .heard(peer.name, &peer.nickname, addrs, unix_now),
-                None => self.address_book.in_sight(peer.name, unix_now),
+                    .record_reported(peer.name, &peer.nickname, addrs, unix_now),
+                None => self.address_book.mark_seen(peer.name, unix_now),
             }
         }
-        self.address_book.age(unix_now);
+        self.address_book.expire(unix_now);
     }
 
     /// Removes peers, given as in `weave connect`, from the peers to be dialled, including remembered ones.

@@ -37,16 +37,16 @@ pub(crate) const UPDATE_DELAY: Duration = Duration::from_secs(1);
 /// Delay between an applied update and the removal of unreachable peers (wire.md 4.2.6).
 pub(crate) const GARBAGE_DELAY: Duration = Duration::from_secs(1);
 /// Delay of a topology update per known peer: in a small mesh there is little to collect into one update.
-const UPDATE_DELAY_OF_ONE: Duration = Duration::from_millis(10);
+const UPDATE_DELAY_PER_PEER: Duration = Duration::from_millis(10);
 /// Delay between the first topology change and the recalculation of routes (wire.md 4.4) and dial targets.
 pub(crate) const ROUTES_DELAY: Duration = Duration::from_millis(100);
 /// Number of peers beyond which each further peer adds one millisecond to the delay.
 const MANY_PEERS: usize = 300;
 /// Longest delay of the recalculation.
-const LONGEST_ROUTES_DELAY: Duration = Duration::from_secs(1);
+const MAX_ROUTES_DELAY: Duration = Duration::from_secs(1);
 
 /// Minimum time between two changes of the local short ID while this peer still owns its current one.
-const RENUMBER_AGAIN: Duration = Duration::from_secs(60);
+const SHORT_ID_CHANGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Deadlines of periodic and delayed tasks; `None` if not scheduled.
 #[derive(Debug)]
@@ -166,8 +166,8 @@ impl Mesh {
 
     /// Records that a peer, given by name or nickname, has left the cluster for good. The peer is not dialled again
     /// until it has connected by itself.
-    pub fn has_left(&mut self, peer: &str) {
-        self.address_book.has_left(peer);
+    pub fn mark_left(&mut self, peer: &str) {
+        self.address_book.mark_left(peer);
     }
 
     /// Handles one event and returns the resulting outputs. `unix_now` is in seconds.
@@ -195,7 +195,7 @@ impl Mesh {
         match input {
             Input::Tick => {}
             Input::HandshakeDone(handshake) => self.on_handshake(call, *handshake),
-            Input::Received { conn, message } => self.received(call, conn, message),
+            Input::Received { conn, message } => self.on_message(call, conn, message),
             Input::Closed { conn, error } => self.remove_connection(call, conn, error),
             Input::DialFailed {
                 target,
@@ -213,7 +213,7 @@ impl Mesh {
                     self.forget_peers(&earlier);
                 }
                 for peer in &peers {
-                    self.address_book.want(peer.addr.ip().to_canonical());
+                    self.address_book.allow_dialling(peer.addr.ip().to_canonical());
                 }
                 self.targets.connect(call.now, peers, replace);
                 self.timers.dial = Some(call.now);
@@ -221,9 +221,9 @@ impl Mesh {
             Input::ConnectByName { names } => {
                 for name in names {
                     if let Some(addr) = self.targets.address_of(&name) {
-                        self.address_book.want(addr.ip());
+                        self.address_book.allow_dialling(addr.ip());
                     }
-                    self.targets.seek(call.now, name);
+                    self.targets.connect_by_name(call.now, name);
                 }
                 self.timers.dial = Some(call.now);
             }
@@ -237,7 +237,7 @@ impl Mesh {
                 );
             }
             Input::Resolved(peer) => {
-                self.targets.moved(&peer);
+                self.targets.update_address(&peer);
                 self.timers.dial = Some(call.now);
             }
             Input::ResolveFailed { name, error } => {
@@ -257,7 +257,7 @@ impl Mesh {
                 self.targets.forget(&peers);
                 self.timers.dial = Some(call.now);
             }
-            Input::Established { conn } => self.established(call, conn),
+            Input::Established { conn } => self.on_established(call, conn),
             Input::OverlayControl {
                 conn,
                 index,
@@ -310,7 +310,7 @@ impl Mesh {
             self.gossip_everything(call);
         }
         if due(&mut self.requests.check) {
-            self.check_asks(call);
+            self.retry_expired_requests(call);
         }
         self.send_heartbeats(call.now);
         let names = self.targets.unresolved.due(now).into_iter();
@@ -338,13 +338,13 @@ impl Mesh {
     /// Delay before routes are recalculated. Large meshes change more often, and each recalculation costs more.
     pub(super) fn routes_delay(&self) -> Duration {
         let beyond = self.peers.len().saturating_sub(MANY_PEERS) as u64;
-        (ROUTES_DELAY + Duration::from_millis(beyond)).min(LONGEST_ROUTES_DELAY)
+        (ROUTES_DELAY + Duration::from_millis(beyond)).min(MAX_ROUTES_DELAY)
     }
 
     /// Schedules a topology update after a change of the local record.
     pub(super) fn schedule_update(&mut self, now: Now, about: Option<PeerName>) {
         let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-        let delay = UPDATE_DELAY_OF_ONE.saturating_mul(peers).min(UPDATE_DELAY);
+        let delay = UPDATE_DELAY_PER_PEER.saturating_mul(peers).min(UPDATE_DELAY);
         self.timers.update.get_or_insert(now + delay);
         self.timers.changed_peers.extend(about);
     }
@@ -365,7 +365,7 @@ impl Mesh {
         if effects.iter().any(|e| e.changed) {
             self.out.push(Output::ShortIdsChanged);
         }
-        if effects.iter().any(|e| e.ousted == Some(self.config.name)) {
+        if effects.iter().any(|e| e.displaced == Some(self.config.name)) {
             self.reassign_short_id(now);
         }
     }
@@ -396,7 +396,7 @@ impl Mesh {
         let again = self
             .lifecycle
             .short_id_changed_at
-            .is_some_and(|at| now.saturating_sub(at) < RENUMBER_AGAIN);
+            .is_some_and(|at| now.saturating_sub(at) < SHORT_ID_CHANGE_INTERVAL);
         if kept && (again || ids.is_crowded()) {
             return;
         }
@@ -428,8 +428,8 @@ impl Mesh {
             tracing::info!("Removed unreachable peer {}({})", peer.name, peer.nickname);
             self.out.push(Output::PeerRemoved(peer.name));
             for name in &names {
-                self.with_channel(call, name, |channel, outlet| {
-                    channel.on_peer_removed(outlet, peer.name)
+                self.with_channel(call, name, |channel, context| {
+                    channel.on_peer_removed(context, peer.name)
                 });
             }
         }

@@ -86,7 +86,7 @@ pub enum Input {
         /// Names as given by the user.
         names: Vec<String>,
     },
-    /// A direct peer's name resolves to another address than before, or to its first one.
+    /// A direct peer's name resolves to a new address, or to its first one.
     Resolved(ResolvedPeer),
     /// A direct peer's name could not be resolved.
     ResolveFailed {

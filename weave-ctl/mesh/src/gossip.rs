@@ -17,7 +17,7 @@ use super::peers::Applied;
 use super::queue::{Item, Slot};
 use super::routes::Edges;
 use super::summary::{PeerSummary, decode_topology_if};
-use super::token_bucket::RELAYED;
+use super::token_bucket::RELAY_RATE;
 
 /// Name of the channel that carries the topology.
 pub const TOPOLOGY: &str = "topology";
@@ -67,7 +67,7 @@ struct Outgoing {
 }
 
 /// [`ChannelContext`] that a channel gets during one call.
-struct ChannelOutlet<'a> {
+struct MeshContext<'a> {
     mesh: &'a Mesh,
     now: Now,
     unix_now: i64,
@@ -75,7 +75,7 @@ struct ChannelOutlet<'a> {
     sent: Outgoing,
 }
 
-impl ChannelContext for ChannelOutlet<'_> {
+impl ChannelContext for MeshContext<'_> {
     fn now(&self) -> Now {
         self.now
     }
@@ -112,8 +112,8 @@ impl ChannelContext for ChannelOutlet<'_> {
 
 impl Mesh {
     /// Lets the owner of a channel act outside of message handling (timers, API requests). The closure receives the
-    /// channels with their own type, and an outlet that sends on `channel`.
-    pub fn with_outlet<C: Channels, R>(
+    /// channels with their own type, and a context that sends on `channel`.
+    pub fn with_context<C: Channels, R>(
         &mut self,
         now: Now,
         unix_now: i64,
@@ -121,15 +121,15 @@ impl Mesh {
         channels: &mut C,
         act: impl FnOnce(&mut C, &mut dyn ChannelContext) -> R,
     ) -> (R, Vec<Output>) {
-        let mut outlet = ChannelOutlet {
+        let mut context = MeshContext {
             mesh: self,
             now,
             unix_now,
             sender: None,
             sent: Outgoing::default(),
         };
-        let result = act(channels, &mut outlet);
-        let sent = outlet.sent;
+        let result = act(channels, &mut context);
+        let sent = context.sent;
         let call = &mut Call {
             now,
             unix_now,
@@ -149,15 +149,15 @@ impl Mesh {
     ) -> Option<R> {
         let channel = call.channels.get(name)?;
         let (now, unix_now, sender) = (call.now, call.unix_now, call.sender);
-        let mut outlet = ChannelOutlet {
+        let mut context = MeshContext {
             mesh: self,
             now,
             unix_now,
             sender,
             sent: Outgoing::default(),
         };
-        let result = act(channel, &mut outlet);
-        let sent = outlet.sent;
+        let result = act(channel, &mut context);
+        let sent = context.sent;
         self.send_for(call, name, sent);
         Some(result)
     }
@@ -190,7 +190,7 @@ impl Mesh {
             .into_iter()
             .map(|data| (Relay::Gossip { except: ours }, data));
         for (relay, data) in broadcasts.chain(gossip) {
-            let item = self.news(call, channel, data);
+            let item = self.make_item(call, channel, data);
             self.relay(call, Arc::from(channel), relay, item);
         }
     }
@@ -210,11 +210,11 @@ impl Mesh {
     pub(super) fn neighbour(&self, conn: ConnId) -> Option<Neighbour> {
         self.connections.get(conn).map(|c| Neighbour {
             name: c.remote,
-            original: c.original,
+            is_weave_net: c.is_weave_net,
         })
     }
 
-    pub(super) fn received(&mut self, call: &mut Call<'_>, conn: ConnId, message: Message) {
+    pub(super) fn on_message(&mut self, call: &mut Call<'_>, conn: ConnId, message: Message) {
         let Some(connection) = self.connections.get_mut(conn) else {
             return;
         };
@@ -272,15 +272,15 @@ impl Mesh {
             }
             return Ok(());
         }
-        let heard = self.with_channel(call, &channel, |c, outlet| c.on_gossip(outlet, &payload));
-        if let Some(heard) = heard {
-            let relay = self.relay_of_full(call, &channel, from);
-            if let Some(data) = heard? {
-                let item = self.news(call, &channel, data);
+        let handled = self.with_channel(call, &channel, |c, context| c.on_gossip(context, &payload));
+        if let Some(handled) = handled {
+            let relay = self.relay_for_full_state(call, &channel, from);
+            if let Some(data) = handled? {
+                let item = self.make_item(call, &channel, data);
                 self.relay(call, channel.into(), relay, item);
             }
-        } else if let Some(name) = self.surrogate(call.now, &channel)
-            && let Some(payload) = self.relayed_channels.unseen(call.now, &name, &payload)
+        } else if let Some(name) = self.relayed_channel_name(call.now, &channel)
+            && let Some(payload) = self.relayed_channels.insert_if_new(call.now, &name, &payload)
             && self.may_relay(call.now, conn)
         {
             self.relay(call, name, relay, Item::Relayed(VecDeque::from([payload])));
@@ -311,17 +311,17 @@ impl Mesh {
             }
             return Ok(());
         }
-        let heard = self.with_channel(call, &channel, |c, outlet| {
-            c.on_broadcast(outlet, source, &payload)
+        let handled = self.with_channel(call, &channel, |c, context| {
+            c.on_broadcast(context, source, &payload)
         });
-        if let Some(heard) = heard {
-            if let Some(data) = heard?
+        if let Some(handled) = handled {
+            if let Some(data) = handled?
                 && self.may_relay(call.now, conn)
             {
-                let item = self.news(call, &channel, data);
+                let item = self.make_item(call, &channel, data);
                 self.relay(call, channel.into(), relay, item);
             }
-        } else if let Some(name) = self.surrogate(call.now, &channel)
+        } else if let Some(name) = self.relayed_channel_name(call.now, &channel)
             && self.may_relay(call.now, conn)
         {
             self.relay(call, name, relay, Item::Relayed(VecDeque::from([payload.into()])));
@@ -366,8 +366,10 @@ impl Mesh {
             self.skip_topology(format_args!("a unicast of {} bytes from {source}", payload.len()));
             return Ok(());
         }
-        self.with_channel(call, &channel, |c, outlet| c.on_unicast(outlet, source, &payload))
-            .unwrap_or(Ok(()))
+        self.with_channel(call, &channel, |c, context| {
+            c.on_unicast(context, source, &payload)
+        })
+        .unwrap_or(Ok(()))
     }
 
     /// Takes a token from the relay limit of this neighbour; returns false if none is left.
@@ -375,7 +377,7 @@ impl Mesh {
         let may = self
             .connections
             .get_mut(from)
-            .is_some_and(|c| c.relays.take(now, RELAYED));
+            .is_some_and(|c| c.relays.take(now, RELAY_RATE));
         self.statistics.counters.relays_limited += u64::from(!may);
         may
     }
@@ -401,7 +403,7 @@ impl Mesh {
     }
 
     /// Name under which an unknown channel is relayed; `None` if there are too many such channels.
-    pub(super) fn surrogate(&mut self, now: Now, channel: &str) -> Option<Arc<str>> {
+    pub(super) fn relayed_channel_name(&mut self, now: Now, channel: &str) -> Option<Arc<str>> {
         let name = self.relayed_channels.channel(now, channel);
         self.statistics.counters.channels_refused += u64::from(name.is_none());
         name
@@ -496,14 +498,14 @@ impl Mesh {
     }
 
     pub(super) fn full_state(&mut self, call: &mut Call<'_>, channel: &str) -> Option<GossipData> {
-        self.with_channel(call, channel, |channel, outlet| channel.full_state(outlet))
+        self.with_channel(call, channel, |channel, context| channel.full_state(context))
             .flatten()
     }
 
     /// Forwards an item now, or after the recalculation of routes if one is pending.
     pub(super) fn relay(&mut self, call: &mut Call<'_>, channel: Arc<str>, relay: Relay, item: Item) {
         if self.timers.routes.is_none() {
-            self.pass_on(call, &channel, relay, item);
+            self.relay_now(call, &channel, relay, item);
             return;
         }
         let is_full = self.pending_gossip.add((channel, relay), item, call.channels);
@@ -515,11 +517,11 @@ impl Mesh {
     pub(super) fn send_pending_gossip(&mut self, call: &mut Call<'_>) {
         let pending = std::mem::take(&mut self.pending_gossip);
         for ((channel, relay), item) in pending.items {
-            self.pass_on(call, &channel, relay, item);
+            self.relay_now(call, &channel, relay, item);
         }
     }
 
-    fn pass_on(&mut self, call: &mut Call<'_>, channel: &Arc<str>, relay: Relay, item: Item) {
+    fn relay_now(&mut self, call: &mut Call<'_>, channel: &Arc<str>, relay: Relay, item: Item) {
         let (hops, slot) = match relay {
             Relay::Gossip { except } => (self.random_neighbours(except), Slot::Gossip),
             Relay::Broadcast { origin } => (

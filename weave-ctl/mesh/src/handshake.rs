@@ -253,7 +253,7 @@ mod tests {
     ];
 
     /// Decodes `GOOD` with one value changed or removed.
-    fn with(key: &str, value: Option<&str>) -> Result<Features, FeaturesError> {
+    fn decode_with(key: &str, value: Option<&str>) -> Result<Features, FeaturesError> {
         let pairs: Vec<_> = GOOD
             .into_iter()
             .filter_map(|(k, v)| {
@@ -352,16 +352,16 @@ mod tests {
 
     #[test]
     fn invalid_features_are_refused() {
-        let good = with("", None).unwrap();
+        let good = decode_with("", None).unwrap();
         assert_eq!((good.uid, good.conn_id, good.trusted), (u64::MAX, 0, true));
         assert_eq!(good.short_id, ShortId::new(4095));
         assert_eq!(
             good.overlays,
             Some(vec!["fastdp".to_owned(), "sleeve".to_owned()])
         );
-        assert_eq!(with("ShortID", None).unwrap().short_id, None);
-        assert_eq!(with("Overlays", None).unwrap().overlays, None);
-        assert!(!with("Trusted", None).unwrap().trusted);
+        assert_eq!(decode_with("ShortID", None).unwrap().short_id, None);
+        assert_eq!(decode_with("Overlays", None).unwrap().overlays, None);
+        assert!(!decode_with("Trusted", None).unwrap().trusted);
 
         for (key, value, text) in [
             ("NickName", None, "field NickName is missing"),
@@ -403,7 +403,7 @@ mod tests {
                 "strconv.ParseUint: parsing \"\": invalid syntax",
             ),
         ] {
-            assert_eq!(with(key, value).unwrap_err().to_string(), text);
+            assert_eq!(decode_with(key, value).unwrap_err().to_string(), text);
         }
     }
 

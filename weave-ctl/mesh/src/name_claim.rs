@@ -91,7 +91,7 @@ pub struct Claim {
 impl Claim {
     /// Reads the claim from the remote's features; `None` for Weave Net.
     #[must_use]
-    pub(crate) fn of(features: &Features) -> Option<Self> {
+    pub(crate) fn from_features(features: &Features) -> Option<Self> {
         let get = |key| features.extra.get(key).map(String::as_str);
         Self::parse(features.uid, KEYS.map(get))
     }
@@ -155,7 +155,7 @@ pub struct NameHolder {
     /// opposite.
     pub(crate) yields: bool,
     /// True if the sender has heard from the other peer since the recipient connected: the other peer is then
-    /// no earlier process that left its connection behind.
+    /// not an earlier process that left its connection behind.
     pub(crate) alive: bool,
 }
 
@@ -269,7 +269,7 @@ mod tests {
             assert!(!keeps.yields_to(Some(&yields)), "{what}: the other stays");
         }
         let ours = claim(Containers, 0, 0, 0);
-        assert!(ours.yields_to(None), "an original cannot");
+        assert!(ours.yields_to(None), "Weave Net cannot yield");
         let (one, other) = (claim(Chosen, 1, 1, 1), claim(Chosen, 2, 2, 2));
         assert!(!one.yields_to(Some(&other)) && !other.yields_to(Some(&one)));
         assert!(!one.yields_to(None));

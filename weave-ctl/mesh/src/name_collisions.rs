@@ -11,7 +11,7 @@ use super::name_claim::{Claim, NameHolder, Stake, Standing};
 use super::targets;
 
 /// Time for which a collision is reported after its latest detection.
-pub(crate) const REMEMBERED: Duration = Duration::from_secs(600);
+pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(600);
 /// Minimum duration of a collision that is reported only by a third peer, or that involves a copy of the
 /// local data directory. After this time, dead connections of an earlier process have been closed.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ struct Detection {
     /// True if the local peer must change its name.
     yields: bool,
     /// True if the other peer cannot be an earlier process of this one.
-    sure: bool,
+    confirmed: bool,
 }
 
 /// Another process whose topology records replace the local ones.
@@ -107,9 +107,9 @@ impl Mesh {
         });
         (rival.last, rival.times) = (now, rival.times.saturating_add(1));
         self.name_conflict.rival = Some(rival);
-        let lives = rival.times >= RIVAL_RECORDS && now.saturating_sub(rival.first) >= CONFIRMED_AFTER;
-        if lives {
-            let chosen = self.is_chosen();
+        let is_alive = rival.times >= RIVAL_RECORDS && now.saturating_sub(rival.first) >= CONFIRMED_AFTER;
+        if is_alive {
+            let chosen = self.is_name_fixed();
             let yields = !chosen && self.config.uid > uid;
             let outcome = match chosen {
                 true => "launch one of the two hosts with another --name",
@@ -123,16 +123,16 @@ impl Mesh {
                     address: None,
                     outcome,
                     yields,
-                    sure: true,
+                    confirmed: true,
                 },
             );
         }
     }
 
-    /// Collisions detected within [`REMEMBERED`].
+    /// Collisions detected within [`REPORT_PERIOD`].
     pub fn collisions(&self, now: Now) -> impl Iterator<Item = &Collision> {
         let seen = self.name_conflict.seen.values();
-        seen.filter(move |collision| now.saturating_sub(collision.last) < REMEMBERED)
+        seen.filter(move |collision| now.saturating_sub(collision.last) < REPORT_PERIOD)
     }
 
     /// Returns whether the collision may end without a user: one of the peers may change its name.
@@ -142,15 +142,15 @@ impl Mesh {
 
     /// Handles a connection from a peer with the same name and another UID.
     pub(super) fn on_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
-        let claim = Claim::of(&handshake.features);
+        let claim = Claim::from_features(&handshake.features);
         let port = if handshake.outbound {
             handshake.remote.port()
         } else {
             self.config.port
         };
         let address = targets::canonical(SocketAddr::new(handshake.remote.ip(), port));
-        // The remote answers, so it is no earlier process, unless it has the same instance.
-        let sure = claim.is_none_or(|theirs| {
+        // The remote answers, so it is not an earlier process, unless it has the same instance.
+        let confirmed = claim.is_none_or(|theirs| {
             self.name_conflict
                 .ours
                 .is_none_or(|o| o.instance != theirs.instance)
@@ -165,7 +165,7 @@ impl Mesh {
                 address: Some(address),
                 outcome: self.outcome(yields, claim.as_ref()),
                 yields,
-                sure,
+                confirmed,
             },
         );
     }
@@ -176,7 +176,7 @@ impl Mesh {
         if holder.name != self.config.name || holder.claim.uid == self.config.uid {
             return;
         }
-        let yields = holder.yields && !self.is_chosen();
+        let yields = holder.yields && !self.is_name_fixed();
         self.record_collision(
             now,
             Detection {
@@ -184,27 +184,27 @@ impl Mesh {
                 nickname: holder.nickname,
                 address: holder.address,
                 yields,
-                sure: holder.alive,
+                confirmed: holder.alive,
             },
         );
     }
 
     /// Returns whether the name is fixed: `--name` was given, or the driver cannot change the name.
-    fn is_chosen(&self) -> bool {
+    fn is_name_fixed(&self) -> bool {
         self.name_conflict
             .ours
             .is_none_or(|ours| ours.stake == Stake::Chosen)
     }
 
     /// Records and logs a collision, and requests a new name if this peer must yield.
-    fn record_collision(&mut self, now: Now, sighting: Detection) {
+    fn record_collision(&mut self, now: Now, detection: Detection) {
         let Detection {
             nickname,
             address,
             outcome,
             yields,
-            sure,
-        } = sighting;
+            confirmed,
+        } = detection;
         let seen = &mut self.name_conflict.seen;
         let ip = address.map(|address| address.ip());
         let recent = |c: &&Collision| now.saturating_sub(c.last) < FORGOTTEN_AFTER;
@@ -224,7 +224,7 @@ impl Mesh {
             outcome: outcome.to_owned(),
         };
         seen.insert(ip, collision);
-        if yields && (sure || now.saturating_sub(first) >= CONFIRMED_AFTER) {
+        if yields && (confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER) {
             self.out.push(Output::NameTaken(why));
         }
     }
@@ -233,7 +233,7 @@ impl Mesh {
         match theirs {
             _ if yields => WE_YIELD,
             None => "launch one of the two hosts with another --name",
-            Some(theirs) if self.is_chosen() && theirs.stake == Stake::Chosen => {
+            Some(theirs) if self.is_name_fixed() && theirs.stake == Stake::Chosen => {
                 "both names were given with --name: launch one of the two hosts with another one, or without"
             }
             Some(_) => THEY_YIELD,

@@ -80,7 +80,7 @@ fn handshake(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> Inp
     }))
 }
 
-fn arrives(mesh: &mut Mesh, at: u64, conn: ConnId, claim: Claim) -> Vec<Output> {
+fn accept_peer(mesh: &mut Mesh, at: u64, conn: ConnId, claim: Claim) -> Vec<Output> {
     let input = handshake(conn, claim.uid, Some(claim), false);
     mesh.handle(seconds(at), 0, input, &mut NoChannels)
 }
@@ -93,7 +93,7 @@ fn gives_up(outputs: &[Output]) -> bool {
     outputs.iter().any(|o| matches!(o, Output::NameTaken(_)))
 }
 
-fn farewell(outputs: &[Output]) -> Option<Message> {
+fn final_message(outputs: &[Output]) -> Option<Message> {
     outputs.iter().find_map(|o| match o {
         Output::SendAndClose { body, .. } => Message::decode(body).unwrap(),
         _ => None,
@@ -120,14 +120,14 @@ fn clones_without_common_neighbours_are_detected() {
 }
 
 /// Returns the message about a name collision that was sent on a connection.
-fn told(mesh: &mut Mesh, conn: ConnId) -> Option<Message> {
+fn sent_collision_report(mesh: &mut Mesh, conn: ConnId) -> Option<Message> {
     std::iter::from_fn(|| mesh.poll_send(conn, 0, &mut NoChannels))
         .filter_map(|body| Message::decode(&body).unwrap())
         .find(|message| matches!(message, Message::NameTaken(_)))
 }
 
 /// Delivers a message from a neighbour on connection 1, which is created if necessary.
-fn hears(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
+fn deliver(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
     if mesh.connections_status(seconds(at)).is_empty() {
         let mut input = handshake(1, 9, None, false);
         if let Input::HandshakeDone(handshake) = &mut input {
@@ -180,14 +180,14 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
 #[test]
 fn weave_net_and_chosen_names_never_yield() {
     let mut ours = mesh(SHARED, claim(Stake::Containers, 5, 1, 21));
-    let original = || handshake(1, 22, None, false);
-    assert!(gives_up(&ours.handle(Now::ZERO, 0, original(), &mut NoChannels)));
+    let weave_net = || handshake(1, 22, None, false);
+    assert!(gives_up(&ours.handle(Now::ZERO, 0, weave_net(), &mut NoChannels)));
     let mut ours = mesh(SHARED, claim(Stake::Chosen, 5, 1, 21));
     for at in [0, 20, 40] {
         assert!(!gives_up(&ours.handle(
             seconds(at),
             0,
-            original(),
+            weave_net(),
             &mut NoChannels
         )));
     }
@@ -200,11 +200,15 @@ fn a_copied_data_directory_must_be_confirmed() {
     let (keeps, yields) = (claim(Stake::Space, 5, 1, 21), claim(Stake::Space, 5, 1, 22));
     let mut ours = mesh(SHARED, yields);
     for (at, gone) in [(0, false), (5, false), (11, true)] {
-        assert_eq!(gives_up(&arrives(&mut ours, at, at + 1, keeps)), gone, "{at} s");
+        assert_eq!(
+            gives_up(&accept_peer(&mut ours, at, at + 1, keeps)),
+            gone,
+            "{at} s"
+        );
     }
     let mut ours = mesh(SHARED, yields);
     for at in [0, 100, 200] {
-        let outputs = arrives(&mut ours, at, at + 1, keeps);
+        let outputs = accept_peer(&mut ours, at, at + 1, keeps);
         assert!(!gives_up(&outputs), "{at} s: not the same collision");
     }
 }
@@ -214,18 +218,24 @@ fn a_common_neighbour_informs_both_peers() {
     let (first, second) = (claim(Stake::Space, 5, 1, 21), claim(Stake::Nothing, 6, 2, 22));
     for (resident, newcomer) in [(first, second), (second, first)] {
         let mut third = third();
-        assert!(added(&arrives(&mut third, 0, 1, resident)));
-        let outputs = arrives(&mut third, 1, 2, newcomer);
+        assert!(added(&accept_peer(&mut third, 0, 1, resident)));
+        let outputs = accept_peer(&mut third, 1, 2, newcomer);
         let closed =
             |o: &Output| matches!(o, Output::Close { conn: 2, reason } if reason.contains("names collision"));
         assert!(!added(&outputs) && outputs.iter().any(closed), "{outputs:?}");
         let resident_stays = third.connection_to(PeerName::from_u64(SHARED).unwrap());
         assert_eq!(resident_stays, Some(1), "nobody is kicked out");
-        let (to_newcomer, to_resident) = (farewell(&outputs).unwrap(), told(&mut third, 1).unwrap());
+        let (to_newcomer, to_resident) = (
+            final_message(&outputs).unwrap(),
+            sent_collision_report(&mut third, 1).unwrap(),
+        );
         for (claim, message) in [(newcomer, to_newcomer), (resident, to_resident)] {
             let mut peer = mesh(SHARED, claim);
-            assert!(!gives_up(&hears(&mut peer, 1, &message)), "not by one word");
-            let outputs = hears(&mut peer, 12, &message);
+            assert!(
+                !gives_up(&deliver(&mut peer, 1, &message)),
+                "one report is not enough"
+            );
+            let outputs = deliver(&mut peer, 12, &message);
             assert_eq!(
                 gives_up(&outputs),
                 claim == newcomer,
@@ -242,17 +252,17 @@ fn a_common_neighbour_informs_both_peers() {
 #[test]
 fn a_newcomer_yields_at_once_to_a_live_peer() {
     let (resident, newcomer) = (claim(Stake::Nothing, 5, 1, 21), claim(Stake::Space, 5, 2, 22));
-    for heard in [false, true] {
+    for sent_heartbeat in [false, true] {
         let mut third = third();
-        arrives(&mut third, 0, 1, resident);
-        arrives(&mut third, 1, 2, newcomer);
-        if heard {
+        accept_peer(&mut third, 0, 1, resident);
+        accept_peer(&mut third, 1, 2, newcomer);
+        if sent_heartbeat {
             let (conn, message) = (1, Message::Heartbeat);
             third.handle(seconds(2), 0, Input::Received { conn, message }, &mut NoChannels);
         }
-        let message = farewell(&arrives(&mut third, 3, 3, newcomer)).unwrap();
+        let message = final_message(&accept_peer(&mut third, 3, 3, newcomer)).unwrap();
         let mut peer = mesh(SHARED, newcomer);
-        assert_eq!(gives_up(&hears(&mut peer, 3, &message)), heard);
+        assert_eq!(gives_up(&deliver(&mut peer, 3, &message)), sent_heartbeat);
     }
 }
 
@@ -272,9 +282,9 @@ fn unrelated_reports_are_ignored() {
     };
     let other = claim(Stake::Space, 1, 9, 22);
     for at in [0, 11, 22] {
-        assert!(!gives_up(&hears(&mut mesh, at, &holder(SHARED + 1, other))));
+        assert!(!gives_up(&deliver(&mut mesh, at, &holder(SHARED + 1, other))));
         assert!(
-            !gives_up(&hears(&mut mesh, at, &holder(SHARED, ours))),
+            !gives_up(&deliver(&mut mesh, at, &holder(SHARED, ours))),
             "ourselves"
         );
     }
@@ -285,12 +295,12 @@ fn unrelated_reports_are_ignored() {
 fn a_restart_is_not_a_collision() {
     let (before, after) = (claim(Stake::Space, 5, 1, 21), claim(Stake::Space, 5, 1, 22));
     let mut third = third();
-    assert!(added(&arrives(&mut third, 0, 1, before)));
-    assert!(added(&arrives(&mut third, 1, 2, after)), "restarted");
+    assert!(added(&accept_peer(&mut third, 0, 1, before)));
+    assert!(added(&accept_peer(&mut third, 1, 2, after)), "restarted");
     // The same process connects a second time; this must not hide the earlier process.
-    arrives(&mut third, 2, 0, after);
-    let again = arrives(&mut third, 3, 4, before);
-    assert!(!added(&again) && farewell(&again).is_some(), "{again:?}");
+    accept_peer(&mut third, 2, 0, after);
+    let again = accept_peer(&mut third, 3, 4, before);
+    assert!(!added(&again) && final_message(&again).is_some(), "{again:?}");
 }
 
 #[test]
@@ -312,7 +322,7 @@ fn connections_of_weave_net_are_replaced() {
 fn the_number_of_remembered_collisions_is_limited() {
     let mut ours = mesh(SHARED, claim(Stake::Chosen, 5, 1, 1));
     for uid in 2..200 {
-        arrives(&mut ours, uid, uid, claim(Stake::Nothing, 9, uid, uid));
+        accept_peer(&mut ours, uid, uid, claim(Stake::Nothing, 9, uid, uid));
     }
     let seen: Vec<_> = ours.collisions(seconds(200)).collect();
     assert_eq!(seen.len(), MAX_COLLISIONS);

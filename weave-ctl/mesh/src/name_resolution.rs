@@ -1,4 +1,4 @@
-//! Retry schedule for direct peers whose names are not resolved yet.
+//! Retry schedule for DNS lookups of direct peers (those named by the user) that have no address yet.
 
 use std::time::Duration;
 

@@ -13,14 +13,14 @@ use super::reconcile::wire::Packet;
 use super::summary::{PeerSummary, encode_topology};
 
 /// Size of the tag that encryption adds to a message, in bytes.
-const SEAL: usize = 16;
+const AUTH_TAG_SIZE: usize = 16;
 /// Maximum size of one topology message, in bytes, so that a large mesh never exceeds the frame limit (wire.md 12.3).
 const TOPOLOGY_CHUNK: usize = 4 << 20;
 
 impl Mesh {
     /// Queues a message in order; a full queue closes the connection.
     pub(super) fn send(&mut self, conn: ConnId, body: Vec<u8>) {
-        if body.len() + SEAL > MAX_BODY {
+        if body.len() + AUTH_TAG_SIZE > MAX_BODY {
             self.statistics.counters.oversized += 1;
             tracing::warn!(
                 conn,
@@ -35,7 +35,7 @@ impl Mesh {
         if let Err(overflow) = connection.queue.push(body) {
             self.to_close.push((conn, overflow.to_string()));
         }
-        self.announce(conn);
+        self.notify_ready(conn);
     }
 
     /// Puts an item into a slot of a connection's queue, converted for neighbours that reconcile.
@@ -66,10 +66,10 @@ impl Mesh {
             Ok(taken) => self.statistics.counters.relays_dropped += u64::from(!taken),
             Err(overflow) => self.to_close.push((conn, overflow.to_string())),
         }
-        self.announce(conn);
+        self.notify_ready(conn);
     }
 
-    fn announce(&mut self, conn: ConnId) {
+    fn notify_ready(&mut self, conn: ConnId) {
         if let Some(connection) = self.connections.get_mut(conn)
             && !connection.queue.is_empty()
             && !std::mem::replace(&mut connection.queue.announced, true)
@@ -93,7 +93,7 @@ impl Mesh {
                 Next::Slot(key, item) => self.encode(conn, unix_now, channels, key, item),
             };
             match body {
-                Some(body) if body.len() + SEAL > MAX_BODY => {
+                Some(body) if body.len() + AUTH_TAG_SIZE > MAX_BODY => {
                     self.statistics.counters.oversized += 1;
                     tracing::warn!(
                         conn,

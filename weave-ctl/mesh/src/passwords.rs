@@ -25,7 +25,7 @@ impl Passwords {
     /// Returns the passwords after a change to `new`. A second change during the first one corrects a
     /// mistake: the previous password, which all hosts share, stays valid unless the host returns to it.
     #[must_use]
-    pub fn changed(&self, new: Password) -> Self {
+    pub fn change_to(&self, new: Password) -> Self {
         let shared = self.previous.as_ref().filter(|previous| **previous != new);
         Self {
             previous: Some(shared.unwrap_or(&self.current).clone()),
@@ -35,7 +35,7 @@ impl Passwords {
 
     /// Returns the passwords after the end of a change.
     #[must_use]
-    pub fn finished(&self) -> Self {
+    pub fn finish_change(&self) -> Self {
         Self {
             current: self.current.clone(),
             previous: None,
@@ -189,13 +189,13 @@ mod tests {
 
     #[test]
     fn changes() {
-        let begun = passwords("old", None).changed(password("typo"));
-        assert_eq!(begun, passwords("typo", Some("old")));
-        let corrected = begun.changed(password("new"));
+        let started = passwords("old", None).change_to(password("typo"));
+        assert_eq!(started, passwords("typo", Some("old")));
+        let corrected = started.change_to(password("new"));
         assert_eq!(corrected, passwords("new", Some("old")));
-        assert_eq!(corrected.finished(), passwords("new", None));
+        assert_eq!(corrected.finish_change(), passwords("new", None));
         // Hosts that were launched with the new password are still admitted.
-        let taken_back = corrected.changed(password("old"));
+        let taken_back = corrected.change_to(password("old"));
         assert_eq!(taken_back, passwords("old", Some("new")));
     }
 

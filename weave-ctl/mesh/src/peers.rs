@@ -114,9 +114,9 @@ impl Peers {
     }
 
     /// Records that a connection with this peer has begun or ended.
-    pub(crate) fn set_neighbour(&mut self, name: PeerName, is: bool) -> Effect {
+    pub(crate) fn set_neighbour(&mut self, name: PeerName, is_neighbour: bool) -> Effect {
         let id = self.get(name).and_then(|peer| peer.short_id);
-        self.short_ids.set_near(name, is, id)
+        self.short_ids.set_near(name, is_neighbour, id)
     }
 
     /// Changes the local record and increments its version (wire.md 1.5).
@@ -128,7 +128,7 @@ impl Peers {
             own.version = own.version.wrapping_add(1);
             self.links = self.links - before.connections.len() + own.connections.len();
             if let Some(history) = self.history.get_mut(&self.own) {
-                history.changed(&before, own);
+                history.record_change(&before, own);
             }
         }
     }
@@ -149,7 +149,7 @@ impl Peers {
         if self.is_full() || self.table.contains_key(&peer.name) {
             return None;
         }
-        cut(&mut peer.nickname, MAX_NICKNAME);
+        truncate_text(&mut peer.nickname, MAX_NICKNAME);
         let effect = peer.short_id.map(|id| self.short_ids.claim(id, peer.name));
         self.table.insert(peer.name, peer);
         effect
@@ -217,13 +217,13 @@ impl Peers {
             let claimed = summary.short_id.map(|id| self.short_ids.claim(id, name));
             applied.short_ids.extend(released.into_iter().chain(claimed));
         }
-        cut(&mut summary.nickname, MAX_NICKNAME);
+        truncate_text(&mut summary.nickname, MAX_NICKNAME);
         let links = std::mem::take(&mut summary.connections);
         summary.connections = self.admit_links(name, links, old_links, applied);
         self.links = self.links - old_links + summary.connections.len();
         let history = self.history.entry(name);
         match self.table.get(&name) {
-            Some(old) => history.or_default().changed(old, &summary),
+            Some(old) => history.or_default().record_change(old, &summary),
             None => *history.or_default() = History::new(&summary),
         }
         self.table.insert(name, summary);
@@ -313,14 +313,14 @@ fn placeholder(name: PeerName) -> PeerSummary {
     }
 }
 
-fn is_newer(news: &PeerSummary, known: &PeerSummary) -> bool {
+fn is_newer(received: &PeerSummary, known: &PeerSummary) -> bool {
     // The table has only a placeholder for the peer.
-    if known.version == 0 && news.version != 0 {
+    if known.version == 0 && received.version != 0 {
         return true;
     }
-    match order(news.version, known.version).then(news.uid.cmp(&known.uid)) {
+    match order(received.version, known.version).then(received.uid.cmp(&known.uid)) {
         Ordering::Greater => true,
-        Ordering::Equal => news.short_id.is_some() && known.short_id.is_none(),
+        Ordering::Equal => received.short_id.is_some() && known.short_id.is_none(),
         Ordering::Less => false,
     }
 }
@@ -330,7 +330,7 @@ fn order(a: u64, b: u64) -> Ordering {
 }
 
 /// Truncates a text to at most `limit` bytes, at a character boundary.
-fn cut(text: &mut String, limit: usize) {
+fn truncate_text(text: &mut String, limit: usize) {
     if text.len() > limit {
         text.truncate(text.floor_char_boundary(limit));
     }
@@ -473,7 +473,10 @@ mod tests {
         assert_eq!(peers.len(), MAX_PEERS - RESERVED);
         assert!(peers.apply(vec![summary(9999, 1, 1, None, &[])]).refused > 0);
         peers.add_connected(summary(9999, 1, 1, None, &[]));
-        assert!(peers.get(name(9999)).is_some(), "who comes in person");
+        assert!(
+            peers.get(name(9999)).is_some(),
+            "direct connections use the reserve"
+        );
         for n in 10..2000 {
             peers.apply(vec![summary(n, 1, 1, None, &many[..1000])]);
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_types::Now;
 
 /// Time for which payloads and idle channels are remembered: one gossip interval.
-pub(crate) const MEMORY: Duration = Duration::from_secs(30);
+pub(crate) const RETENTION: Duration = Duration::from_secs(30);
 /// Maximum number of relayed channels.
 pub(crate) const MAX_CHANNELS: usize = 64;
 /// Maximum length of a relayed channel's name, in bytes.
@@ -42,7 +42,7 @@ impl RelayedChannels {
             return Some(name);
         }
         self.channels
-            .retain(|_, used| now.saturating_sub(*used) <= MEMORY);
+            .retain(|_, used| now.saturating_sub(*used) <= RETENTION);
         if self.channels.len() >= MAX_CHANNELS || name.len() > MAX_NAME {
             return None;
         }
@@ -52,7 +52,12 @@ impl RelayedChannels {
     }
 
     /// Returns the payload to forward, or `None` if it was seen recently.
-    pub(crate) fn unseen(&mut self, now: Now, channel: &Arc<str>, payload: &[u8]) -> Option<Arc<[u8]>> {
+    pub(crate) fn insert_if_new(
+        &mut self,
+        now: Now,
+        channel: &Arc<str>,
+        payload: &[u8],
+    ) -> Option<Arc<[u8]>> {
         let seen: Seen = (Arc::clone(channel), payload.into());
         if self.seen.contains(&seen) {
             return None;
@@ -60,7 +65,7 @@ impl RelayedChannels {
         while let Some((at, _)) = self.order.front() {
             let full =
                 self.order.len() >= MAX_REMEMBERED || self.bytes + payload.len() > MAX_REMEMBERED_BYTES;
-            if !full && now.saturating_sub(*at) <= MEMORY {
+            if !full && now.saturating_sub(*at) <= RETENTION {
                 break;
             }
             if let Some((_, oldest)) = self.order.pop_front() {
@@ -89,16 +94,16 @@ mod tests {
         let mut table = RelayedChannels::default();
         let x = table.channel(at(0), "x").unwrap();
         let y = table.channel(at(0), "y").unwrap();
-        assert_eq!(table.unseen(at(0), &x, b"1").as_deref(), Some(&b"1"[..]));
-        assert!(table.unseen(at(0), &y, b"1").is_some(), "another channel");
-        assert!(table.unseen(at(30), &x, b"1").is_none());
+        assert_eq!(table.insert_if_new(at(0), &x, b"1").as_deref(), Some(&b"1"[..]));
+        assert!(table.insert_if_new(at(0), &y, b"1").is_some(), "another channel");
+        assert!(table.insert_if_new(at(30), &x, b"1").is_none());
         assert!(
-            table.unseen(at(31), &x, b"1").is_none(),
+            table.insert_if_new(at(31), &x, b"1").is_none(),
             "nothing stored meanwhile"
         );
-        assert!(table.unseen(at(31), &x, b"2").is_some());
+        assert!(table.insert_if_new(at(31), &x, b"2").is_some());
         assert!(
-            table.unseen(at(31), &x, b"1").is_some(),
+            table.insert_if_new(at(31), &x, b"1").is_some(),
             "forgotten when 2 was stored"
         );
     }
@@ -117,14 +122,14 @@ mod tests {
         assert_eq!(relayed(&mut table, at(31)), MAX_CHANNELS);
         let x = table.channel(at(100), "x").unwrap();
         for n in 0..10_000_u32 {
-            assert!(table.unseen(at(100), &x, &n.to_be_bytes()).is_some());
+            assert!(table.insert_if_new(at(100), &x, &n.to_be_bytes()).is_some());
         }
         assert_eq!(
             (table.order.len(), table.seen.len()),
             (MAX_REMEMBERED, MAX_REMEMBERED)
         );
         for n in 0..4 {
-            assert!(table.unseen(at(100), &x, &vec![n; 10 << 20]).is_some());
+            assert!(table.insert_if_new(at(100), &x, &vec![n; 10 << 20]).is_some());
         }
         assert!(table.bytes <= MAX_REMEMBERED_BYTES);
         assert_eq!(

@@ -52,12 +52,12 @@ impl Graph {
         self.ends.len()
     }
 
-    fn neighbours(&self, of: u32) -> &[u32] {
-        let of = of as usize;
-        let start = of
+    fn neighbours(&self, peer_index: u32) -> &[u32] {
+        let peer_index = peer_index as usize;
+        let start = peer_index
             .checked_sub(1)
             .map_or(Some(0), |before| self.ends.get(before).copied());
-        let range = start.zip(self.ends.get(of).copied());
+        let range = start.zip(self.ends.get(peer_index).copied());
         range
             .and_then(|(start, end)| self.list.get(start..end))
             .unwrap_or_default()

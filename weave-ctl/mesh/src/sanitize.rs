@@ -29,9 +29,9 @@ mod tests {
             assert!(matches!(printable(good.as_bytes()), Cow::Borrowed(text) if text == good));
         }
         let evil = "evil\x1b[31mRED\x1b[0m\nnext\r\u{9b}2J\u{202e}txt\u{7f}";
-        let shown = printable(evil.as_bytes());
+        let output = printable(evil.as_bytes());
         assert_eq!(
-            shown,
+            output,
             "evil\u{fffd}[31mRED\u{fffd}[0m\u{fffd}next\u{fffd}\u{fffd}2J\u{fffd}txt\u{fffd}"
         );
         assert_eq!(printable(b"a\xffb\x00"), "a\u{fffd}b\u{fffd}");

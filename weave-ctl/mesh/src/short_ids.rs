@@ -1,4 +1,4 @@
-//! Ownership of short IDs (wire.md 1.4).
+//! Ownership of short IDs, the 12-bit numbers that identify peers in VXLAN headers (wire.md 1.4).
 
 use std::collections::BTreeSet;
 
@@ -21,12 +21,12 @@ struct Slot {
 /// Consequences of a change of the table.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Effect {
-    /// The short ID has another owner than before, or none, or its first one.
+    /// The short ID has a new owner, or none, or its first one.
     pub(crate) changed: bool,
     /// A mapping that may be in use is no longer valid: Weave Net deletes its flows in this case.
     pub(crate) invalidate: bool,
     /// Peer that must give up its short ID to one with a lower name.
-    pub(crate) ousted: Option<PeerName>,
+    pub(crate) displaced: Option<PeerName>,
 }
 
 /// Ownership table with one slot for each short ID.
@@ -68,7 +68,7 @@ impl ShortIds {
             Some(owner) if rank(owner) < rank(peer) => {
                 slot.others.insert(peer);
                 Effect {
-                    ousted: (peer < owner).then_some(owner),
+                    displaced: (peer < owner).then_some(owner),
                     ..Effect::default()
                 }
             }
@@ -79,7 +79,7 @@ impl ShortIds {
                 Effect {
                     changed: true,
                     invalidate: true,
-                    ousted: Some(owner),
+                    displaced: Some(owner),
                 }
             }
             None => {
@@ -89,7 +89,7 @@ impl ShortIds {
                 Effect {
                     changed: true,
                     invalidate,
-                    ousted: None,
+                    displaced: None,
                 }
             }
         }
@@ -112,7 +112,7 @@ impl ShortIds {
         Effect {
             changed: true,
             invalidate: slot.owner.is_some(),
-            ousted: None,
+            displaced: None,
         }
     }
 
@@ -135,7 +135,7 @@ impl ShortIds {
         Effect {
             changed,
             invalidate: changed,
-            ousted: None,
+            displaced: None,
         }
     }
 
@@ -205,7 +205,7 @@ mod tests {
             Effect {
                 changed: true,
                 invalidate: true,
-                ousted: Some(peer(5))
+                displaced: Some(peer(5))
             },
             "lower name wins"
         );
@@ -215,7 +215,7 @@ mod tests {
             Effect {
                 changed: true,
                 invalidate: true,
-                ousted: None
+                displaced: None
             }
         );
         assert_eq!(table.owner(id), Some(peer(5)), "lowest of the others");
@@ -231,7 +231,7 @@ mod tests {
             Effect {
                 changed: true,
                 invalidate: true,
-                ousted: None
+                displaced: None
             }
         );
         assert_eq!(table.claim(id, peer(9)), Effect::default(), "again");
@@ -247,7 +247,7 @@ mod tests {
         table.claim(id(8), peer(9001));
         for n in 0..ShortId::COUNT as u64 {
             let effect = table.claim(id(n), peer(n + 1));
-            assert_eq!(effect.ousted.is_some(), n == 7 || n == 8);
+            assert_eq!(effect.displaced.is_some(), n == 7 || n == 8);
         }
         assert_eq!(
             (table.owner(id(7)), table.owner(id(8))),

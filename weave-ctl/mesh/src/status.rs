@@ -17,7 +17,7 @@ use super::targets::State;
 
 /// Time after which all peers know a peer that was added to the topology: one update, and one recalculation
 /// of routes at each peer on the way.
-const SETTLING: Duration = Duration::from_millis(300);
+const CONVERGENCE_TIME: Duration = Duration::from_millis(300);
 
 /// Time of the next attempt after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,12 +88,12 @@ impl Mesh {
     /// Peers that are reachable now.
     #[must_use]
     pub fn membership(&self, now: Now) -> Membership {
-        let recent = |at: Now| now.saturating_sub(at) < SETTLING;
+        let recent = |at: Now| now.saturating_sub(at) < CONVERGENCE_TIME;
         Membership {
             peers: self.peers.iter().map(|peer| peer.name).collect(),
             neighbours: self.connections.peers().collect(),
-            connecting: self.targets.first_attempts(),
-            missing: self.targets.unreached(),
+            connecting: self.targets.has_pending_first_attempt(),
+            missing: self.targets.has_unreached_direct_peer(),
             growing: !self.timers.changed_peers.is_empty() || self.lifecycle.grew_at.is_some_and(recent),
         }
     }
@@ -184,9 +184,9 @@ impl Mesh {
             )),
             conn: Some(conn),
         });
-        // KnownPeer peers are listed only while this host has no connection at all.
-        let away = |address| !self.connections.is_empty() && self.targets.is_remembered(address);
-        let targets = self.targets.iter().filter(|(address, _)| !away(*address));
+        // Remembered peers are listed only while this host has no connection at all.
+        let is_hidden = |address| !self.connections.is_empty() && self.targets.is_remembered(address);
+        let targets = self.targets.iter().filter(|(address, _)| !is_hidden(*address));
         let targets = targets.filter_map(|(address, target)| {
             let state = match (target.state, &target.error) {
                 (State::Waiting, Some(_)) => ConnectionState::Failed,

@@ -123,7 +123,7 @@ pub(crate) fn decode_topology_if(
     let mut connection_reader = RecordReader::new(CONNECTION_FIELDS);
     let mut peers = Vec::new();
     while let Some(fields) = peer_reader.next(&mut decoder)? {
-        let peer = peer_of(fields);
+        let peer = decode_peer(fields);
         let wanted = matches!(&peer, Ok(Some(peer)) if accepts(peer));
         let mut connections = Vec::new();
         // Malformed data is reported before values of the wrong kind, and errors in the connections before
@@ -132,7 +132,7 @@ pub(crate) fn decode_topology_if(
         let mut left_out = 0;
         let found = connection_reader.next_slice(&mut decoder, |fields| {
             if verdict.is_ok() {
-                match connection_of(fields, wanted) {
+                match decode_connection(fields, wanted) {
                     Ok(Some(connection)) => connections.extend(connection),
                     Ok(None) => left_out += 1,
                     Err(error) => verdict = Err(error),
@@ -154,7 +154,7 @@ pub(crate) fn decode_topology_if(
 }
 
 /// Returns `Ok(None)` if the name is invalid, and `Ok(Some(None))` if the connection is valid but not wanted.
-fn connection_of(
+fn decode_connection(
     fields: [Field<'_>; 4],
     wanted: bool,
 ) -> Result<Option<Option<ConnectionSummary>>, GobError> {
@@ -179,7 +179,7 @@ fn connection_of(
 }
 
 /// Returns the record without connections; `None` if the name is invalid.
-fn peer_of(fields: [Field<'_>; 6]) -> Result<Option<PeerSummary>, GobError> {
+fn decode_peer(fields: [Field<'_>; 6]) -> Result<Option<PeerSummary>, GobError> {
     let [name, nickname, uid, version, short_id, has_short_id] = fields;
     let Some(name) = PeerName::from_bytes(name.bytes("NameByte")?) else {
         return Ok(None);

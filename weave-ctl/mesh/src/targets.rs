@@ -1,4 +1,5 @@
-//! Dial targets and their retry schedule (wire.md 5).
+//! Dial targets and their retry schedule (wire.md 5). A *direct peer* is one that the user has named; other targets
+//! come from the topology or from the address book.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,12 +20,12 @@ use super::token_bucket::{Rate, TokenBucket};
 pub(crate) const FIRST_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest interval between two attempts (before the jitter).
 pub(crate) const LONGEST_INTERVAL: Duration = Duration::from_secs(6 * 60);
-/// Longest interval for a remembered peer that is out of sight while other peers are connected.
-const LONGEST_REMEMBERED: Duration = Duration::from_secs(3600);
+/// Longest interval for a remembered peer that is unreachable while other peers are connected.
+const LONGEST_REMEMBERED_INTERVAL: Duration = Duration::from_secs(3600);
 /// Minimum time between two resets of the retry intervals because of network changes.
 const RETRY_SOON_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a connection counts as stable, from its scheduled start.
-const GOOD_AFTER: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of targets, apart from direct peers.
 pub(crate) const MAX_DISCOVERED: usize = 4096;
 /// Maximum number of simultaneous attempts to discovered addresses, so that gossip cannot cause a flood of
@@ -44,7 +45,7 @@ pub struct ResolvedPeer {
 
 /// Rate at which addresses learnt from other peers are dialled while nobody has answered there. An answer
 /// returns the token, so that joining a large cluster takes no longer.
-const DIALS: Rate = Rate {
+const DIAL_RATE: Rate = Rate {
     burst: 2 * MAX_ATTEMPTS as u32,
     every: Duration::from_millis(500),
 };
@@ -102,12 +103,12 @@ impl Target {
         }
     }
 
-    fn now(&mut self, now: Now) {
+    fn retry_now(&mut self, now: Now) {
         self.try_at = Some(now);
         self.interval = FIRST_INTERVAL;
     }
 
-    fn later(&mut self, now: Now, rng: &mut SmallRng) {
+    fn back_off(&mut self, now: Now, rng: &mut SmallRng) {
         self.interval = self.interval.min(self.longest);
         let wait = rng.random_range(self.interval / 2..self.interval * 3 / 2);
         self.try_at = Some(now + wait);
@@ -137,7 +138,7 @@ pub(crate) enum Outcome {
     Permanent,
 }
 
-/// Connection maker: keeps the list of targets and decides which to dial.
+/// List of dial targets; decides which to dial, and when.
 #[derive(Debug)]
 pub(crate) struct Targets {
     port: u16,
@@ -147,7 +148,7 @@ pub(crate) struct Targets {
     pub(super) unresolved: PendingLookups,
     targets: BTreeMap<SocketAddr, Target>,
     dials: TokenBucket,
-    /// Former addresses of peers that are out of sight.
+    /// Former addresses of peers that are unreachable.
     remembered: BTreeSet<SocketAddr>,
     retried_at: Option<Now>,
     /// Address families of this host. Direct peers are dialled in any case, so that the user sees the error.
@@ -192,17 +193,17 @@ impl Targets {
     /// Number of direct peers that may still be tried.
     #[must_use]
     pub(crate) fn active(&self) -> usize {
-        let hopeless = |d: &&ResolvedPeer| {
+        let failed_permanently = |d: &&ResolvedPeer| {
             self.targets
                 .get(&self.address(d))
                 .is_some_and(|t| t.try_at.is_none())
         };
-        self.direct.iter().filter(|d| !hopeless(d)).count() + self.unresolved.iter().count()
+        self.direct.iter().filter(|d| !failed_permanently(d)).count() + self.unresolved.iter().count()
     }
 
     /// Returns whether the first attempt to some direct or remembered peer is still pending.
     #[must_use]
-    pub(crate) fn first_attempts(&self) -> bool {
+    pub(crate) fn has_pending_first_attempt(&self) -> bool {
         let untried = |t: &Target| t.answered.is_none() && t.error.is_none() && t.state != State::Suspended;
         let direct = self.direct.iter().map(|d| self.address(d));
         let mut known = direct.chain(self.remembered.iter().copied());
@@ -212,7 +213,7 @@ impl Targets {
 
     /// Returns whether some direct peer is still tried and has never answered.
     #[must_use]
-    pub(crate) fn unreached(&self) -> bool {
+    pub(crate) fn has_unreached_direct_peer(&self) -> bool {
         let silent = |t: &Target| t.answered.is_none() && t.state != State::Suspended && t.try_at.is_some();
         let mut direct = self.direct.iter().map(|d| self.targets.get(&self.address(d)));
         direct.any(|target| target.is_some_and(silent)) || self.unresolved.iter().next().is_some()
@@ -240,7 +241,7 @@ impl Targets {
             self.unresolved.remove(&peer.text);
             self.direct.retain(|d| d.text != peer.text);
             if let Some(target) = self.targets.get_mut(&self.address(&peer)) {
-                target.now(now);
+                target.retry_now(now);
                 // A connected peer will not answer again, and would count as unreached.
                 if target.state != State::Connected {
                     target.answered = None;
@@ -251,7 +252,7 @@ impl Targets {
     }
 
     /// Adds a direct peer whose name must be resolved.
-    pub(crate) fn seek(&mut self, now: Now, text: String) {
+    pub(crate) fn connect_by_name(&mut self, now: Now, text: String) {
         match self.direct.iter().find(|d| d.text == text).cloned() {
             // The name is resolved again at the next attempt.
             Some(known) => self.connect(now, vec![known], false),
@@ -259,13 +260,13 @@ impl Targets {
         }
     }
 
-    /// Sets the former addresses of peers that are out of sight. They are retried at longer intervals unless
+    /// Sets the former addresses of peers that are unreachable. They are retried at longer intervals unless
     /// this peer is `alone`.
     pub(crate) fn remember(&mut self, remembered: BTreeSet<SocketAddr>, alone: bool) {
         for (addr, target) in &mut self.targets {
             let rarely = !alone && remembered.contains(addr);
             target.longest = if rarely {
-                LONGEST_REMEMBERED
+                LONGEST_REMEMBERED_INTERVAL
             } else {
                 LONGEST_INTERVAL
             };
@@ -287,7 +288,7 @@ impl Targets {
         self.retried_at = Some(now);
         for target in self.targets.values_mut().filter(|target| target.try_at.is_some()) {
             match target.state {
-                State::Waiting => target.now(now),
+                State::Waiting => target.retry_now(now),
                 // A running attempt may still fail because of the old network state.
                 _ => target.interval = FIRST_INTERVAL,
             }
@@ -301,7 +302,7 @@ impl Targets {
     }
 
     /// Updates the address of a direct peer; ignored if the peer was removed.
-    pub(crate) fn moved(&mut self, peer: &ResolvedPeer) {
+    pub(crate) fn update_address(&mut self, peer: &ResolvedPeer) {
         if let Some(direct) = self.direct.iter_mut().find(|d| d.text == peer.text) {
             direct.addr = canonical(peer.addr);
         }
@@ -316,10 +317,10 @@ impl Targets {
     }
 
     /// Records that a peer has answered at the target. `up`: the connection was admitted.
-    pub(crate) fn answered(&mut self, addr: SocketAddr, by: PeerName, up: bool) {
+    pub(crate) fn record_answer(&mut self, addr: SocketAddr, by: PeerName, up: bool) {
         if let Some(target) = self.targets.get_mut(&addr) {
             if target.answered.replace(by).is_none() {
-                self.dials.give_back(DIALS);
+                self.dials.give_back(DIAL_RATE);
             }
             if up {
                 target.state = State::Connected;
@@ -329,7 +330,7 @@ impl Targets {
     }
 
     /// Records the end of an attempt or a connection, and schedules the next attempt.
-    pub(crate) fn ended(
+    pub(crate) fn record_end(
         &mut self,
         now: Now,
         addr: SocketAddr,
@@ -347,8 +348,8 @@ impl Targets {
                 target.try_at = None;
                 target.interval = LONGEST_INTERVAL;
             }
-            Outcome::Lost if target.try_at.is_some_and(|at| now > at + GOOD_AFTER) => target.now(now),
-            Outcome::Failed | Outcome::Lost => target.later(now, rng),
+            Outcome::Lost if target.try_at.is_some_and(|at| now > at + STABLE_AFTER) => target.retry_now(now),
+            Outcome::Failed | Outcome::Lost => target.back_off(now, rng),
         }
     }
 
@@ -389,7 +390,7 @@ impl Targets {
         };
         let attempts = self.targets.values().filter(|t| t.state == State::Attempting);
         // About as many peers dial this one as it dials.
-        let most = MAX_ATTEMPTS
+        let max_dials = MAX_ATTEMPTS
             .min(room.div_ceil(2))
             .saturating_sub(attempts.count());
         let others = self
@@ -399,7 +400,7 @@ impl Targets {
         // A random sample, so that not all peers dial the same addresses.
         let chosen: BTreeSet<SocketAddr> = others
             .map(|(addr, _)| *addr)
-            .sample(rng, most)
+            .sample(rng, max_dials)
             .into_iter()
             .collect();
         let mut dial = Vec::new();
@@ -415,9 +416,10 @@ impl Targets {
             if due(target) {
                 if self.limit > 0 && links.len() >= self.limit {
                     target.error = Some(limit_reached(self.limit));
-                    target.later(now, rng);
+                    target.back_off(now, rng);
                 } else if !direct.contains(addr)
-                    && (!chosen.contains(addr) || target.answered.is_none() && !self.dials.take(now, DIALS))
+                    && (!chosen.contains(addr)
+                        || target.answered.is_none() && !self.dials.take(now, DIAL_RATE))
                 {
                     target.try_at = Some(now + FIRST_INTERVAL);
                 } else {
@@ -492,7 +494,7 @@ pub(crate) fn limit_reached(limit: usize) -> String {
 /// are accepted, or other peers could make this one connect to anything: neither loopback nor link-local
 /// addresses, which mean something else on each host, and only known ports.
 #[must_use]
-pub(crate) fn discovered(
+pub(crate) fn dialable_address(
     recorded: &str,
     they_dialled: bool,
     own_port: u16,

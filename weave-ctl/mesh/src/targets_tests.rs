@@ -79,7 +79,7 @@ impl World {
     }
     fn fails(&mut self, now: Now, text: &str, how: Outcome) {
         self.targets
-            .ended(now, addr(text), how, "broken".to_owned(), &mut self.rng);
+            .record_end(now, addr(text), how, "broken".to_owned(), &mut self.rng);
     }
     fn state(&self, text: &str) -> Option<State> {
         self.targets.targets.get(&addr(text)).map(|t| t.state)
@@ -110,9 +110,9 @@ fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
         ["10.0.0.1:6784"],
         "with a port it may be another peer"
     );
-    w.targets.answered(addr("10.0.0.1:6784"), peer(1), false);
+    w.targets.record_answer(addr("10.0.0.1:6784"), peer(1), false);
     w.fails(at(1), "10.0.0.1:6784", Outcome::Failed);
-    assert_eq!(w.dials(100), [""; 0], "it was not");
+    assert_eq!(w.dials(100), [""; 0], "it was the same peer");
     assert_eq!(w.state("10.0.0.1:6784"), Some(State::Suspended));
     w.links.clear();
     assert_eq!(w.dials(100), ["10.0.0.1:6783", "10.0.0.1:6784"]);
@@ -165,13 +165,13 @@ fn only_a_stable_connection_resets_the_backoff() {
     let mut w = World::new(0);
     w.connect(0, &["10.0.0.1"]);
     w.dials(0);
-    w.targets.answered(addr("10.0.0.1:6783"), peer(1), true);
+    w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
     assert_eq!(w.state("10.0.0.1:6783"), Some(State::Connected));
     w.fails(at(60), "10.0.0.1:6783", Outcome::Lost);
     assert_ne!(w.targets.next_try(), Some(at(60)), "not more than a minute");
     let tried = w.targets.next_try().unwrap();
     assert_eq!(w.dials_at(tried), ["10.0.0.1:6783"]);
-    w.targets.answered(addr("10.0.0.1:6783"), peer(1), true);
+    w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
     w.fails(tried + at(61), "10.0.0.1:6783", Outcome::Lost);
     assert_eq!(w.dials_at(tried + at(61)), ["10.0.0.1:6783"]);
 }
@@ -236,18 +236,21 @@ fn the_number_of_discovered_targets_is_limited() {
 #[test]
 fn implausible_addresses_from_the_topology_are_ignored() {
     let ports = BTreeSet::from([PORT, 7000]);
-    let shown = |text, out| discovered(text, out, PORT, &ports).map(|a| a.to_string());
-    assert_eq!(shown("10.0.0.1:7000", true).as_deref(), Some("10.0.0.1:7000"));
+    let dialable = |text, out| dialable_address(text, out, PORT, &ports).map(|a| a.to_string());
+    assert_eq!(dialable("10.0.0.1:7000", true).as_deref(), Some("10.0.0.1:7000"));
     assert_eq!(
-        shown("10.0.0.1:40123", false).as_deref(),
+        dialable("10.0.0.1:40123", false).as_deref(),
         Some("10.0.0.1:6783"),
         "theirs is ephemeral"
     );
     assert_eq!(
-        shown("[::ffff:10.0.0.1]:7000", true).as_deref(),
+        dialable("[::ffff:10.0.0.1]:7000", true).as_deref(),
         Some("10.0.0.1:7000")
     );
-    assert_eq!(shown("[fd00::1]:7000", true).as_deref(), Some("[fd00::1]:7000"));
+    assert_eq!(
+        dialable("[fd00::1]:7000", true).as_deref(),
+        Some("[fd00::1]:7000")
+    );
     for bad in [
         "",
         "host:6783",
@@ -266,7 +269,7 @@ fn implausible_addresses_from_the_topology_are_ignored() {
         "[::1]:6783",
         "[fe80::1]:6783",
     ] {
-        assert_eq!(shown(bad, true), None, "{bad}");
+        assert_eq!(dialable(bad, true), None, "{bad}");
     }
 }
 
@@ -282,13 +285,13 @@ fn a_direct_peer_is_dialled_at_its_new_address() {
     assert_eq!(w.dials(0), ["10.0.0.1:6783"]);
     let texts = |w: &World, text: &str| w.targets.direct_at(addr(text)).count();
     assert_eq!((texts(&w, "10.0.0.1:6783"), texts(&w, "10.0.0.2:6783")), (1, 0));
-    w.targets.moved(&named("10.0.0.2"));
+    w.targets.update_address(&named("10.0.0.2"));
     w.fails(at(1), "10.0.0.1:6783", Outcome::Failed);
     assert_eq!(w.dials(1), ["10.0.0.2:6783"], "at once");
     assert_eq!(w.state("10.0.0.1:6783"), None, "and no longer where it was");
     assert!(w.targets.is_direct(addr("10.0.0.2:6783")));
     w.targets.forget(&["host".to_owned()]);
-    w.targets.moved(&named("10.0.0.3"));
+    w.targets.update_address(&named("10.0.0.3"));
     assert_eq!(w.targets.direct().count(), 0);
 }
 
@@ -304,7 +307,7 @@ fn dials_to_discovered_addresses_are_rate_limited() {
         for target in w.targets.refresh(now, &[], found.collect(), &mut w.rng) {
             dialled += 1;
             w.targets
-                .ended(now, target, Outcome::Failed, String::new(), &mut w.rng);
+                .record_end(now, target, Outcome::Failed, String::new(), &mut w.rng);
         }
     }
     assert!((1000..=256 + 1200).contains(&dialled), "{dialled} in ten minutes");
@@ -315,7 +318,7 @@ fn a_connected_peer_that_is_given_again_is_not_missing() {
     let mut world = World::new(0);
     world.connect(0, &["10.0.0.1"]);
     assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
-    world.targets.answered(addr("10.0.0.1:6783"), peer(1), true);
+    world.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
     world.connect(1, &["10.0.0.1"]);
-    assert!(!world.targets.unreached() && !world.targets.first_attempts());
+    assert!(!world.targets.has_unreached_direct_peer() && !world.targets.has_pending_first_attempt());
 }

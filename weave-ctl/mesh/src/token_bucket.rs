@@ -17,7 +17,7 @@ pub struct Rate {
 ///
 /// Gossip has no hop limit. If topologies disagree, a message may circulate, and only this limit keeps it from
 /// filling every connection.
-pub(crate) const RELAYED: Rate = Rate {
+pub(crate) const RELAY_RATE: Rate = Rate {
     burst: 2000,
     every: Duration::from_millis(5),
 };
@@ -66,7 +66,7 @@ mod tests {
         let mut limit = TokenBucket::new(Now::ZERO);
         let taken = |limit: &mut TokenBucket, at: u64| {
             let now = Now::from_millis(at);
-            (0..10_000).filter(|_| limit.take(now, RELAYED)).count()
+            (0..10_000).filter(|_| limit.take(now, RELAY_RATE)).count()
         };
         assert_eq!(taken(&mut limit, 0), 2000);
         assert_eq!(taken(&mut limit, 4), 0);

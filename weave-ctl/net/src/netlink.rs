@@ -176,7 +176,7 @@ mod tests {
             let nl = nl.clone();
             tokio::spawn(async move {
                 for _ in 0..20 {
-                    assert_eq!(nl.links().await.unwrap().len(), 61, "the loopback device, too");
+                    assert_eq!(nl.links().await.unwrap().len(), 61, "60 bridges and loopback");
                 }
             })
         });

@@ -27,7 +27,7 @@ pub enum Choice {
 impl Choice {
     /// Returns the choice with this name on the command line.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         match name {
             "auto" | "" => Some(Self::Auto),
             "bpf" => Some(Self::Bpf),

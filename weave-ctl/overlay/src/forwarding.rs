@@ -65,7 +65,7 @@ pub enum Overlay {
 #[derive(Debug, Clone, Default)]
 pub struct View {
     /// Short ID of this host.
-    pub own: u32,
+    pub own_id: u32,
     /// Short IDs of the other peers. Peers that do not own their short ID are left out.
     pub peers: BTreeMap<PeerName, ShortId>,
     /// Neighbour through which each reachable peer is reached.
@@ -223,13 +223,13 @@ impl Forwarding {
             }
         }
         self.retained
-            .retain(|id, retained| !routed.contains(id) && retained.until > now && *id != view.own);
+            .retain(|id, retained| !routed.contains(id) && retained.until > now && *id != view.own_id);
     }
 
     fn floods(&self, view: &View, routed: &BTreeSet<u32>) -> BTreeMap<u32, FloodHops> {
         let short_id_of = |name: &PeerName| -> Option<u32> {
             if Some(*name) == view.own_name {
-                return Some(view.own);
+                return Some(view.own_id);
             }
             view.short_id_of(name)
         };
@@ -247,7 +247,7 @@ impl Forwarding {
                 .filter_map(short_id_of)
                 .filter_map(|id| u16::try_from(id).ok())
                 .collect();
-            if origin == view.own {
+            if origin == view.own_id {
                 // A vanished neighbour still receives this host's broadcasts: no other peer relays them, and
                 // the neighbour does not send them back.
                 let alone =

@@ -34,7 +34,7 @@ fn tree(from: u64, to: &[u64]) -> Tree {
 /// This host is 1, peer 2 is a neighbour, and peer 3 is behind peer 2.
 fn view() -> View {
     View {
-        own: 101,
+        own_id: 101,
         own_name: Some(name(1)),
         peers: [
             (name(2), ShortId::new(102).unwrap()),
@@ -89,7 +89,7 @@ fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
     let mut forwarding = Forwarding::default();
     let before = forwarding.update(at(0), &view());
     let gone = View {
-        own: 101,
+        own_id: 101,
         own_name: Some(name(1)),
         floods: [(name(1), tree(1, &[]))].into(),
         ..View::default()
@@ -186,7 +186,7 @@ fn next_hops_of_an_earlier_daemon_are_retained() {
     let left = Forwarding::default().update(at(0), &view()).peers;
     let mut forwarding = Forwarding::adopt(at(100), left.clone());
     let alone = View {
-        own: 101,
+        own_id: 101,
         own_name: Some(name(1)),
         ..View::default()
     };
@@ -272,7 +272,7 @@ fn next_hops_on_sleeve_are_not_retained() {
     let mut forwarding = Forwarding::default();
     let left = forwarding.update(at(0), &on_sleeve()).peers;
     let alone = View {
-        own: 101,
+        own_id: 101,
         own_name: Some(name(1)),
         ..View::default()
     };

@@ -20,7 +20,7 @@ pub(crate) struct Intervals {
 
 impl Intervals {
     /// Intervals of Weave Net 2.
-    pub(crate) const ORIGINAL: Self = Self {
+    pub(crate) const WEAVE_NET: Self = Self {
         fast: Duration::from_millis(500),
         slow: Duration::from_secs(10),
         retry: Duration::from_secs(10),
@@ -35,7 +35,7 @@ impl Intervals {
         retry: Duration::from_millis(300),
         timeout: Duration::from_millis(1250),
     };
-    /// Intervals for the same peers while no frames use the path.
+    /// Intervals that replace [`Self::QUICK`] while no frames use the path.
     pub(crate) const IDLE: Self = Self {
         fast: Duration::from_millis(300),
         slow: Duration::from_secs(10),
@@ -44,8 +44,8 @@ impl Intervals {
     };
 
     /// Returns whether the remote understands reports on whether its heartbeats arrive.
-    fn reports_hearing(self) -> bool {
-        self != Self::ORIGINAL
+    fn reports_reception(self) -> bool {
+        self != Self::WEAVE_NET
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct HeartbeatTiming {
     expected_intervals: Intervals,
     established: bool,
     healthy: bool,
-    peer_hears: bool,
+    peer_receives: bool,
     acknowledged_remote: bool,
     next_heartbeat: Now,
     timeout: Option<Now>,
@@ -71,7 +71,7 @@ pub(crate) struct TimerOutcome {
     /// A heartbeat is due.
     pub(crate) send_heartbeat: bool,
     /// Report to send to the remote if it has changed: whether the remote's heartbeats arrive here.
-    pub(crate) report_hearing: Option<bool>,
+    pub(crate) report_reception: Option<bool>,
 }
 
 /// Result of [`HeartbeatTiming::on_heartbeat`].
@@ -82,7 +82,7 @@ pub(crate) struct HeartbeatOutcome {
     /// The path was unhealthy before this heartbeat.
     pub(crate) recovered: bool,
     /// Report to send to the remote if it has changed: whether the remote's heartbeats arrive here.
-    pub(crate) report_hearing: Option<bool>,
+    pub(crate) report_reception: Option<bool>,
 }
 
 impl HeartbeatTiming {
@@ -94,10 +94,10 @@ impl HeartbeatTiming {
             expected_intervals: intervals,
             established: false,
             healthy: true,
-            peer_hears: true,
+            peer_receives: true,
             acknowledged_remote: false,
             next_heartbeat: now,
-            timeout: Some(now + Intervals::ORIGINAL.timeout),
+            timeout: Some(now + Intervals::WEAVE_NET.timeout),
             last_received: now,
         }
     }
@@ -105,7 +105,7 @@ impl HeartbeatTiming {
     /// Returns whether frames can use the path: heartbeats are acknowledged, and arrive at both ends.
     #[must_use]
     pub(crate) fn usable(&self) -> bool {
-        self.established && self.healthy && self.peer_hears
+        self.established && self.healthy && self.peer_receives
     }
 
     /// Returns whether the remote has acknowledged a heartbeat.
@@ -133,12 +133,12 @@ impl HeartbeatTiming {
             Self {
                 established: false, ..
             } => Some("no heartbeat acknowledged yet"),
-            Self { healthy: false, .. } if self.expected_intervals.reports_hearing() => {
+            Self { healthy: false, .. } if self.expected_intervals.reports_reception() => {
                 Some("no heartbeats arrive any more")
             }
             Self { healthy: false, .. } => Some("no heartbeat received for 60 s"),
             Self {
-                peer_hears: false, ..
+                peer_receives: false, ..
             } => Some("heartbeats do not reach the peer"),
             _ => None,
         }
@@ -155,12 +155,12 @@ impl HeartbeatTiming {
     pub(crate) fn tick(&mut self, now: Now) -> TimerOutcome {
         let mut tick = TimerOutcome {
             send_heartbeat: self.next_heartbeat <= now,
-            report_hearing: None,
+            report_reception: None,
         };
         if self.timeout.is_some_and(|at| at <= now) {
             self.timeout = None;
             self.healthy = false;
-            tick.report_hearing = self.expected_intervals.reports_hearing().then_some(false);
+            tick.report_reception = self.expected_intervals.reports_reception().then_some(false);
         }
         if tick.send_heartbeat {
             self.next_heartbeat = next_multiple(now, self.interval());
@@ -169,7 +169,7 @@ impl HeartbeatTiming {
     }
 
     fn interval(&self) -> Duration {
-        match (self.established, self.healthy && self.peer_hears) {
+        match (self.established, self.healthy && self.peer_receives) {
             (false, true) => self.send_intervals.fast,
             (true, true) => self.send_intervals.slow,
             (_, false) => self.send_intervals.retry,
@@ -201,7 +201,7 @@ impl HeartbeatTiming {
         let timeout = if self.established {
             self.expected_intervals.timeout
         } else {
-            Intervals::ORIGINAL.timeout
+            Intervals::WEAVE_NET.timeout
         };
         self.timeout = Some(now + timeout);
         self.last_received = now;
@@ -209,7 +209,7 @@ impl HeartbeatTiming {
         HeartbeatOutcome {
             first: !std::mem::replace(&mut self.acknowledged_remote, true),
             recovered,
-            report_hearing: (recovered && self.expected_intervals.reports_hearing()).then_some(true),
+            report_reception: (recovered && self.expected_intervals.reports_reception()).then_some(true),
         }
     }
 
@@ -225,8 +225,8 @@ impl HeartbeatTiming {
     }
 
     /// Handles the remote's report on whether this host's heartbeats arrive there.
-    pub(crate) fn set_peer_hears(&mut self, hears: bool) {
-        self.peer_hears = hears;
+    pub(crate) fn set_peer_receives(&mut self, receives: bool) {
+        self.peer_receives = receives;
     }
 }
 
@@ -270,11 +270,11 @@ mod tests {
         let last = timing.last_received();
         let (when, tick) = unhealthy_at(&mut timing, at(1000.0)).unwrap_or((at(0.0), timing.tick(at(0.0))));
         assert!(when > last && when - last < at(2.0));
-        assert_eq!(tick.report_hearing, Some(false));
+        assert_eq!(tick.report_reception, Some(false));
         assert_eq!(timing.problem(), Some("no heartbeats arrive any more"));
-        let heard = timing.on_heartbeat(at(30.0));
+        let outcome = timing.on_heartbeat(at(30.0));
         assert_eq!(
-            (heard.first, heard.recovered, heard.report_hearing),
+            (outcome.first, outcome.recovered, outcome.report_reception),
             (false, true, Some(true))
         );
         assert!(timing.usable());
@@ -305,23 +305,23 @@ mod tests {
 
     #[test]
     fn weave_net_2_gets_no_hearing_reports() {
-        let mut timing = HeartbeatTiming::new(at(0.0), Intervals::ORIGINAL);
+        let mut timing = HeartbeatTiming::new(at(0.0), Intervals::WEAVE_NET);
         timing.on_ack();
         assert_eq!(
-            unhealthy_at(&mut timing, at(1000.0)).map(|(_, tick)| tick.report_hearing),
+            unhealthy_at(&mut timing, at(1000.0)).map(|(_, tick)| tick.report_reception),
             Some(None)
         );
-        assert_eq!(timing.on_heartbeat(at(99.0)).report_hearing, None);
+        assert_eq!(timing.on_heartbeat(at(99.0)).report_reception, None);
     }
 
     #[test]
     fn a_path_is_unusable_while_the_peer_receives_no_heartbeats() {
         let mut timing = HeartbeatTiming::new(at(0.0), Intervals::QUICK);
         timing.on_ack();
-        timing.set_peer_hears(false);
+        timing.set_peer_receives(false);
         assert!(!timing.usable());
         assert_eq!(timing.problem(), Some("heartbeats do not reach the peer"));
-        timing.set_peer_hears(true);
+        timing.set_peer_receives(true);
         assert!(timing.usable());
     }
 
@@ -349,7 +349,7 @@ mod tests {
         assert!(timing.tick(at(31.9)).send_heartbeat);
         let silent = unhealthy_at(&mut timing, at(100.0)).map(|(when, _)| when);
         assert_eq!(silent, Some(at(31.9) + Intervals::QUICK.timeout));
-        // An unhealthy path is tried more often than a healthy idle one.
+        // An unhealthy path is probed more often than a healthy idle one.
         timing.set_send_intervals(at(34.0), Intervals::IDLE);
         timing.tick(timing.next_deadline());
         assert_eq!(timing.next_deadline(), at(34.0));

@@ -113,12 +113,13 @@ impl Switch {
     /// # Errors
     ///
     /// Returns [`NoCommonOverlay`] if neither overlay is available.
-    pub fn new(now: Now, new: SwitchConfig<'_>) -> Result<Self, NoCommonOverlay> {
-        let common = |name: &str| new.ours.contains(&name) && new.theirs.iter().any(|theirs| theirs == name);
-        let intervals = if new.quick {
+    pub fn new(now: Now, config: SwitchConfig<'_>) -> Result<Self, NoCommonOverlay> {
+        let common =
+            |name: &str| config.ours.contains(&name) && config.theirs.iter().any(|theirs| theirs == name);
+        let intervals = if config.quick {
             Intervals::QUICK
         } else {
-            Intervals::ORIGINAL
+            Intervals::WEAVE_NET
         };
         // An overlay that is not available here keeps its index.
         let mut index = 0;
@@ -129,8 +130,8 @@ impl Switch {
         };
         let (fastdp_index, sleeve_index) = (slot(FASTDP), slot(SLEEVE));
         let mut fastdp_unavailable = None;
-        let fastdp = match (fastdp_index, new.fastdp) {
-            (Some(at), Ok(remote)) => Some((at, Path::new(now, new.conn_uid, remote, intervals))),
+        let fastdp = match (fastdp_index, config.fastdp) {
+            (Some(at), Ok(remote)) => Some((at, Path::new(now, config.conn_uid, remote, intervals))),
             (_, Err(why)) => {
                 fastdp_unavailable = Some(why);
                 None
@@ -140,10 +141,11 @@ impl Switch {
                 None
             }
         };
-        let sleeve = match (sleeve_index, new.sleeve) {
+        let sleeve = match (sleeve_index, config.sleeve) {
             (Some(at), Ok(remote)) => {
                 // Sleeve is the last resort, so that a faster timeout would gain nothing.
-                let forwarder = Forwarder::new(now, new.conn_uid, remote, new.headers, Intervals::ORIGINAL);
+                let forwarder =
+                    Forwarder::new(now, config.conn_uid, remote, config.headers, Intervals::WEAVE_NET);
                 Some((at, forwarder))
             }
             _ => None,
@@ -152,13 +154,13 @@ impl Switch {
             return Err(NoCommonOverlay);
         }
         Ok(Self {
-            conn_uid: new.conn_uid,
+            conn_uid: config.conn_uid,
             fastdp,
             sleeve,
             fastdp_unavailable,
-            encrypted: new.headers.sealed,
-            awaits_keys: new.headers.sealed,
-            quick: new.quick,
+            encrypted: config.headers.sealed,
+            awaits_keys: config.headers.sealed,
+            quick: config.quick,
             overlay: None,
             established: false,
             peer_misses_heartbeats: false,
@@ -321,7 +323,9 @@ impl Switch {
                     let actions = path.on_ack();
                     self.apply(now, actions, Vec::new())
                 }
-                (CONTROL_HEARTBEAT_STATUS, Some(hears)) if self.quick => self.on_hearing(now, *hears != 0),
+                (CONTROL_HEARTBEAT_STATUS, Some(receives)) if self.quick => {
+                    self.on_reception_report(now, *receives != 0)
+                }
                 (CONTROL_TRAFFIC, Some(traffic)) => {
                     path.on_peer_traffic(now, *traffic != 0);
                     Vec::new()
@@ -340,11 +344,14 @@ impl Switch {
     /// Handles the remote's report on whether heartbeats arrive there on the fast path. If they do not, this
     /// host sends a heartbeat on sleeve: the remote leaves the fast path only after that sign of life. A
     /// daemon that is merely busy must not interrupt the traffic that its kernel still carries.
-    fn on_hearing(&mut self, now: Now, hears: bool) -> Vec<Action> {
-        self.peer_misses_heartbeats = !hears;
-        let actions = self.fastdp.as_mut().map(|(_, path)| path.on_peer_hears(hears));
+    fn on_reception_report(&mut self, now: Now, receives: bool) -> Vec<Action> {
+        self.peer_misses_heartbeats = !receives;
+        let actions = self
+            .fastdp
+            .as_mut()
+            .map(|(_, path)| path.on_reception_report(receives));
         let mut actions = self.apply(now, actions.unwrap_or_default(), Vec::new());
-        if !hears && self.sleeve().is_some_and(|sleeve| sleeve.remote().is_some()) {
+        if !receives && self.sleeve().is_some_and(|sleeve| sleeve.remote().is_some()) {
             let conn_uid = self.conn_uid;
             actions.push(Action::Sleeve(SpecialFrame::Heartbeat { conn_uid }));
         }
@@ -368,11 +375,11 @@ impl Switch {
                 heartbeat::Action::SendHeartbeat if self.awaits_keys => {}
                 heartbeat::Action::SendHeartbeat => actions.push(Action::FastdpHeartbeat),
                 heartbeat::Action::SendAck => actions.push(control(fastdp_index, CONTROL_ACK, Vec::new())),
-                heartbeat::Action::ReportHearing(hears) => {
+                heartbeat::Action::ReportReception(receives) => {
                     actions.push(control(
                         fastdp_index,
                         CONTROL_HEARTBEAT_STATUS,
-                        vec![hears.into()],
+                        vec![receives.into()],
                     ));
                 }
                 heartbeat::Action::ReportTraffic(traffic) => {
@@ -387,7 +394,7 @@ impl Switch {
             match action {
                 forwarder::Action::Send(special) => actions.push(Action::Sleeve(special)),
                 forwarder::Action::Control { tag, data } => actions.push(control(sleeve_index, tag, data)),
-                forwarder::Action::ReportHearing(_) => {}
+                forwarder::Action::ReportReception(_) => {}
                 forwarder::Action::Established => established = true,
                 forwarder::Action::Changed => changed = true,
                 // The new address must be known before the next packet is sent.

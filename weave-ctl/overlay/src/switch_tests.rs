@@ -68,8 +68,8 @@ fn running(quick: bool) -> Switch {
     switch
 }
 
-fn hearing(index: u8, hears: bool) -> Action {
-    let (tag, data) = (CONTROL_HEARTBEAT_STATUS, vec![hears.into()]);
+fn reception_report(index: u8, receives: bool) -> Action {
+    let (tag, data) = (CONTROL_HEARTBEAT_STATUS, vec![receives.into()]);
     Action::Control { index, tag, data }
 }
 
@@ -98,7 +98,10 @@ fn the_first_acknowledgement_establishes_the_connection() {
 fn frames_leave_a_blocked_fast_path_within_two_seconds_and_return() {
     let mut switch = running(true);
     let actions = run(&mut switch, at(1900));
-    assert!(actions.contains(&hearing(0, false)), "the peer gets a report");
+    assert!(
+        actions.contains(&reception_report(0, false)),
+        "the peer gets a report"
+    );
     assert_eq!(
         switch.overlay(),
         Some(Overlay::Fastdp),
@@ -110,25 +113,25 @@ fn frames_leave_a_blocked_fast_path_within_two_seconds_and_return() {
     assert_eq!(switch.overlay(), Some(Overlay::Sleeve));
     assert!(switch.reason().is_some());
     let actions = switch.on_heartbeat(at(5000), beat());
-    assert!(actions.contains(&hearing(0, true)));
+    assert!(actions.contains(&reception_report(0, true)));
     assert_eq!((switch.overlay(), switch.reason()), (Some(Overlay::Fastdp), None));
 }
 
 #[test]
 fn frames_leave_a_blocked_idle_path_within_two_seconds_of_the_first_frame() {
     let mut switch = running(true);
-    let told = |traffic: bool| Action::Control {
+    let traffic_report = |traffic: bool| Action::Control {
         index: 0,
         tag: CONTROL_TRAFFIC,
         data: vec![traffic.into()],
     };
-    assert_eq!(switch.on_traffic(at(200), false), [told(false)]);
+    assert_eq!(switch.on_traffic(at(200), false), [traffic_report(false)]);
     switch.on_control(at(200), 0, CONTROL_TRAFFIC, &[0]);
     switch.on_heartbeat(at(5000), beat());
-    assert!(!run(&mut switch, at(19_900)).contains(&hearing(0, false)));
+    assert!(!run(&mut switch, at(19_900)).contains(&reception_report(0, false)));
     assert_eq!(switch.overlay(), Some(Overlay::Fastdp));
     let actions = switch.on_traffic(at(20_000), true);
-    assert_eq!(actions, [told(true)]);
+    assert_eq!(actions, [traffic_report(true)]);
     run(&mut switch, at(21_500));
     switch.on_sleeve(at(21_501), sleeve_beat());
     assert_eq!(switch.overlay(), Some(Overlay::Sleeve));

@@ -38,15 +38,17 @@ mod tap;
 #[path = "bpf_programs/too_long.rs"]
 mod too_long;
 
-const OURS: u32 = 0x123;
-const THEIRS: u32 = 0xabc;
-const OTHER: u32 = 0x777;
+const OUR_ID: u32 = 0x123;
+const THEIR_ID: u32 = 0xabc;
+const OTHER_ID: u32 = 0x777;
 const OUR_IP: [u8; 4] = [172, 31, 0, 1];
 const THEIR_IP: [u8; 4] = [172, 31, 0, 2];
 const OTHER_IP: [u8; 4] = [172, 31, 0, 3];
 const UNKNOWN_SENDER: [u8; 4] = [172, 31, 0, 99];
-const HERE: [u8; 6] = [0x02, 0, 0, 0, 0, 1];
-const THERE: [u8; 6] = [0x02, 0, 0, 0, 0, 2];
+// Addresses of containers.
+const LOCAL_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 1];
+const REMOTE_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 2];
+// Addresses of hosts on the underlay.
 const NEIGHBOUR_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 2];
 const OWN_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 1];
 const PORT: u16 = 6784;
@@ -112,7 +114,7 @@ impl Fixture {
         let mut maps = Maps::open(&dir.0).unwrap();
         let mut config = Config {
             flags: Config::ENABLED | Config::XDP_RELAY,
-            short_id: OURS,
+            short_id: OUR_ID,
             clock_s: 1000,
             vxlan_ifindex: LO,
             ..Config::default()
@@ -122,7 +124,7 @@ impl Fixture {
         maps.set_config(config).unwrap();
         let hop = |remote_ip| NextHop {
             flags: NextHop::USABLE | NextHop::HAS_MACS,
-            via: THEIRS,
+            via: THEIR_ID,
             remote_ip: ipv4_mapped(remote_ip),
             local_ip: ipv4_mapped(OUR_IP),
             ifindex: LO,
@@ -133,13 +135,13 @@ impl Fixture {
             src_mac: OWN_MAC,
             zero: [0; 3],
         };
-        maps.sync_peers(&[(THEIRS, hop(THEIR_IP)), (OTHER, hop(OTHER_IP))].into())
+        maps.sync_peers(&[(THEIR_ID, hop(THEIR_IP)), (OTHER_ID, hop(OTHER_IP))].into())
             .unwrap();
         let sender = |short_id| Sender { short_id, mark: 0 };
         maps.sync_senders(
             &[
-                (ipv4_mapped(THEIR_IP), sender(THEIRS)),
-                (ipv4_mapped(OTHER_IP), sender(OTHER)),
+                (ipv4_mapped(THEIR_IP), sender(THEIR_ID)),
+                (ipv4_mapped(OTHER_IP), sender(OTHER_ID)),
             ]
             .into(),
         )
@@ -147,7 +149,7 @@ impl Fixture {
         Some(Self { loaded, maps, dir })
     }
 
-    fn remote(&mut self, mac: [u8; 6], peer: u32) {
+    fn set_remote_mac(&mut self, mac: [u8; 6], peer: u32) {
         let entry = MacEntry {
             peer: peer as u16,
             last_seen_s: 1000,
@@ -156,7 +158,7 @@ impl Fixture {
         self.maps.set_mac(MacKey::new(mac), Some(entry)).unwrap();
     }
 
-    fn local(&mut self, mac: [u8; 6], ifindex: u32) {
+    fn set_local_mac(&mut self, mac: [u8; 6], ifindex: u32) {
         let entry = MacEntry {
             ifindex,
             flags: MacEntry::LOCAL,
@@ -194,8 +196,8 @@ impl Fixture {
         (verdict, u32::from_ne_bytes(after[32..36].try_into().unwrap()))
     }
 
-    /// Runs a program as [`Fixture::tc`] does, on a super-packet with this number of segments.
-    fn super_packet(&mut self, name: &str, packet: &[u8], segments: u32) -> u32 {
+    /// Runs a program as [`Fixture::tc`] does, on a GSO packet with this number of segments.
+    fn run_gso_packet(&mut self, name: &str, packet: &[u8], segments: u32) -> u32 {
         let program: &mut SchedClassifier = self.loaded.ebpf.program_mut(name).unwrap().try_into().unwrap();
         // In `struct __sk_buff`, `gso_segs` is at byte 164.
         let mut context = [0; 192];
@@ -240,7 +242,7 @@ impl Fixture {
     }
 
     /// Returns the counters that have increased since `before`, with the difference.
-    fn counted(&self, before: &Counters) -> Vec<(&'static str, u64)> {
+    fn counted_since(&self, before: &Counters) -> Vec<(&'static str, u64)> {
         let now = self.maps.counters().unwrap().values();
         let old = before.values();
         Counters::NAMES

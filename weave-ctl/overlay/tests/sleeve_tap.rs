@@ -26,8 +26,8 @@ const PORT: &str = "vethwepl1";
 /// Local experimental Ethertype 1 (IEEE 802).
 const PROTOCOL: u16 = 0x88b5;
 /// `struct virtio_net_hdr`.
-const VNET: usize = 10;
-const PREFIX: usize = size_of::<SleevePrefix>();
+const VNET_HEADER_LEN: usize = 10;
+const PREFIX_LEN: usize = size_of::<SleevePrefix>();
 const TIMEOUT: Duration = Duration::from_secs(20);
 const A: u16 = 0x0a1;
 const B: u16 = 0x0b2;
@@ -249,7 +249,7 @@ impl Host {
         let mut buffer = vec![0; 1 << 17];
         assert!(readable(&*self.tap, TIMEOUT), "no frame from the TAP");
         let len = (&*self.tap).read(&mut buffer).unwrap();
-        buffer[VNET..len].to_vec()
+        buffer[VNET_HEADER_LEN..len].to_vec()
     }
 
     /// Sends a frame in VXLAN from a neighbour's address. The VNI names destination and source peer.
@@ -267,7 +267,7 @@ impl Host {
     }
 
     fn write(&self, frame: &[u8]) {
-        let packet = [&[0; VNET][..], frame].concat();
+        let packet = [&[0; VNET_HEADER_LEN][..], frame].concat();
         assert_eq!((&*self.tap).write(&packet).unwrap(), packet.len());
     }
 
@@ -448,27 +448,27 @@ async fn broadcasts_from_an_unexpected_neighbour_are_not_relayed() {
 }
 
 /// Copies a frame from one TAP to another as the worker threads do. Returns whether the frame was a
-/// super-packet.
+/// GSO packet.
 fn copy_frame(packet: &[u8], to: &File) -> bool {
-    let (vnet, rest) = packet.split_at(VNET);
-    let (prefix, frame) = rest.split_at(PREFIX);
+    let (vnet, rest) = packet.split_at(VNET_HEADER_LEN);
+    let (prefix, frame) = rest.split_at(PREFIX_LEN);
     assert_eq!(prefix[..2], SleevePrefix::MAGIC);
     let src = u16::from_ne_bytes([prefix[6], prefix[7]]);
     let mut vnet = vnet.to_vec();
-    let is_super_packet = vnet[GSO_TYPE] != 0 && vnet_word(&vnet, GSO_SIZE) > 0 && frame.len() > 3000;
+    let is_gso_packet = vnet[GSO_TYPE] != 0 && vnet_word(&vnet, GSO_SIZE) > 0 && frame.len() > 3000;
     if vnet[0] & NEEDS_CSUM != 0 {
         let start = vnet_word(&vnet, CSUM_START);
         assert_eq!(
             usize::from(start),
-            PREFIX + 14 + 20,
+            PREFIX_LEN + 14 + 20,
             "offset from the start of the prefix"
         );
         assert_eq!(vnet_word(&vnet, CSUM_OFFSET), 16, "TCP");
-        set_vnet_word(&mut vnet, CSUM_START, start - PREFIX as u16 + 4);
+        set_vnet_word(&mut vnet, CSUM_START, start - PREFIX_LEN as u16 + 4);
     }
     if vnet[GSO_TYPE] != 0 {
         let header = vnet_word(&vnet, HDR_LEN);
-        assert!(usize::from(header) >= PREFIX + 14 + 20 + 20, "{header}");
+        assert!(usize::from(header) >= PREFIX_LEN + 14 + 20 + 20, "{header}");
         set_vnet_word(&mut vnet, HDR_LEN, 14 + 4 + 20 + 20);
     }
     let packet = [vnet, with_tag(frame, src)].concat();
@@ -476,7 +476,7 @@ fn copy_frame(packet: &[u8], to: &File) -> bool {
         Ok(len) => assert_eq!(len, packet.len()),
         Err(error) => panic!("{error} on {} bytes", packet.len()),
     }
-    is_super_packet
+    is_gso_packet
 }
 
 #[tokio::test]
@@ -491,14 +491,14 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
         let (from, to, stopped) = (from.tap.clone(), to.tap.clone(), stopped.clone());
         thread::spawn(move || {
             let mut buffer = vec![0; 1 << 17];
-            let mut super_packets = 0;
+            let mut gso_packets = 0;
             while !stopped.load(Ordering::Relaxed) {
                 if readable(&*from, Duration::from_millis(100)) {
                     let len = (&*from).read(&mut buffer).unwrap();
-                    super_packets += usize::from(copy_frame(&buffer[..len], &to));
+                    gso_packets += usize::from(copy_frame(&buffer[..len], &to));
                 }
             }
-            super_packets
+            gso_packets
         })
     };
     let pumps = [pump(&a, &b), pump(&b, &a)];
@@ -533,7 +533,7 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
     );
     stopped.store(true, Ordering::Relaxed);
     let [there, _] = pumps.map(|pump| pump.join().unwrap());
-    assert!(there > 10, "{there} super-packets");
+    assert!(there > 10, "{there} GSO packets");
     let peer = |host: &Host, mac| host.mac(mac).map(|entry| (entry.flags, entry.peer));
     assert_eq!(peer(&a, MAC_B), Some((0, B)));
     assert_eq!(peer(&b, MAC_A), Some((0, A)));

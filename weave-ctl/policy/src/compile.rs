@@ -1,7 +1,8 @@
-//! Translates a [`World`] into the contents of the BPF maps.
+//! Policy compiler: translates a snapshot of policies and containers ([`World`]) into the contents of the BPF maps.
 //!
-//! Addresses that no rule tells apart share an identity, and containers that the same documents select share a rule set.
-//! The order of rules is resolved here, so that the kernel needs at most two look-ups however many rules there are.
+//! Addresses that no rule tells apart share an identity, and containers that the same documents select share a rule
+//! set. The order of rules is resolved here, so that the kernel needs at most two look-ups however many rules there
+//! are.
 
 mod identities;
 mod numbering;
@@ -99,7 +100,7 @@ impl Compiler {
                 PortRules {
                     rule_sets,
                     netns_id,
-                    settling_until_s: 0,
+                    grace_until_s: 0,
                 },
             );
         }
@@ -173,7 +174,7 @@ impl Tables {
                 Ok(())
             }
         };
-        let with = |wanted: fn(&PlacedRule<'_>) -> bool| {
+        let positions_where = |wanted: fn(&PlacedRule<'_>) -> bool| {
             (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
         };
 
@@ -181,10 +182,13 @@ impl Tables {
         add(
             AddressIdentity::UNREADABLE,
             ALL_PORTS,
-            set.first_match(with(|placed| placed.rule.action == Action::Deny), false),
+            set.first_match(
+                positions_where(|placed| placed.rule.action == Action::Deny),
+                false,
+            ),
         )?;
 
-        let for_anyone: Vec<usize> = with(|placed| placed.rule.peers.is_empty()).collect();
+        let for_anyone: Vec<usize> = positions_where(|placed| placed.rule.peers.is_empty()).collect();
         let anyone = Decisions::new(set, &Remote::outside(Block::IPV6), for_anyone.iter().copied());
         let otherwise = anyone.at(ALL_PORTS.start);
         add(AddressIdentity::ANYONE, ALL_PORTS, otherwise)?;
@@ -194,7 +198,7 @@ impl Tables {
 
         for (identity, positions) in identities.named_by(set) {
             let matching = positions.into_iter().chain(for_anyone.iter().copied());
-            let decisions = Decisions::new(set, &identities.examples[&identity], matching);
+            let decisions = Decisions::new(set, &identities.representatives[&identity], matching);
             for (ports, decision) in decisions.differences(&anyone) {
                 add(identity, ports, decision)?;
             }

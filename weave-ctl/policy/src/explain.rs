@@ -1,4 +1,4 @@
-//! Texts of `weave policy list`, `show` and `check`.
+//! Output of `weave policy list`, `show` and `check`.
 
 mod near_miss;
 
@@ -97,7 +97,7 @@ pub fn find_document<'a>(
 
 /// Returns the line of `policy apply` about a document, with a remark if it may protect less than its author thinks.
 #[must_use]
-pub fn applied(before: &World, document: &Document) -> String {
+pub fn describe_applied(before: &World, document: &Document) -> String {
     let earlier = before
         .documents
         .binary_search_by(|known| known.id.cmp(&document.id));
@@ -116,7 +116,8 @@ pub fn applied(before: &World, document: &Document) -> String {
     format!("{} applied{mode}{}\n", document.id, remark.unwrap_or_default())
 }
 
-/// Returns the table of all documents. `facts` returns a document's source and its denied packets, or `None` to hide it.
+/// Returns the table of all documents. `facts` returns a document's source and its denied packets, or `None` to hide
+/// it.
 pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -> String {
     let containers: BTreeMap<_, _> = world
         .holders
@@ -292,7 +293,7 @@ pub fn check(
         };
         let ifindex = world.port_of(own);
         let (mut action, reason) = match world.workload(own) {
-            Some(workload) => side(
+            Some(workload) => explain_side(
                 &RuleSet::new(world, workload, direction),
                 other,
                 port,
@@ -344,7 +345,7 @@ pub fn check(
 }
 
 /// Returns the [`Verdict::action`] of one end, with its reason.
-fn side(set: &RuleSet<'_>, other: IpAddr, port: Port, is_local: bool) -> (u32, String) {
+fn explain_side(set: &RuleSet<'_>, other: IpAddr, port: Port, is_local: bool) -> (u32, String) {
     let mut remote = set.world.remote(other);
     remote.is_host &= is_local;
     let (decision, remote, judged_port) = set.decide_for(other, remote, port);

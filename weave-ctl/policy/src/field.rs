@@ -1,4 +1,4 @@
-//! Access to the fields of a document, with errors that name the field.
+//! Access to the fields of a policy document, with errors that name the field.
 
 use std::ops::RangeInclusive;
 
@@ -114,7 +114,7 @@ impl<'a> Field<'a> {
     }
 
     /// Reads a text that passes a check.
-    pub(crate) fn checked(&self, check: fn(&str) -> Result<(), String>) -> Result<String, Invalid> {
+    pub(crate) fn validated_text(&self, check: fn(&str) -> Result<(), String>) -> Result<String, Invalid> {
         let text = self.text()?;
         if self.is_strict {
             check(text).map_err(|why| self.invalid(why))?;
@@ -129,9 +129,9 @@ impl<'a> Field<'a> {
     }
 
     /// Reads one of the given words, and returns its meaning.
-    pub(crate) fn one_of<T: Copy>(&self, words: &[(&str, T)]) -> Result<T, Invalid> {
-        let found = words.iter().find(|(word, _)| self.value == word);
-        let wanted = || self.expected(&join(words.iter().map(|(word, _)| word), " or "));
+    pub(crate) fn one_of<T: Copy>(&self, choices: &[(&str, T)]) -> Result<T, Invalid> {
+        let found = choices.iter().find(|(word, _)| self.value == word);
+        let wanted = || self.expected(&join(choices.iter().map(|(word, _)| word), " or "));
         found.map(|(_, meaning)| *meaning).ok_or_else(wanted)
     }
 
@@ -139,7 +139,7 @@ impl<'a> Field<'a> {
         let label = |key: &String| {
             let value = self.get(key);
             check_key(key).map_err(|why| value.invalid(why))?;
-            Ok((key.clone(), value.checked(check_value)?))
+            Ok((key.clone(), value.validated_text(check_value)?))
         };
         self.keys()?.map(label).collect()
     }

@@ -126,7 +126,7 @@ impl PolicyChannel {
     pub fn send_changes(&mut self, out: &mut dyn ChannelContext) {
         let mut keys = std::mem::take(&mut self.records.unsent);
         if self.is_in_use() && !std::mem::replace(&mut self.has_announced, true) {
-            // Hosts behind Weave Net peers have not heard of them so far.
+            // Hosts behind Weave Net peers have not received them so far.
             let own = self
                 .records
                 .entries
@@ -350,11 +350,11 @@ impl Reconcile for PolicyChannel {
         false
     }
 
-    fn last_version(&self) -> u64 {
+    fn max_version(&self) -> u64 {
         u64::MAX
     }
 
-    fn spreads(&self) -> bool {
+    fn forwards_by_gossip(&self) -> bool {
         false
     }
 
@@ -383,7 +383,7 @@ impl Reconcile for PolicyChannel {
         Some(self.receive(out, payload).1)
     }
 
-    fn news(&self, keys: &Keys) -> Option<GossipData> {
+    fn gossip_for(&self, keys: &Keys) -> Option<GossipData> {
         Some(Arc::new(keys.clone()))
     }
 

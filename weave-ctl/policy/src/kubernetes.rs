@@ -306,15 +306,17 @@ impl Cluster {
                         },
                     ))
                 });
-                let fronts = service
+                let frontends = service
                     .addresses
                     .iter()
-                    .map(|front| (front, *port))
+                    .map(|frontend| (frontend, *port))
                     .chain(at_host);
-                for (front, port) in fronts.filter(|(front, _)| front.is_ipv4() == address.is_ipv4()) {
+                for (frontend, port) in
+                    frontends.filter(|(frontend, _)| frontend.is_ipv4() == address.is_ipv4())
+                {
                     world
                         .services
-                        .entry(*front)
+                        .entry(*frontend)
                         .or_default()
                         .entry(port)
                         .or_default()

@@ -70,9 +70,9 @@ impl Document {
     pub(crate) fn read_as(kind: DocumentKind, root: &Field<'_>) -> Result<Self, Invalid> {
         let [_, _, metadata, spec, _] = root.fields(["apiVersion", "kind", "metadata", "spec", "status"])?;
         let [name, namespace, labels, annotations, ..] = metadata.fields(METADATA)?;
-        let name = name.checked(check_name)?;
+        let name = name.validated_text(check_name)?;
         let namespace = match kind {
-            DocumentKind::NetworkPolicy if namespace.exists() => namespace.checked(check_name)?,
+            DocumentKind::NetworkPolicy if namespace.exists() => namespace.validated_text(check_name)?,
             DocumentKind::NetworkPolicy => DEFAULT_NAMESPACE.to_owned(),
             _ => String::new(),
         };
@@ -105,7 +105,7 @@ impl Document {
             policy,
         };
         Ok(if audit.value == "true" {
-            document.audited()
+            document.into_audit_mode()
         } else {
             document
         })
@@ -113,7 +113,7 @@ impl Document {
 
     /// Returns the document in audit mode.
     #[must_use]
-    pub fn audited(mut self) -> Self {
+    pub fn into_audit_mode(mut self) -> Self {
         self.is_audit = self.is_policy();
         self.source["metadata"]["annotations"] = json!({AUDIT_ANNOTATION: "true"});
         self
@@ -222,7 +222,10 @@ fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
     match first.value {
         Value::Null | Value::String(_) if last.exists() => Err(last.invalid("needs a port with a number")),
         Value::Null => Ok(Ports::Range(protocol, 0..=u16::MAX)),
-        Value::String(_) => Ok(Ports::Named(Some(protocol), first.checked(check_port_name)?)),
+        Value::String(_) => Ok(Ports::Named(
+            Some(protocol),
+            first.validated_text(check_port_name)?,
+        )),
         _ => range(protocol, &first, if last.exists() { &last } else { &first }),
     }
 }
@@ -334,7 +337,7 @@ fn cluster_ports(field: &Field<'_>) -> Result<Ports, Invalid> {
         .iter()
         .find(|(known, _)| known.eq_ignore_ascii_case(name))
     else {
-        return Ok(Ports::Named(None, field.checked(check_port_name)?));
+        return Ok(Ports::Named(None, field.validated_text(check_port_name)?));
     };
     let [port] = field.fields(["destinationPort"])?;
     if !port.exists() {

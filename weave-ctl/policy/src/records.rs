@@ -1,4 +1,5 @@
-//! Records that all hosts share by gossip: documents, and the labels and addresses of containers (control.md 6.4).
+//! Records that all hosts share by gossip: policy documents, and the labels and addresses of containers (control.md
+//! 6.4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -308,21 +309,26 @@ impl Records {
     /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
     fn publish(&mut self, now: u64, origin: PeerName, contents: Vec<Content>) -> Result<(), String> {
         let entry = |content: Content| {
-            let (name, rivals) = match &content {
+            let (name, competing_keys) = match &content {
                 Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
                 Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
             };
-            let rivals = rivals.into_iter().flatten().copied().chain([content.key(origin)]);
-            let version = rivals
-                .filter_map(|key| self.entries.get(&key))
-                .fold(now, |version, rival| {
-                    let rival = rival.stamp.version;
-                    if serial::order(version, rival, u64::MAX).is_gt() {
-                        version
-                    } else {
-                        rival.wrapping_add(1)
-                    }
-                });
+            let competing_keys = competing_keys
+                .into_iter()
+                .flatten()
+                .copied()
+                .chain([content.key(origin)]);
+            let version =
+                competing_keys
+                    .filter_map(|key| self.entries.get(&key))
+                    .fold(now, |version, existing| {
+                        let existing = existing.stamp.version;
+                        if serial::order(version, existing, u64::MAX).is_gt() {
+                            version
+                        } else {
+                            existing.wrapping_add(1)
+                        }
+                    });
             let line = serde_json::to_string(&Record {
                 origin,
                 version,

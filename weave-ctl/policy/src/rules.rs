@@ -1,4 +1,4 @@
-//! Meaning of the documents: the ordered rules of a container, and the one that decides about a connection.
+//! Policy evaluation: the ordered rules of a container, and the one that decides about a connection.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -94,7 +94,8 @@ impl fmt::Display for PlacedRule<'_> {
     }
 }
 
-/// Result of a container's rules for a connection. Numbers are positions in the [`RuleSet`]. Stricter results are greater.
+/// Result of a container's rules for a connection. Numbers are positions in the [`RuleSet`]. Stricter results are
+/// greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Decision {
     /// No rule applies.

@@ -60,12 +60,12 @@ impl Requirement {
             ("Exists", (false, false)),
             ("DoesNotExist", (false, true)),
         ])?;
-        let given = values.list(|value| value.checked(check_value))?;
+        let given = values.list(|value| value.validated_text(check_value))?;
         if given.is_empty() == has_values {
             return Err(values.invalid("In and NotIn need values; Exists and DoesNotExist take none"));
         }
         Ok(Self {
-            key: key.checked(check_key)?,
+            key: key.validated_text(check_key)?,
             values: given.into_iter().collect(),
             is_negated,
         })

@@ -105,13 +105,13 @@ proptest! {
     #[test]
     fn the_last_change_wins_whatever_the_clocks_say(changes in prop::collection::vec((any::<bool>(), 0..3_u8, 0..1_u64 << 50), 1..12)) {
         let (mut one, mut other) = (host(1), host(2));
-        for (port, (swap, way, clock)) in (1..).zip(changes) {
+        for (port, (swap, operation, clock)) in (1..).zip(changes) {
             if swap {
                 std::mem::swap(&mut one, &mut other);
             }
             let document = policy(&format!("ingress: [{{ports: [{{port: {port}}}]}}]"));
-            let expected = Vec::from_iter((way != 0).then(|| document.source.clone()));
-            match way {
+            let expected = Vec::from_iter((operation != 0).then(|| document.source.clone()));
+            match operation {
                 0 => one.delete(clock, vec![document.id]),
                 1 => one.apply(clock, vec![document]),
                 _ => one.set_folder(clock, &[("f".to_owned(), Some(vec![document]))].into()),
@@ -157,7 +157,7 @@ fn pod(name: &str, app: &str, ip: &str) -> Value {
     json!({"metadata": {"namespace": "y", "name": name, "uid": name, "labels": {"app": app, "name": name}}, "status": {"podIP": ip}})
 }
 
-fn listed(objects: &[(Kind, Value)]) -> Cluster {
+fn cluster_with(objects: &[(Kind, Value)]) -> Cluster {
     let mut cluster = Cluster::default();
     for kind in Kind::ALL {
         assert!(!cluster.is_known());
@@ -197,7 +197,7 @@ fn a_service_is_allowed_if_all_its_backends_are() {
         endpoint("new", "10.0.0.2"),
         endpoint("gone", "10.0.0.3"),
     ];
-    let mut cluster = listed(&[
+    let mut cluster = cluster_with(&[
         to_db(),
         (Kind::Pod, pod("one", "db", "10.0.0.1")),
         (Kind::Pod, pod("new", "db", "")),
@@ -260,7 +260,7 @@ fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
                 pod(&format!("p{n}"), ["db", "web"][n % 2], &format!("10.0.0.{n}")),
             )
         });
-        let mut world = world(&listed(&Vec::from_iter(pods.chain([to_db()]))));
+        let mut world = world(&cluster_with(&Vec::from_iter(pods.chain([to_db()]))));
         let ports = world.holders.values().map(|holder| LocalPort {
             workload: Some(Arc::clone(&holder.workload)),
             ..LocalPort::default()

@@ -1,4 +1,4 @@
-//! Containers and pods as documents see them: namespace, labels and named ports.
+//! Containers and pods as policy documents see them: namespace, labels and named ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -176,9 +176,9 @@ fn check_word(text: &str, what: &str, max: usize) -> Result<(), String> {
     {
         return Ok(());
     }
-    let shown: String = text.chars().take(80).collect();
+    let truncated: String = text.chars().take(80).collect();
     Err(format!(
-        "{shown:?} is not a valid {what}: use up to {max} letters, digits, '-', '_' and '.', and begin with a letter or digit"
+        "{truncated:?} is not a valid {what}: use up to {max} letters, digits, '-', '_' and '.', and begin with a letter or digit"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! Snapshot of everything that verdicts depend on: documents, containers, nodes and Services.
+//! Snapshot of everything that policy verdicts depend on: documents, containers, nodes and Services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Reads the documents of a YAML or JSON file. A mistake anywhere refuses the whole file, with its line.
+//! Reads the policy documents of a YAML or JSON file. Any error rejects the whole file and names its line.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,7 +22,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, String> {
         return Err(format!("{file} is larger than {} MiB: divide it", MAX_FILE >> 20));
     }
     let options = serde_saphyr::options! {
-        // Otherwise a namespace `y` or a label `on` would be a truth value.
+        // Otherwise a namespace `y` or a label `on` would be a boolean.
         strict_booleans: true,
         with_snippet: false,
         budget: serde_saphyr::budget! { max_documents: 20_000, max_nodes: 1_000_000, max_events: 2_000_000 },
@@ -41,13 +41,13 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, String> {
                 root.value.line_of(&invalid.path).unwrap_or(first_line)
             )
         })?;
-        if let Some(twice) = documents
+        if let Some(duplicate) = documents
             .iter()
             .find(|document| !seen.insert(document.id.clone()))
         {
             return Err(format!(
                 "{file}:{first_line}: {} is there twice: rename or remove one",
-                twice.id
+                duplicate.id
             ));
         }
         all.extend(documents);

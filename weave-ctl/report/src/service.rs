@@ -27,7 +27,7 @@ pub struct ServiceStatus {
 pub struct TargetStatus {
     /// Target as the user gave it: `HOST:PORT`.
     pub name: String,
-    /// Result of the lookup.
+    /// Address to which `name` resolved.
     pub address: Option<SocketAddr>,
     /// Whether the address has been probed.
     pub checked: bool,

@@ -72,7 +72,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
     }
     let kubernetes = args
         .kubernetes
-        .then(Settings::of_process)
+        .then(Settings::from_env)
         .transpose()
         .map_err(fatal)?;
     Ok(LaunchOptions {
@@ -97,7 +97,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         datapath: args
             .datapath
             .as_deref()
-            .and_then(Choice::named)
+            .and_then(Choice::from_name)
             .unwrap_or_default(),
         xdp: args.xdp.unwrap_or_default(),
         no_esp: args.no_esp.unwrap_or(false),

@@ -118,7 +118,7 @@ pub fn find(matches: &clap::ArgMatches) -> Found {
     }
     // Weave Net 2 takes the name of a device here.
     if let Some(name) = matches.get_one::<String>("datapath")
-        && weave_overlay::backend::Choice::named(name).is_none()
+        && weave_overlay::backend::Choice::from_name(name).is_none()
     {
         found.notes.push(format!(
             "WARNING: --datapath={name} has no effect: the values are auto, bpf and ovs."

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
-use weave_docker::tls::CERTIFICATES;
+use weave_docker::tls::CERT_PATH_VARIABLE;
 use weave_types::paths::absolute;
 
 use super::password;
@@ -163,9 +163,9 @@ fn this_program() -> Result<Command, Failure> {
     let program = std::env::current_exe().map_err(|e| failed("find this program", &e))?;
     let mut command = Command::new(program);
     command.env_remove(PASSWORD);
-    if let Some(folder) = std::env::var_os(CERTIFICATES).filter(|folder| !folder.is_empty()) {
+    if let Some(folder) = std::env::var_os(CERT_PATH_VARIABLE).filter(|folder| !folder.is_empty()) {
         // The daemon changes its working directory.
-        command.env(CERTIFICATES, absolute(Path::new(&folder)));
+        command.env(CERT_PATH_VARIABLE, absolute(Path::new(&folder)));
     }
     Ok(command)
 }

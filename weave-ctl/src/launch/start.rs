@@ -28,16 +28,16 @@ use weave_api::launched::Launched;
 pub(crate) const RUNNING: u8 = 3;
 /// Interval between checks whether the daemon is ready.
 const POLL: Duration = Duration::from_millis(50);
-/// Time limit for the end of a killed daemon.
+/// Timeout for a killed daemon to exit.
 const AFTER_KILL: Duration = Duration::from_secs(10);
 /// Time limit for a response at the control address, where another program may listen.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before a message at the terminal says that the command waits.
+/// Delay before a progress message is printed to the terminal.
 const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs `weave launch`. `words` are the arguments, beginning with `launch`.
 pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome {
-    // The variable is checked as well, so that no combination of flags makes daemons start daemons.
+    // The `DETACHED` variable is checked as well, so that no combination of flags makes daemons start daemons.
     let begun = std::env::var(DETACHED).ok();
     let detached = begun.is_some();
     let once = args.no_restart.unwrap_or(false);
@@ -103,7 +103,7 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
     Ok(())
 }
 
-/// Waits for the end of a daemon that has just been killed.
+/// Waits until a daemon that has just been killed has exited.
 fn await_predecessor(run_dir: &Path) {
     let until = Instant::now() + AFTER_KILL;
     while Instant::now() < until && Lock::exiting_holder(run_dir).is_some() {
@@ -256,7 +256,7 @@ async fn warn_obstacles(options: &LaunchOptions) {
 }
 
 async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client) -> bool {
-    // A response of another program says nothing about this daemon.
+    // A response from another program says nothing about this daemon.
     if starting.daemon(&options.paths.run_dir).is_none() {
         return false;
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use weave_docker::tls::CERTIFICATES;
+use weave_docker::tls::CERT_PATH_VARIABLE;
 use weave_types::paths::absolute;
 
 use super::DETACHED;
@@ -29,7 +29,7 @@ const VARIABLES: [&str; 11] = [
     "DNS_ADDRESS",
     "DNS_DOMAIN",
     "DOCKER_BRIDGE",
-    CERTIFICATES,
+    CERT_PATH_VARIABLE,
     "DOCKER_CLIENT_ARGS",
     "DOCKER_CLIENT_HOST",
     "DOCKER_HOST",
@@ -171,7 +171,7 @@ fn options(
     let mut text = format!("{HEAD}[Service]\nEnvironmentFile=\nEnvironment=\n");
     for (name, value) in variables {
         let value = match name.as_str() {
-            CERTIFICATES if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),
+            CERT_PATH_VARIABLE if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),
             _ => value,
         };
         text.push_str(&format!(

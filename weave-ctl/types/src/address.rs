@@ -27,7 +27,7 @@ pub struct Cidr {
     pub prefix_len: u8,
 }
 
-/// Error for a text that is no valid CIDR or subnet.
+/// Error for a string that is not a valid CIDR or subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CidrError {
     #[error("invalid CIDR address: {0}")]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 #[error(
     "no {name}: looked for {}; build it with `cargo xtask build-ebpf`, install it with \
      `cargo xtask install`, or name it in {variable}",
-    .looked.iter().map(|p| p.display().to_string()).collect::<Vec<_>>().join(", ")
+    .searched.iter().map(|p| p.display().to_string()).collect::<Vec<_>>().join(", ")
 )]
 pub struct NotFound {
     /// Name of the file.
@@ -15,7 +15,7 @@ pub struct NotFound {
     /// Environment variable that can contain the path.
     pub(crate) variable: &'static str,
     /// Paths that were tried.
-    pub(crate) looked: Vec<PathBuf>,
+    pub(crate) searched: Vec<PathBuf>,
 }
 
 /// Returns the path of an installed file: the one in the environment variable `variable`, else the first
@@ -26,15 +26,15 @@ pub struct NotFound {
 pub fn find(name: &'static str, variable: &'static str) -> Result<PathBuf, NotFound> {
     let named = std::env::var_os(variable).map(PathBuf::from);
     let exe = std::env::current_exe().unwrap_or_default();
-    let looked = match named {
+    let searched = match named {
         Some(path) => vec![path],
         None => candidates(&exe, name),
     };
-    let found = looked.iter().find(|path| path.is_file()).cloned();
+    let found = searched.iter().find(|path| path.is_file()).cloned();
     found.ok_or(NotFound {
         name,
         variable,
-        looked,
+        searched,
     })
 }
 
@@ -57,9 +57,9 @@ mod tests {
 
     #[test]
     fn a_missing_file_error_lists_the_paths_and_the_remedy() {
-        let looked = candidates(Path::new("/usr/local/bin/weave-ctl"), "weave.bpf.o");
+        let searched = candidates(Path::new("/usr/local/bin/weave-ctl"), "weave.bpf.o");
         assert_eq!(
-            looked.last().map(PathBuf::as_path),
+            searched.last().map(PathBuf::as_path),
             Some(Path::new("/usr/local/bin/../lib/weave/weave.bpf.o"))
         );
         let tree = candidates(Path::new("/src/target/debug/weave-ctl"), "weave-wait");
@@ -70,7 +70,7 @@ mod tests {
         let text = NotFound {
             name: "weave.bpf.o",
             variable: "WEAVE_BPF_OBJECT",
-            looked,
+            searched,
         }
         .to_string();
         assert!(

@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn formats() {
-        for (seconds, nanos, shown) in [
+        for (seconds, nanos, expected) in [
             (0, 0, "1970-01-01T00:00:00Z"),
             (1_438_887_338, 246_910_357, "2015-08-06T18:55:38.246910357Z"),
             (951_782_400, 190_000_000, "2000-02-29T00:00:00.19Z"),
@@ -80,7 +80,7 @@ mod tests {
             (4_107_542_400, 0, "2100-03-01T00:00:00Z"),
             (1_798_761_599, 1, "2026-12-31T23:59:59.000000001Z"),
         ] {
-            assert_eq!(rfc3339(UNIX_EPOCH + Duration::new(seconds, nanos)), shown);
+            assert_eq!(rfc3339(UNIX_EPOCH + Duration::new(seconds, nanos)), expected);
         }
         let time = UNIX_EPOCH + Duration::new(1_438_887_338, 246_910_357);
         assert_eq!(with_zone(time), "2015-08-06 18:55:38.246910357 +0000 UTC");

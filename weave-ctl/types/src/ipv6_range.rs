@@ -23,7 +23,7 @@ pub struct Ipv6Range {
     prefix: Ipv6Network,
 }
 
-/// Reason why a text is no IPv6 prefix for an allocation range.
+/// Reason why a text is not an IPv6 prefix for an allocation range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PrefixError {
     #[error("invalid IPv6 prefix \"{0}\": write {DEFAULT_PREFIX}, for example")]

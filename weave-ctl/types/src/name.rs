@@ -9,14 +9,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerName(u64);
 
-/// Error for a text that is no peer name.
+/// Error for a text that is not a peer name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid peer name format: \"{0}\"")]
 pub struct InvalidPeerName(pub String);
 
 impl PeerName {
     /// Lowest peer name.
-    pub const LEAST: Self = Self(1);
+    pub const MIN: Self = Self(1);
 
     /// Creates a name from a gob number; `None` if zero or wider than 48 bits.
     #[must_use]
@@ -139,8 +139,8 @@ mod tests {
 
     #[test]
     fn names_as_text() {
-        let shown = |t: &str| t.parse::<PeerName>().map(|n| n.to_string());
-        assert_eq!(shown("7A:9f:31:c2:4d:18").unwrap(), "7a:9f:31:c2:4d:18");
+        let normalise = |t: &str| t.parse::<PeerName>().map(|n| n.to_string());
+        assert_eq!(normalise("7A:9f:31:c2:4d:18").unwrap(), "7a:9f:31:c2:4d:18");
         for (text, name) in [
             ("::1", "00:00:00:00:00:01"),
             ("1::", "01:00:00:00:00:00"),
@@ -149,7 +149,7 @@ mod tests {
             ("1:2:3:4::", "01:02:03:04:00:00"),
             ("::3:4:5:6", "00:00:03:04:05:06"),
         ] {
-            assert_eq!(shown(text).unwrap(), name);
+            assert_eq!(normalise(text).unwrap(), name);
         }
         for bad in [
             "",
@@ -162,7 +162,7 @@ mod tests {
             "1::2::3",
             "0::0",
         ] {
-            assert_eq!(shown(bad), Err(InvalidPeerName(bad.to_owned())));
+            assert_eq!(normalise(bad), Err(InvalidPeerName(bad.to_owned())));
         }
     }
 

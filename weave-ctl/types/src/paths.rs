@@ -14,7 +14,7 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Returns the folder in which the plugin of container runtimes saves requests while the daemon does not run.
+    /// Returns the folder in which the CNI plugin saves requests while the daemon is not running.
     #[must_use]
     pub fn saved_requests(&self) -> PathBuf {
         self.data_dir.join("cni")

@@ -30,7 +30,7 @@ pub fn set(socket: &impl AsRawFd, level: i32, option: i32, value: i32) -> io::Re
 ///
 /// # Errors
 /// Returns the error of `setsockopt`.
-pub fn allow_absent(socket: &impl AsRawFd) -> io::Result<()> {
+pub fn set_freebind(socket: &impl AsRawFd) -> io::Result<()> {
     set(socket, libc::IPPROTO_IP, libc::IP_FREEBIND, 1)
 }
 

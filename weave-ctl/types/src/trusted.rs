@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use crate::address::network;
 
-/// Error for a list element that is no subnet.
+/// Error for a list element that is not a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid CIDR address: {0}")]
 pub struct InvalidSubnet(String);
@@ -19,7 +19,7 @@ pub struct TrustedSubnets(Vec<IpNetwork>);
 impl TrustedSubnets {
     /// Returns whether a subnet contains `address`. An IPv4-mapped IPv6 address counts as IPv4.
     #[must_use]
-    pub fn contain(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.0.iter().any(|subnet| subnet.contains(address))
     }
@@ -67,16 +67,16 @@ mod tests {
             ("2001:db8:8000::1", false),
             ("::", false),
         ] {
-            assert_eq!(subnets.contain(address.parse().unwrap()), trusted, "{address}");
+            assert_eq!(subnets.contains(address.parse().unwrap()), trusted, "{address}");
         }
         let texts: Vec<_> = subnets.texts().collect();
         assert_eq!(texts, ["10.1.0.0/16", "192.0.2.7/32", "2001:db8::/33"]);
 
         let all: TrustedSubnets = "0.0.0.0/0".parse().unwrap();
-        assert!(all.contain("203.0.113.1".parse().unwrap()));
-        assert!(!all.contain("2001:db8::1".parse().unwrap()));
+        assert!(all.contains("203.0.113.1".parse().unwrap()));
+        assert!(!all.contains("2001:db8::1".parse().unwrap()));
         let none: TrustedSubnets = "".parse().unwrap();
-        assert!(!none.contain("0.0.0.0".parse().unwrap()));
+        assert!(!none.contains("0.0.0.0".parse().unwrap()));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Formatting of sizes and times for people.
+//! Human-readable formatting of sizes and durations.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ pub fn listen(path: &Path, access: Access) -> io::Result<UnixListener> {
     Ok(socket.into())
 }
 
-/// Removes a socket file; a missing file is no error.
+/// Removes a socket file; a missing file is not an error.
 ///
 /// # Errors
 /// `AlreadyExists` if the file is not a socket; otherwise the kernel's error.
@@ -48,7 +48,7 @@ pub fn remove_stale(path: &Path) -> io::Result<()> {
         Ok(found) if found.file_type().is_socket() => fs::remove_file(path),
         Ok(_) => Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
-            "exists and is no socket",
+            "exists and is not a socket",
         )),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),

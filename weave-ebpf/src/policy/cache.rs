@@ -1,11 +1,11 @@
-//! Cache of flows that were allowed a moment ago. A missing entry only costs the full evaluation.
+//! Cache of the flows that network policy has allowed a moment ago. A missing entry only costs the full evaluation.
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::btf_map;
 use weave_common::policy::{Direction, Flow};
 
-use super::maps::{Job, POLICY_FLOWS};
+use super::maps::{POLICY_FLOWS, Scratch};
 use super::parse::Kind;
 
 const SLOT_BITS: u32 = 10;
@@ -27,9 +27,9 @@ pub static POLICY_CACHE: PerCpuArray<Slot, { 1 << SLOT_BITS }> = PerCpuArray::ne
 
 /// Returns the slot of the packet; `None` if its verdict depends on more than flow and direction.
 #[inline(always)]
-fn slot(job: &Job) -> Option<&'static mut Slot> {
-    let (packet, flow) = (&job.packet, &job.packet.flow);
-    if packet.kind != Kind::Data || packet.has_more_fragments || job.is_dry || job.is_trusted {
+fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
+    let (packet, flow) = (&scratch.packet, &scratch.packet.flow);
+    if packet.kind != Kind::Data || packet.has_more_fragments || scratch.is_dry_run || scratch.is_trusted {
         return None;
     }
     let [.., remote, ports, _] = *words(flow);
@@ -53,25 +53,25 @@ fn ticks() -> u64 {
     unsafe { bpf_jiffies64() }
 }
 
-/// Was the packet's flow allowed a moment ago, by the same rules?
+/// Returns whether the same rules have allowed the packet's flow a moment ago.
 #[inline(always)]
-pub fn allows(job: &Job) -> bool {
-    let Some(slot) = slot(job) else { return false };
-    let (cached, flow) = (words(&slot.flow), words(&job.packet.flow));
+pub fn allows(scratch: &Scratch) -> bool {
+    let Some(slot) = slot(scratch) else { return false };
+    let (cached, flow) = (words(&slot.flow), words(&scratch.packet.flow));
     let difference = (0..6).fold(0, |bits, i| bits | cached[i] ^ flow[i]);
     difference == 0
-        && slot.generation == job.settings.generation
+        && slot.generation == scratch.settings.generation
         && ticks() < slot.expires
-        && (!slot.is_in_table || POLICY_FLOWS.get_ptr(&job.packet.flow).is_some())
+        && (!slot.is_in_table || POLICY_FLOWS.get_ptr(&scratch.packet.flow).is_some())
 }
 
 /// Adds the flow of an allowed packet.
 #[inline(never)]
-pub fn add(job: &Job) {
-    if let Some(slot) = slot(job) {
-        slot.flow = job.packet.flow;
+pub fn add(scratch: &Scratch) {
+    if let Some(slot) = slot(scratch) {
+        slot.flow = scratch.packet.flow;
         slot.expires = ticks() + LIFETIME;
-        slot.generation = job.settings.generation;
-        slot.is_in_table = job.is_in_table;
+        slot.generation = scratch.settings.generation;
+        slot.is_in_table = scratch.is_in_table;
     }
 }

@@ -3,7 +3,7 @@
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::{Direction, FIRST_CLIENT_PORT, Flow, FlowState, ICMP, ICMPV6, TCP};
 
-use super::maps::{Job, POLICY_FLOWS, now_s};
+use super::maps::{POLICY_FLOWS, Scratch, now_s};
 use super::parse::{self, Kind, Packet};
 use super::rules;
 use super::socket::{self, Socket};
@@ -22,14 +22,14 @@ fn lifetime_s(flow: &Flow) -> u32 {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FlowOrigin {
     Unknown,
-    SameWay,
-    OtherWay,
+    SameDirection,
+    OppositeDirection,
 }
 
 /// Looks a packet's flow up. `owner` is that of the remote address now, or 0 if it does not matter. An entry's life is
 /// extended if the result is `renew`.
 #[inline(never)]
-fn began(packet: &Packet, owner: u32, renew: FlowOrigin) -> FlowOrigin {
+fn look_up_origin(packet: &Packet, owner: u32, renew: FlowOrigin) -> FlowOrigin {
     // SAFETY: fields are integers that are read and written one by one; the memory of an evicted entry stays valid.
     let Some(state) = POLICY_FLOWS
         .get_ptr_mut(&packet.flow)
@@ -41,15 +41,15 @@ fn began(packet: &Packet, owner: u32, renew: FlowOrigin) -> FlowOrigin {
     if state.expires_s < now || state.owner != owner && state.owner != 0 && owner != 0 {
         return FlowOrigin::Unknown;
     }
-    let began = if state.direction == packet.direction as u32 {
-        FlowOrigin::SameWay
+    let origin = if state.direction == packet.direction as u32 {
+        FlowOrigin::SameDirection
     } else {
-        FlowOrigin::OtherWay
+        FlowOrigin::OppositeDirection
     };
-    if began == renew {
+    if origin == renew {
         state.expires_s = now + lifetime_s(&packet.flow);
     }
-    began
+    origin
 }
 
 #[inline(never)]
@@ -65,112 +65,117 @@ fn remember(packet: &Packet, owner: u32) {
 
 /// Returns whether a packet that may not begin a connection belongs to an allowed one.
 #[inline(never)]
-pub fn belongs_to_connection(ctx: &TcContext, job: &mut Job) -> bool {
-    match job.packet.kind {
+pub fn belongs_to_connection(ctx: &TcContext, scratch: &mut Scratch) -> bool {
+    match scratch.packet.kind {
         Kind::Request => false,
-        Kind::Error => quotes_known_flow(ctx, job),
-        Kind::Fragment => began(fragments(job), 0, FlowOrigin::Unknown) == FlowOrigin::SameWay,
-        _ => is_reply(ctx, job),
+        Kind::Error => quotes_known_flow(ctx, scratch),
+        Kind::Fragment => {
+            look_up_origin(fragment_key(scratch), 0, FlowOrigin::Unknown) == FlowOrigin::SameDirection
+        }
+        _ => is_reply(ctx, scratch),
     }
 }
 
 #[inline(always)]
-fn is_reply(ctx: &TcContext, job: &mut Job) -> bool {
-    let socket = socket::find(ctx, &job.packet, job.port.netns_id, &mut job.tuple);
-    let packet = &job.packet;
-    if !rules::allow_reverse(job) {
-        // The controller ends connections that a change forbids, and the other end should hear of it.
+fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
+    let socket = socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple);
+    let packet = &scratch.packet;
+    if !rules::allows_reverse(scratch) {
+        // The controller ends connections that a change forbids, and the other end should be notified.
         return packet.kind == Kind::Reset
-            && (socket == Socket::Connected || began(packet, 0, FlowOrigin::Unknown) != FlowOrigin::Unknown);
+            && (socket == Socket::Connected
+                || look_up_origin(packet, 0, FlowOrigin::Unknown) != FlowOrigin::Unknown);
     }
     match (packet.direction, packet.kind, socket) {
-        (_, _, Socket::Connected) if packet.is(TCP) => return true,
+        (_, _, Socket::Connected) if packet.has_protocol(TCP) => return true,
         (Direction::Ingress, _, Socket::Connecting)
         // Neither a SYN cookie nor "connection refused" has a socket.
-        | (Direction::Egress, Kind::Accept, Socket::Listening)
+        | (Direction::Egress, Kind::SynAck, Socket::Listening)
         | (Direction::Egress, Kind::Reset, _) => return true,
         _ => {}
     }
-    match began(packet, job.party.owner, FlowOrigin::OtherWay) {
-        FlowOrigin::OtherWay => {
-            job.is_in_table = true;
+    match look_up_origin(packet, scratch.remote.owner, FlowOrigin::OppositeDirection) {
+        FlowOrigin::OppositeDirection => {
+            scratch.is_in_table = true;
             true
         }
-        FlowOrigin::SameWay => false,
+        FlowOrigin::SameDirection => false,
         // Connecting a UDP socket takes no packet, so it proves nothing about packets that the container sends.
         FlowOrigin::Unknown => packet.direction == Direction::Ingress && socket == Socket::Connected,
     }
 }
 
 #[inline(always)]
-fn quotes_known_flow(ctx: &TcContext, job: &mut Job) -> bool {
-    parse::quoted(ctx, &job.packet, &mut job.related);
-    let (error, quoted) = (&job.packet, &job.related);
+fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
+    parse::quoted(ctx, &scratch.packet, &mut scratch.related);
+    let (error, quoted) = (&scratch.packet, &scratch.related);
     if matches!(quoted.kind, Kind::Unreadable | Kind::Fragment) {
         return false;
     }
-    let began = began(quoted, 0, FlowOrigin::Unknown);
+    let origin = look_up_origin(quoted, 0, FlowOrigin::Unknown);
     match error.direction {
-        Direction::Egress => began != FlowOrigin::Unknown && quoted.flow.remote == error.flow.remote,
+        Direction::Egress => origin != FlowOrigin::Unknown && quoted.flow.remote == error.flow.remote,
         // Any router on the way may send the error.
         Direction::Ingress => {
-            let socket = socket::find(ctx, quoted, job.port.netns_id, &mut job.tuple);
-            began != FlowOrigin::Unknown || matches!(socket, Socket::Connected | Socket::Connecting)
+            let socket = socket::find(ctx, quoted, scratch.port.netns_id, &mut scratch.tuple);
+            origin != FlowOrigin::Unknown || matches!(socket, Socket::Connected | Socket::Connecting)
         }
     }
 }
 
 /// Makes sure that replies to an allowed packet will be recognised.
 #[inline(never)]
-pub fn expect_replies(ctx: &TcContext, job: &mut Job) {
-    let packet = &job.packet;
+pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
+    let packet = &scratch.packet;
     if !matches!(packet.kind, Kind::Request | Kind::Data) || parse::is_multicast(packet) {
         return;
     }
-    let has_socket = match socket::find(ctx, packet, job.port.netns_id, &mut job.tuple) {
+    let has_socket = match socket::find(ctx, packet, scratch.port.netns_id, &mut scratch.tuple) {
         Socket::Missing => false,
         Socket::Listening => packet.kind == Kind::Request && packet.direction == Direction::Ingress,
         // A packet to a connected UDP socket is a reply, unless the container could not have asked for it.
         Socket::Connecting | Socket::Connected => {
-            packet.is(TCP) || packet.direction == Direction::Egress || rules::allow_reverse(job)
+            packet.has_protocol(TCP)
+                || packet.direction == Direction::Egress
+                || rules::allows_reverse(scratch)
         }
     };
     if has_socket {
         return;
     }
-    job.is_in_table = true;
+    scratch.is_in_table = true;
     let is_new = packet.kind == Kind::Request
-        || began(packet, job.party.owner, FlowOrigin::SameWay) == FlowOrigin::Unknown;
-    if is_new && !is_old_reply(job) {
-        remember(&job.packet, job.party.owner);
+        || look_up_origin(packet, scratch.remote.owner, FlowOrigin::SameDirection) == FlowOrigin::Unknown;
+    if is_new && !is_old_reply(scratch) {
+        remember(&scratch.packet, scratch.remote.owner);
     }
 }
 
 /// Returns whether the packet looks like a reply to a request older than the port's rules. Remembering it as a request
 /// would let the client go on, although the rules may forbid that now.
 #[inline(always)]
-fn is_old_reply(job: &Job) -> bool {
-    let is_client = |direction| u16::from_be(job.packet.port_towards(direction)) >= FIRST_CLIENT_PORT;
-    let direction = job.packet.direction;
-    is_client(direction) && !is_client(direction.reverse()) && now_s() < job.port.settling_until_s
+fn is_old_reply(scratch: &Scratch) -> bool {
+    let is_client = |direction| u16::from_be(scratch.packet.port_towards(direction)) >= FIRST_CLIENT_PORT;
+    let direction = scratch.packet.direction;
+    is_client(direction) && !is_client(direction.reverse()) && now_s() < scratch.port.grace_until_s
 }
 
 /// Lets the remaining fragments of an allowed packet pass.
 #[inline(never)]
-pub fn expect_fragments(job: &mut Job) {
-    remember(fragments(job), 0);
+pub fn expect_fragments(scratch: &mut Scratch) {
+    remember(fragment_key(scratch), 0);
 }
 
 /// Returns the key that all fragments of the packet share.
 #[inline(always)]
-fn fragments(job: &mut Job) -> &Packet {
-    job.related.direction = job.packet.direction;
-    job.related.flow = Flow {
+fn fragment_key(scratch: &mut Scratch) -> &Packet {
+    scratch.related.direction = scratch.packet.direction;
+    scratch.related.flow = Flow {
         local_port: 0,
         remote_port: 0,
         protocol: Flow::FRAGMENTS,
-        packet_id: job.packet.id,
-        ..job.packet.flow
+        packet_id: scratch.packet.id,
+        ..scratch.packet.flow
     };
-    &job.related
+    &scratch.related
 }

@@ -6,7 +6,7 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use aya_ebpf::macros::btf_map;
 use weave_common::MAX_SOURCES;
 use weave_common::policy::{
-    AddressIdentity, AddressKey, DEFAULT_FLOWS, DENIAL_RING, Denial, Flow, FlowState, MAX_ADDRESSES,
+    AddressIdentity, AddressKey, DEFAULT_FLOWS, DENIAL_RING_SIZE, Denial, Flow, FlowState, MAX_ADDRESSES,
     MAX_COUNTED_PORTS, MAX_COUNTED_RULES, MAX_RULES, PortKey, PortRules, RuleKey, Settings, Verdict,
 };
 
@@ -47,15 +47,15 @@ pub static POLICY_BLOCKED: PerCpuHashMap<u32, u64, { MAX_COUNTED_PORTS as usize 
 
 /// Samples of denied packets for the controller.
 #[btf_map]
-pub static POLICY_EVENTS: RingBuf<Denial, { DENIAL_RING as usize }> = RingBuf::new();
+pub static POLICY_EVENTS: RingBuf<Denial, { DENIAL_RING_SIZE as usize }> = RingBuf::new();
 
 /// Working memory for real packets (0) and test runs (1). The fast path leaves too little of the stack.
 #[btf_map]
-pub static POLICY_JOBS: PerCpuArray<Job, 2> = PerCpuArray::new();
+pub static POLICY_JOBS: PerCpuArray<Scratch, 2> = PerCpuArray::new();
 
 /// Working memory for the verdict on one packet.
 #[repr(C)]
-pub struct Job {
+pub struct Scratch {
     pub packet: Packet,
     /// Packet that an ICMP error quotes, or key of the packet's other fragments.
     pub related: Packet,
@@ -65,20 +65,20 @@ pub struct Job {
     pub settings: Settings,
     pub port: PortRules,
     /// Other end of the packet's flow.
-    pub party: AddressIdentity,
+    pub remote: AddressIdentity,
     pub verdict: Verdict,
     /// Second in which this CPU has reported `samples` denials.
     pub sampled_s: u32,
     pub samples: u32,
     /// Only the rules are consulted, and nothing is counted or remembered.
-    pub is_dry: bool,
+    pub is_dry_run: bool,
     /// The packet comes from a process of this host, or from the container itself (control.md 6.7).
     pub is_trusted: bool,
     /// The packet or its replies depend on an entry in `POLICY_FLOWS`.
     pub is_in_table: bool,
 }
 
-impl Job {
+impl Scratch {
     /// Returns the bank that was in use when the packet arrived.
     #[inline(always)]
     pub fn bank(&self) -> u32 {

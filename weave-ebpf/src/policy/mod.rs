@@ -22,7 +22,7 @@ use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, tes
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, ifindex};
 use crate::spoof;
-use maps::{Job, POLICY, POLICY_JOBS, POLICY_PORTS};
+use maps::{POLICY, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::Kind;
 
 /// Interface on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached to it.
@@ -31,7 +31,7 @@ const LOOPBACK: u32 = 1;
 // Flags of `policy_verdict`.
 const EGRESS: u32 = Direction::Egress as u32;
 const TEST: u32 = 2;
-const DRY: u32 = 4;
+const DRY_RUN: u32 = 4;
 const TRUSTED: u32 = 8;
 
 /// Returns whether the frame may pass the container's `port`. For the fast path, whose redirections skip the port's filters.
@@ -40,7 +40,7 @@ pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
     settings().is_none_or(|settings| verdict(ctx, settings, port, direction as u32).action != Verdict::DENY)
 }
 
-/// Judges a frame in a filter at a container's port, which works with and without the fast path.
+/// Applies network policy to a frame in a filter at a container's port, which works with and without the fast path.
 #[inline(always)]
 pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     let Some(settings) = settings() else { return NEXT };
@@ -48,17 +48,20 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     // SAFETY: reads fields of the context. Volatile, as the verifier refuses a choice between their addresses.
     let (test, real) = unsafe {
         let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
-        let flags = if input(test_run::DRY) == 0 {
+        let flags = if input(test_run::DRY_RUN) == 0 {
             TEST
         } else {
-            TEST | DRY
+            TEST | DRY_RUN
         };
         let real = (
             ifindex(ctx),
             (&raw const (*skb).ingress_ifindex).read_volatile(),
             0,
         );
-        ((input(test_run::PORT), input(test_run::ARRIVED_AT), flags), real)
+        (
+            (input(test_run::PORT), input(test_run::INGRESS_IFINDEX), flags),
+            real,
+        )
     };
     let (port, arrived_at, mut flags) = if is_test { test } else { real };
     // Source addresses do not tell: the host also puts its own into packets that it masquerades.
@@ -84,7 +87,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
 #[inline(never)]
 fn is_spoofed(ctx: &TcContext, port: u32) -> bool {
     let Some(eth) = eth(ctx) else { return true };
-    !spoof::has_true_protocol(ctx, &eth)
+    !spoof::has_consistent_protocol(ctx, &eth)
         || source(port).is_some_and(|source| !spoof::is_genuine(ctx, &eth, source))
 }
 
@@ -111,66 +114,68 @@ fn verdict(ctx: &TcContext, settings: u64, port: u32, flags: u32) -> Verdict {
 #[inline(never)]
 unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u32, flags: u32) -> u64 {
     // Real packets can interrupt a test run, which therefore has memory of its own.
-    let Some(job) = POLICY_JOBS.get_ptr_mut(u32::from(flags & TEST != 0)) else {
+    let Some(scratch) = POLICY_JOBS.get_ptr_mut(u32::from(flags & TEST != 0)) else {
         return bytemuck::cast(Verdict::CLOSED);
     };
     // SAFETY: the entry belongs to this CPU, on which programs with the same entry do not interrupt each other.
-    let job = unsafe { &mut *job };
-    job.settings = bytemuck::cast(settings);
-    job.packet.flow.ifindex = port;
-    job.packet.direction = if flags & EGRESS == 0 {
+    let scratch = unsafe { &mut *scratch };
+    scratch.settings = bytemuck::cast(settings);
+    scratch.packet.flow.ifindex = port;
+    scratch.packet.direction = if flags & EGRESS == 0 {
         Direction::Ingress
     } else {
         Direction::Egress
     };
-    job.is_dry = flags & DRY != 0;
-    job.is_trusted = flags & TRUSTED != 0;
-    set_verdict(&TcContext::new(skb), job);
-    bytemuck::cast(job.verdict)
+    scratch.is_dry_run = flags & DRY_RUN != 0;
+    scratch.is_trusted = flags & TRUSTED != 0;
+    set_verdict(&TcContext::new(skb), scratch);
+    bytemuck::cast(scratch.verdict)
 }
 
-/// Sets `job.verdict`.
+/// Sets `scratch.verdict`.
 #[inline(always)]
-fn set_verdict(ctx: &TcContext, job: &mut Job) {
-    job.verdict = Verdict::OPEN;
-    parse::frame(ctx, &mut job.packet);
-    if job.packet.kind == Kind::Exempt || cache::allows(job) {
+fn set_verdict(ctx: &TcContext, scratch: &mut Scratch) {
+    scratch.verdict = Verdict::OPEN;
+    parse::frame(ctx, &mut scratch.packet);
+    if scratch.packet.kind == Kind::Exempt || cache::allows(scratch) {
         return;
     }
-    job.is_in_table = false;
-    evaluate(ctx, job);
-    if job.verdict.action == Verdict::ALLOW {
-        cache::add(job);
-    } else if !job.is_dry {
-        report::denial(job);
+    scratch.is_in_table = false;
+    evaluate(ctx, scratch);
+    if scratch.verdict.action == Verdict::ALLOW {
+        cache::add(scratch);
+    } else if !scratch.is_dry_run {
+        report::denial(scratch);
     }
 }
 
 #[inline(always)]
-fn evaluate(ctx: &TcContext, job: &mut Job) {
+fn evaluate(ctx: &TcContext, scratch: &mut Scratch) {
     let key = PortKey {
-        bank: job.bank(),
-        ifindex: job.packet.flow.ifindex,
+        bank: scratch.bank(),
+        ifindex: scratch.packet.flow.ifindex,
     };
     // SAFETY: the controller does not change the bank in use. A plain copy would become a loop over single bytes.
     match POLICY_PORTS
         .get_ptr(key)
         .map(|port| unsafe { port.read_volatile() })
     {
-        Some(port) if port.rule_sets != [PortRules::OPEN; 2] => job.port = port,
-        None if job.settings.flags & Settings::CLOSE_UNKNOWN != 0 => return job.verdict = Verdict::CLOSED,
+        Some(port) if port.rule_sets != [PortRules::OPEN; 2] => scratch.port = port,
+        None if scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0 => {
+            return scratch.verdict = Verdict::CLOSED;
+        }
         _ => return,
     }
-    rules::evaluate_as_request(job);
-    if job.is_dry || job.packet.kind == Kind::Unreadable {
+    rules::evaluate_as_request(scratch);
+    if scratch.is_dry_run || scratch.packet.kind == Kind::Unreadable {
         return;
     }
-    if job.verdict.action != Verdict::ALLOW && flows::belongs_to_connection(ctx, job) {
-        job.verdict = Verdict::OPEN;
-    } else if job.verdict.action != Verdict::DENY {
-        flows::expect_replies(ctx, job);
+    if scratch.verdict.action != Verdict::ALLOW && flows::belongs_to_connection(ctx, scratch) {
+        scratch.verdict = Verdict::OPEN;
+    } else if scratch.verdict.action != Verdict::DENY {
+        flows::expect_replies(ctx, scratch);
     }
-    if job.verdict.action != Verdict::DENY && job.packet.has_more_fragments {
-        flows::expect_fragments(job);
+    if scratch.verdict.action != Verdict::DENY && scratch.packet.has_more_fragments {
+        flows::expect_fragments(scratch);
     }
 }

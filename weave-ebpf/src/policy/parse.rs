@@ -1,4 +1,4 @@
-//! Reads addresses, ports and the role of a packet in its connection.
+//! Packet parser of network policy: reads addresses, ports and the role of a packet in its connection.
 
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::programs::TcContext;
@@ -32,7 +32,7 @@ pub enum Kind {
     /// Never a request: ICMP echo reply.
     Reply,
     /// TCP SYN-ACK without data.
-    Accept,
+    SynAck,
     /// TCP RST without data.
     Reset,
     /// ICMP error, which quotes another packet.
@@ -97,7 +97,7 @@ impl Packet {
     }
 
     #[inline(always)]
-    pub fn is(&self, protocol: u8) -> bool {
+    pub fn has_protocol(&self, protocol: u8) -> bool {
         self.flow.protocol == u32::from(protocol)
     }
 
@@ -112,7 +112,7 @@ impl Packet {
 
     /// Orders a source and a destination as (local, remote).
     #[inline(always)]
-    fn ends<T>(&self, source: T, destination: T) -> (T, T) {
+    fn local_and_remote<T>(&self, source: T, destination: T) -> (T, T) {
         match self.direction {
             Direction::Ingress => (destination, source),
             Direction::Egress => (source, destination),
@@ -175,12 +175,12 @@ fn ipv4(ctx: &TcContext, packet: &mut Packet) -> Kind {
         return Kind::Unreadable;
     }
     let [source, destination] = packet.header.get::<[u32; 2], 12>();
-    let (local, remote) = packet.ends(source, destination);
+    let (local, remote) = packet.local_and_remote(source, destination);
     packet.flow.local = ipv4_mapped(local.to_ne_bytes());
     packet.flow.remote = ipv4_mapped(remote.to_ne_bytes());
     packet.flow.protocol = packet.header.0[9].into();
     let [len, id, fragment] = packet.header.get::<[u16; 3], 2>();
-    // Super-packets of more than 65535 bytes have the length 0.
+    // GSO packets of more than 65535 bytes have the length 0.
     if len != 0 {
         packet.end = packet.at + u32::from(u16::from_be(len));
     }
@@ -200,7 +200,7 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
         return Kind::Unreadable;
     }
     (packet.flow.local, packet.flow.remote) =
-        packet.ends(packet.header.get::<Ipv6, 8>(), packet.header.get::<Ipv6, 24>());
+        packet.local_and_remote(packet.header.get::<Ipv6, 8>(), packet.header.get::<Ipv6, 24>());
     // Such an address would have the identity of an IPv4 address.
     if packet.flow.remote[0] == 0 && u64::from_be(packet.flow.remote[1]) >> 32 == 0xffff {
         return Kind::Unreadable;
@@ -221,7 +221,7 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
         if !packet.load(ctx, 8) {
             break;
         }
-        let is_fragment = packet.is(FRAGMENT);
+        let is_fragment = packet.has_protocol(FRAGMENT);
         packet.flow.protocol = packet.header.0[0].into();
         packet.at += 8;
         if !is_fragment {
@@ -239,8 +239,8 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
 
 #[inline(always)]
 fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
-    let is_icmp = packet.is(if packet.is_ipv6 { ICMPV6 } else { ICMP });
-    let has_flags = packet.is(TCP) && !packet.is_quoted;
+    let is_icmp = packet.has_protocol(if packet.is_ipv6 { ICMPV6 } else { ICMP });
+    let has_flags = packet.has_protocol(TCP) && !packet.is_quoted;
     let loaded = match packet.flow.protocol as u8 {
         _ if has_flags => packet.load(ctx, TCP_FLAGS_LEN),
         TCP | UDP | SCTP | ICMP | ICMPV6 => packet.load(ctx, QUOTED_LEN),
@@ -254,7 +254,7 @@ fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
         return icmp(packet);
     }
     let [source, destination] = packet.header.get::<[u16; 2], 0>();
-    (packet.flow.local_port, packet.flow.remote_port) = packet.ends(source, destination);
+    (packet.flow.local_port, packet.flow.remote_port) = packet.local_and_remote(source, destination);
     if has_flags { tcp(packet) } else { Kind::Data }
 }
 
@@ -274,7 +274,7 @@ fn tcp(packet: &Packet) -> Kind {
     } else if flags & RST != 0 {
         Kind::Reset
     } else {
-        Kind::Accept
+        Kind::SynAck
     }
 }
 

@@ -1,13 +1,13 @@
-//! Counters and samples of denied packets.
+//! Counters and samples of the packets that network policy denies.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use weave_common::policy::{TCP, UDP, Verdict, protocol_port};
 
-use super::maps::{Job, POLICY_BLOCKED, POLICY_DENIED, POLICY_EVENTS, now_s};
+use super::maps::{POLICY_BLOCKED, POLICY_DENIED, POLICY_EVENTS, Scratch, now_s};
 use super::parse::Kind;
 
 /// Maximum number of samples per second and CPU.
-const SAMPLES: u32 = 20;
+const MAX_SAMPLES: u32 = 20;
 
 /// Counts a packet that a rule denies. Rules without a counter of their own share number 0.
 #[inline(always)]
@@ -29,30 +29,30 @@ fn increment(counter: Option<*mut u64>) {
 
 /// Reports a packet that is denied, or would be without audit mode.
 #[inline(never)]
-pub fn denial(job: &mut Job) {
-    count(job.verdict.rule);
-    let packet = &job.packet;
+pub fn denial(scratch: &mut Scratch) {
+    count(scratch.verdict.rule);
+    let packet = &scratch.packet;
     // Only attempts to connect are of interest, not the remains of connections.
-    if packet.kind != Kind::Request && (packet.kind != Kind::Data || packet.is(TCP)) {
+    if packet.kind != Kind::Request && (packet.kind != Kind::Data || packet.has_protocol(TCP)) {
         return;
     }
-    if job.verdict.action == Verdict::DENY && (packet.is(TCP) || packet.is(UDP)) {
+    if scratch.verdict.action == Verdict::DENY && (packet.has_protocol(TCP) || packet.has_protocol(UDP)) {
         count_blocked(
             packet.flow.protocol as u8,
             u16::from_be(packet.port_towards(packet.direction)),
         );
     }
     let now = now_s();
-    if job.sampled_s != now {
-        (job.sampled_s, job.samples) = (now, 0);
+    if scratch.sampled_s != now {
+        (scratch.sampled_s, scratch.samples) = (now, 0);
     }
-    if job.samples < SAMPLES {
-        job.samples += 1;
-        job.denial.flow = packet.flow;
-        job.denial.verdict = job.verdict;
-        job.denial.direction = packet.direction as u64;
-        // The ring is full only while no controller runs.
-        let _ = POLICY_EVENTS.output(&job.denial, 0);
+    if scratch.samples < MAX_SAMPLES {
+        scratch.samples += 1;
+        scratch.denial.flow = packet.flow;
+        scratch.denial.verdict = scratch.verdict;
+        scratch.denial.direction = packet.direction as u64;
+        // The ring buffer is full only while no controller runs.
+        let _ = POLICY_EVENTS.output(&scratch.denial, 0);
     }
 }
 

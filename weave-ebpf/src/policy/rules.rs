@@ -4,48 +4,51 @@ use aya_ebpf::btf_maps::lpm_trie::Key;
 use weave_common::ip_bytes;
 use weave_common::policy::{AddressIdentity, AddressKey, Direction, PortRules, RuleKey, Settings, Verdict};
 
-use super::maps::{Job, POLICY_ADDRS, POLICY_RULES};
+use super::maps::{POLICY_ADDRS, POLICY_RULES, Scratch};
 use super::parse::{Kind, Packet, is_multicast};
 
-/// Sets `job.party`, and `job.verdict` as if the packet began a connection.
+/// Sets `scratch.remote`, and `scratch.verdict` as if the packet began a connection.
 #[inline(never)]
-pub fn evaluate_as_request(job: &mut Job) {
-    if job.packet.kind == Kind::Unreadable {
-        job.party = AddressIdentity {
+pub fn evaluate_as_request(scratch: &mut Scratch) {
+    if scratch.packet.kind == Kind::Unreadable {
+        scratch.remote = AddressIdentity {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
         };
     } else {
         let key = AddressKey {
-            bank: job.bank(),
-            address: ip_bytes(job.packet.flow.remote),
+            bank: scratch.bank(),
+            address: ip_bytes(scratch.packet.flow.remote),
         };
-        job.party = POLICY_ADDRS.get(&whole(key).0).copied().unwrap_or_default();
-        if job.settings.flags & Settings::ALLOW_MULTICAST != 0 && is_optional_group(&job.packet) {
+        scratch.remote = POLICY_ADDRS
+            .get(&full_length_key(key).0)
+            .copied()
+            .unwrap_or_default();
+        if scratch.settings.flags & Settings::ALLOW_MULTICAST != 0 && is_optional_group(&scratch.packet) {
             return;
         }
     }
     // IPv6 fragments forget where they arrived when the host's firewall reassembles and divides them again.
-    let is_whole =
-        !job.packet.has_more_fragments && !matches!(job.packet.kind, Kind::Fragment | Kind::Unreadable);
-    job.verdict = if job.is_trusted && (is_whole || job.party.owner == AddressIdentity::HOST) {
+    let is_whole = !scratch.packet.has_more_fragments
+        && !matches!(scratch.packet.kind, Kind::Fragment | Kind::Unreadable);
+    scratch.verdict = if scratch.is_trusted && (is_whole || scratch.remote.owner == AddressIdentity::HOST) {
         Verdict::HOST
     } else {
-        verdict(job, job.packet.direction)
+        verdict(scratch, scratch.packet.direction)
     };
 }
 
-/// Do the rules allow the connection in which the packet would be a reply?
+/// Returns whether the rules allow the connection in which the packet would be a reply.
 #[inline(never)]
-pub fn allow_reverse(job: &Job) -> bool {
-    let direction = job.packet.direction.reverse();
-    direction == Direction::Ingress && job.party.owner == AddressIdentity::HOST
-        || verdict(job, direction).action != Verdict::DENY
+pub fn allows_reverse(scratch: &Scratch) -> bool {
+    let direction = scratch.packet.direction.reverse();
+    direction == Direction::Ingress && scratch.remote.owner == AddressIdentity::HOST
+        || verdict(scratch, direction).action != Verdict::DENY
 }
 
 #[inline(always)]
-fn verdict(job: &Job, direction: Direction) -> Verdict {
-    let [ingress, egress] = job.port.rule_sets;
+fn verdict(scratch: &Scratch, direction: Direction) -> Verdict {
+    let [ingress, egress] = scratch.port.rule_sets;
     let rule_set = if direction == Direction::Ingress {
         ingress
     } else {
@@ -54,12 +57,12 @@ fn verdict(job: &Job, direction: Direction) -> Verdict {
     if rule_set == PortRules::OPEN {
         return Verdict::OPEN;
     }
-    let mut key = whole(RuleKey {
+    let mut key = full_length_key(RuleKey {
         rule_set,
-        identity: job.party.identity,
-        bank: job.bank() as u8,
-        protocol: job.packet.flow.protocol as u8,
-        port: job.packet.port_towards(direction).to_ne_bytes(),
+        identity: scratch.remote.identity,
+        bank: scratch.bank() as u8,
+        protocol: scratch.packet.flow.protocol as u8,
+        port: scratch.packet.port_towards(direction).to_ne_bytes(),
     });
     if let Some(verdict) = POLICY_RULES.get(&key.0) {
         return *verdict;
@@ -73,7 +76,7 @@ fn verdict(job: &Job, direction: Direction) -> Verdict {
 struct Aligned<K>(Key<K>);
 
 #[inline(always)]
-fn whole<K>(key: K) -> Aligned<K> {
+fn full_length_key<K>(key: K) -> Aligned<K> {
     Aligned(Key::new(8 * size_of::<K>() as u32, key))
 }
 

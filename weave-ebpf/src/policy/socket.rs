@@ -1,4 +1,4 @@
-//! Search for a flow's socket in the container's own network namespace.
+//! Lookup of a flow's socket in the container's own network namespace.
 
 use aya_ebpf::bindings::{BPF_TCP_CLOSE, BPF_TCP_LISTEN, BPF_TCP_SYN_SENT, bpf_sock};
 use aya_ebpf::helpers::generated::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
@@ -17,12 +17,12 @@ pub enum Socket {
     Missing,
     /// A TCP listener, or a UDP socket that receives from anybody.
     Listening,
-    /// A TCP socket that has not heard from the other end. Any process can have one, for any address.
+    /// A TCP socket that has received nothing from the other end. Any process can have one, for any address.
     Connecting,
     Connected,
 }
 
-/// Finds the socket of a packet's flow. `tuple` is working memory.
+/// Finds the socket of a packet's flow. `tuple` is a scratch buffer.
 #[inline(never)]
 pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5]) -> Socket {
     const { assert!(cfg!(target_endian = "little")) };
@@ -86,7 +86,7 @@ unsafe fn udp(socket: *mut bpf_sock) -> Socket {
 /// Returns the state of a socket, and releases it.
 ///
 /// # Safety
-/// `socket` is the result of a search, and is not used afterwards.
+/// `socket` is the result of a socket lookup, and is not used afterwards.
 #[inline(always)]
 unsafe fn take_state(socket: *mut bpf_sock) -> Option<u32> {
     // SAFETY: guaranteed by the caller.

@@ -1,7 +1,7 @@
 //! `cargo xtask bench cni`: times of ADD and DEL, pods a second through containerd, and a check for leaks.
 //!
-//! The plugins `bridge` and `host-local` of the CNI project serve as reference, with IPv4 only: with IPv6, `bridge` waits
-//! for duplicate address detection. Both are measured alternately, each on its own host.
+//! The plugins `bridge` and `host-local` of the CNI project serve as reference, with IPv4 only: with IPv6, `bridge`
+//! waits for duplicate address detection. Both are measured alternately, each on its own host.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -13,14 +13,14 @@ use weave_tests::lab::{Container, Host, Plan};
 use weave_tests::pod_churn::{self, BATCH};
 use weave_tests::runtime::{Runtime, at_once, config};
 
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::setup;
 use crate::shell::heading;
 
 /// Pause in which the kernel finishes the background work of the step before.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Number of pods that containerd starts at the same time.
-const CRI_AT_ONCE: usize = 10;
+const CRI_CONCURRENCY: usize = 10;
 /// Growth of the daemon's memory in the second half of the leak check that counts as a leak, in MB.
 const MEMORY_GROWTH: f64 = 2.0;
 
@@ -117,11 +117,11 @@ impl Times {
 /// Runs the measurements and prints the results.
 pub fn run(arguments: &Arguments) -> Result<()> {
     setup::need(&[&setup::DOCKER[..], &setup::CNI].concat())?;
-    if !is_released_and_root(arguments.built)? {
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     println!("{}", super::machine()?);
-    let lab = super::paths::released(Plan::mesh(3)).build("bench-cni")?;
+    let lab = super::paths::use_release_build(Plan::mesh(3)).build("bench-cni")?;
     lab.host(1)?.launch(&[])?;
     let reference = json!({
         "cniVersion": "1.0.0", "name": "reference", "type": "bridge", "isDefaultGateway": true, "hairpinMode": true,
@@ -182,12 +182,12 @@ fn pods(candidates: &[Candidate<'_>; 2], count: usize) -> Result<()> {
     for (Candidate { runtime, .. }, [starts, removals]) in candidates.iter().zip(&mut times) {
         let containerd = Containerd::start(runtime.host(), runtime.bin(), &runtime.conf())?;
         containerd.run_pod("warm-up", &[])?;
-        let ids = starts.measure(&names, CRI_AT_ONCE, |name| containerd.run_pod(name, &[]))?;
-        removals.measure(&ids, CRI_AT_ONCE, |id| containerd.remove_pod(id))?;
+        let ids = starts.measure(&names, CRI_CONCURRENCY, |name| containerd.run_pod(name, &[]))?;
+        removals.measure(&ids, CRI_CONCURRENCY, |id| containerd.remove_pod(id))?;
     }
     print_rows(
         ["containerd starts a pod", "containerd removes a pod"],
-        CRI_AT_ONCE,
+        CRI_CONCURRENCY,
         times,
     );
     Ok(())

@@ -19,18 +19,18 @@ use weave_tests::process::{self, Background, wait_for};
 use weave_tests::soak::sample;
 
 use super::report::{Spread, spread};
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::setup;
 use crate::shell::{heading, target};
 
 /// Listening addresses of the servers.
-const OURS: &str = "127.0.0.1";
+const WEAVE_DNS: &str = "127.0.0.1";
 const DNSMASQ: &str = "127.0.0.2";
 const UPSTREAM: &str = "127.0.0.3";
 /// Limit for a run of dnsperf beyond its planned duration.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Queries per second at which latencies are measured: the maximum of Weave Net.
-const STEADY: u32 = 30_000;
+const STEADY_RATE: u32 = 30_000;
 
 /// Options of the measurement.
 #[derive(Debug, Clone, clap::Args)]
@@ -64,24 +64,24 @@ struct Sample {
     rate: f64,
     /// Share of lost queries at the maximum rate, in percent.
     lost: f64,
-    /// Median latency at [`STEADY`] queries per second, in microseconds.
+    /// Median latency at [`STEADY_RATE`] queries per second, in microseconds.
     p50: f64,
     p99: f64,
 }
 
 impl Sample {
-    const FIGURES: [fn(&Self) -> f64; 4] = [|s| s.rate, |s| s.lost, |s| s.p50, |s| s.p99];
+    const METRICS: [fn(&Self) -> f64; 4] = [|s| s.rate, |s| s.lost, |s| s.p50, |s| s.p99];
 }
 
 /// Runs the measurements, prints the table and writes target/bench-dns.json.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    setup::present(&setup::BENCH)?;
-    if !is_released_and_root(arguments.built)? {
+    setup::check_installed(&setup::BENCH)?;
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     let machine = super::machine()?;
     println!("{machine}");
-    let lab = super::paths::released(Plan::mesh(2)).build("bench-dns")?;
+    let lab = super::paths::use_release_build(Plan::mesh(2)).build("bench-dns")?;
     let (host, other) = (lab.host(1)?, lab.host(2)?);
     let folder = host.data_dir();
     fs::create_dir_all(&folder)?;
@@ -102,9 +102,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "{rate:.0} names a second; {before:.1} MB before, {after:.1} MB with {} names",
         arguments.names
     );
-    let seen = (0..5).map(|i| change(host, other, arguments.names + i));
-    let seen = spread(seen.collect::<Result<Vec<_>>>()?);
-    println!("another peer answers for a new name after {} ms", text(seen, 1));
+    let propagation = (0..5).map(|i| measure_propagation(host, other, arguments.names + i));
+    let propagation = spread(propagation.collect::<Result<Vec<_>>>()?);
+    println!(
+        "another peer answers for a new name after {} ms",
+        text(propagation, 1)
+    );
     let dnsmasq = start_dnsmasq(host, arguments.names, &folder)?;
     let theirs = sample(dnsmasq.pid().cast_signed())?.memory;
     println!("dnsmasq: {theirs:.1} MB with the same names");
@@ -113,15 +116,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for kind in kinds(arguments.names) {
         heading(kind.what);
         let _upstream = upstream(host, kind.upstream_ttl)?;
-        let questions = folder.join("questions");
+        let queries = folder.join("questions");
         let lines: String = (0..kind.count)
             .map(|i| format!("{} A\n", (kind.name)(i)))
             .collect();
-        fs::write(&questions, lines)?;
+        fs::write(&queries, lines)?;
         let mut samples = [Vec::new(), Vec::new()];
         for _ in 0..arguments.rounds.max(1) {
-            for (server, samples) in [OURS, DNSMASQ].iter().zip(&mut samples) {
-                samples.push(measure(host, server, &path(&questions)?, arguments.seconds)?);
+            for (server, samples) in [WEAVE_DNS, DNSMASQ].iter().zip(&mut samples) {
+                samples.push(measure(host, server, &path(&queries)?, arguments.seconds)?);
             }
         }
         for (who, samples) in ["weave", "dnsmasq"].iter().zip(&samples) {
@@ -136,7 +139,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "machine": machine,
         "names_per_second": rate,
         "memory": { "before": before, "with_names": after, "dnsmasq": theirs },
-        "change_ms": seen,
+        "change_ms": propagation,
         "rows": rows,
     });
     let out = target().join("bench-dns.json");
@@ -176,12 +179,12 @@ fn address(number: u32) -> Ipv4Addr {
 }
 
 fn path(path: &Path) -> Result<String> {
-    Ok(path.to_str().context("a path that is no text")?.to_owned())
+    Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
 }
 
-fn dnsmasq(host: &Host, listen: &str, more: &[&str]) -> Result<Background> {
+fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<Background> {
     let listen = format!("--listen-address={listen}");
-    let usual = [
+    let common_args = [
         "dnsmasq",
         "--keep-in-foreground",
         "--conf-file=/dev/null",
@@ -192,7 +195,7 @@ fn dnsmasq(host: &Host, listen: &str, more: &[&str]) -> Result<Background> {
         "--no-hosts",
         &listen,
     ];
-    let started = host.spawn(&[&usual[..], more].concat())?;
+    let started = host.spawn(&[&common_args[..], extra_args].concat())?;
     wait_for("dnsmasq to listen", GRACE_PERIOD, || {
         let sockets = host.exec(&["ss", "-Hlnup"])?.ok()?;
         Ok(sockets.contains(&format!("pid={},", started.pid())).then_some(()))
@@ -251,30 +254,30 @@ fn register(host: &Host, names: u32) -> Result<f64> {
     let good = answers
         .filter(|answer| (200..300).contains(&answer.status))
         .count();
-    ensure!(good == names as usize, "{good} of {names} names were taken");
+    ensure!(good == names as usize, "{good} of {names} names were registered");
     Ok(f64::from(names) / done.seconds)
 }
 
 /// Returns the milliseconds from the registration of a new name on one host until another host resolves it.
-fn change(host: &Host, other: &Host, number: u32) -> Result<f64> {
+fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
     let start = Instant::now();
     let request = put(number);
     netns::inside(host.netns(), || {
-        load::ask(CONTROL.parse()?, request.method, &request.path, GRACE_PERIOD)
+        load::request(CONTROL.parse()?, request.method, &request.path, GRACE_PERIOD)
     })?;
-    let mut question = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
+    let mut query = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
     for label in local(number).split('.') {
-        question.push(u8::try_from(label.len())?);
-        question.extend(label.bytes());
+        query.push(u8::try_from(label.len())?);
+        query.extend(label.bytes());
     }
-    question.extend([0, 0, 1, 0, 1]);
+    query.extend([0, 0, 1, 0, 1]);
     netns::inside(other.netns(), || {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
-        socket.connect((OURS, 53))?;
+        socket.connect((WEAVE_DNS, 53))?;
         socket.set_read_timeout(Some(GRACE_PERIOD))?;
         let mut answer = [0; 512];
         while start.elapsed() < GRACE_PERIOD {
-            socket.send(&question)?;
+            socket.send(&query)?;
             socket.recv(&mut answer)?;
             // The response has no error and one answer.
             if answer[3] & 15 == 0 && answer[7] == 1 {
@@ -286,9 +289,9 @@ fn change(host: &Host, other: &Host, number: u32) -> Result<f64> {
 }
 
 /// Measures the maximum rate, then the latencies at a steady rate.
-fn measure(host: &Host, server: &str, questions: &str, seconds: u64) -> Result<Sample> {
+fn measure(host: &Host, server: &str, queries: &str, seconds: u64) -> Result<Sample> {
     let core = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
-    let run = |more: &[&str]| {
+    let run = |extra_args: &[&str]| {
         let mut command = host.command("taskset")?;
         command.args([
             "-c",
@@ -297,23 +300,20 @@ fn measure(host: &Host, server: &str, questions: &str, seconds: u64) -> Result<S
             "-s",
             server,
             "-d",
-            questions,
+            queries,
             "-T",
             "1",
             "-c",
             "4",
         ]);
-        command.args(["-l", &seconds.to_string()]).args(more);
+        command.args(["-l", &seconds.to_string()]).args(extra_args);
         process::run(&mut command, GRACE_PERIOD + Duration::from_secs(seconds))?.ok()
     };
     let fast = run(&[])?;
-    let steady = run(&["-v", "-Q", &STEADY.to_string()])?;
+    let steady = run(&["-v", "-Q", &STEADY_RATE.to_string()])?;
     let mut latencies: Vec<f64> = steady.lines().filter_map(latency).collect();
     latencies.sort_by(f64::total_cmp);
-    ensure!(
-        !latencies.is_empty(),
-        "dnsperf says nothing about single questions"
-    );
+    ensure!(!latencies.is_empty(), "dnsperf printed no latencies");
     let percentile = |part: usize| {
         latencies
             .get(latencies.len() * part / 100)
@@ -353,7 +353,7 @@ fn text(spread: Spread, digits: usize) -> String {
 
 /// Formats medians and ranges.
 fn cells(samples: &[Sample]) -> String {
-    let [rate, lost, p50, p99] = Sample::FIGURES.map(|of| spread(samples.iter().map(of)));
+    let [rate, lost, p50, p99] = Sample::METRICS.map(|extract| spread(samples.iter().map(extract)));
     let (rate, lost, p50, p99) = (text(rate, 0), text(lost, 2), text(p50, 0), text(p99, 0));
     format!("{rate} | {lost} | {p50} | {p99}")
 }

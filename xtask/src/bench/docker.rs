@@ -1,4 +1,5 @@
-//! `cargo xtask bench docker`: start times of containers with and without the proxy, and many starts at once.
+//! `cargo xtask bench docker`: start times of containers with and without the Docker API proxy, and many starts at
+//! once.
 //!
 //! The same engine without the proxy serves as reference. Both are measured alternately.
 
@@ -12,11 +13,11 @@ use weave_tests::lab::{Host, Plan};
 use weave_tests::process::{self, LIMIT, Output};
 
 use super::report::spread;
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
 
 /// Error of an overloaded Docker engine.
-const GIVEN_UP: &str = "context deadline exceeded";
+const TIMEOUT_ERROR: &str = "context deadline exceeded";
 /// Maximum number of attempts to start a container.
 const TRIES: usize = 5;
 
@@ -35,11 +36,11 @@ pub struct Arguments {
 
 /// Runs the measurements and prints the results.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if !is_released_and_root(arguments.built)? {
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     println!("{}", super::machine()?);
-    let lab = super::paths::released(Plan::mesh(1)).build("bench-docker")?;
+    let lab = super::paths::use_release_build(Plan::mesh(1)).build("bench-docker")?;
     let host = lab.host(1)?;
     let engine = Engine::start_with_bridge(host)?;
     let dns = ["--dns-listen-address=172.17.0.1:53", "--resolv-conf=/dev/null"];
@@ -57,8 +58,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for round in 0..=arguments.runs {
         for ((_, proxy, network), times) in kinds.iter().zip(&mut times) {
             let start = Instant::now();
-            let words = ["run", "--rm", "--network", network, "box", "busybox", "true"];
-            docker(host, *proxy, &words)?.ok()?;
+            let args = ["run", "--rm", "--network", network, "box", "busybox", "true"];
+            docker(host, *proxy, &args)?.ok()?;
             if round > 0 {
                 times.push(start.elapsed().as_secs_f64() * 1000.0);
             }
@@ -75,7 +76,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     heading(&format!("{} starts at once", arguments.parallel));
     for (name, proxy) in [("Docker alone", false), ("with the proxy", true)] {
         let start = Instant::now();
-        let (names, given_up) = at_once(host, proxy, arguments.parallel)?;
+        let (names, timeouts) = start_concurrently(host, proxy, arguments.parallel)?;
         let seconds = start.elapsed().as_secs_f64();
         if proxy {
             let text = engine.weave(&["ps"])?.ok()?;
@@ -90,7 +91,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
                 names.len()
             );
         }
-        println!("{name:<28} {seconds:6.1} s, none lost; the engine gave up {given_up} times");
+        println!("{name:<28} {seconds:6.1} s, none lost; the engine gave up {timeouts} times");
         let mut remove = vec!["rm", "--force"];
         remove.extend(names.iter().map(String::as_str));
         docker(host, false, &remove)?.ok()?;
@@ -110,17 +111,17 @@ fn docker(host: &Host, proxy: bool, args: &[&str]) -> Result<Output> {
 /// Starts the given number of containers at once, each from a client of its own. Returns their names and the number
 /// of failed attempts. An overloaded engine gives up if its own processes do not answer in time; such starts are
 /// repeated.
-fn at_once(host: &Host, proxy: bool, count: usize) -> Result<(Vec<String>, usize)> {
-    let given_up = AtomicUsize::new(0);
+fn start_concurrently(host: &Host, proxy: bool, count: usize) -> Result<(Vec<String>, usize)> {
+    let timeouts = AtomicUsize::new(0);
     let start = &|number: usize| -> Result<String> {
         let name = format!("many-{proxy}-{number}");
-        let words = ["run", "--detach", "--name", &name, "box", "sleep", "100000"];
-        let mut started = docker(host, proxy, &words)?;
+        let args = ["run", "--detach", "--name", &name, "box", "sleep", "100000"];
+        let mut started = docker(host, proxy, &args)?;
         for _ in 0..TRIES {
-            if !started.stderr.contains(GIVEN_UP) {
+            if !started.stderr.contains(TIMEOUT_ERROR) {
                 break;
             }
-            given_up.fetch_add(1, Ordering::Relaxed);
+            timeouts.fetch_add(1, Ordering::Relaxed);
             started = docker(host, proxy, &["start", &name])?;
         }
         started.ok().map(|_| name)
@@ -134,5 +135,5 @@ fn at_once(host: &Host, proxy: bool, count: usize) -> Result<(Vec<String>, usize
             .map(|start| start.join().map_err(|_| anyhow!("a start panicked"))?)
             .collect()
     });
-    Ok((names?, given_up.into_inner()))
+    Ok((names?, timeouts.into_inner()))
 }

@@ -1,5 +1,5 @@
 //! `cargo xtask bench instructions`: counts the processor's instructions for a packet on each path, in an emulated
-//! machine whose clock advances with each instruction. The figures do not depend on the host or its load.
+//! machine whose clock advances with each instruction. The results do not depend on the host or its load.
 //!
 //! One thread sends and receives, so that the machine never waits. Medians leave out interrupts and other processes.
 
@@ -19,7 +19,7 @@ use super::paths;
 
 /// Number of times that each exchange is measured.
 const REPEATS: usize = 301;
-/// Size of a large write, in bytes: one super-packet (GSO).
+/// Size of a large write, in bytes: one GSO packet.
 const LARGE: usize = 60_000;
 
 #[derive(clap::Args)]
@@ -35,11 +35,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.inside {
         return table();
     }
-    let me = quote(&std::env::current_exe()?.to_string_lossy());
+    let current_exe = quote(&std::env::current_exe()?.to_string_lossy());
     crate::setup::run(crate::setup::Detail::Changes)?;
     programs()?;
     let mut machine = Machine::emulate(&Guest::prepare(arguments.kernel, Arch::HOST)?, None)?;
-    let command = format!("{me} bench instructions --inside");
+    let command = format!("{current_exe} bench instructions --inside");
     let status = machine.stream(&command, Duration::from_secs(3600), |line| println!("{line}"))?;
     ensure!(status == 0, "the measurement has failed");
     Ok(())

@@ -61,7 +61,7 @@ pub struct Times {
 }
 
 impl Times {
-    /// Durations for figures that are published.
+    /// Durations for results that are published.
     pub const PUBLISHED: Self = Self {
         tcp: 3,
         pingpong: 2000,
@@ -70,21 +70,21 @@ impl Times {
 }
 
 impl Path {
-    /// Starts the servers at the receiving end, on the last core.
+    /// Starts the servers at the receiving end, pinned to the receiver's core.
     pub fn new(name: &'static str, from: &str, to: &str, address: impl Into<IpAddr>) -> Result<Self> {
         let address = address.into();
-        let me = std::env::current_exe()?;
-        let me = me.to_str().context("odd path of xtask")?;
+        let current_exe = std::env::current_exe()?;
+        let current_exe = current_exe.to_str().context("the path of xtask is not UTF-8")?;
         let [pingpong, udp] = [PINGPONG, UDP].map(|port| SocketAddr::new(address, port).to_string());
         let commands: [(&[&str], u16); 3] = [
             (&["iperf3", "-s"], IPERF),
-            (&[me, "pingpong-server", &pingpong], PINGPONG),
-            (&[me, "udp-receiver", &udp], UDP),
+            (&[current_exe, "pingpong-server", &pingpong], PINGPONG),
+            (&[current_exe, "udp-receiver", &udp], UDP),
         ];
         let mut servers = Vec::new();
-        for (words, port) in commands {
-            let server = Background::start(&mut pinned(to, cores().1, words)?)?;
-            process::wait_for(&format!("`{}` to listen", words.join(" ")), LIMIT, || {
+        for (args, port) in commands {
+            let server = Background::start(&mut pinned_command(to, cores().1, args)?)?;
+            process::wait_for(&format!("`{}` to listen", args.join(" ")), LIMIT, || {
                 Ok(netns::listens(server.pid(), port).then_some(()))
             })?;
             servers.push(server);
@@ -107,8 +107,8 @@ impl Path {
             p50,
             p99,
             connections,
-        } = self.own(&["pingpong-client"], PINGPONG, times.pingpong)?;
-        let Udp { delivered, .. } = self.own(&["udp-sender"], UDP, times.udp)?;
+        } = self.run_helper(&["pingpong-client"], PINGPONG, times.pingpong)?;
+        let Udp { delivered, .. } = self.run_helper(&["udp-sender"], UDP, times.udp)?;
         Ok(Sample {
             tcp1,
             tcp4,
@@ -134,43 +134,43 @@ impl Path {
             streams.to_string(),
             times.tcp.to_string(),
         );
-        let words = ["iperf3", "-J", "-c", &address, "-P", &streams, "-t", &seconds];
-        let report: Value = serde_json::from_str(&self.run(&words)?)?;
+        let args = ["iperf3", "-J", "-c", &address, "-P", &streams, "-t", &seconds];
+        let report: Value = serde_json::from_str(&self.run(&args)?)?;
         let sum = &report["end"]["sum_received"];
         let rate = sum["bits_per_second"].as_f64().context("iperf3 gave no rate")?;
         let bytes = sum["bytes"].as_f64().context("iperf3 gave no sum")?;
         Ok((rate / 1e9, bytes * 8.0 / 1e9))
     }
 
-    fn own<T: DeserializeOwned>(&self, task: &[&str], port: u16, milliseconds: u64) -> Result<T> {
-        let me = std::env::current_exe()?;
+    fn run_helper<T: DeserializeOwned>(&self, task: &[&str], port: u16, milliseconds: u64) -> Result<T> {
+        let current_exe = std::env::current_exe()?;
         let (target, time) = (
             SocketAddr::new(self.address, port).to_string(),
             milliseconds.to_string(),
         );
-        let mut words = vec![me.to_str().context("odd path of xtask")?];
-        words.extend(task);
-        words.extend([target.as_str(), time.as_str()]);
-        Ok(serde_json::from_str(&self.run(&words)?)?)
+        let mut args = vec![current_exe.to_str().context("the path of xtask is not UTF-8")?];
+        args.extend(task);
+        args.extend([target.as_str(), time.as_str()]);
+        Ok(serde_json::from_str(&self.run(&args)?)?)
     }
 
-    fn run(&self, words: &[&str]) -> Result<String> {
-        let output = process::run(&mut pinned(&self.from, cores().0, words)?, LIMIT)?;
+    fn run(&self, args: &[&str]) -> Result<String> {
+        let output = process::run(&mut pinned_command(&self.from, cores().0, args)?, LIMIT)?;
         output
             .ok()
             .with_context(|| format!("on the path {:?}", self.name))
     }
 }
 
-/// Returns the cores of the sender and the receiver, as distant from each other as possible.
+/// Returns the cores of the sender and the receiver: 0 and 1, unless there is only one core.
 fn cores() -> (usize, usize) {
     let count = std::thread::available_parallelism().map_or(1, usize::from);
     (0, if count > 1 { 1 } else { 0 })
 }
 
-fn pinned(netns: &str, core: usize, words: &[&str]) -> Result<Command> {
+fn pinned_command(netns: &str, core: usize, args: &[&str]) -> Result<Command> {
     let mut command = Command::new("taskset");
-    command.args(["-c", &core.to_string()]).args(words);
+    command.args(["-c", &core.to_string()]).args(args);
     netns::enter(&mut command, netns)?;
     Ok(command)
 }

@@ -23,8 +23,8 @@ pub struct Memory {
 
 impl Memory {
     /// Measures the memory before the first round.
-    pub fn of(path: &'static str, pids: Vec<i32>) -> Result<Self> {
-        let before = resident(&pids)?;
+    pub fn measure(path: &'static str, pids: Vec<i32>) -> Result<Self> {
+        let before = resident_memory(&pids)?;
         Ok(Self {
             path,
             before,
@@ -36,7 +36,7 @@ impl Memory {
 
     /// Measures the memory after the last round.
     pub fn measure_again(&mut self) -> Result<()> {
-        self.after = resident(&self.pids)?;
+        self.after = resident_memory(&self.pids)?;
         for pid in &self.pids {
             self.peak = self.peak.max(high_water(*pid)?);
         }
@@ -54,7 +54,7 @@ impl fmt::Display for Memory {
     }
 }
 
-fn resident(pids: &[i32]) -> Result<f64> {
+fn resident_memory(pids: &[i32]) -> Result<f64> {
     let mut largest = 0.0;
     for pid in pids {
         largest = f64::max(largest, sample(*pid)?.memory);

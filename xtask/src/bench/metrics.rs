@@ -10,13 +10,13 @@ use weave_tests::lab::{Host, Plan, netns};
 use weave_tests::load::{self, Answer, CONTROL, Request};
 use weave_tests::process::wait_for;
 
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
 
 /// Limit for all steps whose duration grows with the number of peers or names.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of simultaneous launches.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 
 /// Options of the measurement.
 #[derive(Debug, Clone, clap::Args)]
@@ -36,21 +36,21 @@ pub struct Arguments {
 
 /// Runs the measurement and prints the results.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if !is_released_and_root(arguments.built)? {
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     println!("{}", super::machine()?);
     heading(&format!("{} neighbours", arguments.peers));
     let start = Instant::now();
-    let lab = super::paths::released(Plan::mesh(arguments.peers + 1)).build("bench-metrics")?;
-    let (asked, others) = lab.hosts().split_first().context("no hosts")?;
-    asked.launch(&["--docker-api="])?;
+    let lab = super::paths::use_release_build(Plan::mesh(arguments.peers + 1)).build("bench-metrics")?;
+    let (scraped, others) = lab.hosts().split_first().context("no hosts")?;
+    scraped.launch(&["--docker-api="])?;
     // Registered before other peers join, which would have to receive each change.
-    register(asked, arguments.names)?;
+    register(scraped, arguments.names)?;
     println!("{} names registered", arguments.names);
-    launch(others, &asked.address().to_string())?;
+    launch(others, &scraped.address().to_string())?;
     wait_for("the connections", STEP_TIMEOUT, || {
-        let page = asked.weave(&["status", "connections"])?.ok()?;
+        let page = scraped.weave(&["status", "connections"])?.ok()?;
         let count = page.matches(" established ").count();
         ensure!(count == others.len(), "{count} of {}", others.len());
         Ok(Some(()))
@@ -62,16 +62,16 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         method: "GET",
         path: "/metrics".to_owned(),
     };
-    let kept = scrapes(asked, vec![vec![request.clone(); arguments.scrapes]])?;
+    let kept = send_requests(scraped, vec![vec![request.clone(); arguments.scrapes]])?;
     print_results("one after the other on one connection", kept)?;
-    let new = (0..arguments.scrapes).map(|_| scrapes(asked, vec![vec![request.clone()]]));
+    let new = (0..arguments.scrapes).map(|_| send_requests(scraped, vec![vec![request.clone()]]));
     let new: Vec<Vec<Answer>> = new.collect::<Result<_>>()?;
     print_results("each on a connection of its own", new.concat())?;
     lab.remove()
 }
 
 fn launch(hosts: &[Host], first: &str) -> Result<()> {
-    for some in hosts.chunks(AT_ONCE) {
+    for some in hosts.chunks(CONCURRENCY) {
         std::thread::scope(|scope| {
             let running: Vec<_> = some
                 .iter()
@@ -91,17 +91,17 @@ fn register(host: &Host, names: u32) -> Result<()> {
         path: format!("/name/{number:064x}/10.40.0.1?fqdn=n{number}.weave.local"),
     };
     let script: Vec<Request> = (0..names).map(put).collect();
-    let answers = scrapes(host, vec![script])?;
+    let answers = send_requests(host, vec![script])?;
     ensure!(
         answers.len() == names as usize,
-        "{} of {names} names were taken",
+        "{} of {names} names were registered",
         answers.len()
     );
     Ok(())
 }
 
-/// Sends the requests and returns the responses, all of which must be successful.
-fn scrapes(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<Answer>> {
+/// Sends the requests and returns the successful responses.
+fn send_requests(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<Answer>> {
     let done = netns::inside(host.netns(), || {
         load::run(CONTROL.parse()?, &scripts, STEP_TIMEOUT, &AtomicUsize::new(0))
     })?;

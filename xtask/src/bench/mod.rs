@@ -32,13 +32,13 @@ use weave_tests::process;
 use self::measure::{Path, Times};
 use self::memory::Memory;
 use self::report::{Series, Spread, spread};
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::{heading, target};
 
 /// Runs the measurements, prints the table and writes target/bench.json.
 pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     let rounds = if quick { rounds.min(2) } else { rounds.max(1) };
-    if !is_released_and_root(built)? {
+    if !ensure_release_build_as_root(built)? {
         return Ok(());
     }
     let machine = machine()?;
@@ -52,17 +52,17 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     println!("{:.2} s [{:.2}, {:.2}]", launch.median, launch.min, launch.max);
 
     let plain = Plan::mesh(2).without_firewall().build("bench-plain")?;
-    let ours = paths::released(Plan::mesh(2)).build("bench-ours")?;
-    let line = paths::released(Plan::line(3)).build("bench-line")?;
+    let ours = paths::use_release_build(Plan::mesh(2)).build("bench-ours")?;
+    let line = paths::use_release_build(Plan::line(3)).build("bench-line")?;
     let no_fastdp = Options::new().no_fastdp();
-    let ipv6 = |plan: Plan, name| paths::released(plan.underlay(Underlay::Ipv6)).build(name);
+    let ipv6 = |plan: Plan, name| paths::use_release_build(plan.underlay(Underlay::Ipv6)).build(name);
     let plain6 = ipv6(Plan::mesh(2), "bench-plain6")?;
     let ours6 = ipv6(Plan::mesh(2), "bench-ours6")?;
     let line6 = ipv6(Plan::line(3), "bench-line6")?;
     let sleeve6 = ipv6(Plan::mesh(2).options(no_fastdp.clone()), "bench-sleeve6")?;
     let sealed = no_fastdp.clone().password("correct horse battery staple");
-    let sleeve = paths::released(Plan::mesh(2).options(no_fastdp)).build("bench-sleeve")?;
-    let sealed = paths::released(Plan::mesh(2).options(sealed)).build("bench-sealed")?;
+    let sleeve = paths::use_release_build(Plan::mesh(2).options(no_fastdp)).build("bench-sleeve")?;
+    let sealed = paths::use_release_build(Plan::mesh(2).options(sealed)).build("bench-sealed")?;
     let mut paths = vec![
         paths::native("native", &plain)?,
         paths::kernel_vxlan(&plain)?,
@@ -72,7 +72,7 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
         paths::weave("sleeve, password", &sealed, "established encrypted sleeve")?,
     ];
     let with_password = Options::new().password("correct horse battery staple");
-    let esp = paths::released(Plan::mesh(2).options(with_password)).build("bench-esp")?;
+    let esp = paths::use_release_build(Plan::mesh(2).options(with_password)).build("bench-esp")?;
     match esp.host(1)?.has_esp()? {
         true => paths.push(paths::weave(
             "weave, password",
@@ -81,7 +81,7 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
         )?),
         false => println!("The encrypted fast path is left out: this kernel has no ESP"),
     }
-    let tunnel = wireguard::between(&plain)?;
+    let tunnel = wireguard::create_tunnel(&plain)?;
     if let Some(tunnel) = &tunnel {
         paths.push(tunnel.path()?);
     }
@@ -93,12 +93,12 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
         paths::weave("sleeve, IPv6", &sleeve6, "established sleeve")?,
     ]);
     let mut memory = vec![
-        Memory::of(DIRECT, daemons(&ours))?,
-        Memory::of("sleeve", daemons(&sleeve))?,
-        Memory::of("sleeve, password", daemons(&sealed))?,
+        Memory::measure(DIRECT, daemons(&ours))?,
+        Memory::measure("sleeve", daemons(&sleeve))?,
+        Memory::measure("sleeve, password", daemons(&sealed))?,
     ];
     if let Some(tunnel) = &tunnel {
-        memory.push(Memory::of("wireguard-go", tunnel.pids())?);
+        memory.push(Memory::measure("wireguard-go", tunnel.pids())?);
     }
     let times = if quick {
         Times {
@@ -113,8 +113,8 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     for memory in &mut memory {
         memory.measure_again()?;
     }
-    let of = |name: &str| series.iter().find(|series| series.path == name);
-    let relayed = match (of(RELAYED), of(DIRECT)) {
+    let series_named = |name: &str| series.iter().find(|series| series.path == name);
+    let relayed = match (series_named(RELAYED), series_named(DIRECT)) {
         (Some(relayed), Some(direct)) => report::tcp_ratio(relayed, direct),
         _ => spread([]),
     };
@@ -205,7 +205,7 @@ fn write(
 /// Returns the seconds from the first launch until two containers reach each other. Hosts and containers exist
 /// before.
 fn launch_to_ping(attempt: usize) -> Result<f64> {
-    let lab = paths::released(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
+    let lab = paths::use_release_build(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     let (one, two) = (first.container("c1")?, second.container("c2")?);
     let start = Instant::now();

@@ -27,8 +27,8 @@ pub fn kernel_vxlan(lab: &Lab) -> Result<Path> {
 /// Returns the containers at both ends of the path of [`kernel_vxlan`], and the address of the second.
 pub fn kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
     let (first, second) = (End::new(lab.host(1)?)?, End::new(lab.host(2)?)?);
-    first.know(&second)?;
-    second.know(&first)?;
+    first.add_peer(&second)?;
+    second.add_peer(&first)?;
     warm_up(first.container.netns(), second.address)?;
     Ok((first.container, second.container, second.address))
 }
@@ -49,7 +49,7 @@ pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
 }
 
 /// Changes the plan of a lab to use the release build.
-pub fn released(plan: Plan) -> Plan {
+pub fn use_release_build(plan: Plan) -> Plan {
     // Firewall rules of the machine must not affect any path.
     plan.binary(target().join("release/weave-ctl")).without_firewall()
 }
@@ -98,7 +98,7 @@ impl<'a> End<'a> {
         })
     }
 
-    fn know(&self, other: &Self) -> Result<()> {
+    fn add_peer(&self, other: &Self) -> Result<()> {
         let (remote, mac) = (other.host.address().to_string(), other.mac.as_str());
         self.host
             .exec(&["bridge", "fdb", "append", mac, "dev", "vx", "dst", &remote])?

@@ -11,7 +11,7 @@ use weave_tests::policy::{self, App, only_between};
 
 use super::measure::{Path, Times};
 use super::{machine, measure_in_turns, paths, report};
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
 
 /// Numbers of rules, with the names of the paths through weave and through nftables.
@@ -34,12 +34,12 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if !is_released_and_root(arguments.built)? {
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     let (mut labs, mut ours, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
     for (rules, our_name, their_name) in SIZES {
-        let lab = |name| paths::released(Plan::mesh(2)).build(&format!("bench-{name}{rules}"));
+        let lab = |name| paths::use_release_build(Plan::mesh(2)).build(&format!("bench-{name}{rules}"));
         let (weave_lab, plain_lab) = (lab("pol")?, lab("nft")?);
         ours.push(weave(our_name, &weave_lab, rules)?);
         theirs.push(nftables(their_name, &plain_lab, rules)?);
@@ -70,7 +70,7 @@ fn other_rules(rules: u32) -> impl Iterator<Item = (Ipv4Addr, u32)> {
 }
 
 fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
-    let [client, _, server] = App::trio(lab)?;
+    let [client, _, server] = App::launch_trio(lab)?;
     lab.hosts()
         .iter()
         .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;

@@ -11,7 +11,7 @@ use weave_tests::lab::Plan;
 use super::measure::Times;
 use super::report::{spread, table};
 use super::{machine, measure_in_turns, paths};
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 
 /// Programs that send frames of containers, and the program that receives them.
 const COLUMNS: [&[&str]; 2] = [&["weave_port", "weave_netkit"], &["weave_underlay"]];
@@ -28,12 +28,12 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if !is_released_and_root(arguments.built)? {
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     // The kernel numbers programs in the order in which they are loaded.
     let last_foreign = loaded_programs().flatten().map(|program| program.id()).max();
-    let lab = paths::released(Plan::mesh(2)).build("bench-programs")?;
+    let lab = paths::use_release_build(Plan::mesh(2)).build("bench-programs")?;
     let overlay = paths::weave("weave", &lab, "established fastdp")?;
     let native = paths::native("native", &lab)?;
     let statistics = enable_stats(Stats::RunTime)?;
@@ -49,9 +49,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     ] {
         let mut rounds = Vec::new();
         for _ in 0..arguments.rounds.max(1) {
-            let before = COLUMNS.map(|names| Totals::of(names, last_foreign));
+            let before = COLUMNS.map(|names| Totals::read(names, last_foreign));
             path.load(options)?;
-            rounds.push([0, 1].map(|at| Totals::of(COLUMNS[at], last_foreign).mean_since(&before[at])));
+            rounds.push([0, 1].map(|at| Totals::read(COLUMNS[at], last_foreign).mean_since(&before[at])));
         }
         let [sending, receiving] = [0, 1].map(|at| {
             let times: Option<Vec<f64>> = rounds.iter().map(|round| round[at]).collect();
@@ -84,7 +84,7 @@ struct Totals {
 }
 
 impl Totals {
-    fn of(names: &[&str], last_foreign: Option<u32>) -> Self {
+    fn read(names: &[&str], last_foreign: Option<u32>) -> Self {
         let mut totals = Self::default();
         for program in loaded_programs().flatten() {
             if Some(program.id()) > last_foreign && names.contains(&program.name_as_str().unwrap_or_default())

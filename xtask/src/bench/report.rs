@@ -14,46 +14,46 @@ pub struct Series {
 }
 
 /// Column of the table.
-struct Figure {
+struct Metric {
     name: &'static str,
-    of: fn(&Sample) -> f64,
+    extract: fn(&Sample) -> f64,
     scale: f64,
 }
 
-const FIGURES: [Figure; 7] = [
-    Figure {
+const METRICS: [Metric; 7] = [
+    Metric {
         name: "TCP 1 stream, Gb/s",
-        of: |s| s.tcp1,
+        extract: |s| s.tcp1,
         scale: 1.0,
     },
-    Figure {
+    Metric {
         name: "TCP 4 streams, Gb/s",
-        of: |s| s.tcp4,
+        extract: |s| s.tcp4,
         scale: 1.0,
     },
-    Figure {
+    Metric {
         name: "round trip p50, us",
-        of: |s| s.p50,
+        extract: |s| s.p50,
         scale: 1.0,
     },
-    Figure {
+    Metric {
         name: "round trip p99, us",
-        of: |s| s.p99,
+        extract: |s| s.p99,
         scale: 1.0,
     },
-    Figure {
+    Metric {
         name: "UDP 64 B, kpps",
-        of: |s| s.udp,
+        extract: |s| s.udp,
         scale: 1e-3,
     },
-    Figure {
+    Metric {
         name: "CPU, ms per Gb",
-        of: |s| s.cpu,
+        extract: |s| s.cpu,
         scale: 1.0,
     },
-    Figure {
+    Metric {
         name: "connections, 1000/s",
-        of: |s| s.connections,
+        extract: |s| s.connections,
         scale: 1e-3,
     },
 ];
@@ -81,30 +81,30 @@ pub fn spread(values: impl IntoIterator<Item = f64>) -> Spread {
 }
 
 /// Returns the ratio of `path` to `base` for each round.
-fn ratios(path: &Series, base: &Series, of: fn(&Sample) -> f64) -> Spread {
+fn ratios(path: &Series, base: &Series, extract: fn(&Sample) -> f64) -> Spread {
     spread(
         path.rounds
             .iter()
             .zip(&base.rounds)
-            .map(|(sample, base)| of(sample) / of(base)),
+            .map(|(sample, base)| extract(sample) / extract(base)),
     )
 }
 
 /// Formats the table. Each cell contains the median, then the median and spread of the ratios to the first path.
 pub fn table(series: &[Series]) -> String {
-    let names: String = FIGURES
+    let names: String = METRICS
         .iter()
-        .map(|figure| format!(" {} |", figure.name))
+        .map(|metric| format!(" {} |", metric.name))
         .collect();
-    let mut text = format!("| path |{names}\n|---|{}", "---|".repeat(FIGURES.len()));
+    let mut text = format!("| path |{names}\n|---|{}", "---|".repeat(METRICS.len()));
     let Some(base) = series.first() else { return text };
     for path in series {
-        let cells = FIGURES.iter().map(|figure| {
-            let median = short(spread(path.rounds.iter().map(figure.of)).median * figure.scale);
+        let cells = METRICS.iter().map(|metric| {
+            let median = format_number(spread(path.rounds.iter().map(metric.extract)).median * metric.scale);
             if path.path == base.path {
                 return format!(" {median} |");
             }
-            let ratio = ratios(path, base, figure.of);
+            let ratio = ratios(path, base, metric.extract);
             format!(
                 " {median} = **{:.2}** [{:.2}, {:.2}] |",
                 ratio.median, ratio.min, ratio.max
@@ -115,17 +115,17 @@ pub fn table(series: &[Series]) -> String {
     text
 }
 
-/// Returns the same figures and all samples as JSON.
+/// Returns the same results and all samples as JSON.
 pub fn json(series: &[Series]) -> Value {
     let Some(base) = series.first() else {
         return Value::Null;
     };
     let paths = series.iter().map(|path| {
-        let figures = FIGURES.iter().map(|figure| {
-            let absolute = spread(path.rounds.iter().map(figure.of));
-            (figure.name.to_owned(), json!({ "value": absolute, "ratio": ratios(path, base, figure.of) }))
+        let metrics = METRICS.iter().map(|metric| {
+            let absolute = spread(path.rounds.iter().map(metric.extract));
+            (metric.name.to_owned(), json!({ "value": absolute, "ratio": ratios(path, base, metric.extract) }))
         });
-        json!({ "path": path.path, "figures": figures.collect::<serde_json::Map<_, _>>(), "rounds": path.rounds })
+        json!({ "path": path.path, "figures": metrics.collect::<serde_json::Map<_, _>>(), "rounds": path.rounds })
     });
     json!({ "base": base.path, "paths": paths.collect::<Vec<_>>() })
 }
@@ -136,7 +136,7 @@ pub fn tcp_ratio(path: &Series, base: &Series) -> Spread {
 }
 
 /// Formats a number with three significant digits.
-fn short(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),
         v if v >= 10.0 => format!("{v:.1}"),

@@ -10,7 +10,7 @@ use weave_tests::lab::{Container, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 use super::paths;
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
 
 /// Permitted deviation from a limit.
@@ -41,14 +41,14 @@ type Attached = (Container, Ipv4Addr);
 
 /// Prints the measurements. Fails if one misses its goal.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if !arguments.debug && !is_released_and_root(arguments.built)? {
+    if !arguments.debug && !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     let plan = Plan::mesh(3).host_options(3, Options::new().no_fastdp());
     let lab = if arguments.debug {
         plan
     } else {
-        paths::released(plan)
+        paths::use_release_build(plan)
     }
     .build("bench-services")?;
     lab.launch_all(&[])?;

@@ -88,7 +88,7 @@ pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
     control.set_read_timeout(Some(LIMIT))?;
     let mut trial = |rate: f64| -> Result<(f64, f64, f64)> {
         let before = arrived(&mut control)?;
-        let (sent, seconds) = offer(&socket, rate, Duration::from_millis(milliseconds))?;
+        let (sent, seconds) = send_at_rate(&socket, rate, Duration::from_millis(milliseconds))?;
         let received = arrived(&mut control)? - before;
         ensure!(received <= sent, "{received} packets arrived of {sent} sent");
         let (sent, received) = (sent as f64, received as f64);
@@ -127,7 +127,7 @@ fn arrived(control: &mut TcpStream) -> Result<u64> {
 }
 
 /// Sends `rate` packets per second for `time`. Returns the number of packets sent and the seconds taken.
-fn offer(socket: &UdpSocket, rate: f64, time: Duration) -> Result<(u64, f64)> {
+fn send_at_rate(socket: &UdpSocket, rate: f64, time: Duration) -> Result<(u64, f64)> {
     let mut buffers = [[0u8; PAYLOAD]; BATCH];
     let mut sent = 0;
     let start = Instant::now();

@@ -22,7 +22,7 @@ pub struct Tunnel {
 }
 
 /// Creates a tunnel. Returns `None` if wireguard-go is not installed and cannot be.
-pub fn between(lab: &Lab) -> Result<Option<Tunnel>> {
+pub fn create_tunnel(lab: &Lab) -> Result<Option<Tunnel>> {
     let wanted = [("wireguard-go", "wireguard-go"), ("wg", "wireguard-tools")];
     if let Err(error) = setup::need(&wanted) {
         println!("skipped: wireguard-go: {error:#}");
@@ -68,7 +68,7 @@ impl Endpoint {
         let device = format!("wg{}h{number}", std::process::id());
         let (address, gateway) = (Ipv4Addr::new(10, 78, number, 2), Ipv4Addr::new(10, 78, number, 1));
         let secret = host.run_dir().join("../wireguard");
-        let secret = secret.to_str().context("odd folder")?;
+        let secret = secret.to_str().context("the path of the key file is not UTF-8")?;
         let make = r#"umask 077; wg genkey >"$0" && wg pubkey <"$0""#;
         let key = host.exec(&["sh", "-c", make, secret])?.ok()?.trim().to_owned();
         let daemon = host.spawn(&["wireguard-go", "-f", &device])?;
@@ -113,8 +113,8 @@ impl Endpoint {
         let number = other.host.ipv4()?.octets()[3];
         let network = format!("10.78.{number}.0/24");
         #[rustfmt::skip]
-        let words = ["wg", "set", &self.device, "peer", &other.key, "allowed-ips", &network, "endpoint", &endpoint];
-        self.host.exec(&words)?.ok()?;
+        let args = ["wg", "set", &self.device, "peer", &other.key, "allowed-ips", &network, "endpoint", &endpoint];
+        self.host.exec(&args)?.ok()?;
         #[rustfmt::skip]
         netns::ip(&["-n", self.host.netns(), "route", "add", &network, "dev", &self.device])?;
         Ok(())

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_tests::kubernetes::{Pod, ask_udp, eventually, network_policy, pod_spec, programs};
+use weave_tests::kubernetes::{Pod, eventually, network_policy, pod_spec, programs, request_udp};
 use weave_tests::lab::{Host, Plan, netns};
 use weave_tests::process::{Background, LIMIT};
 
 use crate::bench::control::disk::percentile;
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
 
 /// Path of the policies at the API server.
@@ -38,7 +38,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !arguments.built {
         xtask::setup_kubernetes::run(None)?;
     }
-    if !is_released_and_root(arguments.built)? {
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     let lab = Plan::mesh(3).build("bench")?;
@@ -92,7 +92,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// Waits until a pod does not answer another one, and returns a socket between them.
 fn blocked_socket(from: &Pod, to: &Pod) -> Result<UdpSocket> {
     weave_tests::process::wait_for("the isolation of the pods", LIMIT, || {
-        Ok(ask_udp(&from.netns, to.address(), 1, SILENCE).err())
+        Ok(request_udp(&from.netns, to.address(), 1, SILENCE).err())
     })?;
     let socket = from.udp_to(to.address())?;
     socket.set_nonblocking(true)?;

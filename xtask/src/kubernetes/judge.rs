@@ -13,10 +13,10 @@ use weave_tests::process::{self, Output};
 use xtask::setup_kubernetes::{self, Source};
 
 use crate::lab;
-use crate::shell::{became_root, heading, target};
+use crate::shell::{heading, rerun_as_root, target};
 
 /// Number of parallel tests. They spend most of their time waiting for blocked connections to time out.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// Test suite of another project.
 #[derive(Debug, clap::Subcommand)]
@@ -43,7 +43,7 @@ pub fn run(ConformanceSuite::Netpol { focus, built }: ConformanceSuite) -> Resul
     let args = std::env::args()
         .skip(1)
         .chain([format!("--built={}", programs.display())]);
-    match became_root(&args.collect::<Vec<_>>())? {
+    match rerun_as_root(&args.collect::<Vec<_>>())? {
         true => Ok(()),
         false => netpol(&programs, &focus),
     }
@@ -54,7 +54,8 @@ fn netpol(programs: &Path, focus: &str) -> Result<()> {
     let cluster = super::start(&lab, programs)?;
     let logs = target().join("judge-netpol");
     fs::create_dir_all(&logs)?;
-    let mut names = passed(&e2e(&cluster, r"Feature:NetworkPolicy\]", &["--ginkgo.dryRun"])?.ok()?);
+    let mut names =
+        parse_passed_tests(&e2e(&cluster, r"Feature:NetworkPolicy\]", &["--ginkgo.dryRun"])?.ok()?);
     if !Path::new("/proc/net/sctp").exists() {
         println!("The tests with SCTP sockets are left out: the kernel module sctp is not loaded.");
         names.retain(|name| !name.contains("SCTPConnectivity"));
@@ -64,7 +65,7 @@ fn netpol(programs: &Path, focus: &str) -> Result<()> {
     ensure!(!names.is_empty(), "no test has {focus:?} in its name");
 
     heading(&format!(
-        "{} tests of a minute or two each, {AT_ONCE} at a time",
+        "{} tests of a minute or two each, {CONCURRENCY} at a time",
         names.len()
     ));
     let (next, good) = (AtomicUsize::new(0), AtomicUsize::new(0));
@@ -79,7 +80,7 @@ fn netpol(programs: &Path, focus: &str) -> Result<()> {
             Err(error) => println!("FAILED  {short}: {error:#}"),
         }
     };
-    std::thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(work))));
+    std::thread::scope(|scope| (0..CONCURRENCY).for_each(|_| drop(scope.spawn(work))));
     let good = good.into_inner();
     println!("{good} passed, {} failed", names.len() - good);
     ensure!(good == names.len(), "not all tests have passed");
@@ -91,7 +92,7 @@ fn run_test(cluster: &Cluster, name: &str, log: &Path) -> Result<()> {
     let output = e2e(cluster, &pattern, &[])?;
     fs::write(log, [&*output.stdout, &output.stderr].concat())?;
     ensure!(
-        output.success() && passed(&output.stdout) == [name],
+        output.success() && parse_passed_tests(&output.stdout) == [name],
         "see {}",
         log.display()
     );
@@ -111,7 +112,7 @@ fn e2e(cluster: &Cluster, pattern: &str, options: &[&str]) -> Result<Output> {
 }
 
 /// Returns the names of the passed tests in the output of `e2e.test`, which has a line of JSON for each result.
-fn passed(output: &str) -> Vec<String> {
+fn parse_passed_tests(output: &str) -> Vec<String> {
     let name = |line: &str| {
         let progress: Value = line.trim_start_matches(|c| c != '{').parse().ok()?;
         Some(progress["msg"].as_str()?.strip_prefix("PASSED ")?.to_owned())

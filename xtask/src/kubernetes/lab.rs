@@ -9,7 +9,7 @@ use weave_tests::lab::Plan;
 use xtask::setup_kubernetes;
 
 use crate::lab;
-use crate::shell::became_root;
+use crate::shell::rerun_as_root;
 
 /// Task of `cargo xtask lab kubernetes`.
 #[derive(Debug, Subcommand)]
@@ -61,11 +61,11 @@ fn up(nodes: u8, built: bool) -> Result<()> {
 }
 
 fn kubectl(args: &[String]) -> Result<()> {
-    if became_root(&std::env::args().skip(1).collect::<Vec<_>>())? {
+    if rerun_as_root(&std::env::args().skip(1).collect::<Vec<_>>())? {
         return Ok(());
     }
     let lab = lab::load()?;
-    let cluster = Cluster::of(&lab)?;
+    let cluster = Cluster::from_lab(&lab)?;
     ensure!(
         cluster.kubeconfig().exists(),
         "this lab has no cluster: cargo xtask lab down; cargo xtask lab kubernetes up 3"

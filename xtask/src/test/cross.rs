@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::shell::{ask, cargo, run, target};
+use crate::shell::{cargo, output_of, run, target};
 use crate::vm::Arch;
 use crate::{ebpf, setup};
 
@@ -27,7 +27,7 @@ pub fn cargo_for(arch: Arch, subcommand: &str) -> Command {
     let triple = triple(arch);
     let linker = format!("target.{triple}.linker={:?}", compiler(arch));
     command.args(["--target", &triple, "--config", &linker]);
-    let library = ask("rustc", &["--print", "target-libdir", "--target", &triple]);
+    let library = output_of("rustc", &["--print", "target-libdir", "--target", &triple]);
     if !library.is_some_and(|folder| Path::new(&folder).exists()) {
         // Without `rustup target add`, the standard library is built from the source that the BPF programs need anyway.
         command.arg("-Zbuild-std").env("RUSTC_BOOTSTRAP", "1");

@@ -73,7 +73,7 @@ impl Run {
         };
         setup::run(setup::Detail::Changes)?;
         if name.is_none() {
-            setup::for_tests();
+            setup::install_test_programs();
         }
         let guest = Guest::prepare(kernel, arch)?;
         if name != Some(SMOKE)
@@ -127,7 +127,7 @@ impl Run {
     fn test(&mut self, machine: &mut Machine, test: &Test) -> Result<()> {
         let (start, mut output) = (Instant::now(), String::new());
         let code = machine.stream(&test.script(), TIMEOUT, |line| output.extend([line, "\n"]));
-        let outcome = Outcome::of(matches!(code, Ok(0)), &output);
+        let outcome = Outcome::from_output(matches!(code, Ok(0)), &output);
         if outcome == Outcome::Failed {
             println!("\n{output}");
         }

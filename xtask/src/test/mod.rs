@@ -29,8 +29,8 @@ const KUBERNETES: &str = "kubernetes";
 /// Checks and tests to run.
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
-    /// Everything but the tests with Kubernetes and the examples in comments.
-    Usual,
+    /// Everything but the tests with Kubernetes and the doctests.
+    Default,
     /// Everything.
     All,
     /// Only the tests with Kubernetes.
@@ -48,24 +48,24 @@ pub fn run(scope: Scope) -> ExitCode {
     let start = Instant::now();
     let mut results = Results::default();
     match scope {
-        Scope::Usual => results.everything(false),
-        Scope::All => results.everything(true),
+        Scope::Default => results.run_all(false),
+        Scope::All => results.run_all(true),
         Scope::Kubernetes => {
             if results.set_up_kubernetes() {
-                results.selected(KUBERNETES);
+                results.run_selected(KUBERNETES);
             }
         }
-        Scope::Named(name) => results.selected(name),
+        Scope::Named(name) => results.run_selected(name),
     }
     results.summarize(start.elapsed())
 }
 
 impl Results {
-    fn everything(&mut self, is_complete: bool) {
+    fn run_all(&mut self, is_complete: bool) {
         self.check("Format", || {
-            format_of(None)?;
-            format_of(Some("weave-ebpf"))?;
-            format_of(Some("fuzz"))
+            check_format(None)?;
+            check_format(Some("weave-ebpf"))?;
+            check_format(Some("fuzz"))
         });
         self.check("Lints: workspace", || {
             compile(cargo().args([
@@ -79,7 +79,7 @@ impl Results {
             ]))
         });
         self.check("Lints: BPF programs", lint_ebpf);
-        // rustdoc needs ten seconds to find the few examples.
+        // rustdoc needs ten seconds to find the few doctests.
         if is_complete {
             self.check("Examples in comments", || {
                 run_command(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))
@@ -87,8 +87,8 @@ impl Results {
         }
         let ready = self.check("Setup", || {
             setup::run(setup::Detail::Changes)?;
-            setup::for_tests();
-            setup::bpf_file_system()
+            setup::install_test_programs();
+            setup::mount_bpf_file_system()
         });
         let built = self.check("Programs", programs);
         let mut tests = Vec::new();
@@ -100,7 +100,7 @@ impl Results {
             println!("{} tests", tests.len());
             Ok(())
         });
-        // Clusters run after the other tests, which they would slow down.
+        // Kubernetes tests run after the other tests, which they would slow down.
         let needs_cluster = |test: &Test| test.name().split("::").next() == Some(KUBERNETES);
         let (kubernetes, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(needs_cluster);
         self.tests(others);
@@ -122,12 +122,12 @@ impl Results {
         })
     }
 
-    fn selected(&mut self, name: &str) {
+    fn run_selected(&mut self, name: &str) {
         let mut tests = Vec::new();
         let found = self.check("Build", || {
             let selection = Selection::find(name)?;
             if selection.end_to_end {
-                setup::bpf_file_system()?;
+                setup::mount_bpf_file_system()?;
                 programs()?;
             }
             for options in &selection.binaries {
@@ -204,7 +204,7 @@ impl Results {
     }
 }
 
-fn format_of(part: Option<&str>) -> Result<()> {
+fn check_format(part: Option<&str>) -> Result<()> {
     let manifest = part.map(|part| root().join(part).join("Cargo.toml"));
     let mut command = cargo();
     match manifest {

@@ -39,7 +39,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns the result of a test that has ended with this output.
-    pub fn of(success: bool, output: &str) -> Self {
+    pub fn from_output(success: bool, output: &str) -> Self {
         match output.lines().find_map(reason_to_skip) {
             _ if !success => Self::Failed,
             Some(reason) => Self::Skipped(reason),
@@ -107,14 +107,14 @@ fn estimate(test: &Test) -> u64 {
     }
 }
 
-/// Runs the tests in order, `at_once` of them at a time.
-fn run_some(tests: Vec<Test>, at_once: usize, count: usize, done: &mut Vec<FinishedTest>) -> Result<()> {
+/// Runs the tests in order, `concurrency` of them at a time.
+fn run_some(tests: Vec<Test>, concurrency: usize, count: usize, done: &mut Vec<FinishedTest>) -> Result<()> {
     let folder = target().join("tests");
     let mut queue = VecDeque::from(tests);
     let mut running: Vec<Running> = Vec::new();
     let mut last_output = Instant::now();
     while !queue.is_empty() || !running.is_empty() {
-        while running.len() < at_once
+        while running.len() < concurrency
             && let Some(test) = queue.pop_front()
         {
             running.push(Running::start(&test, &folder)?);
@@ -181,7 +181,7 @@ impl Running {
             return Ok(None);
         };
         let output = fs::read(&self.output)?;
-        Ok(Some(Outcome::of(
+        Ok(Some(Outcome::from_output(
             status.success(),
             &String::from_utf8_lossy(&output),
         )))

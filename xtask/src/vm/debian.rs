@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use super::Arch;
-use crate::shell::{ask, display, run};
+use crate::shell::{display, output_of, run};
 
 /// Environment variable with the address of a Debian mirror, for machines whose apt knows none.
 const MIRROR_VARIABLE: &str = "DEBIAN_MIRROR";
@@ -150,7 +150,7 @@ fn mirror(suite: &str) -> Result<String> {
         return Ok(beside(main));
     }
     let format = "$(RELEASE) $(COMPONENT) $(REPO_URI)";
-    let sources = ask(
+    let sources = output_of(
         "apt-get",
         &["indextargets", "--no-release-info", "--format", format],
     );

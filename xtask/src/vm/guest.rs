@@ -11,7 +11,7 @@ use clap::ValueEnum;
 
 use super::debian::{Archive, KEYRING, host_release};
 use crate::setup;
-use crate::shell::{ask, find, run, target};
+use crate::shell::{find, output_of, run, target};
 
 /// Programs that prepare a machine, and their Debian packages.
 const TOOLS: [(&str, &str); 4] = [
@@ -146,7 +146,7 @@ impl Guest {
         fs::write(files.join("variables"), variables)?;
         let kernel = self.kernel.to_string_lossy();
         let options = ["-d", &kernel, "-S", &self.release, "--show-depends", "-a"];
-        let listed = ask(
+        let listed = output_of(
             find("modprobe").context("no modprobe")?,
             &[&options[..], &BOOT_MODULES].concat(),
         );

@@ -1,4 +1,5 @@
-//! Running virtual machine: qemu, and a root shell in the machine that is connected to qemu's standard input and output.
+//! Running virtual machine: qemu, and a root shell in the machine that is connected to qemu's standard input and
+//! output.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};

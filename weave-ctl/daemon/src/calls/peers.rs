@@ -70,7 +70,7 @@ impl PeerCalls for Handle {
             let is_match = |p: &PeerSummary| p.nickname == peer || p.name.to_string() == peer;
             if !daemon.mesh.peers().any(is_match) {
                 // Also applies to a peer without address space.
-                daemon.mesh.has_left(&peer);
+                daemon.mesh.mark_left(&peer);
             }
             if daemon.channels.ipam.is_none() {
                 return daemon.calls.pending.answer(answer, Ok(None));

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 use weave_ipam::allocator::Persisted;
-use weave_ipam::message::{MessageError, ring_of};
+use weave_ipam::message::{MessageError, decode_ring};
 use weave_ipam::owned::OwnedRecord;
 use weave_ipam::ring::{Ring, RingError};
 use weave_mesh::gob::{Decoder, GobError, Value};
@@ -53,7 +53,7 @@ pub(crate) enum Reason {
     /// The file is larger than [`MAX_FILE`].
     #[error("it is too large")]
     TooLarge,
-    /// The file is no valid BoltDB database.
+    /// The file is not a valid BoltDB database.
     #[error(transparent)]
     Bolt(#[from] boltdb::BoltError),
     /// The format version is not supported.
@@ -97,7 +97,7 @@ pub(crate) fn parse(file: &[u8]) -> Result<Legacy, Reason> {
     let mut legacy = Legacy::default();
     if let (Some(name), Some(ring)) = (item("peername"), item("ring")) {
         let name = Decoder::new(name).require("peername")?.as_uint("peername")?;
-        let ring = checked(ring_of(&Decoder::new(ring).require("ring")?)?)?;
+        let ring = checked(decode_ring(&Decoder::new(ring).require("ring")?)?)?;
         legacy.ipam = Some(Persisted {
             peer: PeerName::from_u64(name).ok_or(Reason::OutOfRange("peername"))?,
             ring,

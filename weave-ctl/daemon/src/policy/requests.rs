@@ -63,15 +63,19 @@ impl Handle {
     }
 
     async fn apply(&self, files: &[File], audit: bool) -> Result<Reply, BackendError> {
-        let documents = parse(files)?
-            .into_values()
-            .map(|document| if audit { document.audited() } else { document });
+        let documents = parse(files)?.into_values().map(|document| {
+            if audit {
+                document.into_audit_mode()
+            } else {
+                document
+            }
+        });
         let documents: Vec<Document> = documents.collect();
         let before = self.with_daemon(|daemon| daemon.world()).await?;
         let text = block_in_place(|| {
             documents
                 .iter()
-                .map(|document| explain::applied(&before, document))
+                .map(|document| explain::describe_applied(&before, document))
                 .collect()
         });
         self.change(text, |records| records.apply(unix_ms(), documents))

@@ -24,7 +24,7 @@ fn open_vswitch(status: ovs::Status) -> OpenVswitch {
         lost: status.lookups.lost,
         overflows: status.overflows,
         repairs: status.repairs,
-        trouble: status.trouble,
+        trouble: status.error,
     }
 }
 
@@ -106,7 +106,7 @@ impl Daemon {
             },
             xdp,
             maps: datapath
-                .fill()
+                .usage()
                 .iter()
                 .flatten()
                 .map(|fill| weave_report::MapFill {

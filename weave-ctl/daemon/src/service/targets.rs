@@ -227,7 +227,7 @@ impl Resolver {
             None if self.docker.is_empty() => return Ok(Vec::new()),
             None => {
                 let found = weave_docker::resolve_at(&self.docker, name).await?;
-                if !found.is_called(name) {
+                if !found.has_name_or_id(name) {
                     return Ok(Vec::new());
                 }
                 weave_docker::container::from_docker(name, found)?.container

@@ -82,7 +82,7 @@ fn fill(store: &Store) -> Stored {
     store.save_attachment("c2", Some(&attachment)).unwrap();
     store.save_attachment("c2", None).unwrap();
     let mut memory = AddressBook::default();
-    memory.met(name(9), "h9", "10.0.0.9:6783".parse().unwrap(), false, 1);
+    memory.record_connection(name(9), "h9", "10.0.0.9:6783".parse().unwrap(), false, 1);
     let remembered = memory.take_changed().unwrap();
     let notes = [
         (REMEMBERED.to_owned(), Some(json!(remembered))),

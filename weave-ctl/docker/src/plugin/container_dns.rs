@@ -1,7 +1,7 @@
 //! WeaveDNS for containers on Docker networks of the weave drivers.
 //!
 //! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine. A
-//! server of WeaveDNS in the container's network namespace server in its place, and forwards unknown names to it:
+//! server of WeaveDNS in the container's network namespace answers in its place, and forwards unknown names to it:
 //! those of the container's other networks and of the Internet. When the daemon ends, containers reach Docker's server
 //! directly again.
 //!
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use weave_dns::server::{Handle, Server, Sockets};
-use weave_dns::upstream::{BESIDE_DOCKER, DOCKER};
+use weave_dns::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_net::Netns;
 use weave_net::netns::NetnsId;
 use weave_net::redirect::Redirect;
@@ -111,13 +111,13 @@ impl ContainerDns {
         drop(state);
         let this = self.clone();
         tokio::spawn(async move {
-            let begun = start_server(&ns, &dns).await;
-            this.server_started(id, begun);
+            let started = start_server(&ns, &dns).await;
+            this.server_started(id, started);
         });
     }
 
     /// Stores a started server, unless the container's last endpoint has left meanwhile.
-    fn server_started(&self, id: NetnsId, begun: io::Result<RedirectedServer>) {
+    fn server_started(&self, id: NetnsId, started: io::Result<RedirectedServer>) {
         let mut state = self.state();
         // A container that left and joined again has started two servers.
         let Some(container) = state
@@ -127,7 +127,7 @@ impl ContainerDns {
         else {
             return;
         };
-        let error = match begun {
+        let error = match started {
             Ok(server) => {
                 container.server = Some(server);
                 return;
@@ -165,12 +165,12 @@ impl ContainerDns {
 /// Opens the sockets and the redirection inside the container; the daemon's threads answer.
 async fn start_server(ns: &Netns, dns: &Handle) -> io::Result<RedirectedServer> {
     let opened = ns.run(|| {
-        let sockets = Sockets::bind(SocketAddrV4::new(BESIDE_DOCKER, 0)).map_err(io::Error::other)?;
-        let redirect = Redirect::begin(DOCKER, sockets.address(), BESIDE_DOCKER)?;
+        let sockets = Sockets::bind(SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0)).map_err(io::Error::other)?;
+        let redirect = Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS)?;
         io::Result::Ok((redirect, sockets))
     });
     let (redirect, sockets) = opened.await.map_err(io::Error::other)??;
-    Ok((redirect, dns.start_inside(sockets)?))
+    Ok((redirect, dns.start_in_container(sockets)?))
 }
 
 #[cfg(test)]
@@ -186,7 +186,7 @@ mod tests {
     use weave_testkit::{in_new_netns, run};
 
     /// Encodes a DNS query for the IPv4 address of `name`.
-    fn question(name: &str) -> Vec<u8> {
+    fn query(name: &str) -> Vec<u8> {
         let mut text = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in name.split('.') {
             text.push(label.len().try_into().unwrap());
@@ -197,22 +197,22 @@ mod tests {
     }
 
     /// Sends a DNS query over UDP and returns the response.
-    fn ask(name: &str) -> Vec<u8> {
+    fn resolve(name: &str) -> Vec<u8> {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        socket.send_to(&question(name), DOCKER).unwrap();
+        socket.send_to(&query(name), DOCKER_DNS).unwrap();
         let mut answer = [0; 512];
         let length = socket.recv(&mut answer).unwrap();
         answer[..length].to_vec()
     }
 
-    fn ask_over_tcp(name: &str) -> Vec<u8> {
-        let mut stream = TcpStream::connect(DOCKER).unwrap();
+    fn resolve_over_tcp(name: &str) -> Vec<u8> {
+        let mut stream = TcpStream::connect(DOCKER_DNS).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let question = question(name);
-        let length = u16::try_from(question.len()).unwrap();
+        let query = query(name);
+        let length = u16::try_from(query.len()).unwrap();
         stream.write_all(&length.to_be_bytes()).unwrap();
-        stream.write_all(&question).unwrap();
+        stream.write_all(&query).unwrap();
         let mut length = [0; 2];
         stream.read_exact(&mut length).unwrap();
         let mut answer = vec![0; u16::from_be_bytes(length).into()];
@@ -221,28 +221,28 @@ mod tests {
     }
 
     /// Imitates Docker's DNS server with the response "no such name".
-    fn docker_answers() {
-        let answer = |question: &[u8]| {
-            let mut answer = question.to_vec();
+    fn spawn_fake_docker_dns() {
+        let answer = |query: &[u8]| {
+            let mut answer = query.to_vec();
             answer[2..4].copy_from_slice(&[0x81, 0x83]);
             answer
         };
-        let udp = UdpSocket::bind(DOCKER).unwrap();
-        let tcp = std::net::TcpListener::bind(DOCKER).unwrap();
+        let udp = UdpSocket::bind(DOCKER_DNS).unwrap();
+        let tcp = std::net::TcpListener::bind(DOCKER_DNS).unwrap();
         std::thread::spawn(move || {
-            let mut asked = [0; 512];
-            while let Ok((length, from)) = udp.recv_from(&mut asked) {
-                udp.send_to(&answer(&asked[..length]), from).unwrap();
+            let mut request = [0; 512];
+            while let Ok((length, from)) = udp.recv_from(&mut request) {
+                udp.send_to(&answer(&request[..length]), from).unwrap();
             }
         });
         std::thread::spawn(move || {
             let (mut stream, _) = tcp.accept().unwrap();
             let mut length = [0; 2];
             stream.read_exact(&mut length).unwrap();
-            let mut asked = vec![0; u16::from_be_bytes(length).into()];
-            stream.read_exact(&mut asked).unwrap();
+            let mut request = vec![0; u16::from_be_bytes(length).into()];
+            stream.read_exact(&mut request).unwrap();
             stream.write_all(&length).unwrap();
-            stream.write_all(&answer(&asked)).unwrap();
+            stream.write_all(&answer(&request)).unwrap();
         });
     }
 
@@ -270,31 +270,31 @@ mod tests {
             return;
         };
         ns.run(|| run("ip", "link set lo up")).await.unwrap();
-        ns.run(docker_answers).await.unwrap();
+        ns.run(spawn_fake_docker_dns).await.unwrap();
         let (_server, container_dns) = start_dns();
         container_dns.serve("one", ns.clone());
         container_dns.serve("two", ns.clone());
-        let begun = |container_dns: &ContainerDns| {
+        let started = |container_dns: &ContainerDns| {
             container_dns
                 .state()
                 .containers
                 .get(&ns.id())
                 .map(|s| s.server.is_some())
         };
-        while begun(&container_dns) == Some(false) {
+        while started(&container_dns) == Some(false) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         if container_dns.state().unsupported {
             return;
         }
-        let asked = ns.run(|| (ask("db"), ask_over_tcp("db"))).await.unwrap();
-        assert_eq!((code(&asked.0), code(&asked.1)), (3, 3));
+        let request = ns.run(|| (resolve("db"), resolve_over_tcp("db"))).await.unwrap();
+        assert_eq!((code(&request.0), code(&request.1)), (3, 3));
         assert_eq!(container_dns.dns.as_ref().unwrap().counts().forwarded, 2);
         container_dns.leave("one");
-        assert_eq!(begun(&container_dns), Some(true));
+        assert_eq!(started(&container_dns), Some(true));
         container_dns.leave("two");
-        assert_eq!(begun(&container_dns), None);
-        assert_eq!(code(&ns.run(|| ask("db")).await.unwrap()), 3);
+        assert_eq!(started(&container_dns), None);
+        assert_eq!(code(&ns.run(|| resolve("db")).await.unwrap()), 3);
         assert_eq!(
             container_dns.dns.as_ref().unwrap().counts().forwarded,
             2,

@@ -1,4 +1,4 @@
-//! Network driver: creates networks and endpoints, and connects containers to them (control.md 4.9, 4.10).
+//! Docker network driver: creates networks and endpoints, and connects containers to them (control.md 4.9, 4.10).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use weave_types::address::{IpNetwork, ipv4, network};
 
 use super::container_dns::ContainerDns;
 use super::ipam::AddressBackend;
-use super::messages::{EndpointCreated, Interface, InterfaceName, Joined, Request, StaticRoute};
+use super::messages::{CreateEndpointResponse, Interface, InterfaceName, JoinResponse, Request, StaticRoute};
 use super::network;
 use super::options::{self, Networks};
 
@@ -38,7 +38,7 @@ pub enum Scope {
     /// Network exists on one host.
     Local,
     /// Global if the engine has a cluster store, else local: an engine without a store cannot keep global networks.
-    Stored,
+    GlobalIfClusterStore,
 }
 
 impl Scope {
@@ -46,8 +46,8 @@ impl Scope {
     #[must_use]
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Stored if !has_cluster_store(Path::new("/")) => "local",
-            Self::Global | Self::Stored => "global",
+            Self::GlobalIfClusterStore if !has_cluster_store(Path::new("/")) => "local",
+            Self::Global | Self::GlobalIfClusterStore => "global",
             Self::Local => "local",
         }
     }
@@ -142,7 +142,7 @@ impl<A: AddressBackend> Plugin<A> {
     ///
     /// # Errors
     /// Fails if the interface cannot be created.
-    pub(crate) async fn create_endpoint(&self, request: &Request) -> Result<EndpointCreated, String> {
+    pub(crate) async fn create_endpoint(&self, request: &Request) -> Result<CreateEndpointResponse, String> {
         let Some(interface) = &request.interface else {
             return Err("Not supported: creating an interface from within CreateEndpoint".to_owned());
         };
@@ -157,8 +157,8 @@ impl<A: AddressBackend> Plugin<A> {
         let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
         let implied = implied.filter(|_| interface.address_ipv6.is_empty());
         let Context { nl, bridge, .. } = &*self.0;
-        let made = endpoint::create(nl, bridge, &request.endpoint_id, given, &addrs).await;
-        let mac = made.map_err(|e| e.to_string())?;
+        let created = endpoint::create(nl, bridge, &request.endpoint_id, given, &addrs).await;
+        let mac = created.map_err(|e| e.to_string())?;
         if let Err(why) = self
             .0
             .backend
@@ -168,7 +168,7 @@ impl<A: AddressBackend> Plugin<A> {
             self.delete_endpoint(&request.endpoint_id).await;
             return Err(why);
         }
-        Ok(EndpointCreated {
+        Ok(CreateEndpointResponse {
             err: "",
             interface: Interface {
                 // Docker refuses a MAC address in the response if the request had one.
@@ -193,7 +193,7 @@ impl<A: AddressBackend> Plugin<A> {
     ///
     /// # Errors
     /// Fails if the network is unknown and Docker does not describe it.
-    pub(crate) async fn join(&self, request: &Request) -> Result<Joined, String> {
+    pub(crate) async fn join(&self, request: &Request) -> Result<JoinResponse, String> {
         let routes = self.multicast(&request.network_id).await?.then(|| {
             vec![StaticRoute {
                 destination: "224.0.0.0/4",
@@ -205,7 +205,7 @@ impl<A: AddressBackend> Plugin<A> {
             .container_dns
             .join(&request.endpoint_id, &request.sandbox_key);
         let (_, src_name) = endpoint::names(&request.endpoint_id);
-        Ok(Joined {
+        Ok(JoinResponse {
             err: "",
             interface_name: InterfaceName {
                 src_name,
@@ -239,9 +239,9 @@ impl<A: AddressBackend> Plugin<A> {
         if docker.is_empty() {
             return Err(failed("Docker cannot be asked"));
         }
-        let ours: Vec<&str> = drivers.iter().map(String::as_str).collect();
-        let asked = tokio::time::timeout(TIMEOUT, network::multicast(docker, network, &ours)).await;
-        let response = asked.map_err(|_| failed("Docker does not answer"))?;
+        let weave_drivers: Vec<&str> = drivers.iter().map(String::as_str).collect();
+        let result = tokio::time::timeout(TIMEOUT, network::multicast(docker, network, &weave_drivers)).await;
+        let response = result.map_err(|_| failed("Docker does not answer"))?;
         let multicast = response.map_err(|why| failed(&why))?;
         networks.add(network, multicast);
         Ok(multicast)

@@ -49,7 +49,7 @@ impl Pool {
     ///
     /// # Errors
     /// Fails if the subnet or the range is invalid.
-    pub(crate) fn of_request(request: &Request, default: Cidr) -> Result<Self, String> {
+    pub(crate) fn from_request(request: &Request, default: Cidr) -> Result<Self, String> {
         let parse = |text: &str, default| match text {
             "" => Ok(default),
             text => Cidr::parse_subnet(text).map_err(|e| e.to_string()),
@@ -63,7 +63,7 @@ impl Pool {
     ///
     /// # Errors
     /// Fails if the ID is invalid.
-    pub(crate) fn of_id(id: &str, default: Cidr) -> Result<Self, String> {
+    pub(crate) fn from_id(id: &str, default: Cidr) -> Result<Self, String> {
         if id == OLD_POOL {
             return Ok(Self {
                 subnet: default,
@@ -88,7 +88,7 @@ impl Pool {
 
     /// Returns the response to `RequestPool`.
     #[must_use]
-    pub(crate) fn given(&self) -> RequestPoolResponse {
+    pub(crate) fn response(&self) -> RequestPoolResponse {
         RequestPoolResponse {
             error: "",
             pool_id: self.id(),
@@ -108,13 +108,13 @@ pub(crate) async fn request<A: AddressBackend>(
     backend: &A,
     request: &Request,
 ) -> Result<RequestAddressResponse, String> {
-    if let Some(pool) = Ipv6Pool::of_id(&request.pool_id) {
-        let asked = pool.request(backend, address(&request.address)?);
-        return tokio::time::timeout(ALLOCATION_TIMEOUT, asked)
+    if let Some(pool) = Ipv6Pool::from_id(&request.pool_id) {
+        let allocation = pool.request(backend, address(&request.address)?);
+        return tokio::time::timeout(ALLOCATION_TIMEOUT, allocation)
             .await
-            .map_err(|_| too_late(&request.pool_id))?;
+            .map_err(|_| timeout_message(&request.pool_id))?;
     }
-    let pool = Pool::of_id(&request.pool_id, default_subnet(backend)?)?;
+    let pool = Pool::from_id(&request.pool_id, default_subnet(backend)?)?;
     let wanted: Option<Ipv4Addr> = address(&request.address)?;
     let prefix_len = pool.subnet.prefix_len;
     let taking = async {
@@ -136,7 +136,7 @@ pub(crate) async fn request<A: AddressBackend>(
         }
     };
     let taken = tokio::time::timeout(ALLOCATION_TIMEOUT, taking).await;
-    let taken = taken.map_err(|_| too_late(&pool.range))??;
+    let taken = taken.map_err(|_| timeout_message(&pool.range))??;
     Ok(RequestAddressResponse {
         error: "",
         address: taken.to_string(),
@@ -144,7 +144,7 @@ pub(crate) async fn request<A: AddressBackend>(
     })
 }
 
-fn too_late(range: &dyn std::fmt::Display) -> String {
+fn timeout_message(range: &dyn std::fmt::Display) -> String {
     let seconds = ALLOCATION_TIMEOUT.as_secs();
     format!("no address of {range} within {seconds} s; see 'weave status ipam'")
 }
@@ -154,10 +154,10 @@ fn too_late(range: &dyn std::fmt::Display) -> String {
 /// # Errors
 /// Fails if the address was not allocated.
 pub(crate) async fn release<A: AddressBackend>(backend: &A, request: &Request) -> Result<(), String> {
-    if let Some(pool) = Ipv6Pool::of_id(&request.pool_id) {
+    if let Some(pool) = Ipv6Pool::from_id(&request.pool_id) {
         return pool.release(backend, address(&request.address)?).await;
     }
-    let pool = Pool::of_id(&request.pool_id, default_subnet(backend)?)?;
+    let pool = Pool::from_id(&request.pool_id, default_subnet(backend)?)?;
     let released: Option<Ipv4Addr> = address(&request.address)?;
     let placeholder = Ipv4Addr::from(pool.subnet.addr);
     match released {
@@ -202,7 +202,7 @@ mod tests {
             sub_pool: sub_pool.to_owned(),
             ..Request::default()
         };
-        Pool::of_request(&request, cidr("10.32.0.0/12")).map(|pool| pool.id())
+        Pool::from_request(&request, cidr("10.32.0.0/12")).map(|pool| pool.id())
     }
 
     #[test]
@@ -217,14 +217,14 @@ mod tests {
             ),
         ] {
             assert_eq!(pool(given, sub).as_deref(), Ok(id));
-            assert_eq!(Pool::of_id(id, cidr("10.0.0.0/8")).unwrap().id(), id);
+            assert_eq!(Pool::from_id(id, cidr("10.0.0.0/8")).unwrap().id(), id);
         }
         assert!(pool("10.40.0.1/24", "").is_err());
         assert!(pool("fd00::/64", "").is_err());
-        let old = Pool::of_id("weavepool", cidr("10.32.0.0/12")).unwrap();
+        let old = Pool::from_id("weavepool", cidr("10.32.0.0/12")).unwrap();
         assert_eq!(old.range, cidr("10.32.0.0/12"));
         for bad in ["", "weave-", "weave-10.0.0.0/8", "weave-x-10.0.0.0/8", "other"] {
-            let error = Pool::of_id(bad, cidr("10.32.0.0/12")).unwrap_err();
+            let error = Pool::from_id(bad, cidr("10.32.0.0/12")).unwrap_err();
             assert_eq!(error, format!("Unrecognized pool ID: {bad}"));
         }
     }

@@ -1,5 +1,6 @@
-//! IPv6 pools of Docker networks (`docker network create --ipv6`). The allocator knows only IPv4 addresses: an allocated
-//! IPv4 address stands for the IPv6 address at the same place of the pool, so that no two hosts use the same one.
+//! IPv6 pools of Docker networks (`docker network create --ipv6`). The allocator knows only IPv4 addresses: an
+//! allocated IPv4 address stands for the IPv6 address at the same place of the pool, so that no two hosts use the same
+//! one.
 
 use std::net::Ipv6Addr;
 
@@ -21,7 +22,7 @@ impl Ipv6Pool {
     ///
     /// # Errors
     /// If the subnet is invalid, or there is no default.
-    pub(crate) fn of_request(
+    pub(crate) fn from_request(
         request: &Request,
         allocated: Cidr,
         default: Option<Ipv6Range>,
@@ -48,7 +49,7 @@ impl Ipv6Pool {
     }
 
     /// Parses the result of [`Ipv6Pool::id`]; `None` for the ID of an IPv4 pool.
-    pub(crate) fn of_id(id: &str) -> Option<Self> {
+    pub(crate) fn from_id(id: &str) -> Option<Self> {
         let (range, prefix) = id.strip_prefix(ID)?.split_once('-')?;
         Ipv6Range::new(range.parse().ok()?, prefix).ok().map(Self)
     }
@@ -58,7 +59,7 @@ impl Ipv6Pool {
     }
 
     /// Returns the response to `RequestPool`.
-    pub(crate) fn given(self) -> RequestPoolResponse {
+    pub(crate) fn response(self) -> RequestPoolResponse {
         let pool = self.0.prefix().to_string();
         RequestPoolResponse {
             error: "",
@@ -143,7 +144,7 @@ mod tests {
             pool: pool.to_owned(),
             ..Request::default()
         };
-        Ipv6Pool::of_request(&request, allocated, default).map(|pool| pool.id())
+        Ipv6Pool::from_request(&request, allocated, default).map(|pool| pool.id())
     }
 
     #[test]
@@ -153,7 +154,7 @@ mod tests {
             ("fd00:2::/64", "weave6-10.32.0.0/12-fd00:2::/64"),
         ] {
             assert_eq!(pool(given, true).as_deref(), Ok(id));
-            assert_eq!(Ipv6Pool::of_id(id).unwrap().id(), id);
+            assert_eq!(Ipv6Pool::from_id(id).unwrap().id(), id);
         }
         assert!(pool("fd00:2::/64", false).is_ok());
         assert!(pool("", false).unwrap_err().contains("--subnet"));
@@ -163,7 +164,7 @@ mod tests {
             "weave6-x-fd77::/64",
             "weave6-10.32.0.0/12",
         ] {
-            assert_eq!(Ipv6Pool::of_id(other), None);
+            assert_eq!(Ipv6Pool::from_id(other), None);
         }
     }
 }

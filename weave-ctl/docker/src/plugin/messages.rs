@@ -1,4 +1,4 @@
-//! Requests and responses of Docker's remote driver protocol, with the fields in the order of the original plugin
+//! Requests and responses of Docker's remote driver protocol, with the fields in the order of Weave Net's plugin
 //! (control.md 4.9).
 
 use serde::{Deserialize, Serialize};
@@ -64,7 +64,7 @@ pub(crate) struct Capabilities {
 /// Response to `/NetworkDriver.AllocateNetwork`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Allocated {
+pub(crate) struct AllocateNetworkResponse {
     pub(crate) err: &'static str,
     /// Options of the request, unchanged.
     pub(crate) options: Option<Map<String, Value>>,
@@ -73,7 +73,7 @@ pub(crate) struct Allocated {
 /// Response to `/NetworkDriver.CreateEndpoint`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct EndpointCreated {
+pub(crate) struct CreateEndpointResponse {
     pub(crate) err: &'static str,
     /// Addresses that Docker has not chosen itself.
     pub(crate) interface: Interface,
@@ -90,7 +90,7 @@ pub(crate) struct OperInfo {
 /// Response to `/NetworkDriver.Join`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Joined {
+pub(crate) struct JoinResponse {
     pub(crate) err: &'static str,
     /// Interface to be moved into the container.
     pub(crate) interface_name: InterfaceName,
@@ -177,7 +177,7 @@ pub(crate) struct RequestAddressResponse {
 /// Error response of both drivers.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Refusal {
+pub(crate) struct ErrorResponse {
     pub(crate) err: String,
 }
 

@@ -36,14 +36,14 @@ pub async fn check(host: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if Docker does not know the network, or the network belongs to another driver.
-pub(crate) async fn multicast(host: &str, id: &str, ours: &[&str]) -> Result<bool, String> {
+pub(crate) async fn multicast(host: &str, id: &str, weave_drivers: &[&str]) -> Result<bool, String> {
     if id.is_empty() || !id.bytes().all(|b| b.is_ascii_alphanumeric()) {
         return Err(format!("no such network: {id}"));
     }
     let network: Network = client::get(host, &format!("/networks/{id}"))
         .await
         .map_err(Failure::reason)?;
-    if !ours.contains(&network.driver.as_str()) {
+    if !weave_drivers.contains(&network.driver.as_str()) {
         return Err(format!("its driver is {}", network.driver));
     }
     let all = network.options.iter().flatten();

@@ -1,4 +1,4 @@
-//! State file of the plugin for `weave stop` and `weave reset`, which read it even after a crash of the daemon.
+//! State file of the Docker plugin for `weave stop` and `weave reset`, which read it even after a crash of the daemon.
 
 use std::fs;
 use std::io;

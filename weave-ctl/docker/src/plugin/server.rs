@@ -1,4 +1,4 @@
-//! HTTP server of a driver: decodes requests, dispatches calls and encodes responses (control.md 4.9).
+//! HTTP server of the Docker plugin: decodes requests, dispatches calls and encodes responses (control.md 4.9).
 
 use axum::Router;
 use axum::body::Bytes;
@@ -11,8 +11,8 @@ use super::driver::{Driver, Plugin};
 use super::ipam::{self, AddressBackend, Pool};
 use super::ipv6_pool::Ipv6Pool;
 use super::messages::{
-    ActivateResponse, AddressSpaces, Allocated, Capabilities, EmptyResponse, IpamCapabilities, OperInfo,
-    Refusal, Request,
+    ActivateResponse, AddressSpaces, AllocateNetworkResponse, Capabilities, EmptyResponse, ErrorResponse,
+    IpamCapabilities, OperInfo, Request,
 };
 use super::standby::NOT_RUNNING;
 
@@ -41,9 +41,9 @@ async fn serve<A: AddressBackend>(
         String::from_utf8_lossy(&body)
     );
     if let Some(call) = path.strip_prefix(NETWORK) {
-        network(&plugin, &driver, call, &body).await
+        handle_network_call(&plugin, &driver, call, &body).await
     } else if let Some(call) = path.strip_prefix(IPAM).filter(|_| driver.ipam) {
-        addresses(&plugin, call, &body).await
+        handle_ipam_call(&plugin, call, &body).await
     } else if path == "/Plugin.Activate" {
         let ipam = driver.ipam.then_some("IpamDriver");
         let implements = ["NetworkDriver"].into_iter().chain(ipam).collect();
@@ -53,7 +53,7 @@ async fn serve<A: AddressBackend>(
     }
 }
 
-async fn network<A: AddressBackend>(
+async fn handle_network_call<A: AddressBackend>(
     plugin: &Plugin<A>,
     driver: &Driver,
     call: &str,
@@ -97,7 +97,7 @@ async fn network<A: AddressBackend>(
             plugin.delete_network(&request.network_id);
             json(&EmptyResponse {})
         }
-        "AllocateNetwork" => json(&Allocated {
+        "AllocateNetwork" => json(&AllocateNetworkResponse {
             err: "",
             options: request.options,
         }),
@@ -120,7 +120,7 @@ async fn network<A: AddressBackend>(
     }
 }
 
-async fn addresses<A: AddressBackend>(plugin: &Plugin<A>, call: &str, body: &Bytes) -> Response {
+async fn handle_ipam_call<A: AddressBackend>(plugin: &Plugin<A>, call: &str, body: &Bytes) -> Response {
     match call {
         "GetCapabilities" => {
             return json(&IpamCapabilities {
@@ -147,10 +147,10 @@ async fn addresses<A: AddressBackend>(plugin: &Plugin<A>, call: &str, body: &Byt
             let default = ipam::default_subnet(backend);
             let pool = default.and_then(|default| match request.v6 {
                 true => {
-                    let pool = Ipv6Pool::of_request(&request, default, backend.ipv6_range());
-                    pool.map(Ipv6Pool::given)
+                    let pool = Ipv6Pool::from_request(&request, default, backend.ipv6_range());
+                    pool.map(Ipv6Pool::response)
                 }
-                false => Pool::of_request(&request, default).map(|pool| pool.given()),
+                false => Pool::from_request(&request, default).map(|pool| pool.response()),
             });
             answer(pool)
         }
@@ -169,8 +169,8 @@ fn answer<T: Serialize>(result: Result<T, String>) -> Response {
     match result {
         Ok(value) => json(&value),
         Err(err) => {
-            tracing::warn!("refused a request of Docker: {}", err.trim_end());
-            respond(StatusCode::INTERNAL_SERVER_ERROR, &Refusal { err })
+            tracing::warn!("refused a request from Docker: {}", err.trim_end());
+            respond(StatusCode::INTERNAL_SERVER_ERROR, &ErrorResponse { err })
         }
     }
 }

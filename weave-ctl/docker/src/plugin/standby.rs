@@ -89,14 +89,14 @@ mod tests {
     #[tokio::test]
     async fn released_addresses_are_recorded_and_taken_once() {
         let dir = tempfile::tempdir().unwrap();
-        let away = StandbyBackend::new(Some("10.32.0.0/12".parse().unwrap()), dir.path());
+        let backend = StandbyBackend::new(Some("10.32.0.0/12".parse().unwrap()), dir.path());
         let addr = |text: &str| Address::from(text.parse::<Ipv4Addr>().unwrap());
         assert!(take_released(dir.path()).is_empty());
-        away.release(addr("10.32.0.1")).await.unwrap();
-        away.release(addr("10.32.0.2")).await.unwrap();
+        backend.release(addr("10.32.0.1")).await.unwrap();
+        backend.release(addr("10.32.0.2")).await.unwrap();
         assert_eq!(take_released(dir.path()), [addr("10.32.0.1"), addr("10.32.0.2")]);
         assert!(take_released(dir.path()).is_empty());
-        let refused = away.allocate("10.32.0.0/12".parse().unwrap()).await;
+        let refused = backend.allocate("10.32.0.0/12".parse().unwrap()).await;
         assert_eq!(refused.unwrap_err(), NOT_RUNNING);
     }
 }

@@ -1,4 +1,4 @@
-//! Request and response bodies that the proxy forwards frame by frame.
+//! Request and response bodies that the Docker API proxy forwards frame by frame.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -87,11 +87,11 @@ impl Body for RequestBody {
     }
 }
 
-/// Response body of Docker, with the connection that it arrives on.
+/// Response body from Docker, with the connection that it arrives on.
 pub(super) struct ResponseBody {
     pub(super) body: Incoming,
     /// Forwards the end of the client's sending side to Docker; `None` once done.
-    pub(super) ending: Option<BoxFuture<'static, ()>>,
+    pub(super) forward_eof: Option<BoxFuture<'static, ()>>,
     pub(super) _task: ConnectionTask,
 }
 
@@ -103,10 +103,10 @@ impl Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        if let Some(ending) = &mut self.ending
-            && ending.as_mut().poll(cx).is_ready()
+        if let Some(forward_eof) = &mut self.forward_eof
+            && forward_eof.as_mut().poll(cx).is_ready()
         {
-            self.ending = None;
+            self.forward_eof = None;
         }
         Pin::new(&mut self.body).poll_frame(cx)
     }

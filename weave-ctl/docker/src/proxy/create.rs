@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn weave_cidr_in_request_or_image_decides() {
-        let asked = Settings {
+        let on_request_only = Settings {
             default_ipalloc: false,
             ..settings()
         };
@@ -250,11 +250,14 @@ mod tests {
             env: Some(vec![env.to_owned()]),
             ..image()
         };
-        assert_eq!(forwarded("", r#"{"Cmd":["x"]}"#, &image(), &asked), None);
+        assert_eq!(
+            forwarded("", r#"{"Cmd":["x"]}"#, &image(), &on_request_only),
+            None
+        );
         let sent = r#"{"Cmd":["x"],"Env":["WEAVE_CIDR="]}"#;
-        assert!(forwarded("", sent, &image(), &asked).is_some());
+        assert!(forwarded("", sent, &image(), &on_request_only).is_some());
         // Docker merges both environments; the request's variables come first.
-        assert!(forwarded("", r"{}", &with_env("WEAVE_CIDR=10.2.0.1/24"), &asked).is_some());
+        assert!(forwarded("", r"{}", &with_env("WEAVE_CIDR=10.2.0.1/24"), &on_request_only).is_some());
         assert_eq!(
             forwarded("", r"{}", &with_env("WEAVE_CIDR=none"), &settings()),
             None

@@ -52,7 +52,7 @@ impl Proxy {
         let sent = Arc::new(Notify::new());
         let request = ready.map(|body| RequestBody::wrap(upstream.stream.clone(), body, sent.clone()));
         let (client_stream, docker_stream) = (client.stream.clone(), upstream.stream.clone());
-        let mut ending: BoxFuture<'static, ()> = Box::pin(async move {
+        let mut forward_eof: BoxFuture<'static, ()> = Box::pin(async move {
             if stream {
                 never::<()>().await;
             }
@@ -62,13 +62,13 @@ impl Proxy {
         });
         let mut ended = false;
         let response = {
-            let response = upstream.sender.send_request(for_docker(request));
+            let response = upstream.sender.send_request(adapt_for_docker(request));
             let mut response = std::pin::pin!(response);
             loop {
                 tokio::select! {
                     biased;
                     response = &mut response => break response,
-                    () = &mut ending, if !ended => ended = true,
+                    () = &mut forward_eof, if !ended => ended = true,
                 }
             }
         };
@@ -80,21 +80,21 @@ impl Proxy {
         }
         match after {
             AfterResponse::WaitForAttachment(expected) if response.status().is_success() => {
-                let attached = async { expected.attached().await.map_err(Failure::Other) };
+                let attached = async { expected.wait_for_attachment().await.map_err(Failure::Other) };
                 tokio::select! {
                     attached = attached => attached?,
                     // The client has disconnected.
-                    () = &mut ending, if !ended => ended = true,
+                    () = &mut forward_eof, if !ended => ended = true,
                 }
             }
             AfterResponse::FillInAddress(inspected) if can_fill_in_address(&response) => {
-                let gone = async {
+                let disconnected = async {
                     if ended {
                         never::<()>().await;
                     }
-                    ending.await;
+                    forward_eof.await;
                 };
-                return self.with_address(inspected, response, gone).await;
+                return self.with_address(inspected, response, disconnected).await;
             }
             _ => {}
         }
@@ -102,7 +102,7 @@ impl Proxy {
         Ok(response.map(|body| {
             let relayed = ResponseBody {
                 body,
-                ending: (!ended).then_some(ending),
+                forward_eof: (!ended).then_some(forward_eof),
                 _task: task,
             };
             relayed.boxed_unsync()
@@ -119,7 +119,7 @@ fn may_become_stream(request: &Request<Incoming>) -> bool {
 }
 
 /// Adapts a request to what Docker's server accepts.
-fn for_docker(mut request: Request<AnyBody>) -> Request<AnyBody> {
+fn adapt_for_docker(mut request: Request<AnyBody>) -> Request<AnyBody> {
     if let Some(path) = request.uri().path_and_query() {
         // Clients may send an absolute URI, as for other proxies.
         let uri: Result<Uri, _> = path.as_str().parse();

@@ -1,4 +1,4 @@
-//! Selects the requests and responses that the proxy changes (control.md 4.3).
+//! Selects the requests and responses that the Docker API proxy changes (control.md 4.3).
 
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
@@ -11,7 +11,7 @@ use super::create::{self, Image};
 use super::inspect::Inspected;
 use super::object::Object;
 use super::route::{Route, parameter};
-use super::upstream::is_type;
+use super::upstream::has_content_type;
 use super::{Failure, Proxy, Settings, exec, start};
 use crate::attach_tracker::PendingStart;
 use crate::client::MAX_RESPONSE;
@@ -30,16 +30,16 @@ pub(super) enum AfterResponse {
 }
 
 /// Request that is ready to be sent to Docker.
-type Ready = Request<AnyBody>;
+type UpstreamRequest = Request<AnyBody>;
 
 impl Proxy {
     /// Changes a request if it creates, starts or executes something in a container.
     pub(super) async fn intercept(
         &self,
         request: Request<Incoming>,
-    ) -> Result<(Ready, AfterResponse), Failure> {
+    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
         let path = request.uri().path().to_owned();
-        match Route::of(&path) {
+        match Route::from_path(&path) {
             Route::Create => Ok((self.create(request).await?, AfterResponse::Nothing)),
             Route::Start(id) => self.start(request, id).await,
             Route::ExecCreate(id) => Ok((self.exec_create(request, id).await?, AfterResponse::Nothing)),
@@ -58,7 +58,7 @@ impl Proxy {
         settings
     }
 
-    async fn create(&self, request: Request<Incoming>) -> Result<Ready, Failure> {
+    async fn create(&self, request: Request<Incoming>) -> Result<UpstreamRequest, Failure> {
         let name = parameter(request.uri().query().unwrap_or_default(), "name").unwrap_or_default();
         rewrite_body(request, async |body| {
             if create::skip_reason(&body, self.settings.default_ipalloc)?.is_some() {
@@ -79,7 +79,7 @@ impl Proxy {
         }
     }
 
-    async fn exec_create(&self, request: Request<Incoming>, id: &str) -> Result<Ready, Failure> {
+    async fn exec_create(&self, request: Request<Incoming>, id: &str) -> Result<UpstreamRequest, Failure> {
         let container = self.docker.container(id).await?;
         if !container.has_wait_mount
             || container
@@ -91,13 +91,18 @@ impl Proxy {
         rewrite_body(request, async |body| exec::rewrite(body)).await
     }
 
-    async fn start(&self, request: Request<Incoming>, id: &str) -> Result<(Ready, AfterResponse), Failure> {
+    async fn start(
+        &self,
+        request: Request<Incoming>,
+        id: &str,
+    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
         let container = self.docker.container(id).await?;
-        if !container.waits() {
+        if !container.uses_wait_program() {
             return Ok((unchanged(request), AfterResponse::Nothing));
         }
-        let plain = is_type(request.headers(), "application/json") && !request.body().is_end_stream();
-        let ready = match plain {
+        let has_json_body =
+            has_content_type(request.headers(), "application/json") && !request.body().is_end_stream();
+        let ready = match has_json_body {
             true => {
                 let mut settings = self.settings().await;
                 settings.dns = settings.dns.filter(|_| container.wants_dns());
@@ -115,8 +120,8 @@ impl Proxy {
         ))
     }
 
-    /// Fills the address on the weave network into a response. Without an address, the response stays as it is. `disconnected`
-    /// completes when the client disconnects, and ends the wait for a pending attachment.
+    /// Fills the address on the weave network into a response. Without an address, the response stays as it is.
+    /// `disconnected` completes when the client disconnects, and ends the wait for a pending attachment.
     pub(super) async fn with_address(
         &self,
         inspected: Inspected,
@@ -128,7 +133,7 @@ impl Proxy {
         let changed = match self.fill_in_address(inspected, &body, disconnected).await {
             Ok(changed) => changed,
             Err(error) => {
-                tracing::warn!("cannot fill the weave address into a response of Docker: {error}");
+                tracing::warn!("cannot fill the weave address into a response from Docker: {error}");
                 None
             }
         };
@@ -174,7 +179,7 @@ pub(super) fn can_fill_in_address(response: &Response<Incoming>) -> bool {
 }
 
 /// Returns the request with its body unread.
-fn unchanged(request: Request<Incoming>) -> Ready {
+fn unchanged(request: Request<Incoming>) -> UpstreamRequest {
     request.map(BodyExt::boxed_unsync)
 }
 
@@ -182,7 +187,7 @@ fn unchanged(request: Request<Incoming>) -> Ready {
 async fn rewrite_body(
     request: Request<Incoming>,
     change: impl AsyncFnOnce(Object) -> Result<Option<Object>, Failure>,
-) -> Result<Ready, Failure> {
+) -> Result<UpstreamRequest, Failure> {
     let (mut head, body) = request.into_parts();
     let body = read_body(body, REQUEST_LIMIT).await?;
     let read = |head: Parts, body| Ok(Request::from_parts(head, full_body(body)));

@@ -1,4 +1,4 @@
-//! Listening sockets of the proxy (control.md 4.2). Their files are removed when the proxy ends.
+//! Listening sockets of the Docker API proxy (control.md 4.2). Their files are removed when the proxy ends.
 
 use std::fs;
 use std::io;
@@ -165,9 +165,15 @@ impl ProxyListeners {
                 listening.addresses.push(format!("unix://{}", path.display()));
             }
         }
-        let usual = Path::new(DEFAULT_RUN_DIR).join(SOCKET);
-        let shown = if same_file(&usual, &socket) { usual } else { socket };
-        listening.addresses.push(format!("unix://{}", shown.display()));
+        let default_path = Path::new(DEFAULT_RUN_DIR).join(SOCKET);
+        let advertised = if same_file(&default_path, &socket) {
+            default_path
+        } else {
+            socket
+        };
+        listening
+            .addresses
+            .push(format!("unix://{}", advertised.display()));
         Ok(listening)
     }
 
@@ -291,19 +297,19 @@ mod tests {
         let endpoint = Endpoint::Unix(docker.clone());
         let (link, socket) = (dir.path().join("other.sock"), run.join("weave.sock"));
         fs::write(&link, "").unwrap();
-        let asked = parse_all(&[
+        let requested = parse_all(&[
             "tcp://127.0.0.1:0",
             socket.to_str().unwrap(),
             &format!("unix://{}", link.display()),
         ]);
-        let error = ProxyListeners::bind(&asked, Vec::new(), &run, &endpoint)
+        let error = ProxyListeners::bind(&requested, Vec::new(), &run, &endpoint)
             .await
             .unwrap_err()
             .to_string();
         assert_eq!(
             error,
             format!(
-                "Cannot listen on unix://{}: exists and is no socket",
+                "Cannot listen on unix://{}: exists and is not a socket",
                 link.display()
             )
         );
@@ -312,7 +318,7 @@ mod tests {
         // Left over by a killed daemon.
         std::os::unix::fs::symlink("/nowhere", &link).unwrap();
         drop(UnixListener::bind(&socket).unwrap());
-        let listening = ProxyListeners::bind(&asked, Vec::new(), &run, &endpoint)
+        let listening = ProxyListeners::bind(&requested, Vec::new(), &run, &endpoint)
             .await
             .unwrap();
         assert_eq!(listening.listeners.len(), 2);
@@ -345,8 +351,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let endpoint = Endpoint::Unix(dir.path().join("none"));
         let socket = dir.path().join("weave.sock");
-        let asked = parse_all(&[socket.to_str().unwrap()]);
-        let listening = ProxyListeners::bind(&asked, Vec::new(), dir.path(), &endpoint)
+        let requested = parse_all(&[socket.to_str().unwrap()]);
+        let listening = ProxyListeners::bind(&requested, Vec::new(), dir.path(), &endpoint)
             .await
             .unwrap();
         let moved = dir.path().join("moved.sock");

@@ -1,4 +1,4 @@
-//! Listen addresses of the proxy: the values of `-H` (control.md 4.2).
+//! Listen addresses of the Docker API proxy: the values of `-H` (control.md 4.2).
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Recognises the requests that the proxy may change (control.md 4.3).
+//! Recognises the requests that the Docker API proxy may change (control.md 4.3).
 
 use super::inspect::Inspected;
 
@@ -16,7 +16,7 @@ pub(super) enum Route<'a> {
 
 impl<'a> Route<'a> {
     /// Classifies a request by its path, with or without an API version.
-    pub(super) fn of(path: &'a str) -> Self {
+    pub(super) fn from_path(path: &'a str) -> Self {
         let mut parts = path.strip_prefix('/').unwrap_or_default().split('/').peekable();
         if parts.peek().is_some_and(|part| is_version(part)) {
             parts.next();
@@ -43,12 +43,12 @@ fn is_version(part: &str) -> bool {
 pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
     let pair = |pair: &str| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (decoded(key) == name).then(|| decoded(value))
+        (percent_decode(key) == name).then(|| percent_decode(value))
     };
     query.split('&').find_map(pair)
 }
 
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
@@ -92,7 +92,7 @@ mod tests {
             ("/", Route::Other),
             ("*", Route::Other),
         ] {
-            assert_eq!(Route::of(path), route, "{path}");
+            assert_eq!(Route::from_path(path), route, "{path}");
         }
     }
 

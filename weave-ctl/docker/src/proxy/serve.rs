@@ -1,4 +1,4 @@
-//! Accepts client connections and serves HTTP on them.
+//! Accepts connections to the Docker API proxy and serves HTTP on them.
 
 use std::convert::Infallible;
 use std::io;

@@ -1,5 +1,5 @@
-//! Byte stream shared by hyper and the proxy. While hyper waits for a response, the proxy can detect that the other
-//! side has stopped sending; after hyper is done, the proxy continues with the same stream.
+//! Byte stream shared by hyper and the Docker API proxy. While hyper waits for a response, the proxy can detect that
+//! the other side has stopped sending; after hyper is done, the proxy continues with the same stream.
 
 use std::io;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Tests of the proxy between a client and a Docker engine whose bytes are all given.
+//! Tests of the Docker API proxy between a scripted client and a scripted Docker engine.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) fn settings() -> Settings {
     }
 }
 
-struct World {
+struct Fixture {
     _folder: tempfile::TempDir,
     engine: UnixListener,
     socket: std::path::PathBuf,
@@ -44,7 +44,7 @@ struct World {
     serving: JoinHandle<()>,
 }
 
-impl World {
+impl Fixture {
     async fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let docker = Endpoint::Unix(folder.path().join("docker.sock"));
@@ -145,14 +145,14 @@ fn json(status: &str, body: &str) -> String {
 
 #[tokio::test]
 async fn requests_and_responses_are_forwarded_byte_for_byte() {
-    let world = World::new().await;
-    let mut client = world.client().await;
+    let fixture = Fixture::new().await;
+    let mut client = fixture.client().await;
     for _ in 0..2 {
         // Two requests on one connection.
         let request = "POST /v1.41/build?t=a%2Fb&x=%7B%22a%22%7D HTTP/1.1\r\nHost: docker\r\nX-Registry-CONFIG: e30=\r\n\
                        x-a: 1\r\nX-A: 2\r\nContent-Length: 5\r\n\r\nhello";
         client.write_all(request.as_bytes()).await.unwrap();
-        let mut engine = world.accept().await;
+        let mut engine = fixture.accept().await;
         expect(&mut engine, request).await;
         let answer = "HTTP/1.1 207 Whatever It Is\r\nApi-Version: 1.41\r\nDocker-EXPERIMENTAL: false\r\n\
                       Transfer-Encoding: chunked\r\n\r\n";
@@ -175,26 +175,26 @@ async fn requests_and_responses_are_forwarded_byte_for_byte() {
         }
         assert_eq!(body, 0x20000);
     }
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn requests_of_old_clients_are_adapted() {
-    let world = World::new().await;
-    let mut client = world.client().await;
+    let fixture = Fixture::new().await;
+    let mut client = fixture.client().await;
     client
         .write_all(b"GET /info HTTP/1.1\r\nHost: /var/run/docker.sock\r\n\r\n")
         .await
         .unwrap();
-    let got = world.serve(&json("200 OK", "{}")).await;
+    let got = fixture.serve(&json("200 OK", "{}")).await;
     assert_eq!(got, "GET /info HTTP/1.1\r\nHost:\r\nConnection: close\r\n\r\n");
     expect(&mut client, "HTTP/1.1 200 OK\r\n").await;
 
     // Without keep-alive and chunks; the client has closed its sending side.
-    let mut client = world.client().await;
+    let mut client = fixture.client().await;
     client.write_all(b"GET /info HTTP/1.0\r\n\r\n").await.unwrap();
     client.shutdown().await.unwrap();
-    let mut engine = world.accept().await;
+    let mut engine = fixture.accept().await;
     assert!(read_head(&mut engine).await.starts_with("GET /info HTTP/1.0\r\n"));
     assert_eq!(engine.read(&mut [0]).await.unwrap(), 0, "the end is passed on");
     engine
@@ -211,36 +211,36 @@ async fn requests_of_old_clients_are_adapted() {
 
     // The end of the client's side is forwarded after the request, never before.
     for _ in 0..20 {
-        let mut client = world.client().await;
+        let mut client = fixture.client().await;
         let request = "POST /auth HTTP/1.1\r\nHost: docker\r\nContent-Length: 5\r\n\r\nhello";
         client.write_all(request.as_bytes()).await.unwrap();
         client.shutdown().await.unwrap();
-        let mut engine = world.accept().await;
+        let mut engine = fixture.accept().await;
         let mut got = String::new();
         engine.read_to_string(&mut got).await.unwrap();
         assert_eq!(got, request);
     }
 
     // An absolute URI.
-    let mut client = world.client().await;
+    let mut client = fixture.client().await;
     client
         .write_all(b"GET http://docker/info?x=1 HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
-    let got = world.serve(&json("200 OK", "{}")).await;
+    let got = fixture.serve(&json("200 OK", "{}")).await;
     assert_eq!(got, "GET /info?x=1 HTTP/1.1\r\nHost: docker\r\n\r\n");
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn a_disconnect_of_the_client_is_forwarded() {
-    let world = World::new().await;
-    let mut client = world.client().await;
+    let fixture = Fixture::new().await;
+    let mut client = fixture.client().await;
     client
         .write_all(b"GET /events HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
-    let mut engine = world.accept().await;
+    let mut engine = fixture.accept().await;
     read_head(&mut engine).await;
     engine
         .write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
@@ -250,25 +250,25 @@ async fn a_disconnect_of_the_client_is_forwarded() {
     drop(client);
     assert_eq!(engine.read(&mut [0]).await.unwrap(), 0);
     // Disconnect in the middle of a request body.
-    let mut client = world.client().await;
+    let mut client = fixture.client().await;
     client
         .write_all(b"POST /load HTTP/1.1\r\nHost: docker\r\nContent-Length: 10\r\n\r\nabc")
         .await
         .unwrap();
-    let mut engine = world.accept().await;
+    let mut engine = fixture.accept().await;
     let mut head = read_head(&mut engine).await.into_bytes();
     drop(client);
     engine.read_to_end(&mut head).await.unwrap();
     assert!(head.ends_with(b"\r\n\r\nabc"));
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn error_if_docker_does_not_listen() {
-    let mut world = World::new().await;
-    let nowhere = world.socket.with_file_name("none");
-    world.engine = UnixListener::bind(&nowhere).unwrap();
-    let mut client = world.client().await;
+    let mut fixture = Fixture::new().await;
+    let nowhere = fixture.socket.with_file_name("none");
+    fixture.engine = UnixListener::bind(&nowhere).unwrap();
+    let mut client = fixture.client().await;
     client
         .write_all(b"GET /info HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
@@ -283,27 +283,27 @@ async fn error_if_docker_does_not_listen() {
         "{head}"
     );
     expect(&mut client, "Could not connect to target\n").await;
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn error_if_docker_closes_the_connection() {
-    let world = World::new().await;
-    let mut client = world.client().await;
+    let fixture = Fixture::new().await;
+    let mut client = fixture.client().await;
     client
         .write_all(b"GET /info HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
-    drop(world.accept().await);
+    drop(fixture.accept().await);
     let head = read_head(&mut client).await;
     assert!(head.starts_with("HTTP/1.1 500 "), "{head}");
     expect(&mut client, "Could not make request to target: ").await;
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn hijacked_connections_carry_both_directions() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     for (request, answer) in [
         (
             "POST /containers/a/attach?stream=1 HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\
@@ -320,11 +320,11 @@ async fn hijacked_connections_carry_both_directions() {
             "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n",
         ),
     ] {
-        let mut client = world.client().await;
+        let mut client = fixture.client().await;
         // Some clients do not wait for the response.
         client.write_all(request.as_bytes()).await.unwrap();
         client.write_all(b"early ").await.unwrap();
-        let mut engine = world.accept().await;
+        let mut engine = fixture.accept().await;
         expect(&mut engine, request).await;
         engine.write_all(answer.as_bytes()).await.unwrap();
         engine.write_all(b"first").await.unwrap();
@@ -342,14 +342,14 @@ async fn hijacked_connections_carry_both_directions() {
         client.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, "last");
     }
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn requests_to_create_a_container_are_rewritten() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let create = async |body: &str| {
-        let mut client = world.client().await;
+        let mut client = fixture.client().await;
         let length = body.len();
         let request = format!(
             "POST /v1.41/containers/create?name=web HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n\
@@ -364,12 +364,12 @@ async fn requests_to_create_a_container_are_rewritten() {
     );
     let mut client = create(r#"{"Image":"reg:5000/a b","Cmd":["x"],"Memory":9007199254740993}"#).await;
     assert!(
-        world
+        fixture
             .serve(&image)
             .await
             .starts_with("GET /images/reg:5000/a%20b/json HTTP/1.1\r\n")
     );
-    let sent = world.serve(&json("201 Created", r#"{"Id":"abc"}"#)).await;
+    let sent = fixture.serve(&json("201 Created", r#"{"Id":"abc"}"#)).await;
     let (head, body) = sent.split_once("\r\n\r\n").unwrap();
     assert!(
         head.starts_with("POST /v1.41/containers/create?name=web HTTP/1.1\r\n"),
@@ -395,7 +395,7 @@ async fn requests_to_create_a_container_are_rewritten() {
         "",
     ] {
         let _client = create(body).await;
-        let sent = world.serve(&json("201 Created", "{}")).await;
+        let sent = fixture.serve(&json("201 Created", "{}")).await;
         assert_eq!(sent.split_once("\r\n\r\n").unwrap().1, body);
     }
 
@@ -417,7 +417,7 @@ async fn requests_to_create_a_container_are_rewritten() {
         ),
     ] {
         let mut client = create(r#"{"Image":"i"}"#).await;
-        world.serve(&image).await;
+        fixture.serve(&image).await;
         let head = read_head(&mut client).await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{head}");
         expect(&mut client, text).await;
@@ -429,19 +429,19 @@ async fn requests_to_create_a_container_are_rewritten() {
         "Wrong type for Image field, expected string, but got number\n",
     )
     .await;
-    world.end().await;
+    fixture.end().await;
 }
 
 const WAITING: &str = r#"{"Id":"abc","Config":{"Entrypoint":["/w/w","e"],"Hostname":"h"},"HostConfig":{"NetworkMode":"default"},"Mounts":[{"Destination":"/w"}]}"#;
 
 #[tokio::test]
 async fn response_to_a_start_waits_for_the_attachment() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     for (outcome, status) in [
         (Ok(()), "204 No Content"),
         (Err("for \"x\": no".to_owned()), "500 Internal Server Error"),
     ] {
-        let mut client = world.client().await;
+        let mut client = fixture.client().await;
         client
             .write_all(
                 b"POST /v1.41/containers/ab/start HTTP/1.1\r\nHost: docker\r\nContent-Length: 0\r\n\r\n",
@@ -449,23 +449,23 @@ async fn response_to_a_start_waits_for_the_attachment() {
             .await
             .unwrap();
         assert!(
-            world
+            fixture
                 .serve(&json("200 OK", WAITING))
                 .await
                 .starts_with("GET /containers/ab/json ")
         );
-        world.serve("HTTP/1.1 204 No Content\r\n\r\n").await;
+        fixture.serve("HTTP/1.1 204 No Content\r\n\r\n").await;
         let mut byte = [0];
         let mut answered = Box::pin(client.read(&mut byte));
         // The daemon attaches the container after Docker's event.
-        while world.tracker.started_with_clients() != ["abc"] {
+        while fixture.tracker.started_with_clients() != ["abc"] {
             assert!(futures_util::poll!(answered.as_mut()).is_pending());
             tokio::task::yield_now().await;
         }
         drop(answered);
-        assert!(world.tracker.begin("abc").is_some());
-        let taken = world.tracker.take_clients("abc");
-        world.tracker.end("abc", taken, &outcome);
+        assert!(fixture.tracker.begin("abc").is_some());
+        let taken = fixture.tracker.take_clients("abc");
+        fixture.tracker.end("abc", taken, &outcome);
         let head = read_head(&mut client).await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{head}");
         if let Err(text) = outcome {
@@ -473,30 +473,30 @@ async fn response_to_a_start_waits_for_the_attachment() {
         }
     }
     // No attachment is expected if Docker refuses the start.
-    let mut client = world.client().await;
+    let mut client = fixture.client().await;
     client
         .write_all(b"POST /containers/ab/restart HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
-    world.serve(&json("200 OK", WAITING)).await;
-    world.serve("HTTP/1.1 304 Not Modified\r\n\r\n").await;
+    fixture.serve(&json("200 OK", WAITING)).await;
+    fixture.serve("HTTP/1.1 304 Not Modified\r\n\r\n").await;
     assert!(read_head(&mut client).await.starts_with("HTTP/1.1 304 "));
-    world.tracker.wait_until_idle("abc").await;
+    fixture.tracker.wait_until_idle("abc").await;
 
-    let mut client = world.client().await;
+    let mut client = fixture.client().await;
     client
         .write_all(b"POST /containers/ab/start HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
-    world.serve(&json("404 Not Found", "{}")).await;
+    fixture.serve(&json("404 Not Found", "{}")).await;
     assert!(read_head(&mut client).await.starts_with("HTTP/1.1 404 "));
     expect(&mut client, "No such container: ab\n").await;
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn bodies_of_starts_and_execs_are_rewritten() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let own = r#"{"Id":"abc","Config":{"Entrypoint":["e"]}}"#;
     for (path, kind, container, body, expected) in [
         ("start", "application/json", own, r#"{"HostConfig":{}}"#, None),
@@ -519,15 +519,15 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
             Some(r#"{"Cmd":["/w/w","ls"]}"#),
         ),
     ] {
-        let mut client = world.client().await;
+        let mut client = fixture.client().await;
         let request = format!(
             "POST /containers/ab/{path} HTTP/1.1\r\nHost: docker\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\r\n\
              {body}",
             body.len()
         );
         client.write_all(request.as_bytes()).await.unwrap();
-        world.serve(&json("200 OK", container)).await;
-        let sent = world.serve(&json("409 Conflict", "{}")).await;
+        fixture.serve(&json("200 OK", container)).await;
+        let sent = fixture.serve(&json("409 Conflict", "{}")).await;
         assert_eq!(
             sent.split_once("\r\n\r\n").unwrap().1,
             expected.unwrap_or(body),
@@ -535,12 +535,12 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
         );
         assert!(read_head(&mut client).await.starts_with("HTTP/1.1 409 "));
     }
-    world.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test]
 async fn inspection_shows_the_weave_address() {
-    let world = World::new().await;
+    let fixture = Fixture::new().await;
     let ours = r#"{"Id":"abc","State":{"Pid":4711},"NetworkSettings":{}}"#;
     let other = r#"{"Id":"abc", "State":{"Pid":4712},"NetworkSettings":{}}"#;
     for (answer, expected) in [
@@ -559,16 +559,16 @@ async fn inspection_shows_the_weave_address() {
             other,
         ),
     ] {
-        let mut client = world.client().await;
+        let mut client = fixture.client().await;
         client
             .write_all(b"GET /v1.41/containers/ab/json HTTP/1.1\r\nHost: docker\r\n\r\n")
             .await
             .unwrap();
-        world.serve(&answer).await;
+        fixture.serve(&answer).await;
         let got = read_request(&mut client).await;
         let (head, body) = got.split_once("\r\n\r\n").unwrap();
         assert_eq!(body, expected);
         assert!(!head.contains("chunked"), "{head}");
     }
-    world.end().await;
+    fixture.end().await;
 }

@@ -1,4 +1,4 @@
-//! Connections that carry forwarded requests, and the proxy's own requests to the Docker engine.
+//! Connections that carry forwarded requests, and the Docker API proxy's own requests to the Docker engine.
 
 use http_body_util::Full;
 use hyper::body::{Body, Bytes, Incoming};
@@ -107,7 +107,7 @@ fn escape(text: &str) -> String {
 }
 
 /// True if the content type of a message is `wanted`.
-pub(super) fn is_type(headers: &hyper::HeaderMap, wanted: &str) -> bool {
+pub(super) fn has_content_type(headers: &hyper::HeaderMap, wanted: &str) -> bool {
     headers
         .get(CONTENT_TYPE)
         .is_some_and(|kind| kind.as_bytes() == wanted.as_bytes())
@@ -123,7 +123,9 @@ pub(super) fn is_stream(response: &Response<Incoming>) -> bool {
         "application/vnd.docker.multiplexed-stream",
     ];
     response.status() == StatusCode::SWITCHING_PROTOCOLS
-        || (response.status() == StatusCode::OK && !framed && kinds.iter().any(|kind| is_type(headers, kind)))
+        || (response.status() == StatusCode::OK
+            && !framed
+            && kinds.iter().any(|kind| has_content_type(headers, kind)))
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ fn connection_limit() {
 
 /// Creates a mesh with a limit of 8 connections, five neighbours that know each other, and one that knows
 /// only this peer.
-fn limited() -> Fixture {
+fn fixture_near_limit() -> Fixture {
     let mut b = Fixture::with_limit(8);
     for n in 1..=6 {
         b.accept(n, n);
@@ -108,7 +108,7 @@ fn neighbours(b: &Fixture) -> usize {
 
 #[test]
 fn connections_that_are_not_established_replace_no_neighbour() {
-    let mut b = limited();
+    let mut b = fixture_near_limit();
     for n in 100..1000 {
         b.wait_until(3000 + n * 50);
         // First all from one address, then each from its own.
@@ -150,7 +150,10 @@ fn addresses_of_known_peers() {
         |b: &Fixture, include_indirect| b.mesh.peer_addresses(include_indirect).collect::<BTreeSet<_>>();
     let known = addresses(&b, false);
     assert!(known.contains(&addr(9).ip()) && known.contains(&addr(1).ip()));
-    assert!(!known.contains(&addr(2).ip()), "anybody could say so");
+    assert!(
+        !known.contains(&addr(2).ip()),
+        "a neighbour's report is not proof"
+    );
     assert!(addresses(&b, true).contains(&addr(2).ip()));
 }
 
@@ -158,7 +161,7 @@ fn addresses_of_known_peers() {
 /// never get more than half of the limit.
 #[test]
 fn invented_peers_get_at_most_half_of_the_connections() {
-    let mut b = limited();
+    let mut b = fixture_near_limit();
     for n in 100..1000 {
         b.wait_until(3000 + n * 50);
         let mut handshake = Fixture::handshake(n, n, n, n);
@@ -166,7 +169,10 @@ fn invented_peers_get_at_most_half_of_the_connections() {
         b.input(Input::HandshakeDone(Box::new(handshake)));
         b.input(Input::Established { conn: n });
         assert!(b.mesh.own().unwrap().connections.len() <= 8);
-        assert!(b.mesh.connection_to(name(6)).is_some(), "it has nobody else");
+        assert!(
+            b.mesh.connection_to(name(6)).is_some(),
+            "it has no other neighbour"
+        );
     }
     assert!(neighbours(&b) >= 4, "{}", neighbours(&b));
 }
@@ -184,7 +190,7 @@ fn a_closed_connection_is_removed_everywhere() {
         remote: name(1)
     }));
     assert!(outputs.contains(&Output::PeerRemoved(name(1))), "at once");
-    assert_eq!(b.note.heard, [(name(1), b"gone".to_vec())]);
+    assert_eq!(b.test_channel.received, [(name(1), b"gone".to_vec())]);
     assert_eq!(b.mesh.own().unwrap().version, version + 1);
     assert_eq!(b.mesh.termination_count(), 1);
     assert!(
@@ -196,7 +202,7 @@ fn a_closed_connection_is_removed_everywhere() {
     );
     assert!(b.wait_until(3100).contains(&Output::RoutesChanged));
     b.wait_until(4000);
-    assert_eq!(b.shown(2), [format!("topology 10v{}[2!]", version + 1)]);
+    assert_eq!(b.sent_as_text(2), [format!("topology 10v{}[2!]", version + 1)]);
 }
 
 #[test]

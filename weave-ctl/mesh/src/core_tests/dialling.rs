@@ -6,10 +6,10 @@ use super::*;
 #[test]
 fn an_isolated_peer_dials_former_addresses() {
     let mut b = Fixture::with_neighbours(2);
-    assert_eq!(dialled(&b.loses(1)), [addr(1)]);
+    assert_eq!(dialled(&b.lose_connection(1)), [addr(1)]);
     // Peer 1 still exists, although no peer reports it; an unknown peer answers at the address of peer 2.
     let error = "no route to host".to_owned();
-    assert_eq!(dialled(&b.loses(2)), [addr(2)]);
+    assert_eq!(dialled(&b.lose_connection(2)), [addr(2)]);
     b.input(Input::DialFailed {
         target: addr(1),
         error,
@@ -17,10 +17,14 @@ fn an_isolated_peer_dials_former_addresses() {
     });
     assert!(
         b.error_of(addr(1)).is_some(),
-        "a host that is alone has_local_state whom it looks for"
+        "an isolated host lists the addresses that it dials"
     );
-    let stranger = b.dial(3, 9, 9, addr(2));
-    assert!(reasons(&stranger)[0].1.starts_with("Found unknown remote name: "));
+    let unknown_peer = b.dial(3, 9, 9, addr(2));
+    assert!(
+        reasons(&unknown_peer)[0]
+            .1
+            .starts_with("Found unknown remote name: ")
+    );
     let again = b.wait_until(20_000);
     assert_eq!(
         dialled(&again),
@@ -34,7 +38,7 @@ fn an_isolated_peer_dials_former_addresses() {
     let mut next = Fixture::new();
     next.mesh.restore_known_peers(known);
     assert_eq!(dialled(&next.wait_until(1000)), [addr(1)]);
-    assert_eq!(next.mesh.targets().count(), 0, "they are no direct peers");
+    assert_eq!(next.mesh.targets().count(), 0, "they are not direct peers");
 }
 
 #[test]
@@ -43,16 +47,16 @@ fn forgotten_peers_are_not_dialled() {
     b.input(Input::Forget {
         peers: vec![addr(1).ip().to_string()],
     });
-    b.mesh.has_left("host2");
+    b.mesh.mark_left("host2");
     for conn in 1..=3 {
         assert_eq!(
-            dialled(&b.loses(conn)),
+            dialled(&b.lose_connection(conn)),
             if conn == 3 { vec![addr(3)] } else { vec![] }
         );
     }
     let mut b = Fixture::with_neighbours(1);
     b.mesh.config.discovery = false;
-    assert_eq!(dialled(&b.loses(1)), []);
+    assert_eq!(dialled(&b.lose_connection(1)), []);
 }
 
 #[test]

@@ -15,7 +15,7 @@ fn invalid_messages_are_skipped_and_not_forwarded() {
     b.wait_until(5000);
     assert!(b.mesh.connection_to(name(1)).is_some());
     assert_eq!(b.mesh.counters().topology_messages_skipped, 3);
-    assert!(b.shown(2).iter().all(|sent| !sent.contains("topology")));
+    assert!(b.sent_as_text(2).iter().all(|sent| !sent.contains("topology")));
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn unicasts_are_forwarded_byte_for_byte() {
     let mut body = unicast("x", 1, 2, b"data").encode();
     body.extend(b"bytes after the last value");
     b.receive(1, Message::decode(&body).unwrap().unwrap());
-    assert_eq!(b.mesh.poll_send(2, 7, &mut b.note), Some(body));
+    assert_eq!(b.mesh.poll_send(2, 7, &mut b.test_channel), Some(body));
     for (from, to) in [(OWN, 2), (1, 1), (1, 77)] {
         b.receive(1, unicast("x", from, to, b""));
     }
@@ -52,8 +52,8 @@ fn unicasts_are_forwarded_byte_for_byte() {
     assert_eq!((counters.loops_cut, counters.unicasts_unroutable), (2, 1));
     b.receive(1, unicast("nobody's", 1, OWN, b"x"));
     b.receive(1, unicast("note", 2, OWN, b"ping"));
-    assert_eq!(b.note.heard, [(name(2), b"ping".to_vec())]);
-    assert_eq!(b.shown(2), ["unicast note 10->2 pong"]);
+    assert_eq!(b.test_channel.received, [(name(2), b"ping".to_vec())]);
+    assert_eq!(b.sent_as_text(2), ["unicast note 10->2 pong"]);
 }
 
 #[test]
@@ -70,9 +70,9 @@ fn broadcasts_follow_the_tree_of_their_originator() {
     b.receive(1, Message::Broadcast(envelope("note", 1, b"n")));
     b.receive(1, Message::Broadcast(envelope("unknown", 1, b"u")));
     b.receive(1, Message::Broadcast(envelope("unknown", 1, b"u")));
-    assert_eq!(b.shown(2), [""; 0], "1 has_local_state 2 itself");
+    assert_eq!(b.sent_as_text(2), [""; 0], "peer 1 sends to peer 2 directly");
     assert_eq!(
-        b.shown(3),
+        b.sent_as_text(3),
         [
             "broadcast note of 1 n7",
             "broadcast unknown of 1 u",
@@ -82,7 +82,7 @@ fn broadcasts_follow_the_tree_of_their_originator() {
     );
     b.receive(1, Message::Broadcast(envelope("unknown", OWN, b"u")));
     b.receive(1, Message::Broadcast(envelope("unknown", 99, b"u")));
-    assert_eq!(b.shown(3), [""; 0], "our own, and one of nobody");
+    assert_eq!(b.sent_as_text(3), [""; 0], "local origin, and unknown origin");
 }
 
 #[test]
@@ -91,8 +91,8 @@ fn gossip_on_unknown_channels_is_relayed_once() {
     for payload in [b"1", b"2", b"1"] {
         b.receive(1, Message::Gossip(envelope("dns", 1, payload)));
     }
-    assert_eq!(b.shown(2), ["gossip dns 1", "gossip dns 2"]);
-    assert_eq!(b.shown(1), [""; 0]);
+    assert_eq!(b.sent_as_text(2), ["gossip dns 1", "gossip dns 2"]);
+    assert_eq!(b.sent_as_text(1), [""; 0]);
 }
 
 #[test]
@@ -116,7 +116,10 @@ fn overlay_control_messages_are_sent_and_received() {
         tag: 3,
         data: vec![5, 0x9e],
     });
-    assert_eq!(b.mesh.poll_send(1, 7, &mut b.note), Some(vec![7, 1, 3, 5, 0x9e]));
+    assert_eq!(
+        b.mesh.poll_send(1, 7, &mut b.test_channel),
+        Some(vec![7, 1, 3, 5, 0x9e])
+    );
     let control = Message::OverlayControl {
         index: 0,
         tag: 0,
@@ -136,21 +139,23 @@ fn overlay_control_messages_are_sent_and_received() {
 #[test]
 fn a_channel_can_send_outside_of_message_handling() {
     let mut b = Fixture::with_neighbours(2);
-    let (result, outputs) = b.mesh.with_outlet(b.now, 7, "note", &mut b.note, |note, out| {
-        note.heard.push((name(1), Vec::new()));
-        out.broadcast(Arc::new(b"hello".to_vec()));
-        assert_eq!(
-            (out.nickname(name(1)), out.is_known(name(9))),
-            (Some("host1".to_owned()), false)
-        );
-        assert_eq!(out.unicast(name(1), b"u".to_vec()), Ok(()));
-        out.unicast(name(9), Vec::new())
-    });
+    let (result, outputs) =
+        b.mesh
+            .with_context(b.now, 7, "note", &mut b.test_channel, |test_channel, out| {
+                test_channel.received.push((name(1), Vec::new()));
+                out.broadcast(Arc::new(b"hello".to_vec()));
+                assert_eq!(
+                    (out.nickname(name(1)), out.is_known(name(9))),
+                    (Some("host1".to_owned()), false)
+                );
+                assert_eq!(out.unicast(name(1), b"u".to_vec()), Ok(()));
+                out.unicast(name(9), Vec::new())
+            });
     assert_eq!(result, Err(UnicastError::NoRoute(name(9))));
     assert_eq!(outputs.len(), 2, "both have something to send: {outputs:?}");
     assert_eq!(
-        b.shown(1),
+        b.sent_as_text(1),
         ["unicast note 10->1 u", "broadcast note of 10 hello7"]
     );
-    assert_eq!(b.shown(2), ["broadcast note of 10 hello7"]);
+    assert_eq!(b.sent_as_text(2), ["broadcast note of 10 hello7"]);
 }

@@ -66,18 +66,18 @@ fn topology(peers: &[PeerSummary]) -> Message {
 
 /// Test channel that records received messages.
 #[derive(Default)]
-struct Note {
-    heard: Vec<(PeerName, Vec<u8>)>,
+struct TestChannel {
+    received: Vec<(PeerName, Vec<u8>)>,
 }
 
-impl Channel for Note {
+impl Channel for TestChannel {
     fn on_unicast(
         &mut self,
         out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
     ) -> Result<(), Rejected> {
-        self.heard.push((from, payload.to_vec()));
+        self.received.push((from, payload.to_vec()));
         if payload == b"ping" {
             let _ = out.unicast(from, b"pong".to_vec());
         }
@@ -89,7 +89,7 @@ impl Channel for Note {
         from: PeerName,
         p: &[u8],
     ) -> Result<Option<GossipData>, Rejected> {
-        self.heard.push((from, p.to_vec()));
+        self.received.push((from, p.to_vec()));
         Ok(Some(Arc::new(p.to_vec())))
     }
     fn on_gossip(
@@ -114,11 +114,11 @@ impl Channel for Note {
         [text.as_slice(), unix_now.to_string().as_bytes()].concat()
     }
     fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
-        self.heard.push((peer, b"gone".to_vec()));
+        self.received.push((peer, b"gone".to_vec()));
     }
 }
 
-impl Channels for Note {
+impl Channels for TestChannel {
     fn names(&self) -> Vec<&'static str> {
         vec!["note"]
     }
@@ -130,7 +130,7 @@ impl Channels for Note {
 struct Fixture {
     mesh: Mesh,
     now: Now,
-    note: Note,
+    test_channel: TestChannel,
 }
 
 impl Fixture {
@@ -152,12 +152,12 @@ impl Fixture {
         Self {
             mesh: Mesh::new(config, Now::ZERO),
             now: Now::ZERO,
-            note: Note::default(),
+            test_channel: TestChannel::default(),
         }
     }
 
     fn input(&mut self, input: Input) -> Vec<Output> {
-        self.mesh.handle(self.now, 7, input, &mut self.note)
+        self.mesh.handle(self.now, 7, input, &mut self.test_channel)
     }
 
     fn receive(&mut self, conn: ConnId, message: Message) -> Vec<Output> {
@@ -224,13 +224,13 @@ impl Fixture {
     }
 
     fn sent(&mut self, conn: ConnId) -> Vec<Message> {
-        std::iter::from_fn(|| self.mesh.poll_send(conn, 7, &mut self.note))
+        std::iter::from_fn(|| self.mesh.poll_send(conn, 7, &mut self.test_channel))
             .map(|body| Message::decode(&body).unwrap().unwrap())
             .collect()
     }
 
     /// Formats the messages sent on a connection.
-    fn shown(&mut self, conn: ConnId) -> Vec<String> {
+    fn sent_as_text(&mut self, conn: ConnId) -> Vec<String> {
         self.sent(conn).iter().map(show).collect()
     }
 
@@ -337,7 +337,7 @@ fn timers() {
     b.wait_until(29_999);
     b.sent(1);
     b.wait_until(30_000);
-    let sent = b.shown(1);
+    let sent = b.sent_as_text(1);
     assert_eq!(sent[0], "heartbeat", "30 s after the connection was added");
     assert_eq!(
         sent[1..],
@@ -345,7 +345,7 @@ fn timers() {
         "30 s after the start"
     );
     b.wait_until(60_000);
-    assert_eq!(b.shown(1).len(), 3);
+    assert_eq!(b.sent_as_text(1).len(), 3);
 }
 
 fn dialled(outputs: &[Output]) -> Vec<SocketAddr> {
@@ -357,7 +357,7 @@ fn dialled(outputs: &[Output]) -> Vec<SocketAddr> {
 }
 
 impl Fixture {
-    fn loses(&mut self, conn: ConnId) -> Vec<Output> {
+    fn lose_connection(&mut self, conn: ConnId) -> Vec<Output> {
         let error = "this host has another address".to_owned();
         let mut outputs = self.input(Input::Closed { conn, error });
         let until = self.now + Duration::from_secs(1);

@@ -22,7 +22,7 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
         ),
         "{outputs:?}"
     );
-    assert_eq!(b.shown(1), ["gossip note all7", "topology 1v0[] 10v1[1?]"]);
+    assert_eq!(b.sent_as_text(1), ["gossip note all7", "topology 1v0[] 10v1[1?]"]);
     assert!(b.wait_until(99).is_empty(), "data goes nowhere yet");
     assert_eq!(
         b.wait_until(100),
@@ -30,14 +30,14 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
         "with the new routes"
     );
     assert_eq!(
-        b.shown(1),
+        b.sent_as_text(1),
         ["topology 1v0[] 10v1[1?]"],
         "ourselves and the remote, once"
     );
     b.input(Input::Established { conn: 1 });
     b.input(Input::Established { conn: 1 });
     b.wait_until(3000);
-    assert_eq!(b.shown(1), ["topology 10v2[1!]"]);
+    assert_eq!(b.sent_as_text(1), ["topology 10v2[1!]"]);
 }
 
 #[test]
@@ -48,13 +48,13 @@ fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
     b.wait_until(4000);
     assert_eq!(b.mesh.unicast_next_hop(name(2)), Some(name(1)));
     b.accept(2, 2);
-    assert_eq!(b.shown(2), [""; 0]);
+    assert_eq!(b.sent_as_text(2), [""; 0]);
     b.input(Input::Closed {
         conn: 2,
         error: "x".to_owned(),
     });
     b.input(Input::HandshakeDone(Box::new(Fixture::handshake(3, 2, 22, 3))));
-    assert_eq!(b.shown(3).len(), 2, "another UID: restarted");
+    assert_eq!(b.sent_as_text(3).len(), 2, "another UID: restarted");
 }
 
 #[test]
@@ -64,13 +64,13 @@ fn new_records_are_forwarded_but_not_to_their_sender() {
         1,
         topology(&[summary(1, 1, 2, &[OWN, 3]), summary(3, 3, 1, &[1])]),
     );
-    assert_eq!(b.shown(2), [""; 0], "routes first");
+    assert_eq!(b.sent_as_text(2), [""; 0], "routes first");
     b.wait_until(3100);
-    assert_eq!(b.shown(2), ["topology 1v2[3!,10!] 3v1[1!]"]);
-    assert_eq!(b.shown(1), [""; 0]);
+    assert_eq!(b.sent_as_text(2), ["topology 1v2[3!,10!] 3v1[1!]"]);
+    assert_eq!(b.sent_as_text(1), [""; 0]);
     b.receive(1, topology(&[summary(3, 3, 1, &[1])]));
     b.wait_until(3300);
-    assert_eq!(b.shown(2), [""; 0], "no news");
+    assert_eq!(b.sent_as_text(2), [""; 0], "no news");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn records_of_an_earlier_process_are_replaced() {
     let mut b = Fixture::with_neighbours(1);
     b.receive(1, topology(&[summary(OWN, 55, 40, &[])]));
     b.wait_until(5000);
-    assert_eq!(b.shown(1), ["topology 10v41[1!]"]);
+    assert_eq!(b.sent_as_text(1), ["topology 10v41[1!]"]);
     b.receive(1, topology(&[summary(OWN, 55, u64::MAX, &[])]));
     assert_eq!(b.mesh.own().unwrap().version, 41, "that is before the first one");
     for version in [1 << 62, (1 << 63) + (1 << 61), u64::MAX, 1 << 61] {
@@ -137,7 +137,7 @@ fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
     let dialled = |outputs: &[Output]| outputs.iter().any(|o| matches!(o, Output::Dial { .. }));
     assert!(moved && !dialled(&outputs), "{outputs:?}");
     assert_eq!(b.mesh.short_id_of(name(0x20)), Some(short(0x123)));
-    let told = b.sent(1).into_iter().any(|message| match message {
+    let announced = b.sent(1).into_iter().any(|message| match message {
         Message::Gossip(e) if e.channel == "topology" => {
             let peers = decode_topology(&e.payload).unwrap();
             peers
@@ -146,7 +146,7 @@ fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
         }
         _ => false,
     });
-    assert!(told, "at once");
+    assert!(announced, "at once");
     assert!(dialled(&b.wait_until(200)));
     // Later the general rule applies.
     let own = b.mesh.own().unwrap().short_id;
@@ -173,7 +173,7 @@ fn a_large_topology_is_sent_in_several_messages() {
     b.accept(5000, 2000);
     let mut peers = 0;
     let mut messages = 0;
-    while let Some(body) = b.mesh.poll_send(5000, 7, &mut b.note) {
+    while let Some(body) = b.mesh.poll_send(5000, 7, &mut b.test_channel) {
         assert!(body.len() <= 5 << 20, "{}", body.len());
         if let Some(Message::Gossip(e)) = Message::decode(&body)
             .unwrap()

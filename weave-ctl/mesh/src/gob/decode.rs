@@ -61,7 +61,7 @@ impl<'a> Decoder<'a> {
     /// Returns the type id and the bytes of the next value, for readers that do not need a [`Value`].
     pub(super) fn next_body(&mut self) -> Result<Option<(i64, Body<'a, '_>)>, GobError> {
         while !self.input.0.is_empty() {
-            let mut message = Input(self.input.counted()?);
+            let mut message = Input(self.input.length_prefixed()?);
             let id = message.int()?;
             if id < 0 {
                 self.define(id.checked_neg().ok_or(GobError::Number)?, message)?;
@@ -110,7 +110,7 @@ fn descriptor<'a>(input: &mut Input<'a>) -> Result<Wire<'a>, GobError> {
         let mut ids = [0; 2];
         input.fields(|number, input| {
             match (kind, number) {
-                (2..=4, 1) => common(input)?,
+                (2..=4, 1) => skip_common_type(input)?,
                 (2 | 4, 2) => ids[0] = input.int()?,
                 (4, 3) => ids[1] = input.int()?,
                 (3, 2) => fields = struct_fields(input)?,
@@ -133,9 +133,9 @@ fn descriptor<'a>(input: &mut Input<'a>) -> Result<Wire<'a>, GobError> {
 }
 
 /// Skips the name and the id of a type: the id is known already, and names have no meaning.
-fn common(input: &mut Input<'_>) -> Result<(), GobError> {
+fn skip_common_type(input: &mut Input<'_>) -> Result<(), GobError> {
     input.fields(|part, input| match part {
-        1 => input.counted().map(drop),
+        1 => input.length_prefixed().map(drop),
         2 => input.int().map(drop),
         _ => Err(GobError::Descriptor),
     })
@@ -151,7 +151,10 @@ fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobEr
             let (mut name, mut id) = ("", 0);
             input.fields(|number, input| {
                 match number {
-                    1 => name = std::str::from_utf8(input.counted()?).map_err(|_| GobError::Descriptor)?,
+                    1 => {
+                        name =
+                            std::str::from_utf8(input.length_prefixed()?).map_err(|_| GobError::Descriptor)?
+                    }
                     2 => id = input.int()?,
                     _ => return Err(GobError::Descriptor),
                 }
@@ -172,19 +175,19 @@ pub(super) struct Body<'a, 't> {
 
 impl<'a> Body<'a, '_> {
     /// Counts one value against the limit.
-    pub(super) fn spend(&mut self) -> Result<(), GobError> {
+    pub(super) fn count_value(&mut self) -> Result<(), GobError> {
         self.budget = self.budget.checked_sub(1).ok_or(GobError::TooMany)?;
         Ok(())
     }
 
     pub(super) fn value(&mut self, id: i64, depth: usize) -> Result<Value<'a>, GobError> {
-        self.spend()?;
+        self.count_value()?;
         match id {
             BOOL => return Ok(Value::Bool(self.input.uint()? != 0)),
             INT => return Ok(Value::Int(self.input.int()?)),
             UINT => return Ok(Value::Uint(self.input.uint()?)),
-            BYTES => return Ok(Value::Bytes(Cow::Borrowed(self.input.counted()?))),
-            STRING => return Ok(Value::String(printable(self.input.counted()?))),
+            BYTES => return Ok(Value::Bytes(Cow::Borrowed(self.input.length_prefixed()?))),
+            STRING => return Ok(Value::String(printable(self.input.length_prefixed()?))),
             _ => {}
         }
         if depth == MAX_DEPTH {
@@ -279,7 +282,7 @@ impl<'a> Input<'a> {
             .ok_or(GobError::Truncated)
     }
 
-    pub(super) fn counted(&mut self) -> Result<&'a [u8], GobError> {
+    pub(super) fn length_prefixed(&mut self) -> Result<&'a [u8], GobError> {
         let count = self.count()?;
         self.take(count)
     }

@@ -109,7 +109,7 @@ impl<'o> Fields<'o> {
     }
 
     pub fn uint(mut self, number: u64) -> Self {
-        if self.announce(number != 0) {
+        if self.begin_field(number != 0) {
             put_uint(self.out, number);
         }
         self
@@ -125,7 +125,7 @@ impl<'o> Fields<'o> {
 
     /// Appends a byte slice or a string.
     pub fn bytes(mut self, bytes: &[u8]) -> Self {
-        if self.announce(!bytes.is_empty()) {
+        if self.begin_field(!bytes.is_empty()) {
             put_bytes(self.out, bytes);
         }
         self
@@ -133,7 +133,7 @@ impl<'o> Fields<'o> {
 
     /// Appends a slice of `count` elements, which `write` encodes.
     pub fn slice(mut self, count: usize, write: impl FnOnce(&mut Vec<u8>)) -> Self {
-        if self.announce(count != 0) {
+        if self.begin_field(count != 0) {
             put_uint(self.out, count as u64);
             write(self.out);
         }
@@ -144,7 +144,7 @@ impl<'o> Fields<'o> {
         self.out.push(0);
     }
 
-    fn announce(&mut self, present: bool) -> bool {
+    fn begin_field(&mut self, present: bool) -> bool {
         self.delta += 1;
         if present {
             put_uint(self.out, self.delta);
@@ -212,7 +212,7 @@ fn put_value(out: &mut Vec<u8>, ty: &Type, value: &Value<'_>) {
         }
         (Type::Struct(_, fields), Value::Struct(values)) => put_fields(out, fields, values),
         _ => {
-            debug_assert!(false, "{value:?} is no {ty:?}");
+            debug_assert!(false, "{value:?} is not a {ty:?}");
             // Zero of every kind.
             out.push(0);
         }

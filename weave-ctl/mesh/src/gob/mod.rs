@@ -47,7 +47,7 @@ pub enum GobError {
     /// The stream has more values than [`MAX_VALUES`], or too many types.
     #[error("gob: too many elements")]
     TooMany,
-    /// A value has another kind than expected; contains its name.
+    /// A value has an unexpected kind; contains its name.
     #[error("gob: wrong type for {0}")]
     WrongType(&'static str),
     /// The stream ends before an expected value; contains its name.

@@ -96,7 +96,7 @@ impl<const N: usize> RecordReader<N> {
             _ => None,
         };
         if let Some(element) = element {
-            body.spend()?;
+            body.count_value()?;
             let plan = self.plan(&body, element);
             for _ in 0..body.input.count()? {
                 each(record(&mut body, plan, element, 1)?);
@@ -128,7 +128,7 @@ fn record<'a, const N: usize>(
         body.value(id, depth)?;
         return Ok([Field::OtherKind; N]);
     };
-    body.spend()?;
+    body.count_value()?;
     let mut record = [Field::Missing; N];
     let mut number = 0_usize;
     while let delta @ 1.. = body.input.uint()? {
@@ -150,9 +150,9 @@ fn read<'a>(body: &mut Body<'a, '_>, step: &Step, depth: usize) -> Result<Field<
     if !step.fits {
         return body.value(step.id, depth).map(|_| Field::OtherKind);
     }
-    body.spend()?;
+    body.count_value()?;
     match step.id {
-        BYTES | STRING => Ok(Field::Bytes(body.input.counted()?)),
+        BYTES | STRING => Ok(Field::Bytes(body.input.length_prefixed()?)),
         _ => Ok(Field::Uint(body.input.uint()?)),
     }
 }

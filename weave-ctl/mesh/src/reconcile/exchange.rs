@@ -1,4 +1,4 @@
-//! Exchange of records between two neighbours that reconcile.
+//! Exchange of gossip records between two neighbours that support reconciliation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,9 +7,9 @@ use std::time::Duration;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::pending::{Depth, Listing, MAX_KEYS, PendingMessages};
+use super::pending::{DigestSize, Listing, MAX_KEYS, PendingMessages};
 use super::wire::{Body, List, Packet};
-use super::{Stamp, Stamps, buckets_for, differing, digest, in_buckets, topology};
+use super::{Stamp, Stamps, buckets_for, differing_buckets, digest, in_buckets, topology};
 use crate::ConnId;
 use crate::channel::{Channels, GossipData};
 use crate::connection_table::Connection;
@@ -23,7 +23,7 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of pending requests to all neighbours.
 pub(crate) const MAX_REQUESTS: usize = 32 * 1024;
 /// Approximate maximum size of one message with records, in bytes.
-const CHUNK: usize = 256 << 10;
+const MAX_RECORDS_BYTES: usize = 256 << 10;
 
 /// Pending request for a record.
 #[derive(Debug)]
@@ -52,12 +52,12 @@ pub(crate) struct PendingRequests {
 struct ChannelRules {
     scope: u32,
     atomic: bool,
-    spreads: bool,
-    last: u64,
+    forwards_by_gossip: bool,
+    max_version: u64,
 }
 
 /// Tells a channel that this neighbour has no newer records.
-fn up_to_date(call: &mut Call<'_>, channel: &str, neighbour: PeerName) {
+fn notify_up_to_date(call: &mut Call<'_>, channel: &str, neighbour: PeerName) {
     if let Some(records) = call.channels.get(channel).and_then(|c| c.reconcile()) {
         records.up_to_date(neighbour);
     }
@@ -69,16 +69,16 @@ fn rules(channels: &mut dyn Channels, channel: &str) -> Option<ChannelRules> {
         return Some(ChannelRules {
             scope: 0,
             atomic: false,
-            spreads: true,
-            last: u64::MAX,
+            forwards_by_gossip: true,
+            max_version: u64::MAX,
         });
     }
     let records = channels.get(channel)?.reconcile()?;
     Some(ChannelRules {
         scope: records.scope(),
         atomic: records.atomic(),
-        spreads: records.spreads(),
-        last: records.last_version(),
+        forwards_by_gossip: records.forwards_by_gossip(),
+        max_version: records.max_version(),
     })
 }
 
@@ -115,7 +115,7 @@ impl Mesh {
     }
 
     /// Wraps data of a local channel, with the keys of the changed records if the channel reconciles.
-    pub(crate) fn news(&self, call: &mut Call<'_>, channel: &str, data: GossipData) -> Item {
+    pub(crate) fn make_item(&self, call: &mut Call<'_>, channel: &str, data: GossipData) -> Item {
         match call.channels.get(channel).and_then(|c| c.reconcile()) {
             Some(records) => Item::Changes(data, records.changed()),
             None => Item::Data(data),
@@ -131,7 +131,7 @@ impl Mesh {
         };
         let pending = match item {
             Item::AllPeers if origin.is_none() => PendingMessages {
-                digest: Some(Depth::Short),
+                digest: Some(DigestSize::Short),
                 ..PendingMessages::default()
             },
             Item::Peers(names) if origin.is_none() => PendingMessages {
@@ -143,7 +143,7 @@ impl Mesh {
                 ..PendingMessages::default()
             },
             Item::Data(_) if reconciles && origin.is_none() => PendingMessages {
-                digest: Some(Depth::Short),
+                digest: Some(DigestSize::Short),
                 ..PendingMessages::default()
             },
             other => return other,
@@ -176,8 +176,8 @@ impl Mesh {
             rules(channels, channel).or(pending.full.then_some(ChannelRules {
                 scope: 0,
                 atomic: false,
-                spreads: false,
-                last: u64::MAX,
+                forwards_by_gossip: false,
+                max_version: u64::MAX,
             }))?;
         let body = loop {
             if pending.is_empty() {
@@ -234,16 +234,16 @@ impl Mesh {
             let stamps: Stamps = now.keys().filter_map(known).collect();
             return (!stamps.is_empty()).then_some(Body::Announce { origin, stamps });
         }
-        if let Some(depth) = pending.digest.take() {
+        if let Some(size) = pending.digest.take() {
             let stamps = self.stamps(channels, channel);
-            let buckets = match depth {
-                Depth::Short => 1,
-                Depth::Long => buckets_for(stamps.len()),
+            let buckets = match size {
+                DigestSize::Short => 1,
+                DigestSize::Long => buckets_for(stamps.len()),
             };
             let hashes = digest(&stamps, buckets);
             return Some(Body::Digest { clock, hashes });
         }
-        let payload = self.records(channels, channel, &mut pending.records, CHUNK);
+        let payload = self.records(channels, channel, &mut pending.records, MAX_RECORDS_BYTES);
         (!payload.is_empty()).then_some(Body::Records(payload))
     }
 
@@ -276,7 +276,7 @@ impl Mesh {
             // Messages of an unknown channel must be relayed all the same: as full states, which need no
             // decoding.
             let ours = packet.channel == TOPOLOGY || call.channels.get(&channel).is_some();
-            let full = ours || self.surrogate(call.now, &channel).is_some();
+            let full = ours || self.relayed_channel_name(call.now, &channel).is_some();
             let is_state = matches!(
                 packet.body,
                 Body::Digest { .. } | Body::List(_) | Body::Announce { .. }
@@ -301,7 +301,7 @@ impl Mesh {
             Body::Digest { clock, hashes } => {
                 let nickname = self.peers.get(from).map_or("", |peer| peer.nickname.as_str());
                 if let Some(records) = call.channels.get(&channel).and_then(|c| c.reconcile()) {
-                    records.met(from, nickname, (clock, call.unix_now));
+                    records.on_digest(from, nickname, (clock, call.unix_now));
                 }
                 self.on_digest(call, (conn, from), &channel, &hashes);
             }
@@ -309,7 +309,7 @@ impl Mesh {
             Body::Request(wanted) => {
                 let have = |(key, has): &(u64, Stamp)| {
                     let ours = self.stamp(call.channels, &channel, *key);
-                    ours.is_some_and(|ours| ours.is_newer_than(Some(*has), rules.last))
+                    ours.is_some_and(|ours| ours.is_newer_than(Some(*has), rules.max_version))
                 };
                 let records = wanted.into_iter().filter(have).collect();
                 self.queue_reconcile(
@@ -323,7 +323,7 @@ impl Mesh {
             }
             Body::Announce { origin, stamps } => {
                 let origin = origin.filter(|o| *o != self.config.name);
-                self.want(call, conn, &channel, rules, origin, stamps);
+                self.request_newer(call, conn, &channel, rules, origin, stamps);
             }
             Body::Records(payload) => self.on_records(call, conn, from, &channel, rules, &payload),
             Body::Full => {}
@@ -339,14 +339,14 @@ impl Mesh {
     ) {
         let stamps = self.stamps(call.channels, channel);
         let buckets = theirs.len();
-        let mask = differing(theirs, &digest(&stamps, buckets));
+        let mask = differing_buckets(theirs, &digest(&stamps, buckets));
         if mask == 0 {
-            up_to_date(call, channel, from);
+            notify_up_to_date(call, channel, from);
             return;
         }
         let mut pending = PendingMessages::default();
         if buckets == 1 && buckets_for(stamps.len()) > 1 {
-            pending.digest = Some(Depth::Long);
+            pending.digest = Some(DigestSize::Long);
         } else {
             let reply = false;
             pending.list = Some(Listing { buckets, mask, reply });
@@ -370,14 +370,14 @@ impl Mesh {
         if rules.atomic {
             // All missing records must go in one message, also those changed since the digest.
             let Some(hashes) = &list.hashes else { return };
-            mask |= differing(hashes, &digest(&ours, buckets));
+            mask |= differing_buckets(hashes, &digest(&ours, buckets));
         }
         let lacking = in_buckets(&ours, buckets, mask)
             .into_iter()
             .filter_map(|(key, stamp)| {
                 let has = list.stamps.get(&key).copied();
                 stamp
-                    .is_newer_than(has, rules.last)
+                    .is_newer_than(has, rules.max_version)
                     .then_some((key, has.unwrap_or_default()))
             });
         let mut records: Stamps = lacking.collect();
@@ -390,7 +390,7 @@ impl Mesh {
                     ..PendingMessages::default()
                 },
             );
-            self.want(call, conn, channel, rules, None, list.stamps);
+            self.request_newer(call, conn, channel, rules, None, list.stamps);
             return;
         }
         if !records.is_empty() {
@@ -411,12 +411,13 @@ impl Mesh {
                 self.statistics.counters.relays_dropped += 1;
             }
         }
-        let news = |(key, stamp): (&u64, &Stamp)| stamp.is_newer_than(ours.get(key).copied(), rules.last);
-        let news = list.stamps.iter().any(news);
-        if !news && let Some(from) = self.connections.get(conn).map(|c| c.remote) {
-            up_to_date(call, channel, from);
+        let is_newer =
+            |(key, stamp): (&u64, &Stamp)| stamp.is_newer_than(ours.get(key).copied(), rules.max_version);
+        let has_newer = list.stamps.iter().any(is_newer);
+        if !has_newer && let Some(from) = self.connections.get(conn).map(|c| c.remote) {
+            notify_up_to_date(call, channel, from);
         }
-        if !list.reply && (news || mask != list.mask) {
+        if !list.reply && (has_newer || mask != list.mask) {
             let reply = true;
             let list = Some(Listing { buckets, mask, reply });
             self.queue_reconcile(
@@ -431,7 +432,7 @@ impl Mesh {
     }
 
     /// Requests those of the listed records that are newer, unless a request to another neighbour is pending.
-    fn want(
+    fn request_newer(
         &mut self,
         call: &mut Call<'_>,
         conn: ConnId,
@@ -443,13 +444,13 @@ impl Mesh {
         let mut wanted = BTreeMap::new();
         for (key, stamp) in stamps {
             let known = self.stamp(call.channels, channel, key);
-            if !stamp.is_newer_than(known, rules.last) {
+            if !stamp.is_newer_than(known, rules.max_version) {
                 continue;
             }
             let entry = (Arc::clone(channel), key);
             if let Some(request) = self.requests.table.get_mut(&entry)
                 && request.until > call.now
-                && !stamp.is_newer_than(Some(request.stamp), rules.last)
+                && !stamp.is_newer_than(Some(request.stamp), rules.max_version)
             {
                 request.other.get_or_insert(conn);
                 continue;
@@ -497,7 +498,7 @@ impl Mesh {
     }
 
     /// Repeats timed-out requests with other neighbours that have the records.
-    pub(crate) fn check_asks(&mut self, call: &mut Call<'_>) {
+    pub(crate) fn retry_expired_requests(&mut self, call: &mut Call<'_>) {
         self.requests.check = None;
         let overdue: VecDeque<((Arc<str>, u64), Request)> = self
             .requests
@@ -510,7 +511,7 @@ impl Mesh {
             };
             if let Some(rules) = rules(call.channels, &channel) {
                 let stamps = Stamps::from([(key, request.stamp)]);
-                self.want(call, conn, &channel, rules, request.origin, stamps);
+                self.request_newer(call, conn, &channel, rules, request.origin, stamps);
             }
         }
         if let Some(next) = self.requests.table.values().map(|a| a.until).min() {
@@ -561,12 +562,12 @@ impl Mesh {
         for (origin, keys) in by_origin {
             let relay = match origin {
                 Some(origin) => Relay::Broadcast { origin },
-                None => self.spread(rules, from),
+                None => self.default_relay(rules, from),
             };
             if **channel == *TOPOLOGY {
                 let names = keys.into_iter().filter_map(PeerName::from_u64).collect();
                 self.relay(call, Arc::clone(channel), relay, Item::Peers(names));
-            } else if let Some(data) = self.data_of(call, channel, &keys) {
+            } else if let Some(data) = self.gossip_for_records(call, channel, &keys) {
                 self.relay(call, Arc::clone(channel), relay, Item::Changes(data, keys));
             }
         }
@@ -574,8 +575,8 @@ impl Mesh {
 
     /// Forwarding rule for records that did not arrive through a broadcast: to random neighbours, which
     /// forward them in turn, or to all peers at once.
-    fn spread(&self, rules: ChannelRules, from: PeerName) -> Relay {
-        if rules.spreads {
+    fn default_relay(&self, rules: ChannelRules, from: PeerName) -> Relay {
+        if rules.forwards_by_gossip {
             Relay::Gossip { except: from }
         } else {
             let origin = self.config.name;
@@ -584,22 +585,32 @@ impl Mesh {
     }
 
     /// Forwarding rule for the new data in a neighbour's full state.
-    pub(crate) fn relay_of_full(&mut self, call: &mut Call<'_>, channel: &str, from: PeerName) -> Relay {
+    pub(crate) fn relay_for_full_state(
+        &mut self,
+        call: &mut Call<'_>,
+        channel: &str,
+        from: PeerName,
+    ) -> Relay {
         match (
             self.requests.full_states.remove(channel),
             rules(call.channels, channel),
         ) {
             (Some(origin), _) => Relay::Broadcast { origin },
-            (None, Some(rules)) => self.spread(rules, from),
+            (None, Some(rules)) => self.default_relay(rules, from),
             (None, None) => Relay::Gossip { except: from },
         }
     }
 
     /// Encodes records for neighbours that run Weave Net.
-    fn data_of(&mut self, call: &mut Call<'_>, channel: &str, keys: &BTreeSet<u64>) -> Option<GossipData> {
+    fn gossip_for_records(
+        &mut self,
+        call: &mut Call<'_>,
+        channel: &str,
+        keys: &BTreeSet<u64>,
+    ) -> Option<GossipData> {
         let records = call.channels.get(channel).and_then(|c| c.reconcile());
-        let news = records.and_then(|r| r.news(keys));
-        news.or_else(|| self.full_state(call, channel))
+        let gossip = records.and_then(|r| r.gossip_for(keys));
+        gossip.or_else(|| self.full_state(call, channel))
     }
 
     fn on_topology_records(

@@ -31,7 +31,7 @@ impl History {
     }
 
     /// Records the difference between two versions of the record.
-    pub(crate) fn changed(&mut self, old: &PeerSummary, new: &PeerSummary) {
+    pub(crate) fn record_change(&mut self, old: &PeerSummary, new: &PeerSummary) {
         if self.uid != new.uid || old.uid != new.uid || old.version >= new.version {
             *self = Self::new(new);
             return;
@@ -113,7 +113,7 @@ mod tests {
         ];
         let mut history = History::new(&states[0]);
         for pair in states.windows(2) {
-            history.changed(&pair[0], &pair[1]);
+            history.record_change(&pair[0], &pair[1]);
         }
         assert_eq!(since(&history, 2), None, "before the beginning");
         assert_eq!(since(&history, 3), Some(vec![2, 3, 5]));
@@ -125,7 +125,7 @@ mod tests {
             uid: 8,
             ..record(10, &[])
         };
-        history.changed(&states[3], &restarted);
+        history.record_change(&states[3], &restarted);
         assert_eq!(
             (since(&history, 9), history.since(8, 10)),
             (None, Some(BTreeSet::new()))
@@ -139,7 +139,7 @@ mod tests {
         for n in 1..=200 {
             let before = record(n - 1, &links);
             links.push((n + 1, true));
-            history.changed(&before, &record(n, &links));
+            history.record_change(&before, &record(n, &links));
         }
         assert_eq!(since(&history, 71), None);
         assert_eq!(since(&history, 72).unwrap().len(), MAX_CHANGES);

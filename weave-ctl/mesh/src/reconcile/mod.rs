@@ -63,10 +63,10 @@ pub trait Reconcile {
     /// Otherwise records are sent separately.
     fn atomic(&self) -> bool;
     /// Highest version, after which versions start again at 0; one less than a power of two.
-    fn last_version(&self) -> u64;
+    fn max_version(&self) -> u64;
     /// Returns whether new records that did not arrive through a broadcast are forwarded to random
     /// neighbours. Otherwise they are broadcast, because all peers need them at once.
-    fn spreads(&self) -> bool;
+    fn forwards_by_gossip(&self) -> bool;
     /// Stamps of all records.
     fn stamps(&self) -> Stamps;
     /// Stamp of one record.
@@ -85,14 +85,14 @@ pub trait Reconcile {
         payload: &[u8],
     ) -> Option<BTreeSet<u64>>;
     /// Data for Weave Net when these records are forwarded; `None` for the full state.
-    fn news(&self, _keys: &BTreeSet<u64>) -> Option<GossipData> {
+    fn gossip_for(&self, _keys: &BTreeSet<u64>) -> Option<GossipData> {
         None
     }
     /// Called when a neighbour has no newer records.
     fn up_to_date(&mut self, _neighbour: PeerName) {}
-    /// Called when a neighbour has the same channel. `_clocks` are the neighbour's clock and the local one at
+    /// Called when a neighbour sends a digest of this channel. `_clocks` are the neighbour's clock and the local one at
     /// the same time, in Unix seconds.
-    fn met(&mut self, _neighbour: PeerName, _nickname: &str, _clocks: (i64, i64)) {}
+    fn on_digest(&mut self, _neighbour: PeerName, _nickname: &str, _clocks: (i64, i64)) {}
 }
 
 /// Mixes the bits of a number (finalizer of SplitMix64).
@@ -137,7 +137,7 @@ fn digest<'a>(stamps: impl IntoIterator<Item = (&'a u64, &'a Stamp)>, buckets: u
 }
 
 /// Returns the buckets in which two digests of the same size differ, as a bit mask.
-fn differing(a: &[u64], b: &[u64]) -> u64 {
+fn differing_buckets(a: &[u64], b: &[u64]) -> u64 {
     let bits = a.iter().zip(b).enumerate();
     bits.filter(|(_, (a, b))| a != b)
         .fold(0, |mask, (n, _)| mask | 1 << n)

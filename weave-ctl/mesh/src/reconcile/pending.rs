@@ -12,7 +12,7 @@ pub(crate) const MAX_KEYS: usize = 8192;
 
 /// Resolution of a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Depth {
+pub(crate) enum DigestSize {
     /// One checksum for all records: sufficient if no difference is expected.
     Short,
     /// Several buckets, depending on the number of records.
@@ -42,7 +42,7 @@ pub(crate) struct PendingMessages {
     /// Announce these records, each along the broadcast tree of an originator or to this neighbour only.
     pub(crate) announce: BTreeMap<u64, Option<PeerName>>,
     /// Send a digest.
-    pub(crate) digest: Option<Depth>,
+    pub(crate) digest: Option<DigestSize>,
     /// Send these records, given the version of each that the neighbour has.
     pub(crate) records: Stamps,
 }
@@ -77,7 +77,7 @@ impl PendingMessages {
         if self.announce.len() > MAX_KEYS {
             // A digest leads to the same result.
             self.announce.clear();
-            self.digest = Some(Depth::Long);
+            self.digest = Some(DigestSize::Long);
         }
         while self.request.len() > MAX_KEYS {
             self.request.pop_last();
@@ -109,15 +109,21 @@ mod tests {
             list: Some(listing(8, 1 << (n % 8), n > 0)),
             announce: (n..n + 5000).map(|key| (key, None)).collect(),
             request: (n..n + 5000).map(|key| (key, Stamp::default())).collect(),
-            digest: Some(Depth::Short),
+            digest: Some(DigestSize::Short),
             ..PendingMessages::default()
         };
         assert!(PendingMessages::default().is_empty() && !pending(0).is_empty());
         let merged = pending(0).merge(pending(1));
         assert_eq!(merged.list, Some(listing(8, 3, false)));
-        assert_eq!((merged.announce.len(), merged.digest), (5001, Some(Depth::Short)));
+        assert_eq!(
+            (merged.announce.len(), merged.digest),
+            (5001, Some(DigestSize::Short))
+        );
         let merged = merged.merge(pending(9000));
-        assert_eq!((merged.announce.len(), merged.digest), (0, Some(Depth::Long)));
+        assert_eq!(
+            (merged.announce.len(), merged.digest),
+            (0, Some(DigestSize::Long))
+        );
         assert_eq!(merged.request.len(), MAX_KEYS);
         let finer = PendingMessages {
             list: Some(listing(64, 1, true)),

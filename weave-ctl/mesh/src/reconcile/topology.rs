@@ -25,7 +25,7 @@ const IPV4: u8 = 4;
 const IPV6: u8 = 8;
 const TEXT: u8 = 12;
 /// Minimum size of an encoded connection, in bytes.
-const LEAST: usize = 7;
+const MIN_CONNECTION_SIZE: usize = 7;
 
 /// Decoded record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,10 +78,10 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Stamps, limit: usize) -> Vec<u
             continue;
         };
         let Some(ours) = stamp(peer) else { continue };
-        let builds = has.tag == ours.tag && has.version != 0 && has.version < ours.version;
+        let can_send_changes = has.tag == ours.tag && has.version != 0 && has.version < ours.version;
         let changed = peers
             .history(peer.name)
-            .filter(|_| builds)
+            .filter(|_| can_send_changes)
             .and_then(|h| h.since(peer.uid, has.version));
         match changed {
             None => put(&mut out, peer, peer.connections.iter(), None),
@@ -181,7 +181,7 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
             let gone = gone.collect::<Result<_, _>>()?;
             Some(Changes { base, hash, gone })
         };
-        let links = (0..input.count(LEAST)?).filter_map(|_| link(&mut input).transpose());
+        let links = (0..input.count(MIN_CONNECTION_SIZE)?).filter_map(|_| link(&mut input).transpose());
         let connections = links.collect::<Result<_, _>>()?;
         records.extend(name.map(|name| Record {
             peer: PeerSummary {
@@ -315,7 +315,7 @@ mod tests {
     }
 
     proptest! {
-        /// The asker may have seen any part of the history, and may learn more before the answer arrives.
+        /// The requester may have seen any part of the history, and may learn more before the answer arrives.
         #[test]
         fn requested_records_arrive_unchanged(states in states(), seen in any::<[prop::sample::Index; 2]>()) {
             let mut sender = table();
@@ -324,17 +324,17 @@ mod tests {
             prop_assert_eq!(sender.get(name(1)), Some(last));
             let mut seen = seen.map(|s| s.index(states.len()));
             seen.sort_unstable();
-            let mut asker = table();
-            asker.apply(vec![states[seen[0]].clone()]);
-            let has = stamp(asker.get(name(1)).unwrap()).unwrap();
+            let mut requester = table();
+            requester.apply(vec![states[seen[0]].clone()]);
+            let has = stamp(requester.get(name(1)).unwrap()).unwrap();
             let payload = records(&sender, &mut Stamps::from([(1, has)]), 1000);
-            asker.apply(vec![states[seen[1]].clone()]);
+            requester.apply(vec![states[seen[1]].clone()]);
             let mut decoded = decode(&payload).unwrap();
             let record = decoded.pop().unwrap();
-            if let Some(whole) = record.complete(asker.get(name(1))) {
+            if let Some(whole) = record.complete(requester.get(name(1))) {
                 prop_assert_eq!(&whole, last);
             } else {
-                // Happens only if the asker has seen another process of the peer meanwhile.
+                // Happens only if the requester has seen another process of the peer meanwhile.
                 prop_assert!(states[seen[0]].uid != states[seen[1]].uid);
             }
             let payload = records(&sender, &mut Stamps::from([(1, Stamp::default())]), 1000);

@@ -22,7 +22,7 @@ const VERSION: u8 = 1;
 const HASHES: u8 = 1;
 const REPLY: u8 = 2;
 /// Minimum size of a key with its stamp, in bytes.
-const LEAST: usize = 6;
+const MIN_STAMP_SIZE: usize = 6;
 
 /// Reconcile message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -272,10 +272,10 @@ impl<'a> Reader<'a> {
         Err(WireError::OutOfRange("number"))
     }
 
-    /// Reads a number of elements that take at least `least` bytes each.
-    pub fn count(&mut self, least: usize) -> Result<usize, WireError> {
+    /// Reads a number of elements that take at least `min_size` bytes each.
+    pub fn count(&mut self, min_size: usize) -> Result<usize, WireError> {
         let count = usize::try_from(self.uint()?).map_err(|_| WireError::Truncated)?;
-        if count > self.0.len() / least {
+        if count > self.0.len() / min_size {
             return Err(WireError::Truncated);
         }
         Ok(count)
@@ -310,7 +310,7 @@ impl<'a> Reader<'a> {
     fn stamps(&mut self) -> Result<Stamps, WireError> {
         let mut stamps = BTreeMap::new();
         let mut key = 0_u64;
-        for _ in 0..self.count(LEAST)? {
+        for _ in 0..self.count(MIN_STAMP_SIZE)? {
             let step = self.uint()?;
             key = key.checked_add(step).ok_or(WireError::OutOfRange("key"))?;
             let version = self.uint()?;

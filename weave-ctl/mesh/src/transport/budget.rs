@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// Size up to which a message is not counted, in bytes: nearly all messages are smaller.
-const FREE: usize = 32 * 1024;
+const UNCOUNTED_SIZE: usize = 32 * 1024;
 /// Time that a message may take while others wait for memory.
 const MAX_AGE: Duration = Duration::from_secs(10);
 /// Interval at which waiting messages retry.
@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(500);
 /// ([`MAX_BODY`](crate::message::MAX_BODY)).
 static UNAUTHENTICATED: Budget = Budget::new(64 * 1024 * 1024);
 /// Budget for connections whose remote knows the password, or that carry data frames.
-static PROVEN: Budget = Budget::new(128 * 1024 * 1024);
+static AUTHENTICATED: Budget = Budget::new(128 * 1024 * 1024);
 
 /// Error: the memory of an incomplete message was reclaimed for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -28,7 +28,7 @@ pub(super) struct OutOfMemory;
 /// Limited number of bytes, shared by several messages.
 #[derive(Debug)]
 struct Budget {
-    most: usize,
+    capacity: usize,
     state: Mutex<State>,
     freed: Notify,
 }
@@ -57,9 +57,9 @@ enum Growth {
 }
 
 impl Budget {
-    const fn new(most: usize) -> Self {
+    const fn new(capacity: usize) -> Self {
         Self {
-            most,
+            capacity,
             state: Mutex::new(State {
                 held: 0,
                 unfinished: BTreeMap::new(),
@@ -99,7 +99,7 @@ impl Budget {
                 return Growth::Reclaimed;
             };
             let more = bytes.saturating_sub(message.bytes);
-            if *held + more <= self.most {
+            if *held + more <= self.capacity {
                 *held += more;
                 if message.bytes == 0 {
                     message.since = now;
@@ -135,7 +135,7 @@ impl Budget {
 pub(super) struct MessageMemory {
     /// Budgets for unauthenticated and for authenticated remotes.
     budgets: [&'static Budget; 2],
-    proven: Arc<AtomicBool>,
+    is_authenticated: Arc<AtomicBool>,
     /// Budget and number of the current message, once it is counted.
     counted: Option<(&'static Budget, u64)>,
     bytes: usize,
@@ -144,22 +144,22 @@ pub(super) struct MessageMemory {
 
 impl MessageMemory {
     pub(super) fn new() -> Self {
-        Self::of([&UNAUTHENTICATED, &PROVEN])
+        Self::with_budgets([&UNAUTHENTICATED, &AUTHENTICATED])
     }
 
-    fn of(budgets: [&'static Budget; 2]) -> Self {
+    fn with_budgets(budgets: [&'static Budget; 2]) -> Self {
         Self {
             budgets,
-            proven: Arc::default(),
+            is_authenticated: Arc::default(),
             counted: None,
-            bytes: FREE,
+            bytes: UNCOUNTED_SIZE,
             reclaimed: Arc::default(),
         }
     }
 
     /// Flag that is set once the remote is authenticated; applies from the next message on.
-    pub(super) fn proven(&self) -> &Arc<AtomicBool> {
-        &self.proven
+    pub(super) fn is_authenticated(&self) -> &Arc<AtomicBool> {
+        &self.is_authenticated
     }
 
     /// Reserves memory for a message of this size, waiting if necessary. Must be called before the message is
@@ -174,8 +174,12 @@ impl MessageMemory {
                 // The previous notifier may hold a notification of an earlier message.
                 self.reclaimed = Arc::default();
                 let [unauthenticated, authenticated] = self.budgets;
-                let proven = self.proven.load(Ordering::Relaxed);
-                let budget = if proven { authenticated } else { unauthenticated };
+                let is_authenticated = self.is_authenticated.load(Ordering::Relaxed);
+                let budget = if is_authenticated {
+                    authenticated
+                } else {
+                    unauthenticated
+                };
                 let number = budget.begin(Instant::now(), self.reclaimed.clone());
                 *self.counted.insert((budget, number))
             }
@@ -211,7 +215,7 @@ impl MessageMemory {
 
     /// Ends the current message. Its memory stays reserved until the result is dropped.
     pub(super) fn finish(&mut self) -> Option<Reservation> {
-        self.bytes = FREE;
+        self.bytes = UNCOUNTED_SIZE;
         let (budget, number) = self.counted.take()?;
         let bytes = budget.state().unfinished.remove(&number)?.bytes;
         Some(Reservation { budget, bytes })
@@ -247,7 +251,7 @@ mod tests {
     const MIB: usize = 1024 * 1024;
 
     fn budgets() -> [&'static Budget; 2] {
-        [32, 128].map(|most| &*Box::leak(Box::new(Budget::new(most * MIB))))
+        [32, 128].map(|capacity| &*Box::leak(Box::new(Budget::new(capacity * MIB))))
     }
 
     fn held(budgets: [&Budget; 2]) -> [usize; 2] {
@@ -257,10 +261,10 @@ mod tests {
     #[test]
     fn unfinished_messages_lose_their_memory() {
         let [budget, _] = budgets();
-        let begun = Instant::now();
-        let begin = || budget.begin(begun, Arc::default());
+        let started = Instant::now();
+        let begin = || budget.begin(started, Arc::default());
         let silent: Vec<u64> = (0..208).map(|_| begin()).collect();
-        let grow = |secs, number, bytes| budget.grow(begun + Duration::from_secs(secs), number, bytes);
+        let grow = |secs, number, bytes| budget.grow(started + Duration::from_secs(secs), number, bytes);
         let granted = silent
             .iter()
             .filter(|n| grow(0, **n, 10 * MIB) == Growth::Granted);
@@ -283,12 +287,12 @@ mod tests {
         let budgets = budgets();
         let mut silent = Vec::new();
         for _ in 0..3 {
-            let mut memory = MessageMemory::of(budgets);
+            let mut memory = MessageMemory::with_budgets(budgets);
             memory.reserve(10 * MIB).await.unwrap();
             silent.push(memory);
         }
-        let mut neighbour = MessageMemory::of(budgets);
-        neighbour.proven().store(true, Ordering::Relaxed);
+        let mut neighbour = MessageMemory::with_budgets(budgets);
+        neighbour.is_authenticated().store(true, Ordering::Relaxed);
         neighbour.reserve(10 * MIB).await.unwrap();
         assert_eq!(neighbour.unless_reclaimed(async { 7 }).await, Ok(7));
         assert_eq!(held(budgets), [30 * MIB, 10 * MIB]);
@@ -301,11 +305,11 @@ mod tests {
         let budgets = budgets();
         let mut whole = Vec::new();
         for _ in 0..4 {
-            let mut memory = MessageMemory::of(budgets);
+            let mut memory = MessageMemory::with_budgets(budgets);
             memory.reserve(8 * MIB).await.unwrap();
             whole.push(memory.finish().unwrap());
         }
-        let mut next = MessageMemory::of(budgets);
+        let mut next = MessageMemory::with_budgets(budgets);
         let mut waiting = Box::pin(next.reserve(MIB));
         assert!(
             tokio::time::timeout(Duration::from_millis(20), &mut waiting)
@@ -320,8 +324,8 @@ mod tests {
     #[tokio::test]
     async fn small_messages_do_not_count() {
         let budgets = budgets();
-        let mut memory = MessageMemory::of(budgets);
-        memory.reserve(FREE).await.unwrap();
+        let mut memory = MessageMemory::with_budgets(budgets);
+        memory.reserve(UNCOUNTED_SIZE).await.unwrap();
         assert_eq!((held(budgets), memory.finish().is_none()), ([0, 0], true));
     }
 }

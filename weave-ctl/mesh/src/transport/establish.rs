@@ -63,7 +63,7 @@ pub enum HandshakeFailure {
 }
 
 /// Connection that has completed its handshake. Dropping both halves closes it with RST and discards unsent
-/// data. Dropping only the writer has_local_state the remote that no more messages will follow.
+/// data. Dropping only the writer tells the remote that no more messages will follow.
 #[derive(Debug)]
 pub struct Connected {
     pub reader: Reader,
@@ -101,7 +101,7 @@ pub async fn perform_handshake(
     outbound: bool,
 ) -> Result<(Connected, Features), HandshakeFailure> {
     HandshakeParameters::new(ours, password, outbound)
-        .with(stream)
+        .perform(stream)
         .await
 }
 
@@ -116,7 +116,7 @@ pub async fn accept(
         previous: passwords.and_then(|passwords| passwords.previous.as_ref()),
         ..HandshakeParameters::new(ours, passwords.map(|passwords| &passwords.current), false)
     };
-    parameters.with(stream).await
+    parameters.perform(stream).await
 }
 
 /// Local parameters of a handshake.
@@ -143,21 +143,21 @@ impl<'a> HandshakeParameters<'a> {
         }
     }
 
-    pub(super) async fn with(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
+    pub(super) async fn perform(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
         let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
         socket::configure(&stream).map_err(io_error)?;
         let local = canonical(stream.local_addr().map_err(io_error)?);
         let remote = canonical(stream.peer_addr().map_err(io_error)?);
-        let ends = format!("tcp {local}->{remote}");
+        let endpoints = format!("tcp {local}->{remote}");
         let (read, write) = stream.into_split();
         let mut writer = Writer {
             half: write,
-            ends: ends.clone(),
+            endpoints: endpoints.clone(),
             sealer: None,
         };
         let mut reader = Reader {
             half: read,
-            ends,
+            endpoints,
             buffer: Vec::new(),
             timeout: self.read_timeout,
             deadline: Some(Instant::now() + self.header_timeout),
@@ -250,7 +250,7 @@ impl<'a> HandshakeParameters<'a> {
             // The dialling peer sends first, so waiting is safe. If nothing arrives, the exchange of features
             // reports the reason.
             let opener = TcpCipher::new(&other, !self.outbound);
-            if reader.opens(MAX_FEATURES, opener).await == Ok(true) {
+            if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
                 (session, password) = (other, previous);
             }
         }

@@ -76,7 +76,7 @@ impl TransportError {
 #[derive(Debug)]
 pub struct Reader {
     half: OwnedReadHalf,
-    ends: String,
+    endpoints: String,
     /// Received part of the current message, including its length.
     buffer: Vec<u8>,
     timeout: Duration,
@@ -122,7 +122,7 @@ impl Reader {
     /// Flag to set once the remote is authenticated: its messages may then use more memory.
     #[must_use]
     pub fn authenticated(&self) -> Arc<AtomicBool> {
-        Arc::clone(self.memory.proven())
+        Arc::clone(self.memory.is_authenticated())
     }
 
     /// Reads a length-prefixed message of at most `max` bytes, and decrypts it if necessary.
@@ -140,7 +140,7 @@ impl Reader {
     }
 
     /// Returns whether `opener` can decrypt the next message. The message is not consumed.
-    async fn opens(&mut self, max: usize, mut opener: TcpCipher) -> Result<bool, TransportError> {
+    async fn can_decrypt_next(&mut self, max: usize, mut opener: TcpCipher) -> Result<bool, TransportError> {
         self.fill_frame(max).await?;
         Ok(open(&mut opener, &mut self.buffer.clone()).is_ok())
     }
@@ -167,10 +167,10 @@ impl Reader {
             Ok(Ok(false)) if self.buffer.is_empty() => TransportError::Ended("EOF".to_owned()),
             Ok(Ok(false)) => TransportError::Ended("unexpected EOF".to_owned()),
             Ok(Err(error)) => {
-                let text = format!("read {}: read: {}", self.ends, socket::reason(&error));
+                let text = format!("read {}: read: {}", self.endpoints, socket::reason(&error));
                 TransportError::new(&error, text)
             }
-            Err(_) => TransportError::Io(format!("read {}: {}", self.ends, socket::TIMEOUT)),
+            Err(_) => TransportError::Io(format!("read {}: {}", self.endpoints, socket::TIMEOUT)),
         })
     }
 
@@ -223,7 +223,7 @@ impl Frame {
 #[derive(Debug)]
 pub struct Writer {
     half: OwnedWriteHalf,
-    ends: String,
+    endpoints: String,
     /// Cipher of an encrypted connection, set after the key exchange.
     sealer: Option<TcpCipher>,
 }
@@ -252,7 +252,7 @@ impl Writer {
 
     async fn write(&mut self, bytes: &[u8]) -> Result<(), TransportError> {
         self.half.write_all(bytes).await.map_err(|error| {
-            let text = format!("write {}: write: {}", self.ends, socket::reason(&error));
+            let text = format!("write {}: write: {}", self.endpoints, socket::reason(&error));
             TransportError::new(&error, text)
         })
     }

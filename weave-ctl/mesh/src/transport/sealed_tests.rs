@@ -17,7 +17,7 @@ const SAME: &str = "(WEAVE_PASSWORD or --password must be the same on all hosts)
 
 /// Performs a handshake between two peers, the first of which was dialled; returns the results and the
 /// addresses.
-async fn between(
+async fn handshake_pair(
     password: Option<&str>,
     dialler: Option<&str>,
 ) -> [(Result<(Connected, Features), HandshakeFailure>, String); 2] {
@@ -35,7 +35,7 @@ async fn between(
 
 #[tokio::test]
 async fn peers_with_the_same_password_connect() {
-    let [(a, _), (b, _)] = between(Some("wombat"), Some("wombat")).await;
+    let [(a, _), (b, _)] = handshake_pair(Some("wombat"), Some("wombat")).await;
     let ((mut a, of_b), (mut b, of_a)) = (a.unwrap(), b.unwrap());
     assert_eq!((of_a, of_b), (features(1), features(2)));
     assert!(a.session.is_some() && a.session == b.session);
@@ -75,14 +75,14 @@ async fn peers_with_the_same_password_connect() {
 
 #[tokio::test]
 async fn every_connection_has_its_own_key() {
-    let [(first, _), _] = between(Some("p"), Some("p")).await;
-    let [(second, _), _] = between(Some("p"), Some("p")).await;
+    let [(first, _), _] = handshake_pair(Some("p"), Some("p")).await;
+    let [(second, _), _] = handshake_pair(Some("p"), Some("p")).await;
     assert!(first.unwrap().0.session != second.unwrap().0.session);
 }
 
 #[tokio::test]
 async fn a_cancelled_read_loses_no_encrypted_data() {
-    let [(a, _), (b, _)] = between(Some("wombat"), Some("wombat")).await;
+    let [(a, _), (b, _)] = handshake_pair(Some("wombat"), Some("wombat")).await;
     let (mut a, mut b) = (a.unwrap().0, b.unwrap().0);
     let mut sealed = Message::Heartbeat.encode();
     let tag = a.writer.sealer.as_mut().unwrap().seal(&mut sealed).unwrap();
@@ -96,30 +96,30 @@ async fn a_cancelled_read_loses_no_encrypted_data() {
 
 #[tokio::test]
 async fn both_ends_detect_different_passwords() {
-    const UNPLAIN: &str = "no password specificed, but peer requested an encrypted connection";
-    const UNSEALED: &str = "password specified, but peer requested an unencrypted connection";
+    const PEER_ENCRYPTS: &str = "no password specificed, but peer requested an encrypted connection";
+    const PEER_IS_PLAIN: &str = "password specified, but peer requested an unencrypted connection";
     const UNDECRYPTABLE: &str = "Unable to decrypt TCP msg";
     const HAS: &str = "has a password, but this host has none";
     const NONE: &str = "has no password, but this host has one";
     const OTHER: &str = "has another password";
     // Repeated, because the order in which the peers finish must not matter.
     for _ in 0..20 {
-        for (ours, dialler, ours_told, dialler_told) in [
+        for (ours, dialler, our_error, dialler_error) in [
             (
                 Some("a"),
                 Some("b"),
                 (UNDECRYPTABLE, OTHER),
                 (UNDECRYPTABLE, OTHER),
             ),
-            (Some("a"), None, (UNSEALED, NONE), (UNPLAIN, HAS)),
-            (None, Some("b"), (UNPLAIN, HAS), (UNSEALED, NONE)),
+            (Some("a"), None, (PEER_IS_PLAIN, NONE), (PEER_ENCRYPTS, HAS)),
+            (None, Some("b"), (PEER_ENCRYPTS, HAS), (PEER_IS_PLAIN, NONE)),
         ] {
-            let [(a, accepted), (b, dialled)] = between(ours, dialler).await;
+            let [(a, accepted), (b, dialled)] = handshake_pair(ours, dialler).await;
             let text = |(cause, theirs): (&str, &str), remote: &str| {
                 format!("{cause}: the peer at {remote} {theirs} {SAME}")
             };
-            assert_eq!(a.unwrap_err().to_string(), text(ours_told, &dialled));
-            assert_eq!(b.unwrap_err().to_string(), text(dialler_told, &accepted));
+            assert_eq!(a.unwrap_err().to_string(), text(our_error, &dialled));
+            assert_eq!(b.unwrap_err().to_string(), text(dialler_error, &accepted));
         }
     }
 }
@@ -156,7 +156,7 @@ async fn both_passwords_are_accepted_during_a_change() {
 }
 
 /// Returns the handshake error if the remote sends `bytes` and then resets or closes the connection.
-async fn against(bytes: &[u8], password: Option<&str>, reset: bool) -> String {
+async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> String {
     let (stream, mut remote) = pair().await;
     let address = remote.local_addr().unwrap().to_string();
     remote.write_all(bytes).await.unwrap();
@@ -193,35 +193,38 @@ async fn an_early_close_is_reported_as_a_probable_password_mismatch() {
         "has no password, but this host has one",
     );
     assert_eq!(
-        against(&HEADER, None, false).await,
+        handshake_error(&HEADER, None, false).await,
         format!("EOF{}", probably(has))
     );
     assert_eq!(
-        against(&HEADER, Some("p"), false).await,
+        handshake_error(&HEADER, Some("p"), false).await,
         format!("EOF{}", probably(none))
     );
     let key = KeyPair::new(Zeroizing::new([5; 32])).public();
     let hello = [&HEADER, [FLAG_ENCRYPTED].as_slice(), &key].concat();
     assert_eq!(
-        against(&hello, Some("p"), false).await,
+        handshake_error(&hello, Some("p"), false).await,
         format!("EOF{}", probably("has another password"))
     );
-    let close_gracefully = [&hello, [0, 0, 0, 99, 1, 2, 3].as_slice()].concat();
+    let truncated = [&hello, [0, 0, 0, 99, 1, 2, 3].as_slice()].concat();
     assert_eq!(
-        against(&close_gracefully, Some("p"), false).await,
+        handshake_error(&truncated, Some("p"), false).await,
         format!("unexpected EOF{}", probably("has another password"))
     );
-    let told = against(&hello, Some("p"), true).await;
-    assert!(told.ends_with(&probably("has another password")), "{told}");
-    let told = against(&HEADER, None, true).await;
-    assert!(told.ends_with(&probably(has)), "{told}");
+    let reported = handshake_error(&hello, Some("p"), true).await;
+    assert!(
+        reported.ends_with(&probably("has another password")),
+        "{reported}"
+    );
+    let reported = handshake_error(&HEADER, None, true).await;
+    assert!(reported.ends_with(&probably(has)), "{reported}");
 }
 
 #[tokio::test]
 async fn keys_of_low_order_are_refused() {
     let hello = [&HEADER, [FLAG_ENCRYPTED].as_slice(), &[0; 32], &[0; 100]].concat();
     assert_eq!(
-        against(&hello, Some("p"), false).await,
+        handshake_error(&hello, Some("p"), false).await,
         "the peer at THEM cannot be spoken to in secret: the remote's public key is of low order and gives no \
          secret"
     );
@@ -287,7 +290,7 @@ async fn captured_connections_of_weave_net_decrypt() {
                 remote.shutdown().await.unwrap();
                 remote
             });
-            let (mut connected, theirs) = parameters.with(stream).await.unwrap();
+            let (mut connected, theirs) = parameters.perform(stream).await.unwrap();
             let host = secret.remote.ip().octets()[3];
             assert_eq!(theirs.name.to_bytes(), [0x7a, 0, 0, 0, 0, host]);
             assert_eq!(theirs.nickname, format!("host{host}"));
@@ -341,7 +344,7 @@ fn open(opener: &mut TcpCipher, sealed: &[u8]) -> Result<Vec<u8>, Undecryptable>
 #[tokio::test]
 async fn weave_net_with_another_password() {
     let secrets = capture::secrets(capture::WRONG_PASSWORD_KEYS);
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for secret in &secrets {
         let (bytes, mut opener) = captured(capture::WRONG_PASSWORD, secret, false);
         let own = open(&mut opener, sealed_messages(&bytes)[0]).unwrap();
@@ -351,11 +354,11 @@ async fn weave_net_with_another_password() {
         for message in sealed_messages(&bytes) {
             assert_eq!(open(&mut opener, message), Err(Undecryptable));
         }
-        told.push(against(&bytes, Some(&secret.password), false).await);
+        reported.push(handshake_error(&bytes, Some(&secret.password), false).await);
     }
-    told.sort();
+    reported.sort();
     assert_eq!(
-        told,
+        reported,
         [
             format!("EOF: the peer at THEM probably has another password {SAME}"),
             format!("Unable to decrypt TCP msg: the peer at THEM has another password {SAME}"),
@@ -370,15 +373,15 @@ async fn weave_net_with_a_password_at_one_end_only() {
     assert_eq!(streams.len(), 4);
     for ((from, _), stream) in streams {
         if from.port() == 6783 {
-            let told = against(&stream, Some("p"), false).await;
+            let reported = handshake_error(&stream, Some("p"), false).await;
             let text = "password specified, but peer requested an unencrypted connection: the peer at THEM has \
                         no password, but this host has one";
-            assert_eq!(told, format!("{text} {SAME}"));
+            assert_eq!(reported, format!("{text} {SAME}"));
         } else {
             // host2 has read host1's flag, and closed the connection before it sent its own.
-            let told = against(&stream, None, true).await;
+            let reported = handshake_error(&stream, None, true).await;
             let text = ": the peer at THEM probably has a password, but this host has none";
-            assert!(told.ends_with(&format!("{text} {SAME}")), "{told}");
+            assert!(reported.ends_with(&format!("{text} {SAME}")), "{reported}");
         }
     }
 }

@@ -48,7 +48,7 @@ async fn connected() -> (Connected, Connected) {
 }
 
 /// Performs a handshake with a remote that sends `bytes` and then closes its sending half.
-async fn against(bytes: &[u8]) -> (Result<(Connected, Features), HandshakeFailure>, TcpStream) {
+async fn handshake_with(bytes: &[u8]) -> (Result<(Connected, Features), HandshakeFailure>, TcpStream) {
     let (stream, mut remote) = pair().await;
     remote.write_all(bytes).await.unwrap();
     remote.shutdown().await.unwrap();
@@ -56,7 +56,7 @@ async fn against(bytes: &[u8]) -> (Result<(Connected, Features), HandshakeFailur
 }
 
 async fn failure(bytes: &[u8]) -> String {
-    against(bytes).await.0.unwrap_err().to_string()
+    handshake_with(bytes).await.0.unwrap_err().to_string()
 }
 
 #[tokio::test]
@@ -147,7 +147,7 @@ async fn captured_connections_of_weave_net_decode() {
     let mut messages = 0;
     for pcap in [capture::PLAIN, capture::IPAM] {
         for (flow, stream) in capture::streams(pcap) {
-            let (result, _remote) = against(&stream).await;
+            let (result, _remote) = handshake_with(&stream).await;
             let (mut connected, theirs) = result.unwrap();
             let host = flow.0.ip().octets()[3];
             assert_eq!(theirs.name.to_bytes(), [0x7a, 0, 0, 0, 0, host]);
@@ -211,28 +211,28 @@ async fn silent_remotes_time_out() {
         read_timeout,
     };
     let (stream, mut remote) = pair().await;
-    let ends = format!(
+    let endpoints = format!(
         "read tcp {}->{}: i/o timeout",
         stream.local_addr().unwrap(),
         remote.local_addr().unwrap()
     );
-    let error = within(soon, late).with(stream).await.unwrap_err();
+    let error = within(soon, late).perform(stream).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        format!("failed to receive remote protocol header: {ends}")
+        format!("failed to receive remote protocol header: {endpoints}")
     );
     drop(remote);
 
     let (stream, second) = pair().await;
     remote = second;
-    let ends = format!(
+    let endpoints = format!(
         "read tcp {}->{}: i/o timeout",
         stream.local_addr().unwrap(),
         remote.local_addr().unwrap()
     );
     remote.write_all(&HEADER).await.unwrap();
-    let error = within(late, soon).with(stream).await.unwrap_err();
-    assert_eq!(error.to_string(), ends);
+    let error = within(late, soon).perform(stream).await.unwrap_err();
+    assert_eq!(error.to_string(), endpoints);
 
     // An incomplete message. Cancelled calls do not extend the deadline.
     let (mut a, mut b) = connected().await;

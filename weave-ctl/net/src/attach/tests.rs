@@ -92,7 +92,7 @@ async fn an_attached_container_has_what_the_specification_lists() {
     assert_eq!(sysctl(&ns, "net/ipv6/conf/ethwe/accept_ra").await, "0");
 
     let outside = ip_link(nl.ns(), "vethwepl1234567").await;
-    assert_eq!(outside["mtu"], 65535, "oversized packets must come out here");
+    assert_eq!(outside["mtu"], 65535, "the host end must accept any size");
     assert_eq!(outside["master"], "weave");
     assert_eq!(outside["linkinfo"]["info_slave_data"]["hairpin"], true);
     assert_eq!(

@@ -52,7 +52,7 @@ impl Encrypted {
             };
             // These neighbours do not trust this host in return.
             let addresses = self.neighbours.iter().map(SocketAddr::ip);
-            let distrusting = addresses.filter(|ip: &IpAddr| self.trusted.contain(*ip));
+            let distrusting = addresses.filter(|ip: &IpAddr| self.trusted.contains(*ip));
             let rules: String = distrusting
                 .map(|ip| rule(ip.to_string(), "drop"))
                 .chain(self.trusted.texts().map(|subnet| rule(subnet, "return")))

@@ -77,7 +77,7 @@ fn is_missing(family: &str, table: &str) -> io::Result<bool> {
 /// Deletes a table, whether or not it exists.
 ///
 /// # Errors
-/// If the kernel refuses. Without the program `nft` no table can exist, which is no error.
+/// If the kernel refuses. Without the program `nft` no table can exist, which is not an error.
 pub(crate) async fn remove_table(ns: &Netns, family: &str, table: &str) -> Result<(), NetError> {
     match run_script(ns, delete_table(family, table)).await {
         Err(NetError::NoProgram(_)) => Ok(()),

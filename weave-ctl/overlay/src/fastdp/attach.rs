@@ -197,7 +197,7 @@ pub(crate) fn attach(
 
 /// Attaches a program to a new interface with a clsact filter, which [`attach`] and [`remove_filter`] replace by a TCX
 /// link later. The kernel takes about 20 ms to create a link, during which it changes no other interface.
-pub(crate) fn attach_quickly(
+pub(crate) fn attach_filter(
     program: &mut SchedClassifier,
     hook: Hook,
     interface: &str,

@@ -71,7 +71,7 @@ pub struct Datapath {
     vxlans: BTreeMap<u16, u32>,
     sleeve: Option<(String, u32)>,
     repairs: Repairs,
-    /// Whether the programs forward frames; see [`Datapath::only_checking`].
+    /// Whether the programs forward frames; see [`Datapath::without_forwarding`].
     forwards: bool,
 }
 
@@ -107,7 +107,7 @@ impl Datapath {
 
     /// Leaves the forwarding to Open vSwitch. The programs still validate the source addresses of containers, and keep
     /// unencrypted VXLAN from leaving.
-    pub fn only_checking(mut self) -> Result<Self, DatapathError> {
+    pub fn without_forwarding(mut self) -> Result<Self, DatapathError> {
         (self.forwards, self.xdp) = (false, xdp::XdpPolicy::Off);
         self.config.vxlan_ifindex = 0;
         self.enable(false)?;
@@ -156,7 +156,7 @@ impl Datapath {
             return Ok(());
         }
         if self.mode == Mode::Tcx && !attach::link_pin(&self.bpf_dir, Hook::Port, ifindex).exists() {
-            attach::attach_quickly(self.program(Hook::Port)?, Hook::Port, name)?;
+            attach::attach_filter(self.program(Hook::Port)?, Hook::Port, name)?;
             self.unlinked.insert(ifindex);
             self.has_new_ports = true;
         } else {
@@ -599,8 +599,8 @@ impl Datapath {
     }
 
     /// Returns the usage of the maps.
-    pub fn fill(&self) -> Result<[MapUsage; 6], DatapathError> {
-        Ok(self.maps.fill()?)
+    pub fn usage(&self) -> Result<[MapUsage; 6], DatapathError> {
+        Ok(self.maps.usage()?)
     }
 
     /// Returns the counters since the maps were created.

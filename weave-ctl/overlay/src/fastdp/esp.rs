@@ -173,7 +173,7 @@ impl States {
     }
 
     /// Replaces the outbound states.
-    pub fn send_with(&mut self, now: Now, states: Vec<State>) {
+    pub fn replace_outbound(&mut self, now: Now, states: Vec<State>) {
         let older = std::mem::replace(&mut self.outbound, states);
         self.retire(now, older);
     }
@@ -303,7 +303,7 @@ mod tests {
     fn a_flood_of_keys_leaves_a_limited_number_of_states() {
         let mut states = States::default();
         for spi in 0..1000 {
-            states.send_with(Now::ZERO, vec![state(Direction::Out, spi)]);
+            states.replace_outbound(Now::ZERO, vec![state(Direction::Out, spi)]);
             assert!(states.take_expired(Now::ZERO).iter().all(|state| state.spi < spi));
             assert!(states.all().count() <= MAX_STATES);
         }

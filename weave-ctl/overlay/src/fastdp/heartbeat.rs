@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_common::HEARTBEAT_MIN;
+use weave_common::MIN_HEARTBEAT_LEN;
 use weave_types::Now;
 
 use crate::heartbeat_timing::{HeartbeatTiming, Intervals};
@@ -28,7 +28,7 @@ pub(crate) enum Action {
     /// [`Path::remote`] has changed: heartbeats arrive from another address.
     Moved,
     /// Report over TCP whether the remote's heartbeats arrive.
-    ReportHearing(bool),
+    ReportReception(bool),
     /// Report over TCP whether this host sends frames on the path.
     ReportTraffic(bool),
 }
@@ -158,7 +158,7 @@ impl Path {
         }
         self.track_changes(|path, actions| {
             let tick = path.timing.tick(now);
-            actions.extend(tick.report_hearing.map(Action::ReportHearing));
+            actions.extend(tick.report_reception.map(Action::ReportReception));
             if tick.send_heartbeat {
                 actions.push(Action::SendHeartbeat);
             }
@@ -178,11 +178,11 @@ impl Path {
                 path.remote = heartbeat.from;
                 actions.push(Action::Moved);
             }
-            let heard = path.timing.on_heartbeat(now);
-            if heard.first {
+            let outcome = path.timing.on_heartbeat(now);
+            if outcome.first {
                 actions.push(Action::SendAck);
             }
-            actions.extend(heard.report_hearing.map(Action::ReportHearing));
+            actions.extend(outcome.report_reception.map(Action::ReportReception));
         })
     }
 
@@ -196,8 +196,8 @@ impl Path {
     }
 
     /// Handles the remote's report on whether this host's heartbeats arrive there.
-    pub(crate) fn on_peer_hears(&mut self, hears: bool) -> Vec<Action> {
-        self.track_changes(|path, _| path.timing.set_peer_hears(hears))
+    pub(crate) fn on_reception_report(&mut self, receives: bool) -> Vec<Action> {
+        self.track_changes(|path, _| path.timing.set_peer_receives(receives))
     }
 
     /// Runs `event` and adds [`Action::Changed`] if the path's usability has changed.
@@ -216,7 +216,7 @@ impl Path {
 /// tests that such frames arrive.
 #[must_use]
 pub fn packet(dst: u16, src: u16, conn_uid: u64, mtu: u32) -> Vec<u8> {
-    let frame_len = (14 + mtu).max(HEARTBEAT_MIN) as usize;
+    let frame_len = (14 + mtu).max(MIN_HEARTBEAT_LEN) as usize;
     let mut bytes = vec![0; 8 + frame_len];
     bytes[0] = 8;
     let vni = (u32::from(dst) << 12 | u32::from(src)) << 8;
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn heartbeats_are_frequent_until_the_first_acknowledgement() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::ORIGINAL);
+        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::WEAVE_NET);
         assert_eq!(path.tick(at(0.0)), [Action::SendHeartbeat]);
         assert_eq!(path.next_deadline(), at(0.5));
         assert!(!path.usable());
@@ -283,7 +283,7 @@ mod tests {
             while path.next_deadline() <= at(to) {
                 let now = path.next_deadline().max(at(from));
                 for action in path.tick(now) {
-                    assert_ne!(action, Action::ReportHearing(false), "at {now:?}");
+                    assert_ne!(action, Action::ReportReception(false), "at {now:?}");
                     count += usize::from(action == Action::SendHeartbeat);
                 }
                 // The remote sends heartbeats at the same intervals.
@@ -307,12 +307,12 @@ mod tests {
         assert_eq!(path.on_traffic(at(131.0), true), [Action::ReportTraffic(true)]);
         assert_eq!(path.tick(at(131.0)), [Action::SendHeartbeat], "at once");
         let silent = path.tick(at(132.3));
-        assert!(silent.contains(&Action::ReportHearing(false)) && !path.usable());
+        assert!(silent.contains(&Action::ReportReception(false)) && !path.usable());
     }
 
     #[test]
     fn heartbeats_to_weave_net_2_do_not_depend_on_traffic() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::ORIGINAL);
+        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::WEAVE_NET);
         assert!(path.on_traffic(at(1.0), true).is_empty());
         path.on_peer_traffic(at(1.0), true);
         assert_eq!(path.on_ack(), [Action::Established, Action::Changed]);
@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn the_first_valid_heartbeat_is_acknowledged_once() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::ORIGINAL);
+        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::WEAVE_NET);
         for bad in [
             ReceivedHeartbeat {
                 conn_uid: 1,
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn a_silent_path_is_unhealthy_until_the_next_heartbeat() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::ORIGINAL);
+        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::WEAVE_NET);
         path.on_ack();
         path.on_heartbeat(at(1.0), good(ADDRESS));
         assert!(path.tick(at(60.9)).contains(&Action::SendHeartbeat));
@@ -362,34 +362,34 @@ mod tests {
         let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::QUICK);
         path.on_heartbeat(at(0.0), good(ADDRESS));
         path.on_ack();
-        assert_eq!(path.on_peer_hears(false), [Action::Changed]);
-        assert_eq!(path.on_peer_hears(false), []);
+        assert_eq!(path.on_reception_report(false), [Action::Changed]);
+        assert_eq!(path.on_reception_report(false), []);
         assert!(!path.usable());
-        assert_eq!(path.on_peer_hears(true), [Action::Changed]);
+        assert_eq!(path.on_reception_report(true), [Action::Changed]);
         let silent = path.tick(at(2.0));
-        assert!(silent.contains(&Action::ReportHearing(false)) && silent.contains(&Action::Changed));
+        assert!(silent.contains(&Action::ReportReception(false)) && silent.contains(&Action::Changed));
         assert_eq!(
             path.on_heartbeat(at(3.0), good(ADDRESS)),
-            [Action::ReportHearing(true), Action::Changed]
+            [Action::ReportReception(true), Action::Changed]
         );
     }
 
     #[test]
     fn a_heartbeat_from_another_address_moves_the_path() {
-        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::ORIGINAL);
-        let away = IpAddr::from([172, 31, 9, 9]);
+        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::WEAVE_NET);
+        let other_address = IpAddr::from([172, 31, 9, 9]);
         assert_eq!(
-            path.on_heartbeat(at(0.1), good(away)),
+            path.on_heartbeat(at(0.1), good(other_address)),
             [Action::Moved, Action::SendAck]
         );
-        assert_eq!(path.remote(), away);
+        assert_eq!(path.remote(), other_address);
     }
 
     #[test]
     fn frame_lengths_above_16_bits_wrap() {
         let bytes = packet(1, 2, UID, 65535);
         assert_eq!(bytes[30..32], [0, 13]);
-        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::ORIGINAL);
+        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::WEAVE_NET);
         let heartbeat = ReceivedHeartbeat {
             frame_len: 65549,
             claimed_len: 13,

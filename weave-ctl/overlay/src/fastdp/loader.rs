@@ -8,8 +8,8 @@ use aya::maps::MapData;
 use aya::programs::{ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use weave_common::{
-    Config, Counters, EVENT_RING, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES,
-    MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS,
+    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
 };
 
 use super::attach::Hook;
@@ -147,7 +147,7 @@ const MAPS: [MapLayout; 14] = [
         name: "EVENTS",
         key: 0,
         value: 0,
-        max_entries: EVENT_RING,
+        max_entries: EVENT_RING_SIZE,
     },
 ];
 
@@ -162,8 +162,8 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
 
 /// Returns the path of a map's pin.
 pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
-    let is_of_policy = name.starts_with(pins::SETTINGS);
-    if is_of_policy {
+    let is_policy_map = name.starts_with(pins::SETTINGS);
+    if is_policy_map {
         pins::dir(bpf_dir)
     } else {
         maps_dir(bpf_dir)
@@ -288,10 +288,10 @@ fn load_hooks(
 ) -> Result<Ebpf, LoadError> {
     raise_memlock();
     prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
-    pins::share(&mut loader, bpf_dir);
+    pins::use_pinned_maps(&mut loader, bpf_dir);
     let mut ebpf = loader
         .load_file(&path)
-        .map_err(|error| match not_permitted(&error) {
+        .map_err(|error| match is_permission_error(&error) {
             true => LoadError::NotPermitted(Box::new(error)),
             false => LoadError::Load {
                 path,
@@ -305,7 +305,7 @@ fn load_hooks(
 }
 
 fn program_error(name: &'static str, error: ProgramError) -> LoadError {
-    if not_permitted(&error) {
+    if is_permission_error(&error) {
         return LoadError::NotPermitted(Box::new(error.into()));
     }
     LoadError::Program {
@@ -316,7 +316,7 @@ fn program_error(name: &'static str, error: ProgramError) -> LoadError {
 
 /// Returns whether an error is caused by missing permissions. The kernel returns EPERM for these, and EACCES
 /// if the verifier rejects a program.
-fn not_permitted(error: &(dyn std::error::Error + 'static)) -> bool {
+fn is_permission_error(error: &(dyn std::error::Error + 'static)) -> bool {
     std::iter::successors(Some(error), |error| error.source()).any(|cause| {
         cause
             .downcast_ref::<io::Error>()

@@ -266,19 +266,19 @@ impl Maps {
     }
 
     /// Returns the usage of the maps with a variable number of entries.
-    pub(crate) fn fill(&self) -> Result<[MapUsage; 6], MapsError> {
-        let fill = |name, entries, capacity: u32| MapUsage {
+    pub(crate) fn usage(&self) -> Result<[MapUsage; 6], MapsError> {
+        let usage = |name, entries, capacity: u32| MapUsage {
             name,
             entries,
             capacity,
         };
         Ok([
-            fill("MACS", self.macs.entries()?.len(), MAX_MACS),
-            fill("PEERS", self.peers.entries()?.len(), MAX_PEERS),
-            fill("FLOODS", self.floods.entries()?.len(), MAX_PEERS),
-            fill("SENDERS", self.senders.entries()?.len(), MAX_PEERS),
-            fill("SOURCES", self.sources.entries()?.len(), MAX_SOURCES),
-            fill("OWNERS", self.owners.entries()?.len(), MAX_OWNERS),
+            usage("MACS", self.macs.entries()?.len(), MAX_MACS),
+            usage("PEERS", self.peers.entries()?.len(), MAX_PEERS),
+            usage("FLOODS", self.floods.entries()?.len(), MAX_PEERS),
+            usage("SENDERS", self.senders.entries()?.len(), MAX_PEERS),
+            usage("SOURCES", self.sources.entries()?.len(), MAX_SOURCES),
+            usage("OWNERS", self.owners.entries()?.len(), MAX_OWNERS),
         ])
     }
 

@@ -75,10 +75,13 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     }
 
     fn read(&self) -> io::Result<Vec<(K, V)>> {
-        let mut room = (CHUNK / (size_of::<K>() + size_of::<V>())).max(16);
+        let mut capacity = (CHUNK / (size_of::<K>() + size_of::<V>())).max(16);
         let (mut entries, mut position, mut started) = (Vec::new(), 0u32, false);
         loop {
-            let (mut keys, mut values) = (Vec::<K>::with_capacity(room), Vec::<V>::with_capacity(room));
+            let (mut keys, mut values) = (
+                Vec::<K>::with_capacity(capacity),
+                Vec::<V>::with_capacity(capacity),
+            );
             let mut next = 0u32;
             let mut batch = Batch {
                 from: if started {
@@ -89,7 +92,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
                 to: std::ptr::from_mut(&mut next) as u64,
                 keys: keys.as_mut_ptr() as u64,
                 values: values.as_mut_ptr() as u64,
-                count: u32::try_from(room).unwrap_or(u32::MAX),
+                count: u32::try_from(capacity).unwrap_or(u32::MAX),
                 map: self.descriptor.as_raw_fd().unsigned_abs(),
                 element_flags: 0,
                 flags: 0,
@@ -100,13 +103,13 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             let reason = error.as_ref().and_then(io::Error::raw_os_error);
             // Entries with the same hash are read together, and may need larger buffers.
             if reason == Some(libc::ENOSPC) {
-                room *= 2;
+                capacity *= 2;
                 continue;
             }
             if let Some(error) = error.filter(|_| reason != Some(libc::ENOENT)) {
                 return Err(error);
             }
-            let count = (batch.count as usize).min(room);
+            let count = (batch.count as usize).min(capacity);
             // SAFETY: the kernel has written `count` keys and values, and all byte patterns are valid.
             unsafe {
                 keys.set_len(count);
@@ -159,11 +162,11 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
 
     fn repair(&mut self) -> Result<(), MapsError> {
         let present = self.map.entries()?;
-        let right = |(key, value): &&(K, V)| self.written.get(key) == Some(value);
-        if present.len() == self.written.len() && present.iter().all(|entry| right(&entry)) {
+        let is_correct = |(key, value): &&(K, V)| self.written.get(key) == Some(value);
+        if present.len() == self.written.len() && present.iter().all(|entry| is_correct(&entry)) {
             return Ok(());
         }
-        let good: BTreeSet<K> = present.iter().filter(right).map(|(key, _)| *key).collect();
+        let good: BTreeSet<K> = present.iter().filter(is_correct).map(|(key, _)| *key).collect();
         let wrong = self.written.iter().filter(|(key, _)| !good.contains(key));
         // Unknown entries are deleted first, because the map may be full.
         let unknown = present.iter().filter(|(key, _)| !self.written.contains_key(key));

@@ -1,4 +1,4 @@
-//! Keys, masks and actions of flows as netlink attributes (linux/openvswitch.h). No I/O.
+//! Keys, masks and actions of Open vSwitch flows as netlink attributes (linux/openvswitch.h). No I/O.
 
 use std::net::IpAddr;
 
@@ -6,8 +6,8 @@ use weave_common::{DECRYPTED_MARK, VXLAN_PRIORITY};
 use weave_net::openvswitch::LOCAL_PORT;
 use weave_net::openvswitch::genl::{Attributes, find, find_array};
 
-use super::rules::{Decision, GROUPS, Ingress, Key, Outer, Peers, SHORT_ID, Tunnel};
-use crate::sleeve::packet::ETHERNET;
+use super::rules::{Decision, GROUPS, Ingress, Key, Outer, Peers, SHORT_ID_MASK, Tunnel};
+use crate::sleeve::packet::ETH_LEN;
 
 /// Port number of sleeve's TAP. The number of a VXLAN device is its UDP port.
 pub(super) const SLEEVE_PORT: u32 = 1;
@@ -85,7 +85,7 @@ fn read_outer(key: &[u8], port: u16) -> Option<Outer> {
         local: address(TUNNEL_DST)?,
         peers: Peers {
             dst: vni >> 12,
-            src: vni & SHORT_ID,
+            src: vni & SHORT_ID_MASK,
         },
         ttl: u8::from_be_bytes(find_array(tunnel, TUNNEL_TTL)?),
         decrypted: find_array(key, KEY_MARK).map_or(0, u32::from_ne_bytes) & DECRYPTED_MARK != 0,
@@ -118,7 +118,7 @@ impl Part {
     }
 
     /// Returns this part of a key.
-    pub(super) fn of(self, key: &Key) -> Attributes {
+    pub(super) fn encode(self, key: &Key) -> Attributes {
         let mut fields = match self {
             Self::Values => Attributes::default(),
             // Any type matches. The kernel refuses a VLAN tag whose content has an empty mask.
@@ -151,7 +151,7 @@ impl Part {
 /// Returns the identifier of a key's flow. It is a hash of the match, so a later daemon recognises the flow unless it
 /// would match other fields.
 pub(super) fn flow_id(key: &Key) -> FlowId {
-    let both = Part::Values.of(key).with(0, Part::Mask.of(key));
+    let both = Part::Values.encode(key).with(0, Part::Mask.encode(key));
     let hash = ring::digest::digest(&ring::digest::SHA256, both.as_ref());
     hash.as_ref().first_chunk().copied().unwrap_or_default()
 }
@@ -195,8 +195,8 @@ fn to_tunnel(actions: Attributes, tunnel: &Tunnel) -> Attributes {
     let Some(mtu) = tunnel.mtu else {
         return send(actions, outer);
     };
-    // The kernel compares the segments of a super-packet with this length (since Linux 5.8).
-    let length = u16::try_from(mtu as usize + ETHERNET).unwrap_or(u16::MAX);
+    // The kernel compares the segments of a GSO packet with this length (since Linux 5.8).
+    let length = u16::try_from(mtu as usize + ETH_LEN).unwrap_or(u16::MAX);
     let check = Attributes::of(LENGTH, length.to_ne_bytes())
         .with(IF_LONGER, to_sleeve(Attributes::default(), tunnel.peers))
         .with(OTHERWISE, send(Attributes::default(), outer.with(TUNNEL_DF, [])));

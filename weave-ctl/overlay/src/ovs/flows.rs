@@ -17,7 +17,7 @@ use crate::forwarding::Tables;
 pub(super) const MAX_REWRITES: usize = 64;
 /// Time after which unused flows and MAC addresses are deleted (wire.md 6.9).
 pub(super) const MAX_IDLE: Duration = Duration::from_secs(MacEntry::MAX_AGE_S as u64);
-/// The same for flows that drop, and for flows and addresses that are short of room.
+/// Shorter timeout for flows that drop, and for flows and addresses whose quota is nearly full.
 pub(super) const SHORT_IDLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -151,17 +151,17 @@ impl Flows {
             Some(_) => self.statistics.count("moved", 1),
             None => self.statistics.count("learnt", 1),
         }
-        self.revise_address(mac);
+        self.revalidate_address(mac);
     }
 
-    fn revise_address(&mut self, mac: Mac) {
+    fn revalidate_address(&mut self, mac: Mac) {
         let flows = self.by_mac.range((mac, Key::default())..);
         let keys = flows.map_while(|(other, key)| (*other == mac).then_some(*key));
-        self.revise(keys.collect(), MAX_REWRITES);
+        self.revalidate(keys.collect(), MAX_REWRITES);
     }
 
     /// Brings flows into line with the rules. Outdated flows are deleted unless they are among the first `max_rewrites`.
-    fn revise(&mut self, keys: Vec<Key>, max_rewrites: usize) {
+    fn revalidate(&mut self, keys: Vec<Key>, max_rewrites: usize) {
         for (index, key) in keys.into_iter().enumerate() {
             let decision = self.rules.decide(&key);
             // Only a miss shows that an address has come back.
@@ -188,7 +188,7 @@ impl Flows {
 
     pub(super) fn set_short_id(&mut self, id: u32) {
         // The ID decides which flows are wide.
-        if std::mem::replace(&mut self.rules.own, id) != id {
+        if std::mem::replace(&mut self.rules.own_id, id) != id {
             self.clear();
         }
     }
@@ -207,7 +207,7 @@ impl Flows {
             .traffic
             .retain(|id, _| tables.peers.contains_key(id) && !renumbered.contains_key(id));
         self.rules.tables.clone_from(tables);
-        self.revise(self.flows.keys().copied().collect(), usize::MAX);
+        self.revalidate(self.flows.keys().copied().collect(), usize::MAX);
     }
 
     pub(super) fn set_interfaces(&mut self, macs: &BTreeSet<Mac>) {
@@ -217,7 +217,7 @@ impl Flows {
             if is_remote || !macs.contains(mac) {
                 self.rules.macs.remove(mac);
             }
-            self.revise_address(*mac);
+            self.revalidate_address(*mac);
         }
     }
 
@@ -242,20 +242,20 @@ impl Flows {
     /// Deletes unused flows and addresses.
     pub(super) fn expire(&mut self, now: Now) {
         let idle = self.flows.iter().filter(|(key, flow)| {
-            let is_short = self.quota.is_crowded(key, &flow.decision) || flow.decision.is_drop();
+            let is_short = self.quota.is_nearly_full(key, &flow.decision) || flow.decision.is_drop();
             now > flow.last_used + if is_short { SHORT_IDLE } else { MAX_IDLE }
         });
         for key in idle.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.remove(key);
         }
-        let is_crowded = self.rules.macs.len() > MAX_MACS as usize * 3 / 4;
-        let max_idle = if is_crowded { SHORT_IDLE } else { MAX_IDLE };
+        let is_nearly_full = self.rules.macs.len() > MAX_MACS as usize * 3 / 4;
+        let max_idle = if is_nearly_full { SHORT_IDLE } else { MAX_IDLE };
         let old = self
             .rules
             .macs
             .extract_if(|_, location| now > location.last_seen + max_idle);
         for (mac, _) in old.collect::<Vec<_>>() {
-            self.revise_address(mac);
+            self.revalidate_address(mac);
         }
     }
 }

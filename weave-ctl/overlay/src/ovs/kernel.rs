@@ -1,4 +1,4 @@
-//! Keeps the kernel's flows equal to the flow table, and forwards the frames that have missed them.
+//! Keeps the kernel's Open vSwitch flows equal to the flow table, and forwards the frames that have missed them.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,10 +13,10 @@ use super::Status;
 use super::encoding::{FlowId, Part, actions, flow_id, read_key};
 use super::flows::Flows;
 use super::rules::{Ingress, Key, Outer};
-use crate::sleeve::packet::ETHERNET;
+use crate::sleeve::packet::ETH_LEN;
 
 /// Limit of heartbeats that are passed to the daemon's loop: of each neighbour, and of all unknown hosts together.
-const HEARTBEATS: Rate = Rate {
+const HEARTBEAT_RATE: Rate = Rate {
     burst: 100,
     every: Duration::from_millis(10),
 };
@@ -70,9 +70,12 @@ impl Kernel {
             };
             self.written.insert(id, key);
             let actions = actions(&key, decision, self.heartbeats);
-            let put = self
-                .client
-                .put_flow(&id, &Part::Values.of(&key), &Part::Mask.of(&key), &actions);
+            let put = self.client.put_flow(
+                &id,
+                &Part::Values.encode(&key),
+                &Part::Mask.encode(&key),
+                &actions,
+            );
             if put.is_err() {
                 // The earlier actions must not stay in force.
                 let _first_error_counts = self.delete(&id, &[]);
@@ -153,7 +156,7 @@ impl Kernel {
             let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));
             let (verdict, heartbeat) = match read_heartbeat(&outer, frame) {
                 None => ("drop_malformed", None),
-                _ if !limit.take(now, HEARTBEATS) => (
+                _ if !limit.take(now, HEARTBEAT_RATE) => (
                     decision
                         .from
                         .map_or("drop_unknown_sender", |_| "drop_events_full"),
@@ -168,7 +171,7 @@ impl Kernel {
         if !decision.is_drop()
             && self
                 .client
-                .execute(frame, &Part::Values.of(&key), &actions)
+                .execute(frame, &Part::Values.encode(&key), &actions)
                 .is_err()
         {
             self.flows.statistics.count("drop_error", 1);
@@ -179,7 +182,7 @@ impl Kernel {
 
 /// Reads a heartbeat (wire.md 8.6).
 fn read_heartbeat(outer: &Outer, frame: &[u8]) -> Option<Heartbeat> {
-    let (uid, rest) = frame.strip_prefix(&[0; ETHERNET])?.split_first_chunk()?;
+    let (uid, rest) = frame.strip_prefix(&[0; ETH_LEN])?.split_first_chunk()?;
     Some(Heartbeat {
         conn_uid: u64::from_be_bytes(*uid),
         frame_len: frame.len() as u32,

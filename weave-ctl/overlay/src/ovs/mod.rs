@@ -47,7 +47,7 @@ pub struct Status {
     /// Number of flows that another program had deleted or added.
     pub repairs: u64,
     /// Reason why the kernel's flows are not up to date.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
 }
 
 /// Controller of the datapath. The flows stay in the kernel when it is dropped.

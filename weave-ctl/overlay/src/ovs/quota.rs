@@ -1,5 +1,5 @@
-//! Shares of the flow table. Unknown senders and containers can cause any number of some kinds of flows, and must not
-//! displace the other kinds. No I/O.
+//! Quotas in the Open vSwitch flow table. Unknown senders and containers can cause any number of some kinds of flows,
+//! and must not displace the other kinds. No I/O.
 
 use super::rules::{Decision, GROUPS, Ingress, Key};
 
@@ -10,32 +10,32 @@ pub const MAX_FLOWS: usize = 65536;
 #[derive(Clone, Copy)]
 enum Class {
     /// Frames between known addresses, broadcasts, and relayed frames.
-    Usual,
+    Ordinary,
     /// Frames with a field that a container is free to vary: an unknown or multicast destination, or a VLAN tag.
-    Varied,
+    HighCardinality,
     Heartbeats,
     Dropped,
 }
 
 impl Class {
-    fn of(key: &Key, decision: &Decision) -> Self {
+    fn classify(key: &Key, decision: &Decision) -> Self {
         // The first tag of a frame from sleeve names its peer.
         let is_tagged = key.tags[usize::from(key.ingress == Ingress::Sleeve)].is_some();
         if decision.is_drop() {
             Self::Dropped
         } else if is_tagged || decision.is_flood() && key.macs.is_some_and(|[_, dst]| dst != GROUPS) {
-            Self::Varied
+            Self::HighCardinality
         } else if decision.to_daemon {
             Self::Heartbeats
         } else {
-            Self::Usual
+            Self::Ordinary
         }
     }
 
     fn share(self) -> usize {
         match self {
-            Self::Usual => MAX_FLOWS * 3 / 4,
-            Self::Varied => MAX_FLOWS / 8,
+            Self::Ordinary => MAX_FLOWS * 3 / 4,
+            Self::HighCardinality => MAX_FLOWS / 8,
             Self::Heartbeats | Self::Dropped => MAX_FLOWS / 16,
         }
     }
@@ -53,7 +53,7 @@ pub(super) struct Quota([usize; 4]);
 impl Quota {
     /// Takes the room for a flow. Returns false if its share is full.
     pub(super) fn take(&mut self, key: &Key, decision: &Decision) -> bool {
-        let class = Class::of(key, decision);
+        let class = Class::classify(key, decision);
         let fits = self.0[class as usize] + weight(decision) <= class.share();
         if fits {
             self.0[class as usize] += weight(decision);
@@ -62,12 +62,12 @@ impl Quota {
     }
 
     pub(super) fn release(&mut self, key: &Key, decision: &Decision) {
-        self.0[Class::of(key, decision) as usize] -= weight(decision);
+        self.0[Class::classify(key, decision) as usize] -= weight(decision);
     }
 
     /// Returns whether the share of a flow is more than three quarters full.
-    pub(super) fn is_crowded(&self, key: &Key, decision: &Decision) -> bool {
-        let class = Class::of(key, decision);
+    pub(super) fn is_nearly_full(&self, key: &Key, decision: &Decision) -> bool {
+        let class = Class::classify(key, decision);
         self.0[class as usize] > class.share() * 3 / 4
     }
 }

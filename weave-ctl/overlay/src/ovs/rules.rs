@@ -14,7 +14,7 @@ use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
 /// TTL of VXLAN packets that begin on this host (wire.md 8.1).
 const TTL: u8 = 64;
 /// Bits of a short ID.
-pub(super) const SHORT_ID: u32 = 0xfff;
+pub(super) const SHORT_ID_MASK: u32 = 0xfff;
 /// Destination that stands for all addresses with these bits: broadcast and IPv6 multicast, but not spanning tree.
 pub(super) const GROUPS: Mac = [3, 0, 0, 0, 0, 0];
 
@@ -119,7 +119,7 @@ pub(super) struct Location {
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     /// Short ID of this host.
-    pub own: u32,
+    pub own_id: u32,
     pub tables: Tables,
     pub macs: HashMap<Mac, Location>,
     /// Addresses of this host's containers.
@@ -168,7 +168,7 @@ impl Rules {
     /// ARP requests and neighbour solicitations of a container.
     pub(super) fn widen(&self, key: Key) -> Key {
         let macs = match (key.ingress, key.macs) {
-            (Ingress::Vxlan(outer), _) if outer.peers.dst != self.own => None,
+            (Ingress::Vxlan(outer), _) if outer.peers.dst != self.own_id => None,
             (_, Some([src, dst])) if dst[0] & GROUPS[0] == GROUPS[0] => Some([src, GROUPS]),
             (_, macs) => macs,
         };
@@ -177,11 +177,11 @@ impl Rules {
 
     pub(super) fn decide(&self, key: &Key) -> Decision {
         let decision = match (key.ingress, key.tags[0]) {
-            (Ingress::Bridge, _) => self.depart(key),
-            (Ingress::Vxlan(outer), _) => self.receive(key, &outer),
+            (Ingress::Bridge, _) => self.decide_from_bridge(key),
+            (Ingress::Vxlan(outer), _) => self.decide_from_vxlan(key, &outer),
             (Ingress::Sleeve, Some([_, tag])) => {
                 let ttl = if tag & OVS_LEAF_TAG == 0 { TTL } else { 0 };
-                self.deliver(key, u32::from(tag) & SHORT_ID, ttl, "from_sleeve")
+                self.deliver(key, u32::from(tag) & SHORT_ID_MASK, ttl, "from_sleeve")
             }
             // The source peer has no short ID. Replies reach it as floods.
             (Ingress::Sleeve, None) => Ok(Decision {
@@ -200,20 +200,20 @@ impl Rules {
         }
     }
 
-    fn usable(&self, peer: u32) -> Option<&NextHop> {
+    fn usable_next_hop(&self, peer: u32) -> Option<&NextHop> {
         self.tables
             .peers
             .get(&peer)
             .filter(|hop| hop.flags & NextHop::USABLE != 0)
     }
 
-    fn depart(&self, key: &Key) -> Result<Decision, &'static str> {
-        let ([src_mac, dst_mac], src) = (valid_macs(key)?, self.own);
+    fn decide_from_bridge(&self, key: &Key) -> Result<Decision, &'static str> {
+        let ([src_mac, dst_mac], src) = (valid_macs(key)?, self.own_id);
         refuse_if(dst_mac == SPANNING_TREE, "drop_spanning_tree")?;
         let decision = match self.locate(dst_mac) {
             None => self.flood(src, TTL, "flood"),
             Some(None) => Decision::new("drop_local_destination"),
-            Some(Some(dst)) => match self.usable(dst) {
+            Some(Some(dst)) => match self.usable_next_hop(dst) {
                 Some(hop) => unicast(hop, Peers { dst, src }, TTL, ["bridge_out", "to_sleeve"]),
                 None => Decision::new("drop_no_route"),
             },
@@ -224,7 +224,7 @@ impl Rules {
         })
     }
 
-    fn receive(&self, key: &Key, outer: &Outer) -> Result<Decision, &'static str> {
+    fn decide_from_vxlan(&self, key: &Key, outer: &Outer) -> Result<Decision, &'static str> {
         let sender = self.tables.senders.get(&host_ip(outer.remote));
         refuse_if(
             sender.is_some_and(|sender| sender.mark != 0 && !outer.decrypted),
@@ -240,10 +240,10 @@ impl Rules {
             });
         }
         let (neighbour, Peers { dst, src }) = (from.ok_or("drop_unknown_sender")?, outer.peers);
-        refuse_if(src == self.own, "drop_own_source")?;
+        refuse_if(src == self.own_id, "drop_own_source")?;
         // Loops end by the TTL, by the spanning tree, and because nothing returns to its sender (wire.md 12.13).
         let ttl = outer.ttl.saturating_sub(1);
-        let decision = if dst == self.own {
+        let decision = if dst == self.own_id {
             let on_tree = self
                 .tables
                 .floods
@@ -251,7 +251,7 @@ impl Rules {
                 .is_some_and(|tree| tree.from == neighbour);
             self.deliver(key, src, if on_tree { ttl } else { 0 }, "bridge_in")?
         } else {
-            let hop = self.usable(dst).ok_or("drop_no_route")?;
+            let hop = self.usable_next_hop(dst).ok_or("drop_no_route")?;
             let leads_back = match hop.flags & NextHop::SLEEVE {
                 0 => ip_addr(hop.remote_ip) == outer.remote,
                 _ => hop.via == neighbour,
@@ -289,8 +289,14 @@ impl Rules {
         {
             let dst = u32::from(*neighbour);
             if *neighbour == FLOOD_SLEEVE {
-                decision.to_sleeve = Some(Peers { dst: self.own, src });
-            } else if let Some(hop) = self.usable(dst).filter(|hop| hop.flags & NextHop::SLEEVE == 0) {
+                decision.to_sleeve = Some(Peers {
+                    dst: self.own_id,
+                    src,
+                });
+            } else if let Some(hop) = self
+                .usable_next_hop(dst)
+                .filter(|hop| hop.flags & NextHop::SLEEVE == 0)
+            {
                 let mtu = (hop.flags & NextHop::NARROW != 0).then_some(hop.mtu);
                 decision.tunnels.push(tunnel(hop, Peers { dst, src }, ttl, mtu));
             }

@@ -1,4 +1,4 @@
-//! Tests of the pure parts. tests/tests/ovs.rs has those with a kernel.
+//! Tests of the Open vSwitch back end without I/O. tests/tests/ovs.rs has those with a kernel.
 #![allow(clippy::unwrap_used)]
 
 use std::net::IpAddr;
@@ -109,15 +109,15 @@ fn outputs(flows: &Flows, key: Key) -> String {
         return "no flow".to_owned();
     };
     assert!(Counters::NAMES.contains(&decision.verdict), "{decision:?}");
-    let mut words = vec![decision.verdict.to_owned()];
-    words.extend(decision.to_bridge.then(|| "bridge".to_owned()));
-    words.extend(decision.tunnels.iter().map(|to| format!("{}/{}", to.via, to.ttl)));
-    words.extend(
+    let mut parts = vec![decision.verdict.to_owned()];
+    parts.extend(decision.to_bridge.then(|| "bridge".to_owned()));
+    parts.extend(decision.tunnels.iter().map(|to| format!("{}/{}", to.via, to.ttl)));
+    parts.extend(
         decision
             .to_sleeve
             .map(|to| format!("sleeve:{}>{}", to.src, to.dst)),
     );
-    words.join(" ")
+    parts.join(" ")
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn frames_are_delivered_flooded_relayed_and_refused() {
     for (key, expected) in cases {
         flows.on_miss(START, key, 100);
         assert_eq!(outputs(&flows, key), expected, "{key:?}");
-        assert_eq!(read_key(Part::Values.of(&key).as_ref()), Some(key));
+        assert_eq!(read_key(Part::Values.encode(&key).as_ref()), Some(key));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Thread that receives misses and heartbeats from the kernel, and reads the flows back.
+//! Thread that receives the upcalls of Open vSwitch (flow misses and heartbeats), and reads the flows back.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd};
@@ -16,9 +16,9 @@ const BATCH: usize = 64;
 /// Time for one turn of all sockets from which on even few upcalls count as a flood.
 const LONG_TURN: Duration = Duration::from_millis(5);
 /// Interval at which the flows are read back.
-const READ_BACK: Duration = Duration::from_secs(1);
+const READ_BACK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum pause after reading back, as a multiple of its duration. Large tables are read less often.
-const READ_BACK_PAUSE: u32 = 50;
+const READ_BACK_PAUSE_FACTOR: u32 = 50;
 /// Maximum of that pause.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
@@ -61,27 +61,27 @@ impl Receiver {
     fn run(mut self, stopped: &PipeReader) {
         let (mut earliest, mut due) = (Instant::now(), Instant::now());
         while self.wait(stopped, due.saturating_duration_since(Instant::now())) {
-            let (began, mut is_flooded) = (Instant::now(), false);
+            let (started, mut is_flooded) = (Instant::now(), false);
             for queue in 0..self.sockets.len() {
-                match self.batch(queue) {
+                match self.process_batch(queue) {
                     Ok(()) => is_flooded = true,
                     Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                         // A sudden flood of misses may mean that flows are gone.
                         lock(&self.kernel).status.overflows += 1;
                         due = earliest;
                     }
-                    Err(_none_waits) => {}
+                    Err(_would_block) => {}
                 }
             }
-            if is_flooded || began.elapsed() > LONG_TURN {
+            if is_flooded || started.elapsed() > LONG_TURN {
                 // Misses take at most half a core, and leave the lock to the daemon's loop.
-                thread::sleep(began.elapsed().min(READ_BACK / 10));
+                thread::sleep(started.elapsed().min(READ_BACK_INTERVAL / 10));
             }
-            let began = Instant::now();
-            if due <= began {
+            let started = Instant::now();
+            if due <= started {
                 self.read_back();
-                earliest = Instant::now() + (began.elapsed() * READ_BACK_PAUSE).min(MAX_PAUSE);
-                due = earliest.max(began + READ_BACK);
+                earliest = Instant::now() + (started.elapsed() * READ_BACK_PAUSE_FACTOR).min(MAX_PAUSE);
+                due = earliest.max(started + READ_BACK_INTERVAL);
             }
         }
     }
@@ -106,7 +106,7 @@ impl Receiver {
     }
 
     /// Handles [`BATCH`] upcalls of one socket, or fails as [`Upcalls::receive`].
-    fn batch(&mut self, queue: usize) -> io::Result<()> {
+    fn process_batch(&mut self, queue: usize) -> io::Result<()> {
         for _ in 0..BATCH {
             let [key, frame] = self.sockets[queue].receive()?;
             let heartbeat = lock(&self.kernel).on_upcall(key, frame, queue != Queue::Heartbeats as usize);
@@ -119,10 +119,10 @@ impl Receiver {
 
     fn read_back(&self) {
         let mut kernel = lock(&self.kernel);
-        let trouble = kernel.read_back().err().map(|error| error.to_string());
-        if let Some(error) = trouble.as_ref().filter(|_| kernel.status.trouble.is_none()) {
+        let failure = kernel.read_back().err().map(|error| error.to_string());
+        if let Some(error) = failure.as_ref().filter(|_| kernel.status.error.is_none()) {
             tracing::warn!("cannot update the flows of Open vSwitch, trying again: {error}");
         }
-        kernel.status.trouble = trouble;
+        kernel.status.error = failure;
     }
 }

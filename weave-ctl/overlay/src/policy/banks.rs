@@ -1,4 +1,5 @@
-//! Atomic change of ports, addresses and rules: writes the differences into the bank that is not in use, then switches.
+//! Atomic update of the network policy maps, which hold two copies (banks) of ports, addresses and rules: writes the
+//! differences into the bank that is not in use, then switches.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,9 +16,9 @@ use crate::fastdp::maps::{MapsError, failed, open};
 use crate::fastdp::table::Table;
 
 /// Time after a switch during which the old bank is not written. Programs that still read it need microseconds.
-const GRACE: Duration = Duration::from_millis(2);
+const SWITCH_GRACE: Duration = Duration::from_millis(2);
 /// Time after a port's first rules in which replies to earlier requests are expected, in seconds.
-const SETTLING_S: u32 = 3;
+const REPLY_GRACE_S: u32 = 3;
 
 pub(super) struct Banks {
     map: Array<MapData, Settings>,
@@ -58,12 +59,12 @@ impl Banks {
             flags,
         };
         let bank = settings.generation & 1;
-        let addresses = tables.addresses.iter().map(|(block, party)| {
+        let addresses = tables.addresses.iter().map(|(block, identity)| {
             let key = AddressKey {
                 bank,
                 address: block.start.to_be_bytes(),
             };
-            ((key, AddressKey::FIXED_BITS + u32::from(block.len)), *party)
+            ((key, AddressKey::FIXED_BITS + u32::from(block.len)), *identity)
         });
         let rules = tables.verdicts.iter().map(|(prefix, verdict)| {
             let key = RuleKey {
@@ -75,7 +76,7 @@ impl Banks {
             };
             ((key, RuleKey::FIXED_BITS + u32::from(prefix.bits)), *verdict)
         });
-        std::thread::sleep(GRACE.saturating_sub(self.switched.elapsed()));
+        std::thread::sleep(SWITCH_GRACE.saturating_sub(self.switched.elapsed()));
         self.addresses
             .replace(addresses.collect(), |key| key.bank == bank)?;
         self.rules
@@ -88,16 +89,16 @@ impl Banks {
                 bank: bank ^ 1,
                 ifindex,
             });
-            let settling_until_s = match before {
+            let grace_until_s = match before {
                 _ if rules.rule_sets == [PortRules::OPEN; 2] => 0,
-                Some(before) if before.rule_sets != [PortRules::OPEN; 2] => before.settling_until_s,
+                Some(before) if before.rule_sets != [PortRules::OPEN; 2] => before.grace_until_s,
                 None if self.settings.flags & Settings::CLOSE_UNKNOWN != 0 => 0,
-                _ => monotonic_s() + SETTLING_S,
+                _ => monotonic_s() + REPLY_GRACE_S,
             };
             ports.insert(
                 PortKey { bank, ifindex },
                 PortRules {
-                    settling_until_s,
+                    grace_until_s,
                     ..*rules
                 },
             );

@@ -87,7 +87,7 @@ impl Enforcer {
                 continue;
             }
             let attach = |hook| {
-                anyhow::Ok(attach::attach_quickly(
+                anyhow::Ok(attach::attach_filter(
                     loader::program(&mut self.ebpf, hook)?,
                     hook,
                     name,

@@ -52,7 +52,7 @@ pub fn flow_capacity() -> Result<u32, String> {
 }
 
 /// Makes a loader use the pinned maps, and pin those that it creates.
-pub(crate) fn share(loader: &mut EbpfLoader<'_>, bpf_dir: &Path) {
+pub(crate) fn use_pinned_maps(loader: &mut EbpfLoader<'_>, bpf_dir: &Path) {
     let (dir, capacity) = (dir(bpf_dir), flow_capacity().unwrap_or(DEFAULT_FLOWS));
     let pinned = MapData::from_pin(dir.join(FLOWS)).and_then(|map| map.info());
     if pinned.is_ok_and(|info| info.max_entries() != capacity) {

@@ -19,7 +19,7 @@ pub struct TestFrame {
     /// Whether a process of this host sends the frame.
     pub is_from_host: bool,
     /// Whether only the rules are consulted, and nothing is counted or remembered.
-    pub is_dry: bool,
+    pub is_dry_run: bool,
 }
 
 impl From<&Probe> for TestFrame {
@@ -32,7 +32,7 @@ impl From<&Probe> for TestFrame {
             ifindex: probe.ifindex,
             bytes: first_frame(probe.port.protocol, source.into(), destination.into()),
             is_from_host: probe.is_from_host,
-            is_dry: true,
+            is_dry_run: true,
         }
     }
 }
@@ -40,9 +40,9 @@ impl From<&Probe> for TestFrame {
 impl TestFrame {
     pub(super) fn run(&self, program: &SchedClassifier) -> Result<Verdict, ProgramError> {
         let (mut input, mut output) = ([[0; 4]; CB + 5], [[0; 4]; CONTEXT_WORDS]);
-        input[CB + test_run::ARRIVED_AT] = if self.is_from_host { 0 } else { u32::MAX }.to_ne_bytes();
+        input[CB + test_run::INGRESS_IFINDEX] = if self.is_from_host { 0 } else { u32::MAX }.to_ne_bytes();
         input[CB + test_run::PORT] = self.ifindex.to_ne_bytes();
-        input[CB + test_run::DRY] = u32::from(self.is_dry).to_ne_bytes();
+        input[CB + test_run::DRY_RUN] = u32::from(self.is_dry_run).to_ne_bytes();
         program.test_run(TestRunOptions {
             data_in: Some(&self.bytes),
             ctx_in: Some(input.as_flattened()),

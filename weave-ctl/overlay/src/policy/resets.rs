@@ -1,4 +1,4 @@
-//! Passage for the TCP resets with which the daemon ends forbidden connections.
+//! Exemption from network policy for the TCP resets with which the daemon ends forbidden connections.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -7,7 +7,7 @@
 #[inline]
 pub(crate) fn sum(data: &[u8]) -> u64 {
     #[cfg(target_arch = "x86_64")]
-    if data.len() >= LONG && std::arch::is_x86_feature_detected!("avx2") {
+    if data.len() >= MIN_AVX2_LEN && std::arch::is_x86_feature_detected!("avx2") {
         // SAFETY: the processor supports AVX2.
         return unsafe { sum_avx2(data) };
     }
@@ -16,7 +16,7 @@ pub(crate) fn sum(data: &[u8]) -> u64 {
 
 /// Length from which the check for AVX2 pays off, in bytes.
 #[cfg(target_arch = "x86_64")]
-const LONG: usize = 128;
+const MIN_AVX2_LEN: usize = 128;
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]

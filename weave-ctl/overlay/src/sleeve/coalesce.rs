@@ -1,4 +1,4 @@
-//! Receive coalescing: merges consecutive segments of a TCP flow into one super-packet for the TAP, as the
+//! Receive coalescing: merges consecutive segments of a TCP flow into one GSO packet for the TAP, as the
 //! kernel's GRO does. Frames of one flow keep their order.
 //!
 //! Only headers are copied: payloads stay in the receive buffer until they are written.
@@ -45,7 +45,7 @@ enum Class {
     /// Frame of another protocol, which belongs to no flow.
     Other,
     /// Frame that cannot be classified. All coalesced segments are written first.
-    Unclear,
+    Unknown,
 }
 
 struct Flow {
@@ -80,10 +80,16 @@ pub(crate) struct Coalescer {
 }
 
 impl Coalescer {
-    /// Adds the frame at `range` of `area`. If `tag` is set, the frame is written with an 802.1Q tag with
+    /// Adds the frame at `range` of `buffer`. If `tag` is set, the frame is written with an 802.1Q tag with
     /// this TCI.
-    pub(crate) fn push(&mut self, area: &[u8], range: Range<usize>, tag: Option<u16>, sink: &mut impl Sink) {
-        let Some(frame) = area.get(range.clone()) else {
+    pub(crate) fn push(
+        &mut self,
+        buffer: &[u8],
+        range: Range<usize>,
+        tag: Option<u16>,
+        sink: &mut impl Sink,
+    ) {
+        let Some(frame) = buffer.get(range.clone()) else {
             return;
         };
         let segment = match classify(frame) {
@@ -92,54 +98,54 @@ impl Coalescer {
                 let found = self
                     .flows
                     .iter()
-                    .position(|flow| flow.tag == tag && flow.same_ends(frame));
+                    .position(|flow| flow.tag == tag && flow.has_same_endpoints(frame));
                 if let Some(index) = found {
-                    self.finish(index, area, sink);
+                    self.finish(index, buffer, sink);
                 }
                 return write_single(frame, 0, tag, sink);
             }
             Class::Other => return write_single(frame, 0, tag, sink),
-            Class::Unclear => {
-                self.flush(area, sink);
+            Class::Unknown => {
+                self.flush(buffer, sink);
                 return write_single(frame, 0, tag, sink);
             }
         };
         let found = self
             .flows
             .iter()
-            .position(|flow| flow.tag == tag && flow.same_ends(frame));
+            .position(|flow| flow.tag == tag && flow.has_same_endpoints(frame));
         if let Some(index) = found {
             if let Some(flow) = self.flows.get_mut(index)
-                && flow.continued_by(frame, &segment)
+                && flow.is_continued_by(frame, &segment)
             {
                 flow.append(&segment, range);
                 if flow.is_complete(&segment) {
-                    self.finish(index, area, sink);
+                    self.finish(index, buffer, sink);
                 }
                 return;
             }
-            self.finish(index, area, sink);
+            self.finish(index, buffer, sink);
         }
         if segment.push {
             return write_single(frame, DATA_VALID, tag, sink);
         }
         if self.flows.len() >= MAX_FLOWS {
-            self.finish(0, area, sink);
+            self.finish(0, buffer, sink);
         }
         let pieces = self.spare.pop().unwrap_or_default();
         self.flows.extend(Flow::new(frame, segment, range, tag, pieces));
     }
 
     /// Writes all coalesced frames.
-    pub(crate) fn flush(&mut self, area: &[u8], sink: &mut impl Sink) {
+    pub(crate) fn flush(&mut self, buffer: &[u8], sink: &mut impl Sink) {
         while !self.flows.is_empty() {
-            self.finish(0, area, sink);
+            self.finish(0, buffer, sink);
         }
     }
 
-    fn finish(&mut self, index: usize, area: &[u8], sink: &mut impl Sink) {
+    fn finish(&mut self, index: usize, buffer: &[u8], sink: &mut impl Sink) {
         let mut flow = self.flows.remove(index);
-        flow.write(area, sink);
+        flow.write(buffer, sink);
         flow.pieces.clear();
         self.spare.push(flow.pieces);
     }
@@ -172,29 +178,31 @@ impl Flow {
     }
 
     /// Returns whether a frame has the addresses and ports of this flow.
-    fn same_ends(&self, frame: &[u8]) -> bool {
+    fn has_same_endpoints(&self, frame: &[u8]) -> bool {
         let (addresses, l4) = match self.first.v6 {
             true => (L3 + 8..L3 + 40, L3 + 40),
             false => (L3 + 12..L3 + 20, L3 + 20),
         };
         let ports = l4..l4 + 4;
-        self.same(frame, 0..L3) && self.same(frame, addresses) && self.same(frame, ports)
+        self.has_same_bytes(frame, 0..L3)
+            && self.has_same_bytes(frame, addresses)
+            && self.has_same_bytes(frame, ports)
     }
 
-    fn same(&self, frame: &[u8], range: Range<usize>) -> bool {
+    fn has_same_bytes(&self, frame: &[u8], range: Range<usize>) -> bool {
         self.head.get(range.clone()) == frame.get(range)
     }
 
-    fn continued_by(&self, frame: &[u8], segment: &Segment) -> bool {
+    fn is_continued_by(&self, frame: &[u8], segment: &Segment) -> bool {
         let first = &self.first;
         let l4 = first.l4;
         let ip = if first.v6 {
-            self.same(frame, L3..L3 + 4) && self.same(frame, L3 + 6..L3 + 8)
+            self.has_same_bytes(frame, L3..L3 + 4) && self.has_same_bytes(frame, L3 + 6..L3 + 8)
         } else {
             let df = frame.get(L3 + 6).is_some_and(|flags| flags & 0x40 != 0);
             let id = frame.get(L3 + 4..).and_then(|rest| rest.first_chunk());
-            self.same(frame, L3..L3 + 2)
-                && self.same(frame, L3 + 6..L3 + 10)
+            self.has_same_bytes(frame, L3..L3 + 2)
+                && self.has_same_bytes(frame, L3 + 6..L3 + 10)
                 // Without DF the ID identifies fragments, and segmentation increments the ID.
                 && (df || id.is_some_and(|id| u16::from_be_bytes(*id) == self.next_id))
         };
@@ -203,9 +211,9 @@ impl Flow {
             && segment.seq == self.next
             && segment.payload <= first.payload
             && first.headers - L3 + self.total + segment.payload <= MAX_IP
-            && self.same(frame, l4 + 8..l4 + 13)
-            && self.same(frame, l4 + 14..l4 + 16)
-            && self.same(frame, l4 + 18..first.headers)
+            && self.has_same_bytes(frame, l4 + 8..l4 + 13)
+            && self.has_same_bytes(frame, l4 + 14..l4 + 16)
+            && self.has_same_bytes(frame, l4 + 18..first.headers)
     }
 
     fn append(&mut self, segment: &Segment, range: Range<usize>) {
@@ -222,17 +230,17 @@ impl Flow {
         last.push || last.payload < self.first.payload || self.pieces.len() >= MAX_PIECES
     }
 
-    fn write(&mut self, area: &[u8], sink: &mut impl Sink) {
+    fn write(&mut self, buffer: &[u8], sink: &mut impl Sink) {
         if self.pieces.len() <= 1 {
-            if let Some(frame) = area.get(self.frame.clone()) {
+            if let Some(frame) = buffer.get(self.frame.clone()) {
                 write_single(frame, DATA_VALID, self.tag, sink);
             }
             return;
         }
-        let _ = self.write_gathered(area, sink);
+        let _ = self.write_gathered(buffer, sink);
     }
 
-    fn write_gathered(&mut self, area: &[u8], sink: &mut impl Sink) -> Option<()> {
+    fn write_gathered(&mut self, buffer: &[u8], sink: &mut impl Sink) -> Option<()> {
         let Segment {
             headers,
             l4,
@@ -255,7 +263,7 @@ impl Flow {
             *head.get_mut(l4 + 13)? |= PSH;
         }
         let tcp_len = (headers - l4 + self.total) as u16;
-        let partial = fold(pseudo(head, v6)? + word(tcp_len));
+        let partial = fold(pseudo_header_sum(head, v6)? + word(tcp_len));
         let at = l4 + usize::from(TCP_CHECKSUM);
         head.get_mut(at..at + 2)?.copy_from_slice(&partial.to_ne_bytes());
 
@@ -273,7 +281,7 @@ impl Flow {
         let (macs, rest) = self.head.get(..headers)?.split_at_checked(12)?;
         let mut parts = [IoSlice::new(&[]); MAX_PIECES + 4];
         let slices = [&vnet[..], macs, tag, rest].into_iter();
-        let slices = slices.chain(self.pieces.iter().filter_map(|piece| area.get(piece.clone())));
+        let slices = slices.chain(self.pieces.iter().filter_map(|piece| buffer.get(piece.clone())));
         let mut count = 0;
         for (part, slice) in parts.iter_mut().zip(slices) {
             *part = IoSlice::new(slice);
@@ -313,13 +321,13 @@ fn put(to: &mut [u8], at: usize, number: u16) -> Option<()> {
 }
 
 /// Returns the checksum part of the pseudo header: addresses and protocol.
-fn pseudo(frame: &[u8], v6: bool) -> Option<u64> {
+fn pseudo_header_sum(frame: &[u8], v6: bool) -> Option<u64> {
     let addresses = if v6 { L3 + 8..L3 + 40 } else { L3 + 12..L3 + 20 };
     Some(sum(frame.get(addresses)?) + word(6))
 }
 
 fn classify(frame: &[u8]) -> Class {
-    try_classify(frame).unwrap_or(Class::Unclear)
+    try_classify(frame).unwrap_or(Class::Unknown)
 }
 
 /// Returns `None` if the frame cannot be classified.
@@ -360,7 +368,7 @@ fn try_classify(frame: &[u8]) -> Option<Class> {
         && flags & FIN_SYN_RST_URG_ECE_CWR == 0
         && flags & ACK != 0
         && ip.first()? >> 4 == if v6 { 6 } else { 4 };
-    if !plain || !checksums_right(frame, v6, l4)? {
+    if !plain || !has_valid_checksums(frame, v6, l4)? {
         return Some(Class::Tcp);
     }
     Some(Class::Segment(Segment {
@@ -373,8 +381,10 @@ fn try_classify(frame: &[u8]) -> Option<Class> {
     }))
 }
 
-fn checksums_right(frame: &[u8], v6: bool, l4: usize) -> Option<bool> {
+fn has_valid_checksums(frame: &[u8], v6: bool, l4: usize) -> Option<bool> {
     let tcp = frame.get(l4..)?;
     let ip = v6 || fold(sum(frame.get(L3..l4)?)) == 0xffff;
-    Some(ip && fold(pseudo(frame, v6)? + word(u16::try_from(tcp.len()).ok()?) + sum(tcp)) == 0xffff)
+    Some(
+        ip && fold(pseudo_header_sum(frame, v6)? + word(u16::try_from(tcp.len()).ok()?) + sum(tcp)) == 0xffff,
+    )
 }

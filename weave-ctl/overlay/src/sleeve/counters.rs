@@ -1,4 +1,4 @@
-//! Counters of the worker threads: one for each verdict and each drop reason.
+//! Packet counters of the sleeve overlay's worker threads: one for each verdict and each drop reason.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,11 +23,11 @@ macro_rules! counters {
 
         /// Counters of one thread: written by this thread only, read by others.
         #[derive(Debug, Default)]
-        pub(crate) struct Cells {
-            $($(#[doc = $doc])+ pub $name: Cell,)+
+        pub(crate) struct ThreadCounters {
+            $($(#[doc = $doc])+ pub $name: Counter,)+
         }
 
-        impl Cells {
+        impl ThreadCounters {
             /// Adds the counters to a total.
             pub(crate) fn add_to(&self, total: &mut Counters) {
                 $(total.$name = total.$name.wrapping_add(self.$name.get());)+
@@ -38,9 +38,9 @@ macro_rules! counters {
 
 /// Counter with a single writing thread.
 #[derive(Debug, Default)]
-pub(crate) struct Cell(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
-impl Cell {
+impl Counter {
     /// Adds one.
     #[inline]
     pub(crate) fn count(&self) {
@@ -62,7 +62,7 @@ impl Cell {
 }
 
 counters! {
-    /// Frames of containers read from the TAP. A super-packet counts as one.
+    /// Frames of containers read from the TAP. A GSO packet counts as one.
     captured,
     /// Frames put into packets.
     sent_frames,
@@ -84,14 +84,14 @@ counters! {
     relayed_vxlan,
     /// Copies of broadcast frames sent to other peers.
     flood_copies,
-    /// Broadcast frames received from another neighbour than the broadcast tree says. Delivered to this host
+    /// Broadcast frames received from a neighbour that is not upstream in the spanning tree. Delivered to this host
     /// only.
     flood_astray,
     /// Frames split into IP fragments by the worker threads.
     fragmented,
     /// ICMP "too big" errors sent.
     too_big,
-    /// Special frames reported to the daemon.
+    /// Special frames (heartbeats, MTU and fragmentation probes) reported to the daemon.
     special,
     /// MAC addresses that have moved.
     moved,
@@ -135,7 +135,7 @@ counters! {
     drop_own_source,
     /// Dropped: the next hop is the neighbour from which the frame came.
     drop_returning,
-    /// Dropped: special frame that is damaged, not from a neighbour, or not for this host.
+    /// Dropped: special frame that is malformed, not from a neighbour, or not for this host.
     drop_special,
     /// Special frames dropped: rate limit exceeded.
     drop_special_rate,
@@ -160,22 +160,22 @@ pub struct Traffic {
 
 /// Atomic counters behind [`Traffic`], updated by all threads.
 #[derive(Debug, Default)]
-pub(crate) struct TrafficCells {
+pub(crate) struct TrafficCounters {
     packets_out: AtomicU64,
     bytes_out: AtomicU64,
     packets_in: AtomicU64,
     bytes_in: AtomicU64,
 }
 
-impl TrafficCells {
+impl TrafficCounters {
     /// Counts sent packets.
-    pub(crate) fn sent(&self, packets: u64, bytes: u64) {
+    pub(crate) fn record_sent(&self, packets: u64, bytes: u64) {
         self.packets_out.fetch_add(packets, Ordering::Relaxed);
         self.bytes_out.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts received packets.
-    pub(crate) fn received(&self, packets: u64, bytes: u64) {
+    pub(crate) fn record_received(&self, packets: u64, bytes: u64) {
         self.packets_in.fetch_add(packets, Ordering::Relaxed);
         self.bytes_in.fetch_add(bytes, Ordering::Relaxed);
     }

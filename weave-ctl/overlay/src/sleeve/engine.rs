@@ -13,15 +13,15 @@ use weave_mesh::ConnId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::counters::{Cells, Counters, Traffic};
+use super::counters::{Counters, ThreadCounters, Traffic};
 use super::frame_sender::FrameSender;
 use super::incoming::Incoming;
 use super::macs::{Location, Mac, Macs};
 use super::outgoing::Outgoing;
 use super::packet::{self, append_special, special_df};
 use super::send_queue::report_path_mtu;
-use super::shared::{Events, Sockets, ThreadContext};
-use super::snapshot::{Connection, Published, SnapshotReader};
+use super::shared::{OnPathEvent, Sockets, ThreadContext};
+use super::snapshot::{Connection, SharedSnapshot, SnapshotReader};
 use super::socket::{DualSocket, Message};
 use super::tap::Tap;
 use super::{FrameSource, PathState, SleeveConnection, SpecialFrame, Tables};
@@ -30,7 +30,7 @@ use super::{FrameSource, PathState, SleeveConnection, SpecialFrame, Tables};
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Name of this host.
-    pub own: PeerName,
+    pub own_name: PeerName,
     /// UDP port, the same on all peers.
     pub port: u16,
     /// Address to listen on, or `None` for all addresses.
@@ -73,11 +73,11 @@ pub struct Engine {
     ifindex: u32,
     /// Sockets of each worker, by queue of the TAP.
     sockets: Vec<Arc<Sockets>>,
-    published: Arc<Published>,
+    published: Arc<SharedSnapshot>,
     macs: Arc<Macs>,
     /// Context for special frames, which the event loop sends itself.
-    own: ThreadContext,
-    cells: Vec<Arc<Cells>>,
+    context: ThreadContext,
+    thread_counters: Vec<Arc<ThreadCounters>>,
     /// Sum of the counters of threads that have ended.
     earlier: Counters,
     failed: Arc<Mutex<Option<String>>>,
@@ -94,7 +94,7 @@ impl Engine {
     /// # Errors
     ///
     /// Returns an error if the interface name or the port is in use, or if permissions are missing.
-    pub fn start(config: Config, events: Events) -> Result<Self, EngineError> {
+    pub fn start(config: Config, events: OnPathEvent) -> Result<Self, EngineError> {
         let port = config.port;
         let socket_error = |error| EngineError::Socket { port, error };
         let sockets = (0..config.workers.max(1))
@@ -111,11 +111,11 @@ impl Engine {
             .first()
             .ok_or(io::ErrorKind::InvalidInput)
             .map_err(io::Error::from)?;
-        let own = ThreadContext {
-            own: config.own,
+        let context = ThreadContext {
+            own_name: config.own_name,
             source: config.source,
             sockets: Arc::clone(first),
-            cells: Arc::default(),
+            counters: Arc::default(),
             events,
             start: Instant::now(),
         };
@@ -125,8 +125,8 @@ impl Engine {
             sockets,
             published: Arc::default(),
             macs: Arc::new(Macs::default()),
-            own,
-            cells: Vec::new(),
+            context,
+            thread_counters: Vec::new(),
             earlier: Counters::default(),
             failed: Arc::default(),
             stop: None,
@@ -145,8 +145,8 @@ impl Engine {
     pub fn restart(&mut self) -> Result<(), EngineError> {
         self.stop_threads();
         self.earlier = self.counters();
-        self.own.cells = Arc::default();
-        self.cells.clear();
+        self.context.counters = Arc::default();
+        self.thread_counters.clear();
         *self.failed.lock().unwrap_or_else(PoisonError::into_inner) = None;
         self.start_threads()
     }
@@ -159,7 +159,7 @@ impl Engine {
         };
         let taps = Tap::open(&self.tap, self.sockets.len()).map_err(tap_error)?;
         self.ifindex = taps.first().map_or(Ok(0), Tap::ifindex).map_err(tap_error)?;
-        self.cells.push(Arc::clone(&self.own.cells));
+        self.thread_counters.push(Arc::clone(&self.context.counters));
         let (stop_reader, stop) = io::pipe()?;
         self.stop = Some(stop);
         let stop_reader = Arc::new(stop_reader);
@@ -167,11 +167,11 @@ impl Engine {
             let tap = Arc::new(tap);
             let mut thread_state = || {
                 let context = Arc::new(ThreadContext {
-                    sockets: Arc::clone(self.sockets.get(number).unwrap_or(&self.own.sockets)),
-                    cells: Arc::default(),
-                    ..self.own.clone()
+                    sockets: Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets)),
+                    counters: Arc::default(),
+                    ..self.context.clone()
                 });
-                self.cells.push(Arc::clone(&context.cells));
+                self.thread_counters.push(Arc::clone(&context.counters));
                 let sender = FrameSender::new(context, Arc::clone(&tap));
                 (
                     sender,
@@ -229,7 +229,7 @@ impl Engine {
 
     /// Error of a thread that has ended. Sleeve does not work until [`Engine::restart`].
     #[must_use]
-    pub fn failed(&self) -> Option<String> {
+    pub fn error(&self) -> Option<String> {
         let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         failed.or_else(|| {
             let ended = self.threads.iter().find(|thread| thread.is_finished())?;
@@ -264,7 +264,7 @@ impl Engine {
     }
 
     /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too long for
-    /// the path is reported as [`PathEvent::TooBig`], and is no error.
+    /// the path is reported as [`PathEvent::TooBig`], and is not an error.
     ///
     /// # Errors
     ///
@@ -279,8 +279,8 @@ impl Engine {
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
         let df = special_df(special);
         let mut packet = Vec::new();
-        packet::start(&mut packet, self.own.own, connection.sealed());
-        append_special(&mut packet, self.own.own, connection.remote, special);
+        packet::start(&mut packet, self.context.own_name, connection.sealed());
+        append_special(&mut packet, self.context.own_name, connection.remote, special);
         if let Some(sealer) = &connection.shared.sealer {
             sealer.seal(df, &mut packet).map_err(io::Error::other)?;
         }
@@ -290,13 +290,13 @@ impl Engine {
             contents: &packet,
             segment: None,
         };
-        match self.own.socket(df).send(&[message]) {
+        match self.context.socket(df).send(&[message]) {
             Ok(_) => {
-                connection.shared.traffic.sent(1, packet.len() as u64);
+                connection.shared.traffic.record_sent(1, packet.len() as u64);
                 Ok(())
             }
             Err(error) if df && error.raw_os_error() == Some(libc::EMSGSIZE) => {
-                report_path_mtu(&self.own, connection);
+                report_path_mtu(&self.context, connection);
                 Ok(())
             }
             Err(error) => Err(error),
@@ -307,8 +307,8 @@ impl Engine {
     #[must_use]
     pub fn counters(&self) -> Counters {
         let mut total = self.earlier;
-        for cells in &self.cells {
-            cells.add_to(&mut total);
+        for counters in &self.thread_counters {
+            counters.add_to(&mut total);
         }
         total
     }
@@ -326,12 +326,12 @@ impl Engine {
     /// Returns the MAC addresses that the threads have learnt.
     #[must_use]
     pub fn macs(&self) -> Vec<KnownMac> {
-        let now = self.own.now();
+        let now = self.context.now();
         self.macs.sweep(now);
         let known = |(mac, place, last_seen): (_, _, Now)| KnownMac {
             mac,
             peer: match place {
-                Location::Local => self.own.own,
+                Location::Local => self.context.own_name,
                 Location::Peer(peer) => peer,
             },
             age: now.saturating_sub(last_seen),

@@ -1,4 +1,4 @@
-//! Tests of complete engines in network namespaces. The TAP is an ordinary interface with an IP address.
+//! Tests of complete sleeve engines in network namespaces. The TAP is an ordinary interface with an IP address.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{HashMap, HashSet};
@@ -38,16 +38,16 @@ struct Host {
 impl Host {
     /// Creates host number `number` with the address 10.9.0.`number`.
     async fn new(number: u64) -> Option<Self> {
-        Self::with(number, FrameSource::Bridge).await
+        Self::with_source(number, FrameSource::Bridge).await
     }
 
-    async fn with(number: u64, source: FrameSource) -> Option<Self> {
+    async fn with_source(number: u64, source: FrameSource) -> Option<Self> {
         let ns = in_new_netns(|| Netns::current().unwrap())?;
         let name = PeerName::from_u64(0x0200_0000_0000 + number).unwrap();
         let events = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&events);
         let config = Config {
-            own: name,
+            own_name: name,
             port: PORT,
             host: None,
             tap: "sleeve".to_owned(),
@@ -122,11 +122,11 @@ impl Host {
     /// Connects two hosts as [`Host::connect`] does, over IPv4 or IPv6.
     async fn connect_over(&self, other: &Self, conn: ConnId, headers: Headers) {
         let ours = format!("v{conn}");
-        let made = self.ns.clone();
+        let near = self.ns.clone();
         let far = other.ns.clone();
         self.ip(&format!("link add {ours} type veth peer name far{conn}"))
             .await;
-        move_interface(&made, &far, &format!("far{conn}")).await;
+        move_interface(&near, &far, &format!("far{conn}")).await;
         let [a, b] = [1, 2].map(|end| underlay_address(headers.ipv6, conn, end));
         for (host, dev, address) in [(self, ours.clone(), a), (other, format!("far{conn}"), b)] {
             let options = if headers.ipv6 { "/64 nodad" } else { "/24" };
@@ -320,7 +320,7 @@ async fn check_transfers(headers: Headers) {
     );
     let macs = b.engine.macs();
     assert!(macs.iter().any(|known| known.peer == a.name) && macs.iter().any(|known| known.peer == b.name));
-    assert_eq!(a.engine.failed(), None);
+    assert_eq!(a.engine.error(), None);
 }
 
 #[tokio::test]
@@ -438,11 +438,11 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
     relay.engine.set_tables(relay_tables.clone());
     let socket = relay.ns.run(|| packet_socket("sleeve", true)).await.unwrap();
     a.send_raw("sleeve", datagram(1, 2, "astray")).await;
-    tag_of(&socket, "astray");
+    receive_vlan_tag(&socket, "astray");
     relay_tables.floods.get_mut(&a.name).unwrap().from = Some(a.name);
     relay.engine.set_tables(relay_tables);
     a.send_raw("sleeve", datagram(1, 2, "in order")).await;
-    tag_of(&socket, "in order");
+    receive_vlan_tag(&socket, "in order");
     relay
         .wait_for("a copy", |host| host.engine.counters().flood_copies > 0)
         .await;
@@ -472,7 +472,7 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
         a.send_raw("sleeve", datagram(1, 2, "to all")).await;
         for socket in &sockets {
             assert_eq!(
-                tag_of(socket, "to all"),
+                receive_vlan_tag(socket, "to all"),
                 None,
                 "frames without short ID have no VLAN tag"
             );
@@ -487,7 +487,7 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
 async fn malformed_and_forged_datagrams_are_dropped() {
     let Some((a, b)) = pair(false).await else { return };
     // An encrypted connection with a peer that does not exist.
-    let ghost = PeerName::from_u64(0x99).unwrap();
+    let absent_peer = PeerName::from_u64(0x99).unwrap();
     let session = Some(Session {
         key: SessionKey::new([1; 32]),
         outbound: true,
@@ -506,13 +506,16 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     b.engine.add(
         SleeveConnection {
             conn: 9,
-            remote: ghost,
+            remote: absent_peer,
             session,
             strict_source: false,
         },
         state,
     );
-    let (names, target) = ([a.name, b.name, ghost], SocketAddr::from(([192, 0, 1, 2], PORT)));
+    let (names, target) = (
+        [a.name, b.name, absent_peer],
+        SocketAddr::from(([192, 0, 1, 2], PORT)),
+    );
     a.ns.run(move || {
         let socket = UdpSocket::bind("192.0.1.1:0").unwrap();
         let mut rng = SmallRng::seed_from_u64(1);
@@ -545,7 +548,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     let counters = b.engine.counters();
     assert!(counters.drop_malformed > 0 && counters.drop_forged > 0 && counters.drop_unknown_sender > 0);
     assert!(b.events.lock().unwrap().iter().all(|(conn, _)| *conn == 1));
-    assert_eq!(b.engine.failed(), None);
+    assert_eq!(b.engine.error(), None);
 }
 
 #[tokio::test]
@@ -624,7 +627,7 @@ fn packet_socket(dev: &str, all: bool) -> OwnedFd {
 }
 
 /// Waits for a frame that ends with `text`, and returns its VLAN tag, if any.
-fn tag_of(socket: &OwnedFd, text: &str) -> Option<u16> {
+fn receive_vlan_tag(socket: &OwnedFd, text: &str) -> Option<u16> {
     let start = Instant::now();
     let mut tag = None;
     while start.elapsed() < 20 * SECOND {
@@ -692,8 +695,8 @@ fn receive_text(socket: &UdpSocket) -> String {
 #[tokio::test]
 async fn prefixes_select_the_destination_and_tags_name_the_source() {
     let (Some(a), Some(b)) = (
-        Host::with(1, FrameSource::Bpf).await,
-        Host::with(2, FrameSource::Bpf).await,
+        Host::with_source(1, FrameSource::Bpf).await,
+        Host::with_source(2, FrameSource::Bpf).await,
     ) else {
         return;
     };
@@ -711,22 +714,22 @@ async fn prefixes_select_the_destination_and_tags_name_the_source() {
         [b"wv", &head[..], &datagram(1, 2, text)].concat()
     };
     a.send_raw("sleeve", prefixed(0xabc, "to one")).await;
-    assert_eq!(tag_of(&seen, "to one"), Some(0x123));
+    assert_eq!(receive_vlan_tag(&seen, "to one"), Some(0x123));
     a.send_raw("sleeve", prefixed(0x123, "to all")).await;
-    assert_eq!(tag_of(&seen, "to all"), Some(0x123));
+    assert_eq!(receive_vlan_tag(&seen, "to all"), Some(0x123));
     let before = a.engine.counters().drop_unknown_peer;
     a.send_raw("sleeve", prefixed(0x777, "to nobody")).await;
     a.wait_for("drop", |a| a.engine.counters().drop_unknown_peer == before + 1)
         .await;
     // A frame without prefix is sent to all peers, because its destination address is not known.
     a.send_raw("sleeve", datagram(1, 2, "unmarked")).await;
-    assert_eq!(tag_of(&seen, "unmarked"), Some(0x123));
+    assert_eq!(receive_vlan_tag(&seen, "unmarked"), Some(0x123));
 }
 
 /// Sink that expects two coalesced segments, and writes them to a TAP.
-struct Direct(super::tap::Tap);
+struct TapSink(super::tap::Tap);
 
-impl super::coalesce::Sink for Direct {
+impl super::coalesce::Sink for TapSink {
     fn write(&mut self, parts: &[IoSlice<'_>], segments: usize) {
         assert_eq!(segments, 2);
         self.0.write(parts).unwrap();
@@ -739,7 +742,7 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
         return;
     };
     let received = ns.run(|| {
-        let mut sink = Direct(super::tap::Tap::open("sleeve", 1).unwrap().remove(0));
+        let mut sink = TapSink(super::tap::Tap::open("sleeve", 1).unwrap().remove(0));
         let seen = packet_socket("sleeve", true);
         let mut area = Vec::new();
         let mut coalescer = super::coalesce::Coalescer::default();
@@ -764,14 +767,14 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
             coalescer.push(&area, range, Some(0x123), &mut sink);
         }
         coalescer.flush(&area, &mut sink);
-        tag_of(&seen, "firstagain")
+        receive_vlan_tag(&seen, "firstagain")
     });
     assert_eq!(received.await.unwrap(), Some(0x123));
 }
 
 #[tokio::test]
 async fn the_engine_learns_addresses_of_peers_without_short_id() {
-    let (Some(a), Some(b)) = (Host::new(1).await, Host::with(2, FrameSource::Bpf).await) else {
+    let (Some(a), Some(b)) = (Host::new(1).await, Host::with_source(2, FrameSource::Bpf).await) else {
         return;
     };
     a.connect(&b, 1, false).await;
@@ -780,7 +783,7 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
     b.engine.set_tables(tables(&[&a, &b], &[(&a, 1)], &[]));
     let seen = b.ns.run(|| packet_socket("sleeve", true)).await.unwrap();
     a.send_raw("sleeve", datagram(1, 2, "no tag")).await;
-    assert_eq!(tag_of(&seen, "no tag"), None);
+    assert_eq!(receive_vlan_tag(&seen, "no tag"), None);
     // The BPF programs learn no addresses of peers without short ID. Frames without prefix are therefore sent
     // by the MAC table of the engine.
     let before = a.engine.counters().received_frames;

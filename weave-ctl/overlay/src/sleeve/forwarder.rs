@@ -50,7 +50,7 @@ pub(crate) enum Action {
     /// [`Forwarder::limits`] has changed.
     Limits,
     /// Report over TCP whether the remote's heartbeats arrive.
-    ReportHearing(bool),
+    ReportReception(bool),
 }
 
 /// Sleeve path of one connection.
@@ -165,7 +165,7 @@ impl Forwarder {
     pub(crate) fn tick(&mut self, now: Now) -> Vec<Action> {
         self.track_changes(|this, actions| {
             let tick = this.timing.tick(now);
-            actions.extend(tick.report_hearing.map(Action::ReportHearing));
+            actions.extend(tick.report_reception.map(Action::ReportReception));
             if tick.send_heartbeat {
                 actions.push(this.heartbeat());
             }
@@ -195,7 +195,7 @@ impl Forwarder {
             PathEvent::FragmentationTest => this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions),
             PathEvent::MtuTest { mtu } => this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions),
             PathEvent::TooBig { path_mtu } => {
-                let test = this.search.too_big(now, path_mtu);
+                let test = this.search.on_too_big(now, path_mtu);
                 actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
             }
         })
@@ -207,7 +207,9 @@ impl Forwarder {
             (CONTROL_ACK, _) => this.on_ack(now, actions),
             (CONTROL_FRAGMENTATION, _) => this.fragmentation = this.established(),
             (CONTROL_MTU, [high, low, ..]) => {
-                let test = this.search.passed(now, u16::from_be_bytes([*high, *low]));
+                let test = this
+                    .search
+                    .on_test_acknowledged(now, u16::from_be_bytes([*high, *low]));
                 actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
             }
             _ => {}
@@ -215,8 +217,8 @@ impl Forwarder {
     }
 
     /// Handles the remote's report on whether this host's heartbeats arrive there.
-    pub(crate) fn on_peer_hears(&mut self, hears: bool) -> Vec<Action> {
-        self.track_changes(|this, _| this.timing.set_peer_hears(hears))
+    pub(crate) fn on_reception_report(&mut self, receives: bool) -> Vec<Action> {
+        self.track_changes(|this, _| this.timing.set_peer_receives(receives))
     }
 
     fn on_heartbeat(&mut self, now: Now, from: SocketAddr, actions: &mut Vec<Action>) {
@@ -234,7 +236,7 @@ impl Forwarder {
                 data: Vec::new(),
             });
         }
-        actions.extend(outcome.report_hearing.map(Action::ReportHearing));
+        actions.extend(outcome.report_reception.map(Action::ReportReception));
         // After a change of address or an outage, the path may be another one.
         if self.established() && (outcome.recovered || before != Some(from)) {
             self.start_tests(now, actions);
@@ -303,8 +305,8 @@ mod tests {
     use super::*;
 
     const UID: u64 = 0x0123_4567_89ab_cdef;
-    const HOME: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 0, 2)), 6783);
-    const AWAY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 9, 9)), 1024);
+    const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 0, 2)), 6783);
+    const OTHER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 9, 9)), 1024);
     const SEALED: Headers = Headers {
         ipv6: false,
         sealed: true,
@@ -332,14 +334,14 @@ mod tests {
     }
 
     fn dialled(intervals: Intervals) -> Forwarder {
-        Forwarder::new(at(0.0), UID, Some(HOME), Headers::default(), intervals)
+        Forwarder::new(at(0.0), UID, Some(ADDRESS), Headers::default(), intervals)
     }
 
     /// Returns an established path with an MTU of 1500 bytes.
     fn running(intervals: Intervals) -> Forwarder {
         let mut forwarder = dialled(intervals);
         forwarder.tick(at(0.0));
-        forwarder.on_event(at(0.1), beat(HOME));
+        forwarder.on_event(at(0.1), beat(ADDRESS));
         forwarder.on_control(at(0.1), CONTROL_ACK, &[]);
         forwarder.on_event(at(0.1), PathEvent::TooBig { path_mtu: 1500 });
         forwarder.on_control(at(0.2), CONTROL_MTU, &1438u16.to_be_bytes());
@@ -349,7 +351,7 @@ mod tests {
 
     #[test]
     fn the_dialling_end_sends_the_first_heartbeat() {
-        let mut forwarder = dialled(Intervals::ORIGINAL);
+        let mut forwarder = dialled(Intervals::WEAVE_NET);
         assert_eq!(
             forwarder.limits(),
             Limits {
@@ -361,8 +363,8 @@ mod tests {
         assert_eq!(forwarder.next_deadline(), at(0.0));
         assert_eq!(forwarder.tick(at(0.0)), [BEAT]);
         assert_eq!(forwarder.next_deadline(), at(0.5));
-        assert_eq!(forwarder.on_event(at(0.1), beat(HOME)), [ACK]);
-        assert_eq!(forwarder.on_event(at(0.2), beat(HOME)), [], "once only");
+        assert_eq!(forwarder.on_event(at(0.1), beat(ADDRESS)), [ACK]);
+        assert_eq!(forwarder.on_event(at(0.2), beat(ADDRESS)), [], "once only");
         assert!(!forwarder.usable());
         let [fragmentation, provocation] = TESTS;
         assert_eq!(
@@ -397,65 +399,65 @@ mod tests {
 
     #[test]
     fn the_accepting_end_learns_the_address_from_the_first_heartbeat() {
-        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED, Intervals::ORIGINAL);
+        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED, Intervals::WEAVE_NET);
         assert_eq!(forwarder.tick(at(0.0)), [], "the remote's address is not known");
-        let stranger = PathEvent::Heartbeat {
+        let wrong_uid = PathEvent::Heartbeat {
             conn_uid: 1,
-            from: AWAY,
+            from: OTHER_ADDRESS,
         };
-        assert_eq!(forwarder.on_event(at(0.1), stranger), []);
+        assert_eq!(forwarder.on_event(at(0.1), wrong_uid), []);
         assert_eq!(
-            forwarder.on_event(at(0.2), beat(HOME)),
+            forwarder.on_event(at(0.2), beat(ADDRESS)),
             [Action::Moved, BEAT, ACK]
         );
-        assert_eq!(forwarder.remote(), Some(HOME));
+        assert_eq!(forwarder.remote(), Some(ADDRESS));
     }
 
     #[test]
     fn a_path_without_remote_address_is_not_usable() {
-        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED, Intervals::ORIGINAL);
+        let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED, Intervals::WEAVE_NET);
         assert_eq!(
             forwarder.on_control(at(0.1), CONTROL_ACK, &[]),
             [Action::Established]
         );
         assert!(!forwarder.usable());
-        let contact = forwarder.on_event(at(0.2), beat(HOME));
+        let contact = forwarder.on_event(at(0.2), beat(ADDRESS));
         assert!(contact.contains(&Action::Changed) && contact.ends_with(&[Action::Changed]));
         assert!(TESTS.iter().all(|test| contact.contains(test)));
     }
 
     #[test]
     fn a_heartbeat_from_another_address_starts_the_tests_again() {
-        let mut forwarder = running(Intervals::ORIGINAL);
+        let mut forwarder = running(Intervals::WEAVE_NET);
         let [fragmentation, provocation] = TESTS;
         assert_eq!(
-            forwarder.on_event(at(9.0), beat(AWAY)),
+            forwarder.on_event(at(9.0), beat(OTHER_ADDRESS)),
             [Action::Moved, fragmentation, provocation, Action::Limits]
         );
-        assert_eq!(forwarder.remote(), Some(AWAY));
+        assert_eq!(forwarder.remote(), Some(OTHER_ADDRESS));
         assert!(forwarder.usable());
         assert_eq!(forwarder.limits().mtu, 1438);
     }
 
     #[test]
     fn a_silent_path_is_unhealthy_until_the_next_heartbeat() {
-        for (intervals, timeout) in [(Intervals::ORIGINAL, 60.0), (Intervals::QUICK, 1.25)] {
+        for (intervals, timeout) in [(Intervals::WEAVE_NET, 60.0), (Intervals::QUICK, 1.25)] {
             let mut forwarder = running(intervals);
-            forwarder.on_event(at(1.0), beat(HOME));
+            forwarder.on_event(at(1.0), beat(ADDRESS));
             let reported = intervals == Intervals::QUICK;
             forwarder.tick(at(1.0 + timeout - 0.05));
             assert!(forwarder.usable());
             let silent = forwarder.tick(at(1.0 + timeout));
             assert!(silent.contains(&Action::Changed) && !forwarder.usable());
-            assert_eq!(silent.contains(&Action::ReportHearing(false)), reported);
+            assert_eq!(silent.contains(&Action::ReportReception(false)), reported);
             assert!(forwarder.problem().is_some());
             assert!(
                 forwarder.tick(at(5000.0)).contains(&BEAT),
                 "heartbeats are still sent"
             );
-            let back = forwarder.on_event(at(5001.0), beat(HOME));
+            let back = forwarder.on_event(at(5001.0), beat(ADDRESS));
             assert!(back.contains(&Action::Changed) && forwarder.usable());
-            assert_eq!(back.contains(&Action::ReportHearing(true)), reported);
+            assert_eq!(back.contains(&Action::ReportReception(true)), reported);
             assert!(back.contains(&TESTS[1]), "the path may be another one");
             assert_eq!(forwarder.last_heartbeat(), at(5001.0));
         }
@@ -464,20 +466,20 @@ mod tests {
     #[test]
     fn a_path_is_unusable_while_the_peer_receives_no_heartbeats() {
         let mut forwarder = running(Intervals::QUICK);
-        assert_eq!(forwarder.on_peer_hears(false), [Action::Changed]);
+        assert_eq!(forwarder.on_reception_report(false), [Action::Changed]);
         assert_eq!(forwarder.problem(), Some("heartbeats do not reach the peer"));
-        assert_eq!(forwarder.on_peer_hears(true), [Action::Changed]);
+        assert_eq!(forwarder.on_reception_report(true), [Action::Changed]);
         assert!(forwarder.usable());
     }
 
     #[test]
     fn tests_are_repeated_only_while_heartbeats_arrive() {
-        let mut forwarder = running(Intervals::ORIGINAL);
+        let mut forwarder = running(Intervals::WEAVE_NET);
         let mut repeated = Vec::new();
         while forwarder.next_deadline() < at(1000.0) {
             let now = forwarder.next_deadline();
             if now < at(700.0) {
-                forwarder.on_event(now, beat(HOME));
+                forwarder.on_event(now, beat(ADDRESS));
             }
             for action in forwarder.tick(now) {
                 match action {
@@ -507,7 +509,7 @@ mod tests {
 
     #[test]
     fn acknowledgements_of_tests_are_rate_limited() {
-        let mut forwarder = running(Intervals::ORIGINAL);
+        let mut forwarder = running(Intervals::WEAVE_NET);
         let reply = |tag, data: &[u8]| {
             let data = data.to_vec();
             [Action::Control { tag, data }]
@@ -533,10 +535,10 @@ mod tests {
 
     #[test]
     fn invalid_control_messages_are_ignored() {
-        let mut forwarder = dialled(Intervals::ORIGINAL);
+        let mut forwarder = dialled(Intervals::WEAVE_NET);
         forwarder.on_control(at(0.1), CONTROL_FRAGMENTATION, &[]);
         assert!(!forwarder.limits().fragmentation, "no test was sent yet");
-        let mut forwarder = running(Intervals::ORIGINAL);
+        let mut forwarder = running(Intervals::WEAVE_NET);
         for (tag, data) in [
             (0, &[][..]),
             (4, &[1, 2]),

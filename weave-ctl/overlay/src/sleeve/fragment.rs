@@ -1,7 +1,7 @@
 //! IPv4 fragmentation of containers' packets, for paths on which the underlay's fragments do not arrive
 //! (wire.md 6.8).
 
-use super::packet::ETHERNET;
+use super::packet::ETH_LEN;
 
 /// "Don't fragment" bit in the flags and offset field.
 const DF: u16 = 0x4000;
@@ -38,7 +38,7 @@ pub(super) struct Ipv4<'a> {
 /// Parses the IPv4 packet in a frame. Returns `None` if the frame has no IPv4 packet or is truncated.
 pub(super) fn parse(frame: &[u8]) -> Option<Ipv4<'_>> {
     let (header, length) = header(frame)?;
-    let packet = frame.get(ETHERNET..ETHERNET + length)?;
+    let packet = frame.get(ETH_LEN..ETH_LEN + length)?;
     let fragment = u16::from_be_bytes([*header.get(6)?, *header.get(7)?]);
     let payload = packet.get(header.len()..)?;
     Some(Ipv4 {
@@ -50,7 +50,7 @@ pub(super) fn parse(frame: &[u8]) -> Option<Ipv4<'_>> {
 
 /// Returns the IPv4 header and the packet's length in bytes.
 fn header(frame: &[u8]) -> Option<(&[u8], usize)> {
-    let packet = frame.get(ETHERNET..).filter(|_| frame[12..14] == [8, 0])?;
+    let packet = frame.get(ETH_LEN..).filter(|_| frame[12..14] == [8, 0])?;
     let [first, _, high, low, ..] = *packet.first_chunk::<20>()?;
     let length = match usize::from(u16::from_be_bytes([high, low])) {
         // The kernel writes 0 in packets too long for the field.
@@ -93,9 +93,9 @@ pub(crate) fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl
         let more = if piece + 1 < pieces { MF } else { 0 };
         let fragment = (packet.fragment | more) + (from / 8) as u16;
         scratch.clear();
-        scratch.extend_from_slice(&frame[..ETHERNET + head]);
+        scratch.extend_from_slice(&frame[..ETH_LEN + head]);
         scratch.extend_from_slice(&packet.payload[from..to]);
-        let ip = &mut scratch[ETHERNET..ETHERNET + head];
+        let ip = &mut scratch[ETH_LEN..ETH_LEN + head];
         ip[2..4].copy_from_slice(&((head + to - from) as u16).to_be_bytes());
         ip[6..8].copy_from_slice(&fragment.to_be_bytes());
         ip[10..12].fill(0);

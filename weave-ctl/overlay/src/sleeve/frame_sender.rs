@@ -1,4 +1,4 @@
-//! Sending side of a worker thread: chooses for each frame the DF or the fragmentable path to its next hop,
+//! Sending side of a sleeve worker thread: chooses for each frame the DF or the fragmentable path to its next hop,
 //! and fragments, rejects or drops frames that are too long (wire.md 6.8).
 
 use std::io::IoSlice;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
-use super::packet::ETHERNET;
+use super::packet::ETH_LEN;
 use super::segment::{Frames, VnetHeader};
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
@@ -28,7 +28,7 @@ enum Handling {
 
 /// Returns how to handle a frame of `len` bytes (wire.md 6.8).
 fn handling(kind: Kind, len: usize, limits: Limits, flooded: bool) -> Handling {
-    let fits_in = |mtu: u16| len <= usize::from(mtu) + ETHERNET;
+    let fits_in = |mtu: u16| len <= usize::from(mtu) + ETH_LEN;
     let fits = fits_in(limits.mtu);
     match kind {
         Kind::Ipv4 { df: true } if fits => Handling::SendDf,
@@ -76,7 +76,7 @@ impl FrameSender {
     pub(crate) fn unicast(&mut self, snapshot: &Snapshot, peers: PeerPair, frames: &Frames<'_>) {
         match snapshot.tables.unicast.get(&peers.dst) {
             Some(next_hop) => self.send(snapshot, *next_hop, peers, frames, false),
-            None => self.context.cells.drop_no_route.count(),
+            None => self.context.counters.drop_no_route.count(),
         }
     }
 
@@ -91,7 +91,7 @@ impl FrameSender {
             let in_userspace =
                 self.context.source == FrameSource::Bridge || matches!(next_hop, NextHop::Sleeve(_));
             if in_userspace && *neighbour != peers.dst {
-                self.context.cells.flood_copies.count();
+                self.context.counters.flood_copies.count();
                 let peers = PeerPair {
                     src: peers.src,
                     dst: *neighbour,
@@ -113,12 +113,12 @@ impl FrameSender {
         let (resolved, limits) = match next_hop {
             NextHop::Sleeve(conn) => match snapshot.connections.get(&conn) {
                 Some(connection) => (ResolvedNextHop::Sleeve(connection), connection.limits()),
-                None => return self.context.cells.drop_no_route.count(),
+                None => return self.context.counters.drop_no_route.count(),
             },
             NextHop::Vxlan { mtu, .. } => {
                 let id = |name| snapshot.tables.ids.get(&name).map(|id| u32::from(*id));
                 let Some((src, dst)) = id(peers.src).zip(id(peers.dst)) else {
-                    return self.context.cells.drop_no_short_id.count();
+                    return self.context.counters.drop_no_short_id.count();
                 };
                 let limits = Limits {
                     mtu,
@@ -142,7 +142,7 @@ impl FrameSender {
                     };
                     frames.write(index, out);
                 }
-                Handling::Drop => self.context.cells.drop_too_big.count(),
+                Handling::Drop => self.context.counters.drop_too_big.count(),
                 Handling::ReportTooBig | Handling::Fragment => {
                     let mut frame = std::mem::take(&mut self.scratch);
                     frame.resize(len, 0);
@@ -150,7 +150,7 @@ impl FrameSender {
                     if handling == Handling::Fragment {
                         self.fragment_and_queue(&resolved, peers, &frame, limits.mtu);
                     } else {
-                        self.too_big(snapshot, peers, &frame, limits.mtu);
+                        self.report_too_big(snapshot, peers, &frame, limits.mtu);
                     }
                     self.scratch = frame;
                     if handling == Handling::ReportTooBig {
@@ -177,8 +177,8 @@ impl FrameSender {
             }
         });
         match pieces {
-            0 => self.context.cells.drop_too_big.count(),
-            _ => self.context.cells.fragmented.count(),
+            0 => self.context.counters.drop_too_big.count(),
+            _ => self.context.counters.fragmented.count(),
         }
     }
 
@@ -193,7 +193,7 @@ impl FrameSender {
         tag: Option<u16>,
     ) -> bool {
         let mtu = snapshot.tables.mtu;
-        if mtu == 0 || frame.len() <= usize::from(mtu) + ETHERNET {
+        if mtu == 0 || frame.len() <= usize::from(mtu) + ETH_LEN {
             return false;
         }
         match fragment::kind(frame) {
@@ -202,28 +202,28 @@ impl FrameSender {
                 let pieces = fragment::ipv4(frame, mtu, &mut piece, |piece| self.write_to_tap(piece, tag));
                 self.piece = piece;
                 match pieces {
-                    0 => self.context.cells.drop_too_big.count(),
-                    _ => self.context.cells.fragmented.count(),
+                    0 => self.context.counters.drop_too_big.count(),
+                    _ => self.context.counters.fragmented.count(),
                 }
             }
             Kind::Ipv6 if mtu < IPV6_MIN_MTU => return false,
-            Kind::Ipv4 { df: true } | Kind::Ipv6 => self.too_big(snapshot, peers, frame, mtu),
+            Kind::Ipv4 { df: true } | Kind::Ipv6 => self.report_too_big(snapshot, peers, frame, mtu),
             Kind::Other => return false,
         }
         true
     }
 
     /// Sends an ICMP "too big" error from the destination peer back to the source peer.
-    fn too_big(&mut self, snapshot: &Snapshot, peers: PeerPair, frame: &[u8], mtu: u16) {
+    fn report_too_big(&mut self, snapshot: &Snapshot, peers: PeerPair, frame: &[u8], mtu: u16) {
         let Some(answer) = icmp::too_big(frame, mtu) else {
-            return self.context.cells.drop_too_big.count();
+            return self.context.counters.drop_too_big.count();
         };
-        self.context.cells.too_big.count();
+        self.context.counters.too_big.count();
         let back = PeerPair {
             src: peers.dst,
             dst: peers.src,
         };
-        if back.dst == self.context.own {
+        if back.dst == self.context.own_name {
             let tag = self.tag(snapshot, back.src);
             self.write_to_tap(&answer, tag);
         } else {
@@ -253,8 +253,8 @@ impl FrameSender {
             .map(|tci| [[0x81, 0], tci.to_be_bytes()].concat())
             .unwrap_or_default();
         match self.tap.write(&[&vnet[..], macs, &tag, rest].map(IoSlice::new)) {
-            Ok(()) => self.context.cells.injected.count(),
-            Err(_) => self.context.cells.drop_inject.count(),
+            Ok(()) => self.context.counters.injected.count(),
+            Err(_) => self.context.counters.drop_inject.count(),
         }
     }
 }

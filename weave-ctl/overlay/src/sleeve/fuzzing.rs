@@ -1,5 +1,5 @@
-//! Properties checked by the fuzz targets `sleeve_*` in `fuzz/`, and by ordinary tests with damaged input.
-//! See `mesh/fuzzing.rs`.
+//! Properties checked by the fuzz targets `sleeve_*` in `fuzz/`, and by ordinary tests with mutated input.
+//! See `weave-ctl/mesh/src/fuzzing.rs`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use weave_types::Now;
 
 use super::forwarder::{Action, Forwarder};
 use super::packet::{self, Headers, SEALED_OVERHEAD};
-use super::pmtu::FLOOR;
+use super::pmtu::MIN_MTU;
 use super::seal::{OpenError, Opener, Sealer};
 use super::{PathEvent, Session, fragment, icmp};
 use crate::heartbeat_timing::Intervals;
@@ -31,7 +31,7 @@ pub fn packet(data: &[u8]) {
     assert!(packet::records(&written).eq(read.into_iter().map(Ok)));
 }
 
-/// Opens any bytes as an encrypted packet, which must fail. The same bytes, encrypted here, must be accepted
+/// Decrypts arbitrary bytes as an encrypted packet, which must fail. The same bytes, encrypted here, must be accepted
 /// once.
 pub fn open(data: &[u8]) {
     let session = |outbound| Session {
@@ -66,7 +66,7 @@ pub fn forwarder(data: &[u8]) {
     let intervals = if first & 2 != 0 {
         Intervals::QUICK
     } else {
-        Intervals::ORIGINAL
+        Intervals::WEAVE_NET
     };
     let headers = Headers {
         ipv6: false,
@@ -91,7 +91,7 @@ pub fn forwarder(data: &[u8]) {
             4 => forwarder.on_control(now, *high, &value.to_be_bytes()[usize::from(low & 1)..]),
             // The MTU in use is often the one under test.
             5 => forwarder.on_control(now, 3, &forwarder.limits().mtu.to_be_bytes()),
-            6 => forwarder.on_peer_hears(value & 1 != 0),
+            6 => forwarder.on_reception_report(value & 1 != 0),
             _ => {
                 now = match value {
                     0..1000 => now + Duration::from_millis(u64::from(value)),
@@ -121,7 +121,7 @@ fn check(forwarder: &Forwarder, before: State, actions: &[Action]) {
     let sends = actions.iter().any(|action| matches!(action, Action::Send(_)));
     assert!(!sends || forwarder.remote().is_some());
     let limits = forwarder.limits();
-    assert!(limits.mtu >= FLOOR && limits.max_payload <= packet::MAX_PAYLOAD);
+    assert!(limits.mtu >= MIN_MTU && limits.max_payload <= packet::MAX_PAYLOAD);
     assert!(actions.len() < 10);
 }
 
@@ -134,11 +134,11 @@ pub fn frame(data: &[u8]) {
     let _ = packet::kind(frame);
     let df = fragment::kind(frame);
     fragment::ipv4(frame, mtu, &mut scratch, |piece| {
-        assert!(piece.len() <= usize::from(mtu) + packet::ETHERNET);
+        assert!(piece.len() <= usize::from(mtu) + packet::ETH_LEN);
         assert_eq!(fragment::kind(piece), df);
     });
     if let Some(answer) = icmp::too_big(frame, mtu) {
-        assert!(answer.len() <= packet::ETHERNET + usize::from(icmp::IPV6_MIN_MTU));
+        assert!(answer.len() <= packet::ETH_LEN + usize::from(icmp::IPV6_MIN_MTU));
         assert_eq!(
             icmp::too_big(&answer, 0),
             None,

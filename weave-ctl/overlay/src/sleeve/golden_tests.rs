@@ -266,7 +266,13 @@ fn the_mtu_search_sends_the_tests_of_weave_net_2() {
         Some(mtu)
     });
     let there = SocketAddr::from(([172, 31, 0, 2], 6783));
-    let mut forwarder = Forwarder::new(Now::ZERO, 1, Some(there), Headers::default(), Intervals::ORIGINAL);
+    let mut forwarder = Forwarder::new(
+        Now::ZERO,
+        1,
+        Some(there),
+        Headers::default(),
+        Intervals::WEAVE_NET,
+    );
     let mut actions = forwarder.on_control(Now::ZERO, CONTROL_ACK, &[]);
     actions.extend(forwarder.on_event(Now::ZERO, PathEvent::TooBig { path_mtu: 1500 }));
     let (mut tested, mut now) = (Vec::new(), Now::ZERO);

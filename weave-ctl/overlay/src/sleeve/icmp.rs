@@ -4,14 +4,14 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::fragment::{self, checksum};
-use super::packet::ETHERNET;
+use super::packet::ETH_LEN;
 
 /// Minimum MTU of IPv6, in bytes. Packets up to this size must be carried on every path.
 pub(crate) const IPV6_MIN_MTU: u16 = 1280;
 /// Length of an IPv6 header, in bytes.
-const IPV6: usize = 40;
+const IPV6_HEADER_LEN: usize = 40;
 /// Length of an ICMP header, in bytes.
-const ICMP: usize = 8;
+const ICMP_HEADER_LEN: usize = 8;
 
 /// Returns the ICMP error for a frame whose IP packet is longer than `mtu`: a complete Ethernet frame,
 /// addressed to the source of the original one.
@@ -20,7 +20,7 @@ const ICMP: usize = 8;
 /// first, frames without an IP packet, and IPv6 packets of up to [`IPV6_MIN_MTU`] bytes.
 #[must_use]
 pub(crate) fn too_big(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
-    let (ethernet, packet) = frame.split_first_chunk::<ETHERNET>()?;
+    let (ethernet, packet) = frame.split_first_chunk::<ETH_LEN>()?;
     let [dst @ .., _, _, _, _, _, _, _, _] = ethernet;
     let [_, _, _, _, _, _, src @ .., _, _] = ethernet;
     if (dst[0] | src[0]) & 1 != 0 {
@@ -71,10 +71,14 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
 }
 
 fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
-    let header = packet.first_chunk::<IPV6>()?;
+    let header = packet.first_chunk::<IPV6_HEADER_LEN>()?;
     let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
     // Length 0 marks a packet too long for the field.
-    let end = if length == 0 { packet.len() } else { IPV6 + length };
+    let end = if length == 0 {
+        packet.len()
+    } else {
+        IPV6_HEADER_LEN + length
+    };
     let packet = packet
         .get(..end)
         .filter(|_| end > usize::from(IPV6_MIN_MTU) && header[0] >> 4 == 6)?;
@@ -87,11 +91,14 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     };
     let (src, dst) = (address(8)?, address(24)?);
     let invalid_address = |ip: Ipv6Addr| ip.is_multicast() || ip.is_unspecified() || ip.is_loopback();
-    if invalid_address(src) || invalid_address(dst) || !may_be_answered(header[6], &packet[IPV6..]) {
+    if invalid_address(src) || invalid_address(dst) || !may_be_answered(header[6], &packet[IPV6_HEADER_LEN..])
+    {
         return None;
     }
-    let quoted = &packet[..packet.len().min(usize::from(IPV6_MIN_MTU) - IPV6 - ICMP)];
-    let length = (ICMP + quoted.len()) as u16;
+    let quoted = &packet[..packet
+        .len()
+        .min(usize::from(IPV6_MIN_MTU) - IPV6_HEADER_LEN - ICMP_HEADER_LEN)];
+    let length = (ICMP_HEADER_LEN + quoted.len()) as u16;
     let mut icmp = vec![2, 0, 0, 0];
     icmp.extend_from_slice(&u32::from(mtu.max(IPV6_MIN_MTU)).to_be_bytes());
     icmp.extend_from_slice(quoted);
@@ -114,8 +121,8 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     Some(ip)
 }
 
-/// Returns whether an IPv6 packet may be answered by an ICMPv6 error: it must be no ICMPv6 error, no
-/// redirect, and no fragment other than the first. Follows the chain of extension headers from `next`.
+/// Returns whether an IPv6 packet may be answered by an ICMPv6 error: it must not be an ICMPv6 error, a
+/// redirect, or a fragment other than the first. Follows the chain of extension headers from `next`.
 fn may_be_answered(mut next: u8, mut rest: &[u8]) -> bool {
     loop {
         let length = match (next, rest) {

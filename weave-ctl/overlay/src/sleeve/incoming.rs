@@ -1,5 +1,5 @@
-//! Receiving thread: reads packets from the UDP sockets of a worker, writes frames for this host to the TAP, and
-//! relays other frames.
+//! Receiving thread of sleeve: reads packets from the UDP sockets of a worker, writes frames for this host to the TAP,
+//! and relays other frames.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use weave_common::LEAF_TAG;
 use weave_types::name::PeerName;
 
 use super::coalesce::{Coalescer, Sink};
-use super::counters::Cells;
+use super::counters::ThreadCounters;
 use super::frame_sender::FrameSender;
 use super::macs::{Location, Macs, Spoofed};
 use super::outgoing::macs;
-use super::packet::{self, Kind, NAME, Record, SEALED_OVERHEAD};
+use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
 use super::seal::OpenError;
 use super::segment::Frames;
 use super::send_queue::PeerPair;
@@ -26,10 +26,10 @@ use super::tap::Tap;
 use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame};
 
 /// Maximum number of messages received by one system call.
-const MESSAGES: usize = 16;
+const MAX_MESSAGES: usize = 16;
 /// Length of the buffer for one message, in bytes: several coalesced packets, or one packet of maximum
 /// length.
-const MESSAGE: usize = 64 << 10;
+const MESSAGE_BUFFER_LEN: usize = 64 << 10;
 
 /// State of the thread.
 pub(crate) struct Incoming {
@@ -65,17 +65,17 @@ fn fd(socket: Option<&Socket>) -> Option<BorrowedFd<'_>> {
 
 struct TapSink<'a> {
     tap: &'a Tap,
-    cells: &'a Cells,
+    counters: &'a ThreadCounters,
 }
 
 impl Sink for TapSink<'_> {
     fn write(&mut self, parts: &[IoSlice<'_>], segments: usize) {
         match self.tap.write(parts) {
             Ok(()) => {
-                self.cells.injected.count();
-                self.cells.coalesced.add(segments.saturating_sub(1) as u64);
+                self.counters.injected.count();
+                self.counters.coalesced.add(segments.saturating_sub(1) as u64);
             }
-            Err(_) => self.cells.drop_inject.add(segments as u64),
+            Err(_) => self.counters.drop_inject.add(segments as u64),
         }
     }
 }
@@ -97,7 +97,7 @@ impl Incoming {
 
     /// Moves packets until `stop` is closed.
     pub(crate) fn run(mut self, stop: BorrowedFd<'_>) -> io::Result<()> {
-        let mut area = vec![0; MESSAGES * MESSAGE];
+        let mut buffer = vec![0; MAX_MESSAGES * MESSAGE_BUFFER_LEN];
         let sockets = Arc::clone(&self.sender.context.sockets);
         let ([df, df6], [fragmenting, fragmenting6]) = (sockets.df.both(), sockets.fragmenting.both());
         loop {
@@ -108,16 +108,16 @@ impl Incoming {
             }
             let ready = [df, df6, fragmenting, fragmenting6].into_iter().zip(ready);
             for socket in ready.filter_map(|(socket, ready)| socket.filter(|_| ready)) {
-                self.batch(socket, &mut area);
+                self.process_batch(socket, &mut buffer);
             }
         }
     }
 
     /// Receives and processes one batch. Receive errors refer to packets sent earlier and are ignored.
-    fn batch(&mut self, socket: &Socket, area: &mut [u8]) {
-        let mut meta = [RecvMeta::default(); MESSAGES];
-        let mut chunks = area.chunks_exact_mut(MESSAGE);
-        let mut buffers: [IoSliceMut<'_>; MESSAGES] =
+    fn process_batch(&mut self, socket: &Socket, buffer: &mut [u8]) {
+        let mut meta = [RecvMeta::default(); MAX_MESSAGES];
+        let mut chunks = buffer.chunks_exact_mut(MESSAGE_BUFFER_LEN);
+        let mut buffers: [IoSliceMut<'_>; MAX_MESSAGES] =
             std::array::from_fn(|_| IoSliceMut::new(chunks.next().unwrap_or_default()));
         let Ok(count) = socket.receive(&mut buffers, &mut meta) else {
             return;
@@ -125,33 +125,33 @@ impl Incoming {
         let snapshot = self.reader.latest();
         self.batch = BatchCache::default();
         for (index, meta) in meta.iter().take(count).enumerate() {
-            let start = index * MESSAGE;
-            let end = start + meta.len.min(MESSAGE);
+            let start = index * MESSAGE_BUFFER_LEN;
+            let end = start + meta.len.min(MESSAGE_BUFFER_LEN);
             let stride = meta.stride.max(1);
             let mut at = start;
             while at < end {
                 let range = at..(at + stride).min(end);
                 at = range.end;
-                self.packet(&snapshot, meta.addr, area, range);
+                self.on_packet(&snapshot, meta.addr, buffer, range);
             }
         }
         let context = &self.sender.context;
         let mut sink = TapSink {
             tap: &self.tap,
-            cells: &context.cells,
+            counters: &context.counters,
         };
-        self.coalescer.flush(area, &mut sink);
+        self.coalescer.flush(buffer, &mut sink);
         self.sender.flush();
     }
 
-    fn packet(&mut self, snapshot: &Snapshot, from: SocketAddr, area: &mut [u8], range: Range<usize>) {
-        let cells = &self.sender.context.cells;
-        cells.received_packets.count();
-        let Some(bytes) = area.get_mut(range.clone()) else {
+    fn on_packet(&mut self, snapshot: &Snapshot, from: SocketAddr, buffer: &mut [u8], range: Range<usize>) {
+        let counters = &self.sender.context.counters;
+        counters.received_packets.count();
+        let Some(bytes) = buffer.get_mut(range.clone()) else {
             return;
         };
         let Ok((name, _)) = packet::split(bytes) else {
-            return cells.drop_malformed.count();
+            return counters.drop_malformed.count();
         };
         let connection = match self
             .batch
@@ -162,7 +162,7 @@ impl Incoming {
             Some(connection) => connection,
             None => match snapshot.by_peer.get(&name) {
                 Some(connection) => Arc::clone(connection),
-                None => return cells.drop_unknown_sender.count(),
+                None => return counters.drop_unknown_sender.count(),
             },
         };
         let mut trusted = true;
@@ -171,9 +171,9 @@ impl Incoming {
                 Ok(_) => SEALED_OVERHEAD,
                 Err(error) => {
                     match error {
-                        OpenError::Short => cells.drop_malformed.count(),
-                        OpenError::Forged => cells.drop_forged.count(),
-                        OpenError::Replay => cells.drop_replay.count(),
+                        OpenError::Short => counters.drop_malformed.count(),
+                        OpenError::Forged => counters.drop_forged.count(),
+                        OpenError::Replay => counters.drop_replay.count(),
                     }
                     return self.batch.connection = Some(connection);
                 }
@@ -181,59 +181,59 @@ impl Incoming {
             None => {
                 let address = connection.state.remote.map(|remote| remote.ip());
                 trusted = !connection.strict_source || address == Some(from.ip());
-                NAME
+                NAME_LEN
             }
         };
-        connection.shared.traffic.received(1, range.len() as u64);
-        let area = &*area;
-        let records = area.get(range.start + start..range.end).unwrap_or_default();
+        connection.shared.traffic.record_received(1, range.len() as u64);
+        let buffer = &*buffer;
+        let records = buffer.get(range.start + start..range.end).unwrap_or_default();
         for record in packet::records(records) {
-            let cells = &self.sender.context.cells;
+            let counters = &self.sender.context.counters;
             match record {
                 Ok(record) => {
-                    cells.received_frames.count();
-                    self.record(snapshot, &connection, from, trusted, record, area);
+                    counters.received_frames.count();
+                    self.on_record(snapshot, &connection, from, trusted, record, buffer);
                 }
-                Err(_) => cells.drop_malformed.count(),
+                Err(_) => counters.drop_malformed.count(),
             }
         }
         self.batch.connection = Some(connection);
     }
 
-    fn record(
+    fn on_record(
         &mut self,
         snapshot: &Snapshot,
         connection: &Arc<Connection>,
         from: SocketAddr,
         trusted: bool,
         record: Record<'_>,
-        area: &[u8],
+        buffer: &[u8],
     ) {
         let context = &self.sender.context;
-        let cells = &context.cells;
+        let counters = &context.counters;
         let Record { src, dst, frame } = record;
         let special = match packet::kind(frame) {
             Kind::Data => None,
             Kind::Special(special) => Some(special),
-            Kind::Damaged => return cells.drop_special.count(),
+            Kind::Damaged => return counters.drop_special.count(),
         };
         if let Some(special) = special {
-            if src != connection.remote || dst != context.own {
-                return cells.drop_special.count();
+            if src != connection.remote || dst != context.own_name {
+                return counters.drop_special.count();
             }
-            return self.special(connection, from, trusted, special);
+            return self.on_special_frame(connection, from, trusted, special);
         }
         if !trusted {
-            return cells.drop_wrong_source.count();
+            return counters.drop_wrong_source.count();
         }
-        if src == context.own {
-            return cells.drop_own_source.count();
+        if src == context.own_name {
+            return counters.drop_own_source.count();
         }
         let tag = match self.batch.known {
             Some((known, tag)) if known == src => tag,
             _ => {
                 if !snapshot.tables.known.contains(&src) {
-                    return cells.drop_unknown_peer.count();
+                    return counters.drop_unknown_peer.count();
                 }
                 let leaf = if on_tree(snapshot, connection, src) {
                     0
@@ -247,36 +247,42 @@ impl Incoming {
                 tag
             }
         };
-        if dst == context.own {
-            self.deliver(snapshot, connection, src, tag, frame, area);
+        if dst == context.own_name {
+            self.deliver(snapshot, connection, src, tag, frame, buffer);
         } else {
             self.relay(snapshot, connection, PeerPair { src, dst }, frame);
         }
     }
 
-    fn special(&self, connection: &Connection, from: SocketAddr, trusted: bool, special: SpecialFrame) {
+    fn on_special_frame(
+        &self,
+        connection: &Connection,
+        from: SocketAddr,
+        trusted: bool,
+        special: SpecialFrame,
+    ) {
         let context = &self.sender.context;
-        let arrived = match special {
+        let event = match special {
             SpecialFrame::Heartbeat { conn_uid } => PathEvent::Heartbeat { conn_uid, from },
             // A neighbour announces a changed address by a heartbeat, not by other special frames.
-            _ if !trusted => return context.cells.drop_wrong_source.count(),
+            _ if !trusted => return context.counters.drop_wrong_source.count(),
             SpecialFrame::FragmentationTest => PathEvent::FragmentationTest,
             SpecialFrame::MtuTest { mtu } => PathEvent::MtuTest { mtu },
             SpecialFrame::MtuProvocation => return,
         };
         if !connection.may_report(context.now(), trusted) {
-            return context.cells.drop_special_rate.count();
+            return context.counters.drop_special_rate.count();
         }
-        context.cells.special.count();
-        (context.events)(connection.conn, arrived);
+        context.counters.special.count();
+        (context.events)(connection.conn, event);
     }
 
     fn relay(&mut self, snapshot: &Snapshot, connection: &Connection, peers: PeerPair, frame: &[u8]) {
-        let cells = &self.sender.context.cells;
+        let counters = &self.sender.context.counters;
         let Some(next_hop) = snapshot.tables.unicast.get(&peers.dst) else {
             return match snapshot.tables.known.contains(&peers.dst) {
-                true => cells.drop_no_route.count(),
-                false => cells.drop_unknown_peer.count(),
+                true => counters.drop_no_route.count(),
+                false => counters.drop_unknown_peer.count(),
             };
         };
         let returning = match next_hop {
@@ -290,9 +296,9 @@ impl Incoming {
                 .is_some_and(|from| from.ip() == remote.ip()),
         };
         if returning {
-            return cells.drop_returning.count();
+            return counters.drop_returning.count();
         }
-        cells.relayed.count();
+        counters.relayed.count();
         self.sender
             .send(snapshot, *next_hop, peers, &Frames::single(frame), false);
     }
@@ -306,7 +312,7 @@ impl Incoming {
         src: PeerName,
         tag: Option<u16>,
         frame: &[u8],
-        area: &[u8],
+        buffer: &[u8],
     ) {
         let context = &self.sender.context;
         let Some((dst_mac, src_mac)) = macs(frame) else {
@@ -314,31 +320,31 @@ impl Incoming {
         };
         let bridge = context.source == FrameSource::Bridge;
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
-            return context.cells.drop_bad_source_mac.count();
+            return context.counters.drop_bad_source_mac.count();
         }
         // The BPF programs learn the address from the tag.
         if tag.is_none() && self.batch.learnt != Some((src_mac, src)) {
             match self.macs.learn_remote(src_mac, src, context.now()) {
-                Ok(Some(_)) => context.cells.moved.count(),
+                Ok(Some(_)) => context.counters.moved.count(),
                 Ok(None) => {}
-                Err(Spoofed) => return context.cells.drop_spoofed_mac.count(),
+                Err(Spoofed) => return context.counters.drop_spoofed_mac.count(),
             }
             self.batch.learnt = Some((src_mac, src));
         }
-        let own = PeerPair {
+        let to_this_host = PeerPair {
             src,
-            dst: context.own,
+            dst: context.own_name,
         };
-        let is_oversized = self.sender.handle_oversized(snapshot, own, frame, tag);
+        let is_oversized = self.sender.handle_oversized(snapshot, to_this_host, frame, tag);
         let context = &self.sender.context;
         if !is_oversized {
-            let start = frame.as_ptr().addr().wrapping_sub(area.as_ptr().addr());
+            let start = frame.as_ptr().addr().wrapping_sub(buffer.as_ptr().addr());
             let mut sink = TapSink {
                 tap: &self.tap,
-                cells: &context.cells,
+                counters: &context.counters,
             };
             self.coalescer
-                .push(area, start..start.wrapping_add(frame.len()), tag, &mut sink);
+                .push(buffer, start..start.wrapping_add(frame.len()), tag, &mut sink);
         }
         if !bridge || self.batch.local == Some(dst_mac) {
             return;
@@ -348,7 +354,7 @@ impl Incoming {
             return;
         }
         if !on_tree(snapshot, connection, src) {
-            return context.cells.flood_astray.count();
+            return context.counters.flood_astray.count();
         }
         let peers = PeerPair {
             src,

@@ -1,4 +1,4 @@
-//! MAC address table for hosts without the BPF programs (wire.md 6.9). Shared by the worker threads.
+//! MAC address table for hosts without the BPF programs (wire.md 6.9). Shared by sleeve's worker threads.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

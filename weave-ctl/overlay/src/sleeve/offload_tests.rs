@@ -6,7 +6,9 @@ use std::io::IoSlice;
 use proptest::prelude::*;
 
 use super::coalesce::{Coalescer, Sink};
-use super::segment::{Frames, GSO_NONE, GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4, NEEDS_CSUM, VNET, VnetHeader};
+use super::segment::{
+    Frames, GSO_NONE, GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4, NEEDS_CSUM, VNET_HEADER_LEN, VnetHeader,
+};
 
 /// Reference implementation of RFC 1071.
 fn checksum(parts: &[&[u8]]) -> u16 {
@@ -40,7 +42,7 @@ impl Sample {
         self.l3() + if self.v6 { 40 } else { 20 }
     }
 
-    /// Returns the super-packet as read from a TAP.
+    /// Returns the GSO packet as read from a TAP.
     fn frame(&self) -> (VnetHeader, Vec<u8>) {
         let mut frame = vec![2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2];
         if self.vlan {
@@ -162,20 +164,20 @@ impl Sink for Writes {
 /// Returns the frames written to the TAP for one batch of received frames.
 fn coalesce(frames: &[Vec<u8>], tag: Option<u16>) -> Vec<(VnetHeader, Vec<u8>)> {
     // In a receive buffer, other data separates the frames.
-    let mut area = Vec::new();
+    let mut buffer = Vec::new();
     let ranges: Vec<_> = frames
         .iter()
         .map(|frame| {
-            area.extend([0xaa; 14]);
-            area.extend(frame);
-            area.len() - frame.len()..area.len()
+            buffer.extend([0xaa; 14]);
+            buffer.extend(frame);
+            buffer.len() - frame.len()..buffer.len()
         })
         .collect();
     let (mut coalescer, mut writes) = (Coalescer::default(), Writes::default());
     for range in ranges {
-        coalescer.push(&area, range, tag, &mut writes);
+        coalescer.push(&buffer, range, tag, &mut writes);
     }
-    coalescer.flush(&area, &mut writes);
+    coalescer.flush(&buffer, &mut writes);
     writes.0
 }
 
@@ -295,10 +297,10 @@ proptest! {
             .flat_map(|(header, mut frame)| split(header, &mut frame))
             .collect();
         for number in 0..flows.len() as u8 {
-            let of = |all: &[Vec<u8>]| -> Vec<Vec<u8>> {
+            let frames_of_flow = |all: &[Vec<u8>]| -> Vec<Vec<u8>> {
                 all.iter().filter(|frame| frame[11] == number).map(|frame| without_id(frame)).collect()
             };
-            prop_assert_eq!(of(&again), of(&sent));
+            prop_assert_eq!(frames_of_flow(&again), frames_of_flow(&sent));
         }
     }
 
@@ -324,7 +326,7 @@ proptest! {
                 *byte = value;
             }
         }
-        let frame = data[VNET..].to_vec();
+        let frame = data[VNET_HEADER_LEN..].to_vec();
         let _ = coalesce(&[frame.clone(), frame], Some(1));
         let (header, frame) = VnetHeader::split(&mut data).unwrap();
         if let Ok(frames) = Frames::new(header, frame) {

@@ -1,4 +1,4 @@
-//! Sending thread: reads containers' frames from one queue of the TAP, and sends them to other peers over
+//! Sending thread of sleeve: reads containers' frames from one queue of the TAP, and sends them to other peers over
 //! UDP.
 
 use std::io;
@@ -18,18 +18,18 @@ use super::socket::wait;
 use super::tap::Tap;
 use super::{FrameSource, SPANNING_TREE};
 
-/// Length of the read buffer, in bytes: headers, prefix, VLAN tag and a super-packet.
-const READ: usize = 80 << 10;
+/// Length of the read buffer, in bytes: headers, prefix, VLAN tag and a GSO packet.
+const READ_BUFFER_LEN: usize = 80 << 10;
 /// Maximum number of reads before the queued packets are sent.
 const BATCH: usize = 64;
 /// Maximum number of bytes read before the queued packets are sent.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// Interval between removals of expired MAC addresses.
-const SWEEP: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Length of [`SleevePrefix`], in bytes.
-const PREFIX: usize = size_of::<SleevePrefix>();
+const PREFIX_LEN: usize = size_of::<SleevePrefix>();
 
 /// State of the thread.
 pub(crate) struct Outgoing {
@@ -59,17 +59,17 @@ impl Outgoing {
     ///
     /// Returns an error if the TAP has been removed.
     pub(crate) fn run(mut self, stop: BorrowedFd<'_>) -> io::Result<()> {
-        let mut buffer = vec![0; READ];
+        let mut buffer = vec![0; READ_BUFFER_LEN];
         loop {
             let [_, stopped] = wait([self.tap.as_fd(), stop].map(Some))?;
             if stopped {
                 return Ok(());
             }
-            self.batch(&mut buffer)?;
+            self.process_batch(&mut buffer)?;
         }
     }
 
-    fn batch(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+    fn process_batch(&mut self, buffer: &mut [u8]) -> io::Result<()> {
         let snapshot = self.reader.latest();
         let mut bytes = 0;
         let mut result = Ok(());
@@ -94,7 +94,7 @@ impl Outgoing {
         }
         self.sender.flush();
         let now = self.sender.context.now();
-        if now.saturating_sub(self.swept) >= SWEEP {
+        if now.saturating_sub(self.swept) >= SWEEP_INTERVAL {
             self.swept = now;
             self.macs.sweep(now);
         }
@@ -103,9 +103,9 @@ impl Outgoing {
 
     fn on_tap_frame(&mut self, snapshot: &Snapshot, data: &mut [u8]) {
         let context = Arc::clone(&self.sender.context);
-        context.cells.captured.count();
+        context.counters.captured.count();
         let Some((mut header, data)) = VnetHeader::split(data) else {
-            return context.cells.drop_malformed_capture.count();
+            return context.counters.drop_malformed_capture.count();
         };
         let prefix = match context.source {
             FrameSource::Bpf => SleevePrefix::read(data),
@@ -115,12 +115,12 @@ impl Outgoing {
         let frame = match prefix {
             None => Some(data),
             Some(_) => {
-                header.csum_start = header.csum_start.saturating_sub(PREFIX as u16);
+                header.csum_start = header.csum_start.saturating_sub(PREFIX_LEN as u16);
                 without_prefix(data)
             }
         };
         let Some(frames) = frame.and_then(|frame| Frames::new(header, frame).ok()) else {
-            return context.cells.drop_malformed_capture.count();
+            return context.counters.drop_malformed_capture.count();
         };
         match prefix {
             Some(prefix) => self.send_by_prefix(snapshot, prefix, &frames),
@@ -130,13 +130,13 @@ impl Outgoing {
 
     /// Sends frames to the destination peer in the prefix, which the BPF programs have chosen.
     fn send_by_prefix(&mut self, snapshot: &Snapshot, prefix: SleevePrefix, frames: &Frames<'_>) {
-        let own = self.sender.context.own;
+        let own_name = self.sender.context.own_name;
         let peer = |id| snapshot.tables.by_id.get(&id).copied();
         let Some((src, dst)) = peer(prefix.src).zip(peer(prefix.dst)) else {
-            return self.sender.context.cells.drop_unknown_peer.count();
+            return self.sender.context.counters.drop_unknown_peer.count();
         };
         let peers = PeerPair { src, dst };
-        if dst == own {
+        if dst == own_name {
             self.sender.flood(snapshot, peers, frames);
         } else {
             self.sender.unicast(snapshot, peers, frames);
@@ -146,30 +146,38 @@ impl Outgoing {
     /// Sends frames to the peer that has the destination address in the MAC table (wire.md 6.9, "Captured
     /// locally").
     fn send_by_mac(&mut self, snapshot: &Snapshot, frames: &Frames<'_>) {
-        let cells = &self.sender.context.cells;
-        let own = self.sender.context.own;
+        let counters = &self.sender.context.counters;
+        let own_name = self.sender.context.own_name;
         let Some((dst_mac, src_mac)) = macs(frames.head()) else {
-            return cells.drop_malformed_capture.count();
+            return counters.drop_malformed_capture.count();
         };
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
-            return cells.drop_bad_source_mac.count();
+            return counters.drop_bad_source_mac.count();
         }
         if self
             .macs
             .learn_local(src_mac, self.sender.context.now())
             .is_some()
         {
-            cells.moved.count();
+            counters.moved.count();
         }
         if dst_mac == SPANNING_TREE {
-            return cells.drop_spanning_tree.count();
+            return counters.drop_spanning_tree.count();
         }
         match self.macs.lookup(dst_mac) {
-            Some(Location::Local) => cells.drop_local_destination.count(),
-            Some(Location::Peer(dst)) => self.sender.unicast(snapshot, PeerPair { src: own, dst }, frames),
-            None => self
-                .sender
-                .flood(snapshot, PeerPair { src: own, dst: own }, frames),
+            Some(Location::Local) => counters.drop_local_destination.count(),
+            Some(Location::Peer(dst)) => {
+                self.sender
+                    .unicast(snapshot, PeerPair { src: own_name, dst }, frames)
+            }
+            None => self.sender.flood(
+                snapshot,
+                PeerPair {
+                    src: own_name,
+                    dst: own_name,
+                },
+                frames,
+            ),
         }
     }
 }
@@ -183,14 +191,14 @@ pub(crate) fn macs(frame: &[u8]) -> Option<([u8; 6], [u8; 6])> {
 
 /// Replaces the two VLAN tags in which Open vSwitch names the peers by a prefix, which has the same length.
 fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
-    let head = data.first_chunk_mut::<{ 12 + PREFIX }>()?;
+    let head = data.first_chunk_mut::<{ 12 + PREFIX_LEN }>()?;
     let [.., 0x81, 0, dst_high, dst_low, 0x81, 0, src_high, src_low] = *head else {
         return None;
     };
     let [dst, src] =
         [[dst_high, dst_low], [src_high, src_low]].map(|id| u16::from_be_bytes(id).to_ne_bytes());
-    head.copy_within(..12, PREFIX);
-    head[..PREFIX].copy_from_slice([SleevePrefix::MAGIC, [0; 2], dst, src].as_flattened());
+    head.copy_within(..12, PREFIX_LEN);
+    head[..PREFIX_LEN].copy_from_slice([SleevePrefix::MAGIC, [0; 2], dst, src].as_flattened());
     SleevePrefix::read(head)
 }
 
@@ -199,7 +207,7 @@ fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
 /// of the frame.
 fn without_prefix(data: &mut [u8]) -> Option<&mut [u8]> {
     let flags = SleevePrefix::read(data)?.flags;
-    let frame = data.get_mut(PREFIX..)?;
+    let frame = data.get_mut(PREFIX_LEN..)?;
     if flags & SleevePrefix::TAGGED != 0 {
         frame.get_mut(4..16)?.rotate_left(4);
     }

@@ -6,25 +6,25 @@ use weave_types::name::PeerName;
 use super::SpecialFrame;
 
 /// Length of a peer's name, in bytes.
-pub(crate) const NAME: usize = 6;
+pub(crate) const NAME_LEN: usize = 6;
 /// Length of the header in front of each frame, in bytes: source peer, destination peer, frame length.
-pub(crate) const RECORD_HEADER: usize = 14;
+pub(crate) const RECORD_HEADER_LEN: usize = 14;
 /// Length of an Ethernet header without VLAN tag, in bytes: the minimum length of a frame.
-pub(crate) const ETHERNET: usize = 14;
+pub(crate) const ETH_LEN: usize = 14;
 /// Length of the packet number in front of encrypted records, in bytes.
-pub(crate) const NUMBER: usize = 8;
+pub(crate) const NUMBER_LEN: usize = 8;
 /// Bytes in front of the first record of an unencrypted packet.
-pub(crate) const PLAIN_OVERHEAD: usize = NAME;
+pub(crate) const PLAIN_OVERHEAD: usize = NAME_LEN;
 /// Bytes in front of the first record of an encrypted packet: name, packet number, tag.
-pub(crate) const SEALED_OVERHEAD: usize = NAME + NUMBER + super::cipher::TAG;
+pub(crate) const SEALED_OVERHEAD: usize = NAME_LEN + NUMBER_LEN + super::cipher::TAG_LEN;
 /// Maximum UDP payload over IPv4, in bytes; also used over IPv6.
 pub(crate) const MAX_PAYLOAD: u16 = 65507;
 /// Length of the frame of a fragmentation test, in bytes.
-pub(crate) const FRAGMENTATION_TEST: usize = 60001;
+pub(crate) const FRAGMENTATION_TEST_LEN: usize = 60001;
 /// Length of the frame that provokes EMSGSIZE, in bytes.
-pub(crate) const MTU_PROVOCATION: usize = 60000;
+pub(crate) const MTU_PROVOCATION_LEN: usize = 60000;
 /// Length of the frame of a heartbeat, in bytes.
-pub(crate) const HEARTBEAT: usize = ETHERNET + 8;
+pub(crate) const HEARTBEAT_LEN: usize = ETH_LEN + 8;
 
 /// Returns the number of bytes in front of the first record.
 #[must_use]
@@ -52,7 +52,7 @@ impl Headers {
     /// encrypted.
     #[must_use]
     pub const fn mtu_overhead(self) -> u16 {
-        self.ip_udp() + (packet_overhead(self.sealed) + RECORD_HEADER + ETHERNET) as u16
+        self.ip_udp() + (packet_overhead(self.sealed) + RECORD_HEADER_LEN + ETH_LEN) as u16
     }
 }
 
@@ -87,18 +87,20 @@ pub(crate) struct Record<'a> {
     pub(crate) src: PeerName,
     /// Peer that delivers the frame.
     pub(crate) dst: PeerName,
-    /// Ethernet frame of at least [`ETHERNET`] bytes.
+    /// Ethernet frame of at least [`ETH_LEN`] bytes.
     pub(crate) frame: &'a [u8],
 }
 
 /// Splits a packet into the sending peer's name and the rest: records, or packet number, tag and encrypted
 /// records.
 pub(crate) fn split(packet: &[u8]) -> Result<(PeerName, &[u8]), DecodeError> {
-    let (name, rest) = packet.split_first_chunk::<NAME>().ok_or(DecodeError::NoName)?;
+    let (name, rest) = packet
+        .split_first_chunk::<NAME_LEN>()
+        .ok_or(DecodeError::NoName)?;
     Ok((PeerName::from_bytes(name).ok_or(DecodeError::NoName)?, rest))
 }
 
-/// Iterates over the records of an unencrypted packet, given without its first [`NAME`] bytes. Ends after the
+/// Iterates over the records of an unencrypted packet, given without its first [`NAME_LEN`] bytes. Ends after the
 /// first error.
 ///
 /// Records with a zero name, and records whose frame is shorter than an Ethernet header, are skipped (wire.md
@@ -123,7 +125,7 @@ impl<'a> Iterator for Records<'a> {
             if all.is_empty() {
                 return None;
             }
-            let Some((header, rest)) = all.split_first_chunk::<RECORD_HEADER>() else {
+            let Some((header, rest)) = all.split_first_chunk::<RECORD_HEADER_LEN>() else {
                 return Some(Err(DecodeError::TrailingGarbage(all.len())));
             };
             let [src @ .., _, _, _, _, _, _, _, _] = header;
@@ -135,7 +137,7 @@ impl<'a> Iterator for Records<'a> {
             };
             self.rest = rest;
             let peers = PeerName::from_bytes(src).zip(PeerName::from_bytes(dst));
-            if let Some((src, dst)) = peers.filter(|_| frame.len() >= ETHERNET) {
+            if let Some((src, dst)) = peers.filter(|_| frame.len() >= ETH_LEN) {
                 return Some(Ok(Record { src, dst, frame }));
             }
         }
@@ -144,8 +146,8 @@ impl<'a> Iterator for Records<'a> {
 
 /// Returns the record header of a frame of `len` bytes.
 #[must_use]
-pub(crate) fn record_header(src: PeerName, dst: PeerName, len: u16) -> [u8; RECORD_HEADER] {
-    let mut header = [0; RECORD_HEADER];
+pub(crate) fn record_header(src: PeerName, dst: PeerName, len: u16) -> [u8; RECORD_HEADER_LEN] {
+    let mut header = [0; RECORD_HEADER_LEN];
     header[..6].copy_from_slice(&src.to_bytes());
     header[6..12].copy_from_slice(&dst.to_bytes());
     header[12..].copy_from_slice(&len.to_be_bytes());
@@ -176,10 +178,10 @@ pub(crate) fn start(packet: &mut Vec<u8>, sender: PeerName, sealed: bool) {
 #[must_use]
 pub(crate) fn special_len(special: SpecialFrame) -> u16 {
     match special {
-        SpecialFrame::Heartbeat { .. } => HEARTBEAT as u16,
-        SpecialFrame::FragmentationTest => FRAGMENTATION_TEST as u16,
-        SpecialFrame::MtuProvocation => MTU_PROVOCATION as u16,
-        SpecialFrame::MtuTest { mtu } => mtu.saturating_add(ETHERNET as u16),
+        SpecialFrame::Heartbeat { .. } => HEARTBEAT_LEN as u16,
+        SpecialFrame::FragmentationTest => FRAGMENTATION_TEST_LEN as u16,
+        SpecialFrame::MtuProvocation => MTU_PROVOCATION_LEN as u16,
+        SpecialFrame::MtuTest { mtu } => mtu.saturating_add(ETH_LEN as u16),
     }
 }
 
@@ -197,7 +199,7 @@ pub(crate) fn append_special(packet: &mut Vec<u8>, src: PeerName, dst: PeerName,
     let frame = packet.len();
     packet.resize(frame + usize::from(len), 0);
     if let SpecialFrame::Heartbeat { conn_uid } = special {
-        packet[frame + ETHERNET..].copy_from_slice(&conn_uid.to_be_bytes());
+        packet[frame + ETH_LEN..].copy_from_slice(&conn_uid.to_be_bytes());
     }
 }
 
@@ -216,16 +218,16 @@ pub(crate) enum Kind {
 /// Returns the type of a frame. Special frames have zero MAC addresses and type zero (wire.md 6.4).
 #[must_use]
 pub(crate) fn kind(frame: &[u8]) -> Kind {
-    let Some((head, rest)) = frame.split_first_chunk::<ETHERNET>() else {
+    let Some((head, rest)) = frame.split_first_chunk::<ETH_LEN>() else {
         return Kind::Damaged;
     };
-    if *head != [0; ETHERNET] {
+    if *head != [0; ETH_LEN] {
         return Kind::Data;
     }
     if let Ok(conn_uid) = rest.try_into().map(u64::from_be_bytes) {
         return Kind::Special(SpecialFrame::Heartbeat { conn_uid });
     }
-    if frame.len() == FRAGMENTATION_TEST {
+    if frame.len() == FRAGMENTATION_TEST_LEN {
         return match rest.iter().all(|byte| *byte == 0) {
             true => Kind::Special(SpecialFrame::FragmentationTest),
             false => Kind::Damaged,
@@ -318,8 +320,8 @@ mod tests {
             DecodeError::TooShort { expected: 20, got: 3 }.to_string(),
             "too short; expected frame of length 20, got 3"
         );
-        for nobody in [&[1, 2, 3, 4, 5][..], &[0; 40]] {
-            assert_eq!(split(nobody), Err(DecodeError::NoName));
+        for without_name in [&[1, 2, 3, 4, 5][..], &[0; 40]] {
+            assert_eq!(split(without_name), Err(DecodeError::NoName));
         }
     }
 
@@ -356,10 +358,10 @@ mod tests {
             sent(SpecialFrame::MtuProvocation),
             Kind::Special(SpecialFrame::MtuTest { mtu: 59986 })
         );
-        let mut test = vec![0; FRAGMENTATION_TEST];
+        let mut test = vec![0; FRAGMENTATION_TEST_LEN];
         test[60000] = 1;
         assert_eq!(kind(&test), Kind::Damaged);
-        let mut data = vec![0; HEARTBEAT];
+        let mut data = vec![0; HEARTBEAT_LEN];
         data[13] = 1;
         assert_eq!(kind(&data), Kind::Data);
         assert!(special_df(SpecialFrame::MtuProvocation) && !special_df(SpecialFrame::FragmentationTest));

@@ -1,7 +1,7 @@
 //! Path MTU discovery (wire.md 6.7): finds the largest packet that arrives, and verifies the result from time
 //! to time. Pure state machine.
 //!
-//! All MTUs are overlay MTUs in bytes, except the path MTU in [`Search::too_big`].
+//! All MTUs are overlay MTUs in bytes, except the path MTU in [`Search::on_too_big`].
 //!
 //! The first search works as in Weave Net 2: it starts with the MTU reported by the kernel, and searches
 //! downwards. That MTU is used until a test shows that it is too large. The result is *confirmed*. A
@@ -16,7 +16,7 @@ use weave_types::Now;
 use super::packet::{Headers, MAX_PAYLOAD};
 
 /// Minimum overlay MTU that is assumed to work on every path, in bytes.
-pub(crate) const FLOOR: u16 = 552;
+pub(crate) const MIN_MTU: u16 = 552;
 /// Number of lost tests after which a size is considered too large.
 const MAX_TESTS: u32 = 8;
 /// Number of lost tests that may have causes other than their size.
@@ -38,7 +38,7 @@ enum Purpose {
     /// Test whether the MTU in use still works.
     Verify,
     /// Test whether any packet arrives, after the MTU in use has failed.
-    Floor,
+    MinMtu,
 }
 
 /// Test of one packet size.
@@ -78,7 +78,7 @@ impl Search {
             mtu: u16::MAX,
             max_payload: MAX_PAYLOAD,
             confirmed: false,
-            lower: FLOOR,
+            lower: MIN_MTU,
             upper: u16::MAX,
             test: None,
             verify_at: None,
@@ -131,8 +131,8 @@ impl Search {
 
     /// Handles the kernel's report that the path carries IP packets of at most `path_mtu` bytes. Like the
     /// other handlers, returns the overlay MTU to test now, if any.
-    pub(crate) fn too_big(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
-        let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(FLOOR);
+    pub(crate) fn on_too_big(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
+        let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(MIN_MTU);
         let known = match self.test {
             Some(Test {
                 purpose: Purpose::Down | Purpose::Up,
@@ -154,17 +154,17 @@ impl Search {
             return self.start(now, Purpose::Up, mtu);
         }
         self.confirmed = false;
-        self.lower = FLOOR;
+        self.lower = MIN_MTU;
         self.set(mtu);
         self.start(now, Purpose::Down, mtu)
     }
 
     /// Handles the acknowledgement of a test. Sizes other than the one under test are ignored.
-    pub(crate) fn passed(&mut self, now: Now, mtu: u16) -> Option<u16> {
+    pub(crate) fn on_test_acknowledged(&mut self, now: Now, mtu: u16) -> Option<u16> {
         let test = self.test.filter(|test| test.candidate == mtu)?;
         match test.purpose {
             Purpose::Verify => return self.finish(now),
-            Purpose::Floor => self.upper = self.mtu,
+            Purpose::MinMtu => self.upper = self.mtu,
             Purpose::Down | Purpose::Up => {}
         }
         self.lower = mtu;
@@ -196,9 +196,9 @@ impl Search {
             purpose, candidate, ..
         } = *test;
         match purpose {
-            Purpose::Verify if self.mtu > FLOOR => self.start(now, Purpose::Floor, FLOOR),
+            Purpose::Verify if self.mtu > MIN_MTU => self.start(now, Purpose::MinMtu, MIN_MTU),
             // No packet arrives: the cause is not the size.
-            Purpose::Verify | Purpose::Floor => self.finish(now),
+            Purpose::Verify | Purpose::MinMtu => self.finish(now),
             Purpose::Down | Purpose::Up => {
                 self.upper = candidate;
                 self.bisect(now, purpose)
@@ -208,8 +208,8 @@ impl Search {
 
     fn set(&mut self, mtu: u16) {
         self.mtu = mtu;
-        let beside = self.headers.mtu_overhead() - self.headers.ip_udp();
-        self.max_payload = mtu.saturating_add(beside).min(MAX_PAYLOAD);
+        let overhead = self.headers.mtu_overhead() - self.headers.ip_udp();
+        self.max_payload = mtu.saturating_add(overhead).min(MAX_PAYLOAD);
     }
 
     fn start(&mut self, now: Now, purpose: Purpose, candidate: u16) -> Option<u16> {
@@ -261,23 +261,23 @@ mod tests {
     const PLAIN: u16 = HEADERS.mtu_overhead();
     const IP_UDP: u16 = HEADERS.ip_udp();
 
-    /// Simulates a path that silently drops packets longer than `limit`, while the kernel reports `believed`.
+    /// Simulates a path that silently drops packets longer than `limit`, while the kernel reports `kernel_mtu`.
     /// Runs until the search ends, and returns the sizes tested.
-    fn play(
+    fn simulate(
         search: &mut Search,
         now: &mut Now,
         mut test: Option<u16>,
         limit: u16,
-        believed: u16,
+        kernel_mtu: u16,
     ) -> Vec<u16> {
         let mut tested = Vec::new();
         loop {
             while let Some(mtu) = test {
                 tested.push(mtu);
-                test = if mtu + PLAIN > believed {
-                    search.too_big(*now, believed)
+                test = if mtu + PLAIN > kernel_mtu {
+                    search.on_too_big(*now, kernel_mtu)
                 } else if mtu + PLAIN <= limit {
-                    search.passed(*now, mtu)
+                    search.on_test_acknowledged(*now, mtu)
                 } else {
                     None
                 };
@@ -290,18 +290,18 @@ mod tests {
         }
     }
 
-    fn confirmed(limit: u16, believed: u16) -> (Search, Now, Vec<u16>) {
+    fn confirmed(limit: u16, kernel_mtu: u16) -> (Search, Now, Vec<u16>) {
         let (mut search, mut now) = (Search::new(HEADERS), Now::ZERO);
-        let first = search.too_big(now, believed);
-        let tested = play(&mut search, &mut now, first, limit, believed);
+        let first = search.on_too_big(now, kernel_mtu);
+        let tested = simulate(&mut search, &mut now, first, limit, kernel_mtu);
         (search, now, tested)
     }
 
     /// Runs the next test of the MTU in use and the search that may follow.
-    fn verify(search: &mut Search, now: &mut Now, limit: u16, believed: u16) -> Vec<u16> {
+    fn verify(search: &mut Search, now: &mut Now, limit: u16, kernel_mtu: u16) -> Vec<u16> {
         *now = search.next_deadline().unwrap();
         let first = search.tick(*now);
-        play(search, now, first, limit, believed)
+        simulate(search, now, first, limit, kernel_mtu)
     }
 
     #[test]
@@ -316,13 +316,13 @@ mod tests {
             sealed: true,
             ..HEADERS
         });
-        assert_eq!(sealed.too_big(now, 1500), Some(1414));
+        assert_eq!(sealed.on_too_big(now, 1500), Some(1414));
         assert_eq!((sealed.mtu(), sealed.max_payload()), (1414, 1472));
         let mut ipv6 = Search::new(Headers {
             ipv6: true,
             ..HEADERS
         });
-        assert_eq!(ipv6.too_big(now, 1500), Some(1418));
+        assert_eq!(ipv6.on_too_big(now, 1500), Some(1418));
         assert_eq!((ipv6.mtu(), ipv6.max_payload()), (1418, 1452));
     }
 
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn the_timeout_doubles_with_each_test() {
         let mut search = Search::new(HEADERS);
-        search.too_big(Now::ZERO, 1500);
+        search.on_too_big(Now::ZERO, 1500);
         let mut gaps = Vec::new();
         let mut now = Now::ZERO;
         for _ in 0..8 {
@@ -360,14 +360,18 @@ mod tests {
     #[test]
     fn acknowledgements_of_other_sizes_are_ignored() {
         let mut search = Search::new(HEADERS);
-        assert_eq!(search.passed(Now::ZERO, 59986), None, "no test is under way");
-        search.too_big(Now::ZERO, 1500);
+        assert_eq!(
+            search.on_test_acknowledged(Now::ZERO, 59986),
+            None,
+            "no test is under way"
+        );
+        search.on_too_big(Now::ZERO, 1500);
         for other in [0, 1437, 1439, 59986, 65535] {
-            search.passed(Now::ZERO, other);
+            search.on_test_acknowledged(Now::ZERO, other);
             assert_eq!(search.mtu(), 1438);
         }
-        search.passed(Now::ZERO, 1438);
-        assert_eq!(search.passed(Now::ZERO, 1438), None);
+        search.on_test_acknowledged(Now::ZERO, 1438);
+        assert_eq!(search.on_test_acknowledged(Now::ZERO, 1438), None);
         assert_eq!(search.mtu(), 1438);
     }
 
@@ -375,19 +379,19 @@ mod tests {
     fn the_mtu_never_falls_below_the_minimum() {
         for path_mtu in [0, 1, 27, 61, 62, 552, 613, 614] {
             let (search, _, _) = confirmed(path_mtu.max(614), path_mtu.max(614));
-            assert_eq!(search.mtu(), FLOOR);
+            assert_eq!(search.mtu(), MIN_MTU);
             let mut fresh = Search::new(HEADERS);
-            assert_eq!(fresh.too_big(Now::ZERO, path_mtu), Some(FLOOR), "{path_mtu}");
+            assert_eq!(fresh.on_too_big(Now::ZERO, path_mtu), Some(MIN_MTU), "{path_mtu}");
         }
-        assert_eq!(Search::new(HEADERS).too_big(Now::ZERO, u16::MAX), Some(65473));
+        assert_eq!(Search::new(HEADERS).on_too_big(Now::ZERO, u16::MAX), Some(65473));
     }
 
     #[test]
     fn a_smaller_mtu_reported_by_the_kernel_is_used_at_once() {
         let (mut search, mut now, _) = confirmed(1500, 1500);
-        let test = search.too_big(now, 1300);
+        let test = search.on_too_big(now, 1300);
         assert_eq!(search.mtu(), 1238, "at once");
-        play(&mut search, &mut now, test, 1300, 1300);
+        simulate(&mut search, &mut now, test, 1300, 1300);
         assert_eq!(search.mtu(), 1238);
     }
 
@@ -398,7 +402,7 @@ mod tests {
         let tested = verify(&mut search, &mut now, 1300, 1500);
         assert_eq!(
             tested[7..9],
-            [1438, FLOOR],
+            [1438, MIN_MTU],
             "first a test whether any packet arrives"
         );
         assert_eq!(search.mtu(), 1238);
@@ -415,16 +419,16 @@ mod tests {
     #[test]
     fn a_larger_mtu_is_used_only_after_a_successful_test() {
         let (mut search, mut now, _) = confirmed(1300, 1500);
-        let test = search.too_big(now, 1500);
+        let test = search.on_too_big(now, 1500);
         assert_eq!(
             (test, search.mtu()),
             (Some(1438), 1238),
             "unchanged during the search"
         );
         let mut unchanged = search.clone();
-        play(&mut unchanged, &mut now.clone(), test, 1300, 1500);
+        simulate(&mut unchanged, &mut now.clone(), test, 1300, 1500);
         assert_eq!(unchanged.mtu(), 1238);
-        play(&mut search, &mut now, test, 1500, 1500);
+        simulate(&mut search, &mut now, test, 1500, 1500);
         assert_eq!(search.mtu(), 1438);
     }
 
@@ -439,8 +443,8 @@ mod tests {
             for (limit, hidden) in limits {
                 // After the kernel's report, the MTU is verified twice: the first test notices a change, the
                 // second confirms the result.
-                let test = search.too_big(now, limit + hidden);
-                play(&mut search, &mut now, test, limit, limit + hidden);
+                let test = search.on_too_big(now, limit + hidden);
+                simulate(&mut search, &mut now, test, limit, limit + hidden);
                 for _ in 0..2 {
                     verify(&mut search, &mut now, limit, limit + hidden);
                 }
@@ -451,15 +455,15 @@ mod tests {
 
         #[test]
         fn the_mtu_stays_within_bounds_for_any_events(events in prop::collection::vec((0u8..3, any::<u16>()), 0..200)) {
-            let (mut search, mut now, mut asked) = (Search::new(HEADERS), Now::ZERO, u16::MAX);
+            let (mut search, mut now, mut under_test) = (Search::new(HEADERS), Now::ZERO, u16::MAX);
             for (event, value) in events {
                 now += Duration::from_millis(u64::from(value));
                 match event {
-                    0 => search.too_big(now, value),
-                    1 => search.passed(now, if value & 1 == 0 { value } else { asked }),
+                    0 => search.on_too_big(now, value),
+                    1 => search.on_test_acknowledged(now, if value & 1 == 0 { value } else { under_test }),
                     _ => search.tick(now),
-                }.inspect(|test| asked = *test);
-                prop_assert!(search.mtu() >= FLOOR);
+                }.inspect(|test| under_test = *test);
+                prop_assert!(search.mtu() >= MIN_MTU);
                 prop_assert!(search.max_payload() <= MAX_PAYLOAD);
                 prop_assert!(search.mtu() == u16::MAX || search.max_payload() == search.mtu() + PLAIN - IP_UDP);
             }
@@ -475,7 +479,7 @@ mod tests {
         search.set_standby(later, false);
         assert_eq!(search.next_deadline(), Some(later));
         assert_eq!(search.tick(later), Some(search.mtu()));
-        search.passed(later, search.mtu());
+        search.on_test_acknowledged(later, search.mtu());
         assert_eq!(search.next_deadline(), Some(later + VERIFY_INTERVAL));
     }
 }

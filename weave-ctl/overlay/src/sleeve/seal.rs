@@ -1,4 +1,4 @@
-//! Packet encryption: unique packet numbers for sent packets, a replay window for received ones (wire.md
+//! Encryption of sleeve: unique packet numbers for sent packets, a replay window for received ones (wire.md
 //! 6.3). Several threads may encrypt and decrypt packets of one connection at the same time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,8 +6,8 @@ use std::sync::{Mutex, PoisonError};
 
 use super::Session;
 use super::cipher::gcm::Gcm;
-use super::cipher::{Cipher, Forged, TAG};
-use super::packet::{NAME, NUMBER, SEALED_OVERHEAD};
+use super::cipher::{Cipher, Forged, TAG_LEN};
+use super::packet::{NAME_LEN, NUMBER_LEN, SEALED_OVERHEAD};
 
 /// Bit of the packet number that marks packets sent with DF set.
 const DF: u64 = 1 << 63;
@@ -94,8 +94,8 @@ impl Sealer {
             Algorithm::Salsa(cipher) => cipher.seal(number, records),
             Algorithm::Gcm(cipher) => cipher.seal(number, records).ok_or(SealError::Short(len))?,
         };
-        head[NAME..NAME + NUMBER].copy_from_slice(&number.to_be_bytes());
-        head[NAME + NUMBER..].copy_from_slice(&tag);
+        head[NAME_LEN..NAME_LEN + NUMBER_LEN].copy_from_slice(&number.to_be_bytes());
+        head[NAME_LEN + NUMBER_LEN..].copy_from_slice(&tag);
         Ok(())
     }
 }
@@ -123,8 +123,8 @@ impl Opener {
             .split_first_chunk_mut::<SEALED_OVERHEAD>()
             .ok_or(OpenError::Short)?;
         let [_, _, _, _, _, _, rest @ ..] = head;
-        let (number, tag) = rest.split_first_chunk::<NUMBER>().ok_or(OpenError::Short)?;
-        let tag: &[u8; TAG] = tag.try_into().map_err(|_| OpenError::Short)?;
+        let (number, tag) = rest.split_first_chunk::<NUMBER_LEN>().ok_or(OpenError::Short)?;
+        let tag: &[u8; TAG_LEN] = tag.try_into().map_err(|_| OpenError::Short)?;
         let number = u64::from_be_bytes(*number);
         match &self.cipher {
             Algorithm::Salsa(cipher) => cipher.open(number, records, tag)?,
@@ -294,7 +294,7 @@ mod tests {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
         let good = sealed(&sealer, true);
-        for at in NAME..good.len() {
+        for at in NAME_LEN..good.len() {
             let mut forged = good.clone();
             forged[at] ^= 1 << (at % 8);
             let before = forged.clone();
@@ -303,7 +303,7 @@ mod tests {
         }
         // If the forged number were accepted, the good packet would be too old.
         let mut ahead = good.clone();
-        ahead[NAME..NAME + NUMBER].copy_from_slice(&(DF | 1 << 40).to_be_bytes());
+        ahead[NAME_LEN..NAME_LEN + NUMBER_LEN].copy_from_slice(&(DF | 1 << 40).to_be_bytes());
         assert_eq!(opener.open(&mut ahead), Err(OpenError::Forged));
         assert!(opener.open(&mut good.clone()).is_ok());
         for len in 0..SEALED_OVERHEAD {
@@ -319,7 +319,10 @@ mod tests {
     fn no_packet_is_encrypted_after_the_last_number() {
         let sealer = Sealer::new(&session(true));
         sealer.next[1].store(DF - 1, Ordering::Relaxed);
-        assert_eq!(sealed(&sealer, true)[NAME..NAME + NUMBER], [0xff; NUMBER]);
+        assert_eq!(
+            sealed(&sealer, true)[NAME_LEN..NAME_LEN + NUMBER_LEN],
+            [0xff; NUMBER_LEN]
+        );
         for _ in 0..2 {
             assert_eq!(sealer.seal(true, &mut heartbeat()), Err(SealError::Exhausted));
         }

@@ -1,11 +1,11 @@
-//! Send segmentation: splits super-packets read from the TAP into frames as on a wire, and completes their
+//! Send segmentation: splits GSO packets read from the TAP into frames as on a wire, and completes their
 //! checksums.
 
 use super::checksum::{fold, sum, word};
-use super::packet::ETHERNET;
+use super::packet::ETH_LEN;
 
 /// Length of the header in front of each frame on the TAP (`struct virtio_net_hdr`), in bytes.
-pub(crate) const VNET: usize = 10;
+pub(crate) const VNET_HEADER_LEN: usize = 10;
 /// Flag of [`VnetHeader`]: the checksum field at `csum_start + csum_offset` holds the sum of the pseudo
 /// header only.
 pub(crate) const NEEDS_CSUM: u8 = 1;
@@ -46,7 +46,7 @@ impl VnetHeader {
     /// Splits data read from the TAP into header and frame.
     #[must_use]
     pub(crate) fn split(data: &mut [u8]) -> Option<(Self, &mut [u8])> {
-        let (head, frame) = data.split_first_chunk_mut::<VNET>()?;
+        let (head, frame) = data.split_first_chunk_mut::<VNET_HEADER_LEN>()?;
         let [flags, gso_type, h0, h1, g0, g1, s0, s1, o0, o1] = *head;
         let header = Self {
             flags,
@@ -61,7 +61,7 @@ impl VnetHeader {
 
     /// Returns the header's bytes.
     #[must_use]
-    pub(crate) fn bytes(&self) -> [u8; VNET] {
+    pub(crate) fn bytes(&self) -> [u8; VNET_HEADER_LEN] {
         let mut bytes = [self.flags, self.gso_type, 0, 0, 0, 0, 0, 0, 0, 0];
         let rest = [self.hdr_len, self.gso_size, self.csum_start, self.csum_offset];
         for (to, number) in bytes[2..].chunks_exact_mut(2).zip(rest) {
@@ -116,7 +116,7 @@ pub(crate) fn network(frame: &[u8]) -> Option<(usize, u16)> {
 impl<'a> Frames<'a> {
     /// Parses a read from the TAP. Completes the checksum of a single frame in place.
     pub(crate) fn new(header: VnetHeader, frame: &'a mut [u8]) -> Result<Self, Malformed> {
-        if frame.len() < ETHERNET {
+        if frame.len() < ETH_LEN {
             return Err(Malformed);
         }
         if header.gso_type == GSO_NONE {

@@ -1,4 +1,4 @@
-//! Send queue of a worker thread: gathers frames by neighbour and path while a batch is processed, laid out
+//! Send queue of a sleeve worker thread: gathers frames by neighbour and path while a batch is processed, laid out
 //! so that one system call sends many packets (wire.md 6.8, "Aggregation").
 
 use std::io;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use weave_types::name::PeerName;
 
-use super::packet::{MAX_PAYLOAD, RECORD_HEADER, packet_overhead, record_header};
+use super::packet::{MAX_PAYLOAD, RECORD_HEADER_LEN, packet_overhead, record_header};
 use super::shared::ThreadContext;
 use super::snapshot::Connection;
 use super::socket::{MAX_SEGMENTS, Message, path_mtu};
@@ -72,7 +72,7 @@ impl SendQueue {
     /// Reserves space for a frame of `len` bytes on a connection. The caller fills the space at once. Returns
     /// `None`, and counts the drop, if the frame is too long or the neighbour's address is not known.
     #[inline]
-    pub(crate) fn frame(
+    pub(crate) fn reserve_frame(
         &mut self,
         connection: &Arc<Connection>,
         df: bool,
@@ -81,11 +81,11 @@ impl SendQueue {
     ) -> Option<&mut [u8]> {
         let index = self.builder(connection, df)?;
         let builder = self.builders.get_mut(index)?;
-        builder.frame(&self.context, peers, len)
+        builder.reserve_frame(&self.context, peers, len)
     }
 
     /// Reserves space for a frame of `len` bytes. The caller fills the space at once. Returns `None` as
-    /// [`SendQueue::frame`] does.
+    /// [`SendQueue::reserve_frame`] does.
     #[inline]
     pub(crate) fn reserve(
         &mut self,
@@ -95,10 +95,10 @@ impl SendQueue {
         len: usize,
     ) -> Option<&mut [u8]> {
         match resolved {
-            ResolvedNextHop::Sleeve(connection) => self.frame(connection, df, peers, len),
+            ResolvedNextHop::Sleeve(connection) => self.reserve_frame(connection, df, peers, len),
             ResolvedNextHop::Vxlan(next_hop, vni) => {
-                let space = self.vxlan.frame(*next_hop, *vni, len)?;
-                self.context.cells.relayed_vxlan.count();
+                let space = self.vxlan.reserve_frame(*next_hop, *vni, len)?;
+                self.context.counters.relayed_vxlan.count();
                 Some(space)
             }
         }
@@ -110,7 +110,7 @@ impl SendQueue {
             return Some(index);
         }
         if connection.state.remote.is_none() {
-            self.context.cells.drop_no_contact.count();
+            self.context.counters.drop_no_contact.count();
             return None;
         }
         if self.builders.len() >= MAX_BUILDERS {
@@ -151,7 +151,7 @@ impl SendQueue {
         let context = &self.context;
         let socket = context.socket(df);
         let can_send = |builder: &&mut PacketBuilder| {
-            builder.df == df && !builder.buffer.is_empty() && (builder.finished <= 1 || socket.gso())
+            builder.df == df && !builder.buffer.is_empty() && (builder.finished <= 1 || socket.supports_gso())
         };
         let mut ready: Vec<&mut PacketBuilder> = self.builders.iter_mut().filter(can_send).collect();
         if ready.len() < 2 {
@@ -166,9 +166,9 @@ impl SendQueue {
         let Ok(sent) = socket.send(&messages) else {
             return;
         };
-        context.cells.sent_batches.count();
+        context.counters.sent_batches.count();
         for builder in ready.iter_mut().take(sent) {
-            builder.sent(context);
+            builder.record_sent(context);
         }
     }
 }
@@ -188,21 +188,21 @@ impl PacketBuilder {
     }
 
     /// Updates counters and buffer after [`PacketBuilder::message`] was sent.
-    fn sent(&mut self, context: &ThreadContext) {
+    fn record_sent(&mut self, context: &ThreadContext) {
         let count = self.buffer.len().div_ceil(self.segment.max(1)) as u64;
-        context.cells.sent_packets.add(count);
+        context.counters.sent_packets.add(count);
         self.connection
             .shared
             .traffic
-            .sent(count, self.buffer.len() as u64);
+            .record_sent(count, self.buffer.len() as u64);
         self.buffer.clear();
         self.start = 0;
         self.finished = 0;
     }
 
-    fn frame(&mut self, context: &ThreadContext, peers: PeerPair, len: usize) -> Option<&mut [u8]> {
+    fn reserve_frame(&mut self, context: &ThreadContext, peers: PeerPair, len: usize) -> Option<&mut [u8]> {
         let max_payload = usize::from(self.connection.limits().max_payload);
-        let record = RECORD_HEADER + len;
+        let record = RECORD_HEADER_LEN + len;
         let overhead = packet_overhead(self.connection.sealed());
         if self.frames > 0 {
             let packet = self.buffer.len() - self.start;
@@ -214,22 +214,22 @@ impl PacketBuilder {
             }
         }
         if self.frames == 0 {
-            let alone = if self.df {
+            let max_packet_len = if self.df {
                 max_payload
             } else {
                 usize::from(MAX_PAYLOAD)
             };
-            if overhead + record > alone {
-                context.cells.drop_too_big.count();
+            if overhead + record > max_packet_len {
+                context.counters.drop_too_big.count();
                 return None;
             }
             // A message has the same size limit as a packet.
-            let together = self.buffer.len() + overhead + record;
-            if together > usize::from(MAX_PAYLOAD) || self.finished >= MAX_SEGMENTS {
+            let message_len = self.buffer.len() + overhead + record;
+            if message_len > usize::from(MAX_PAYLOAD) || self.finished >= MAX_SEGMENTS {
                 self.send(context, self.start);
             }
             self.start = self.buffer.len();
-            self.buffer.extend_from_slice(&context.own.to_bytes());
+            self.buffer.extend_from_slice(&context.own_name.to_bytes());
             self.buffer.resize(self.start + overhead, 0);
         }
         let header = record_header(peers.src, peers.dst, u16::try_from(len).ok()?);
@@ -237,7 +237,7 @@ impl PacketBuilder {
         let at = self.buffer.len();
         self.buffer.resize(at + len, 0);
         self.frames += 1;
-        context.cells.sent_frames.count();
+        context.counters.sent_frames.count();
         self.buffer.get_mut(at..)
     }
 
@@ -252,7 +252,7 @@ impl PacketBuilder {
             (&self.connection.shared.sealer, self.buffer.get_mut(self.start..))
             && sealer.seal(self.df, packet).is_err()
         {
-            context.cells.drop_exhausted.count();
+            context.counters.drop_exhausted.count();
             self.buffer.truncate(self.start);
             return;
         }
@@ -285,7 +285,7 @@ impl PacketBuilder {
 /// Sends packets of `segment` bytes each to a neighbour. The last packet may be shorter.
 fn transmit(context: &ThreadContext, connection: &Connection, df: bool, packets: &[u8], segment: usize) {
     let Some(remote) = connection.state.remote else {
-        return context.cells.drop_no_contact.count();
+        return context.counters.drop_no_contact.count();
     };
     let socket = context.socket(df);
     let count = packets.len().div_ceil(segment.max(1)) as u64;
@@ -295,48 +295,48 @@ fn transmit(context: &ThreadContext, connection: &Connection, df: bool, packets:
         contents,
         segment,
     };
-    connection.shared.traffic.sent(count, packets.len() as u64);
-    if count > 1 && socket.gso() {
+    connection.shared.traffic.record_sent(count, packets.len() as u64);
+    if count > 1 && socket.supports_gso() {
         let error = match socket.send(&[message(packets, u16::try_from(segment).ok())]) {
             Ok(_) => {
-                context.cells.sent_batches.count();
-                return context.cells.sent_packets.add(count);
+                context.counters.sent_batches.count();
+                return context.counters.sent_packets.add(count);
             }
             Err(error) => error,
         };
         match error.raw_os_error() {
-            Some(libc::EIO) => socket.no_gso(),
+            Some(libc::EIO) => socket.disable_gso(),
             // Kernels also return these errors for packets longer than the path's MTU. Sending each packet
             // separately shows whether that is the cause.
             Some(libc::EINVAL | libc::EMSGSIZE) => {}
-            _ => return failed(context, connection, df, &error, count),
+            _ => return on_send_error(context, connection, df, &error, count),
         }
     }
     for (done, packet) in packets.chunks(segment.max(1)).enumerate() {
         match socket.send(&[message(packet, None)]) {
             Ok(_) => {
-                context.cells.sent_batches.count();
-                context.cells.sent_packets.count();
+                context.counters.sent_batches.count();
+                context.counters.sent_packets.count();
             }
             // The remaining packets have the same length.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
-                return failed(context, connection, df, &error, count - done as u64);
+                return on_send_error(context, connection, df, &error, count - done as u64);
             }
-            Err(error) => failed(context, connection, df, &error, 1),
+            Err(error) => on_send_error(context, connection, df, &error, 1),
         }
     }
 }
 
-fn failed(context: &ThreadContext, connection: &Connection, df: bool, error: &io::Error, count: u64) {
+fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, error: &io::Error, count: u64) {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => {
-            context.cells.drop_path_mtu.add(count);
+            context.counters.drop_path_mtu.add(count);
             if df && connection.may_report(context.now(), true) {
                 report_path_mtu(context, connection);
             }
         }
-        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => context.cells.drop_busy.add(count),
-        _ => context.cells.drop_send_error.add(count),
+        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => context.counters.drop_busy.add(count),
+        _ => context.counters.drop_send_error.add(count),
     }
 }
 

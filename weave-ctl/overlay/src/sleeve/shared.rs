@@ -1,4 +1,4 @@
-//! Context of a worker thread: sockets, counters and settings.
+//! Context of a sleeve worker thread: sockets, counters and settings.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,12 +7,12 @@ use weave_mesh::ConnId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::counters::Cells;
+use super::counters::ThreadCounters;
 use super::socket::DualSocket;
 use super::{FrameSource, PathEvent};
 
 /// Callback for special frames and path MTU changes, called by the worker threads.
-pub(crate) type Events = Arc<dyn Fn(ConnId, PathEvent) + Send + Sync>;
+pub(crate) type OnPathEvent = Arc<dyn Fn(ConnId, PathEvent) + Send + Sync>;
 
 /// Sockets of one worker.
 pub(crate) struct Sockets {
@@ -28,15 +28,15 @@ pub(crate) struct Sockets {
 #[derive(Clone)]
 pub(crate) struct ThreadContext {
     /// Name of this host.
-    pub(crate) own: PeerName,
+    pub(crate) own_name: PeerName,
     /// Source of the forwarding decisions.
     pub(crate) source: FrameSource,
     /// Sockets shared by the two threads of a worker.
     pub(crate) sockets: Arc<Sockets>,
     /// Counters of this thread.
-    pub(crate) cells: Arc<Cells>,
+    pub(crate) counters: Arc<ThreadCounters>,
     /// Events for the daemon's event loop.
-    pub(crate) events: Events,
+    pub(crate) events: OnPathEvent,
     /// Start time of the engine.
     pub(crate) start: Instant,
 }

@@ -1,4 +1,4 @@
-//! Snapshot of connections and forwarding tables for the worker threads. The daemon replaces the snapshot as
+//! Snapshot of connections and forwarding tables for sleeve's worker threads. The daemon replaces the snapshot as
 //! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
 
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use weave_mesh::ConnId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::counters::TrafficCells;
+use super::counters::TrafficCounters;
 use super::seal::{Opener, Sealer};
 use super::{Limits, PathState, SleeveConnection, Tables};
 
@@ -35,7 +35,7 @@ pub(crate) struct Shared {
     /// `None` if the connection is not encrypted.
     pub(crate) opener: Option<Opener>,
     /// Traffic counters.
-    pub(crate) traffic: TrafficCells,
+    pub(crate) traffic: TrafficCounters,
     /// Number of events reported to the daemon in the current period, with the period in the upper 32 bits.
     /// Unauthenticated senders and the neighbour are counted separately.
     reports: [AtomicU64; 2],
@@ -43,7 +43,7 @@ pub(crate) struct Shared {
 
 /// Maximum number of events of each kind reported for one connection in [`REPORT_PERIOD_MS`]. Without
 /// encryption, any host can send special frames.
-const REPORTS: u64 = 32;
+const MAX_REPORTS: u64 = 32;
 /// Length of the rate limit's period, in milliseconds.
 const REPORT_PERIOD_MS: u64 = 100;
 
@@ -60,7 +60,7 @@ impl Connection {
             shared: Arc::new(Shared {
                 sealer: session.map(Sealer::new),
                 opener: session.map(Opener::new),
-                traffic: TrafficCells::default(),
+                traffic: TrafficCounters::default(),
                 reports: Default::default(),
             }),
         }
@@ -91,8 +91,8 @@ impl Connection {
         } else {
             0
         };
-        reports.store(period << 32 | (count + 1).min(REPORTS + 1), Ordering::Relaxed);
-        count < REPORTS
+        reports.store(period << 32 | (count + 1).min(MAX_REPORTS + 1), Ordering::Relaxed);
+        count < MAX_REPORTS
     }
 }
 
@@ -150,12 +150,12 @@ impl Snapshot {
 
 /// Current [`Snapshot`], shared by the daemon and the worker threads.
 #[derive(Default)]
-pub(crate) struct Published {
+pub(crate) struct SharedSnapshot {
     generation: AtomicU64,
     current: Mutex<Arc<Snapshot>>,
 }
 
-impl Published {
+impl SharedSnapshot {
     fn lock(&self) -> MutexGuard<'_, Arc<Snapshot>> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -176,7 +176,7 @@ impl Published {
 
 /// Snapshot as last seen by one thread.
 pub(crate) struct SnapshotReader {
-    published: Arc<Published>,
+    published: Arc<SharedSnapshot>,
     seen: u64,
     snapshot: Arc<Snapshot>,
 }
@@ -184,7 +184,7 @@ pub(crate) struct SnapshotReader {
 impl SnapshotReader {
     /// Creates a reader with the current snapshot.
     #[must_use]
-    pub(crate) fn new(published: Arc<Published>) -> Self {
+    pub(crate) fn new(published: Arc<SharedSnapshot>) -> Self {
         let seen = published.generation.load(Ordering::Acquire);
         let snapshot = published.get();
         Self {

@@ -1,5 +1,5 @@
-//! UDP sockets with and without DF. One system call sends or receives several messages, each with several
-//! packets.
+//! UDP sockets of sleeve, with and without the "don't fragment" bit (DF). One system call sends or receives several
+//! messages, each with several packets.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -16,7 +16,7 @@ pub(crate) const MAX_SEGMENTS: usize = 64;
 /// Maximum number of messages in one system call.
 pub(crate) const MAX_MESSAGES: usize = 32;
 /// Size of the kernel's send and receive buffers of each socket, in bytes: some milliseconds at 10 Gb/s.
-const BUFFER: usize = 4 << 20;
+const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
 /// UDP socket for one address family.
 pub(crate) struct Socket {
@@ -92,17 +92,17 @@ impl DualSocket {
     }
 
     /// Returns whether messages with several packets are supported.
-    pub(crate) fn gso(&self) -> bool {
+    pub(crate) fn supports_gso(&self) -> bool {
         self.gso.load(Ordering::Relaxed)
     }
 
     /// Disables messages with several packets, after the network card has refused one.
-    pub(crate) fn no_gso(&self) {
+    pub(crate) fn disable_gso(&self) {
         self.gso.store(false, Ordering::Relaxed);
     }
 
     /// Sends up to [`MAX_MESSAGES`] messages, and returns how many the kernel accepted: at least one. Stops before a
-    /// message of another family than the first.
+    /// message of a family other than the first.
     ///
     /// # Errors
     ///
@@ -145,7 +145,7 @@ impl Socket {
         if address.is_ipv6() {
             socket.set_only_v6(true)?;
         }
-        sockopt::allow_absent(&socket)?;
+        sockopt::set_freebind(&socket)?;
         socket.bind(&address.into())?;
         let state = UdpSocketState::new((&socket).into())?;
         // `UdpSocketState::new` has set these options to other values.
@@ -155,7 +155,7 @@ impl Socket {
             (libc::SO_RCVBUFFORCE, libc::SO_RCVBUF),
             (libc::SO_SNDBUFFORCE, libc::SO_SNDBUF),
         ] {
-            let size = BUFFER as i32;
+            let size = SOCKET_BUFFER_SIZE as i32;
             if set(&socket, libc::SOL_SOCKET, forced, size).is_err() {
                 set(&socket, libc::SOL_SOCKET, plain, size)?;
             }
@@ -277,7 +277,11 @@ fn controls<P>((level, kind): (i32, i32), pktinfo: P, message: &Message<'_>) -> 
 }
 
 /// Points the header of a message to its address and control messages.
-fn refer<A, P>(header: &mut libc::msghdr, (address, controls): &mut (A, Controls<P>), segmented: bool) {
+fn set_address_and_controls<A, P>(
+    header: &mut libc::msghdr,
+    (address, controls): &mut (A, Controls<P>),
+    segmented: bool,
+) {
     header.msg_name = std::ptr::from_mut(address).cast();
     header.msg_namelen = size_of::<A>() as libc::socklen_t;
     header.msg_control = std::ptr::from_mut(controls).cast();
@@ -302,8 +306,12 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
         // SAFETY: `Address::new` has written the field of this family.
         unsafe {
             match message.remote {
-                SocketAddr::V4(_) => refer(header, &mut address.ipv4, message.segment.is_some()),
-                SocketAddr::V6(_) => refer(header, &mut address.ipv6, message.segment.is_some()),
+                SocketAddr::V4(_) => {
+                    set_address_and_controls(header, &mut address.ipv4, message.segment.is_some())
+                }
+                SocketAddr::V6(_) => {
+                    set_address_and_controls(header, &mut address.ipv6, message.segment.is_some())
+                }
             }
         }
         header.msg_iov = vector.write(libc::iovec {

@@ -1,4 +1,4 @@
-//! TAP interface between the bridge and the worker threads: several queues, with segmentation and checksum
+//! TAP interface between the bridge and sleeve's worker threads: several queues, with segmentation and checksum
 //! offload in both directions.
 
 use std::io::{self, IoSlice};
@@ -9,7 +9,7 @@ use tun_rs::{DeviceBuilder, Layer, SyncDevice};
 /// Maximum MTU of a TAP, in bytes: larger than any container's, because the frames carry a prefix.
 const MTU: u16 = 65521;
 /// Length of the kernel's transmit queue, in packets.
-const QUEUE: u32 = 1000;
+const TX_QUEUE_LEN: u32 = 1000;
 
 /// One queue of the TAP. The interface is removed when the last queue is closed.
 pub(crate) struct Tap(SyncDevice);
@@ -26,7 +26,7 @@ impl Tap {
                     .packet_information(false)
                     .offload(true)
                     .multi_queue(true)
-                    .tx_queue_len(QUEUE);
+                    .tx_queue_len(TX_QUEUE_LEN);
             })
             .enable(false)
             .build_sync()?;

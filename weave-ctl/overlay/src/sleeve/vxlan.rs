@@ -10,9 +10,9 @@ use super::shared::ThreadContext;
 use super::socket::{MAX_MESSAGES, Message};
 
 /// Length of the VXLAN header, in bytes.
-const HEADER: usize = 8;
+const HEADER_LEN: usize = 8;
 /// Maximum UDP payload, in bytes.
-const MAX: usize = 65507;
+const MAX_PAYLOAD: usize = 65507;
 
 /// VXLAN packets of one batch.
 pub(crate) struct VxlanOut {
@@ -34,12 +34,12 @@ impl VxlanOut {
 
     /// Reserves space for a frame of `len` bytes. Returns `None` if the next hop is not [`NextHop::Vxlan`],
     /// or if the frame is too long.
-    pub(crate) fn frame(&mut self, next_hop: NextHop, vni: u32, len: usize) -> Option<&mut [u8]> {
+    pub(crate) fn reserve_frame(&mut self, next_hop: NextHop, vni: u32, len: usize) -> Option<&mut [u8]> {
         let NextHop::Vxlan { remote, local, .. } = next_hop else {
             return None;
         };
-        if HEADER + len > MAX {
-            self.context.cells.drop_too_big.count();
+        if HEADER_LEN + len > MAX_PAYLOAD {
+            self.context.counters.drop_too_big.count();
             return None;
         }
         if self.packets.len() >= MAX_MESSAGES {
@@ -48,9 +48,9 @@ impl VxlanOut {
         let start = self.buffer.len();
         self.buffer.extend_from_slice(&[8, 0, 0, 0]);
         self.buffer.extend_from_slice(&(vni << 8).to_be_bytes());
-        self.buffer.resize(start + HEADER + len, 0);
+        self.buffer.resize(start + HEADER_LEN + len, 0);
         self.packets.push((remote, local, start..self.buffer.len()));
-        self.buffer.get_mut(start + HEADER..)
+        self.buffer.get_mut(start + HEADER_LEN..)
     }
 
     /// Sends all packets.
@@ -58,7 +58,7 @@ impl VxlanOut {
         if self.packets.is_empty() {
             return;
         }
-        let cells = &self.context.cells;
+        let counters = &self.context.counters;
         let messages: Vec<_> = self
             .packets
             .iter()
@@ -74,14 +74,14 @@ impl VxlanOut {
             // A packet that the kernel refuses is dropped, and the following ones are sent.
             let done = match self.context.sockets.vxlan.send(rest) {
                 Ok(sent) => {
-                    cells.sent_packets.add(sent as u64);
+                    counters.sent_packets.add(sent as u64);
                     sent.max(1)
                 }
                 Err(error) => {
                     match error.raw_os_error() {
-                        Some(libc::EMSGSIZE) => cells.drop_path_mtu.count(),
-                        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => cells.drop_busy.count(),
-                        _ => cells.drop_send_error.count(),
+                        Some(libc::EMSGSIZE) => counters.drop_path_mtu.count(),
+                        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => counters.drop_busy.count(),
+                        _ => counters.drop_send_error.count(),
                     }
                     1
                 }

@@ -1,4 +1,4 @@
-//! The flow cache changes no result: not for similar packets, and not after a change of the maps.
+//! Tests that the flow cache changes no result: not for similar packets, and not after a change of the maps.
 
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use weave_overlay::fastdp::attach::Hook;
@@ -21,12 +21,12 @@ fn on_one_cpu(test: &str) -> Option<Fixture> {
 impl Fixture {
     /// Creates one container on this host, which may use these addresses, and one on another host.
     fn two_containers(&mut self, addresses: &[&str]) {
-        let identity = Identity::new(HERE, addresses.iter().map(|ip| ip.parse().unwrap()));
+        let identity = Identity::new(LOCAL_MAC, addresses.iter().map(|ip| ip.parse().unwrap()));
         self.maps
             .set_source(LO, Some(datapath::source(&identity)))
             .unwrap();
-        self.local(HERE, LO);
-        self.remote(THERE, THEIRS);
+        self.set_local_mac(LOCAL_MAC, LO);
+        self.set_remote_mac(REMOTE_MAC, THEIR_ID);
     }
 
     /// Passes a packet that the program forwards, and so caches.
@@ -46,26 +46,32 @@ impl Fixture {
 
     fn change_hop(&mut self, change: fn(&mut NextHop)) {
         let mut peers = self.maps.peers().unwrap();
-        change(peers.get_mut(&THEIRS).unwrap());
+        change(peers.get_mut(&THEIR_ID).unwrap());
         self.maps.sync_peers(&peers).unwrap();
     }
 
     fn limit_port(&mut self) {
         let entry = MacEntry {
             flags: MacEntry::local_flags(true),
-            ..self.mac(HERE).unwrap()
+            ..self.mac(LOCAL_MAC).unwrap()
         };
-        self.maps.set_mac(MacKey::new(HERE), Some(entry)).unwrap();
+        self.maps.set_mac(MacKey::new(LOCAL_MAC), Some(entry)).unwrap();
     }
 }
 
 fn sent() -> [Vec<u8>; 2] {
-    [ipv4_frame(THERE, HERE, 100, true), ipv6_frame(THERE, HERE, 100)]
+    [
+        ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true),
+        ipv6_frame(REMOTE_MAC, LOCAL_MAC, 100),
+    ]
 }
 
 fn received() -> [Vec<u8>; 2] {
-    let frames = [ipv4_frame(HERE, THERE, 100, true), ipv6_frame(HERE, THERE, 100)];
-    frames.map(|frame| vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &frame))
+    let frames = [
+        ipv4_frame(LOCAL_MAC, REMOTE_MAC, 100, true),
+        ipv6_frame(LOCAL_MAC, REMOTE_MAC, 100),
+    ];
+    frames.map(|frame| vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &frame))
 }
 
 #[test]
@@ -73,7 +79,10 @@ fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
     let Some(mut fixture) = on_one_cpu("cache-bits") else {
         return;
     };
-    for (program, packets, source) in [(PORT_PROGRAM, sent(), HERE), (UNDERLAY, received(), THERE)] {
+    for (program, packets, source) in [
+        (PORT_PROGRAM, sent(), LOCAL_MAC),
+        (UNDERLAY, received(), REMOTE_MAC),
+    ] {
         for (packet, bit) in packets
             .iter()
             .flat_map(|packet| (0..8 * 80).map(move |bit| (packet, bit)))
@@ -96,13 +105,15 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
     };
     let sending: &[(&str, Change)] = &[
         ("address withdrawn", |fixture| {
-            let source = datapath::source(&Identity::new(HERE, []));
+            let source = datapath::source(&Identity::new(LOCAL_MAC, []));
             fixture.maps.set_source(LO, Some(source)).unwrap();
         }),
-        ("moved by the daemon", |fixture| fixture.remote(THERE, OTHER)),
+        ("moved by the daemon", |fixture| {
+            fixture.set_remote_mac(REMOTE_MAC, OTHER_ID)
+        }),
         ("moved by learning", |fixture| {
-            let frame = ipv4_frame(HERE, THERE, 100, true);
-            fixture.tc(UNDERLAY, &vxlan(OTHER_IP, OUR_IP, OURS, OTHER, 64, &frame));
+            let frame = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 100, true);
+            fixture.tc(UNDERLAY, &vxlan(OTHER_IP, OUR_IP, OUR_ID, OTHER_ID, 64, &frame));
         }),
         ("encrypted", |fixture| {
             fixture.change_hop(|hop| hop.flags |= NextHop::ENCRYPTED)
@@ -121,7 +132,9 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         ("stopped", |fixture| {
             fixture.change_config(|config| config.flags = 0)
         }),
-        ("container moved away", |fixture| fixture.remote(HERE, OTHER)),
+        ("container moved away", |fixture| {
+            fixture.set_remote_mac(LOCAL_MAC, OTHER_ID)
+        }),
         ("limited", Fixture::limit_port),
     ];
     let (config, peers) = (fixture.maps.config().unwrap(), fixture.maps.peers().unwrap());
@@ -141,7 +154,10 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
             }
         }
     }
-    for (program, [packet, _], source) in [(PORT_PROGRAM, sent(), HERE), (UNDERLAY, received(), THERE)] {
+    for (program, [packet, _], source) in [
+        (PORT_PROGRAM, sent(), LOCAL_MAC),
+        (UNDERLAY, received(), REMOTE_MAC),
+    ] {
         fixture.cache(program, &packet);
         fixture.change_config(|config| config.clock_s = 2000);
         fixture.tc(program, &packet);
@@ -167,15 +183,15 @@ fn the_program_for_netkit_sends_or_leaves_frames_untouched() {
     let [mut forged, mut advertisement] = sent();
     forged[29] = 2;
     (advertisement[20], advertisement[54]) = (58, 134);
-    let too_long = ipv4_frame(THERE, HERE, 1417, true);
+    let too_long = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1417, true);
     let before = fixture.maps.counters().unwrap();
     for frame in [
         forged,
         advertisement,
         too_long,
-        ipv4_frame([0xff; 6], HERE, 100, true),
+        ipv4_frame([0xff; 6], LOCAL_MAC, 100, true),
     ] {
         assert_eq!(fixture.tc(netkit, &frame), (NEXT, frame));
     }
-    assert_eq!(fixture.counted(&before), []);
+    assert_eq!(fixture.counted_since(&before), []);
 }

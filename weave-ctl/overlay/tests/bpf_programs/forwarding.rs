@@ -7,12 +7,12 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
     let Some(mut fixture) = Fixture::new("encap") else {
         return;
     };
-    fixture.remote(THERE, THEIRS);
-    let frame = ipv4_frame(THERE, HERE, 100, true);
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+    let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
     let before = fixture.maps.counters().unwrap();
     let (verdict, out) = fixture.tc("weave_port", &frame);
     assert_eq!(verdict, REDIRECT);
-    assert_eq!(fixture.counted(&before), [("encap", 1), ("learnt", 1)]);
+    assert_eq!(fixture.counted_since(&before), [("encap", 1), ("learnt", 1)]);
     assert_eq!(out.len(), frame.len() + 50);
     assert_eq!(out[..14], [&NEIGHBOUR_MAC[..], &OWN_MAC[..], &[8, 0]].concat());
     assert_eq!(checksum(&out[14..34]), 0);
@@ -37,7 +37,7 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
         "VNI of wire.md 8.4"
     );
     assert_eq!(out[50..], frame, "the inner frame is untouched");
-    let learnt = fixture.mac(HERE).unwrap();
+    let learnt = fixture.mac(LOCAL_MAC).unwrap();
     assert_eq!(
         (learnt.flags, learnt.ifindex, learnt.last_seen_s),
         (MacEntry::LOCAL, LO, 1000)
@@ -49,50 +49,50 @@ fn other_frames_of_a_container() {
     let Some(mut fixture) = Fixture::new("port") else {
         return;
     };
-    fixture.local(THERE, VETH);
+    fixture.set_local_mac(REMOTE_MAC, VETH);
     let table: [(&str, Vec<u8>, u32, &str); 6] = [
         (
             "to another local port",
-            ipv4_frame(THERE, HERE, 60, true),
+            ipv4_frame(REMOTE_MAC, LOCAL_MAC, 60, true),
             REDIRECT,
             "local",
         ),
         (
             "to an unknown address",
-            ipv4_frame([2, 9, 9, 9, 9, 9], HERE, 60, true),
+            ipv4_frame([2, 9, 9, 9, 9, 9], LOCAL_MAC, 60, true),
             OK,
             "to_bridge",
         ),
         (
             "broadcast",
-            ipv4_frame([0xff; 6], HERE, 60, true),
+            ipv4_frame([0xff; 6], LOCAL_MAC, 60, true),
             OK,
             "to_bridge",
         ),
         (
             "to the same port: left to the bridge's hairpin mode",
-            ipv4_frame(HERE, HERE, 60, true),
+            ipv4_frame(LOCAL_MAC, LOCAL_MAC, 60, true),
             OK,
             "to_bridge",
         ),
         (
             "from a multicast address",
-            ipv4_frame(THERE, [1, 0, 0, 0, 0, 1], 60, true),
+            ipv4_frame(REMOTE_MAC, [1, 0, 0, 0, 0, 1], 60, true),
             DROP,
             "drop_bad_source_mac",
         ),
         (
             "from a zero address",
-            ipv4_frame(THERE, [0; 6], 60, true),
+            ipv4_frame(REMOTE_MAC, [0; 6], 60, true),
             DROP,
             "drop_bad_source_mac",
         ),
     ];
-    fixture.tc("weave_port", &ipv4_frame(THERE, HERE, 60, true));
+    fixture.tc("weave_port", &ipv4_frame(REMOTE_MAC, LOCAL_MAC, 60, true));
     for (what, frame, verdict, counter) in table {
         let before = fixture.maps.counters().unwrap();
         assert_eq!(fixture.tc("weave_port", &frame), (verdict, frame), "{what}");
-        assert_eq!(fixture.counted(&before), [(counter, 1)], "{what}");
+        assert_eq!(fixture.counted_since(&before), [(counter, 1)], "{what}");
     }
 }
 
@@ -101,20 +101,23 @@ fn vxlan_packets_for_this_host_are_decapsulated() {
     let Some(mut fixture) = Fixture::new("decap") else {
         return;
     };
-    fixture.local(HERE, VETH);
-    for inner in [ipv4_frame(HERE, THERE, 84, true), ipv6_frame(HERE, THERE, 84)] {
+    fixture.set_local_mac(LOCAL_MAC, VETH);
+    for inner in [
+        ipv4_frame(LOCAL_MAC, REMOTE_MAC, 84, true),
+        ipv6_frame(LOCAL_MAC, REMOTE_MAC, 84),
+    ] {
         let before = fixture.maps.counters().unwrap();
         let (verdict, out) = fixture.tc(
             "weave_underlay",
-            &vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner),
+            &vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner),
         );
         assert_eq!((verdict, out), (REDIRECT, inner));
-        assert!(fixture.counted(&before).contains(&("decap", 1)));
+        assert!(fixture.counted_since(&before).contains(&("decap", 1)));
     }
-    let entry = fixture.mac(THERE).unwrap();
+    let entry = fixture.mac(REMOTE_MAC).unwrap();
     assert_eq!(
         (entry.flags, u32::from(entry.peer)),
-        (0, THEIRS),
+        (0, THEIR_ID),
         "the source address is learnt"
     );
 }
@@ -124,9 +127,9 @@ fn verdicts_for_packets_on_the_underlay() {
     let Some(mut fixture) = Fixture::new("underlay") else {
         return;
     };
-    fixture.local(HERE, VETH);
-    let inner = ipv4_frame(HERE, THERE, 60, true);
-    let good = vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner);
+    fixture.set_local_mac(LOCAL_MAC, VETH);
+    let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
+    let good = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner);
     fixture.tc("weave_underlay", &good);
     let other_port = {
         let mut p = good.clone();
@@ -153,38 +156,38 @@ fn verdicts_for_packets_on_the_underlay() {
         ("fragments go to the network stack", fragment, NEXT, &[]),
         (
             "another destination address",
-            vxlan(THEIR_IP, OTHER_IP, OURS, THEIRS, 64, &inner),
+            vxlan(THEIR_IP, OTHER_IP, OUR_ID, THEIR_ID, 64, &inner),
             NEXT,
             &[],
         ),
         ("VXLAN extensions", bad_flags, DROP, &["drop_malformed"]),
         (
             "from an unknown sender",
-            vxlan(UNKNOWN_SENDER, OUR_IP, OURS, THEIRS, 64, &inner),
+            vxlan(UNKNOWN_SENDER, OUR_IP, OUR_ID, THEIR_ID, 64, &inner),
             DROP,
             &["drop_unknown_sender"],
         ),
         (
             "from this host",
-            vxlan(THEIR_IP, OUR_IP, OURS, OURS, 64, &inner),
+            vxlan(THEIR_IP, OUR_IP, OUR_ID, OUR_ID, 64, &inner),
             DROP,
             &["drop_own_source"],
         ),
         (
             "for an unknown peer",
-            vxlan(THEIR_IP, OUR_IP, 0x999, THEIRS, 64, &inner),
+            vxlan(THEIR_IP, OUR_IP, 0x999, THEIR_ID, 64, &inner),
             DROP,
             &["drop_no_route"],
         ),
         (
             "back to its sender",
-            vxlan(THEIR_IP, OUR_IP, THEIRS, OTHER, 64, &inner),
+            vxlan(THEIR_IP, OUR_IP, THEIR_ID, OTHER_ID, 64, &inner),
             DROP,
             &["drop_returning"],
         ),
         (
             "TTL expired",
-            vxlan(THEIR_IP, OUR_IP, OTHER, THEIRS, 1, &inner),
+            vxlan(THEIR_IP, OUR_IP, OTHER_ID, THEIR_ID, 1, &inner),
             DROP,
             &["drop_ttl"],
         ),
@@ -193,10 +196,10 @@ fn verdicts_for_packets_on_the_underlay() {
             vxlan(
                 THEIR_IP,
                 OUR_IP,
-                OURS,
+                OUR_ID,
                 0x999,
                 64,
-                &ipv4_frame(HERE, [2, 8, 8, 8, 8, 8], 60, true),
+                &ipv4_frame(LOCAL_MAC, [2, 8, 8, 8, 8, 8], 60, true),
             ),
             DROP,
             &["drop_unknown_source"],
@@ -206,17 +209,17 @@ fn verdicts_for_packets_on_the_underlay() {
             vxlan(
                 THEIR_IP,
                 OUR_IP,
-                OURS,
-                THEIRS,
+                OUR_ID,
+                THEIR_ID,
                 64,
-                &ipv4_frame([0xff; 6], THERE, 60, true),
+                &ipv4_frame([0xff; 6], REMOTE_MAC, 60, true),
             ),
             NEXT,
             &["to_stack"],
         ),
         (
             "ARP goes to the network stack",
-            vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &arp),
+            vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &arp),
             NEXT,
             &["to_stack"],
         ),
@@ -225,7 +228,7 @@ fn verdicts_for_packets_on_the_underlay() {
         let before = fixture.maps.counters().unwrap();
         assert_eq!(fixture.tc("weave_underlay", &packet), (verdict, packet), "{what}");
         let counted: Vec<_> = fixture
-            .counted(&before)
+            .counted_since(&before)
             .into_iter()
             .map(|(name, _)| name)
             .collect();
@@ -238,8 +241,8 @@ fn vxlan_packets_for_another_peer_are_relayed() {
     let Some(mut fixture) = Fixture::new("relay") else {
         return;
     };
-    let inner = ipv4_frame(HERE, THERE, 60, true);
-    let packet = vxlan(THEIR_IP, OUR_IP, OTHER, THEIRS, 64, &inner);
+    let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
+    let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, THEIR_ID, 64, &inner);
     for xdp in [false, true] {
         let before = fixture.maps.counters().unwrap();
         let (verdict, out) = if xdp {
@@ -249,7 +252,7 @@ fn vxlan_packets_for_another_peer_are_relayed() {
         };
         assert_eq!(verdict, if xdp { XDP_TX } else { REDIRECT });
         assert_eq!(
-            fixture.counted(&before),
+            fixture.counted_since(&before),
             [(if xdp { "xdp_relay" } else { "relay" }, 1)]
         );
         assert_eq!(out[..12], [NEIGHBOUR_MAC, OWN_MAC].concat());
@@ -268,20 +271,20 @@ fn no_program_bypasses_ipsec() {
     let packet = vxlan(
         THEIR_IP,
         OUR_IP,
-        OTHER,
-        THEIRS,
+        OTHER_ID,
+        THEIR_ID,
         64,
-        &ipv4_frame(HERE, THERE, 60, true),
+        &ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true),
     );
     let counted = |fixture: &mut Fixture| {
         let before = fixture.maps.counters().unwrap();
         fixture.xdp(&packet);
         fixture.tc("weave_underlay", &packet);
-        fixture.counted(&before)
+        fixture.counted_since(&before)
     };
     let clear = fixture.maps.peers().unwrap();
     let mut encrypted = clear.clone();
-    encrypted.get_mut(&OTHER).unwrap().flags |= NextHop::ENCRYPTED;
+    encrypted.get_mut(&OTHER_ID).unwrap().flags |= NextHop::ENCRYPTED;
     fixture.maps.sync_peers(&encrypted).unwrap();
     assert_eq!(
         counted(&mut fixture),
@@ -294,7 +297,7 @@ fn no_program_bypasses_ipsec() {
         short_id,
         mark: weave_common::DECRYPTED_MARK,
     };
-    let senders = [(ipv4_mapped(THEIR_IP), sender(THEIRS))];
+    let senders = [(ipv4_mapped(THEIR_IP), sender(THEIR_ID))];
     fixture.maps.sync_senders(&senders.into()).unwrap();
     assert_eq!(
         counted(&mut fixture),
@@ -302,7 +305,16 @@ fn no_program_bypasses_ipsec() {
         "from an encrypted neighbour"
     );
 
-    let outgoing = |to| vxlan(OUR_IP, to, THEIRS, OURS, 64, &ipv4_frame(THERE, HERE, 60, true));
+    let outgoing = |to| {
+        vxlan(
+            OUR_IP,
+            to,
+            THEIR_ID,
+            OUR_ID,
+            64,
+            &ipv4_frame(REMOTE_MAC, LOCAL_MAC, 60, true),
+        )
+    };
     assert_eq!(fixture.tc("weave_guard", &outgoing(THEIR_IP)).0, DROP);
     assert_ne!(fixture.tc("weave_guard", &outgoing(OTHER_IP)).0, DROP);
 }
@@ -312,21 +324,21 @@ fn xdp_drops_only_vxlan_packets_of_unknown_senders() {
     let Some(mut fixture) = Fixture::new("xdp") else {
         return;
     };
-    let inner = ipv4_frame(HERE, THERE, 60, true);
+    let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let table = [
         (
             "a frame of an unknown sender",
-            vxlan(UNKNOWN_SENDER, OUR_IP, OURS, THEIRS, 64, &inner),
+            vxlan(UNKNOWN_SENDER, OUR_IP, OUR_ID, THEIR_ID, 64, &inner),
             XDP_DROP,
         ),
         (
             "a heartbeat of an unknown sender",
-            vxlan(UNKNOWN_SENDER, OUR_IP, OURS, THEIRS, 64, &heartbeat(7, 100)),
+            vxlan(UNKNOWN_SENDER, OUR_IP, OUR_ID, THEIR_ID, 64, &heartbeat(7, 100)),
             XDP_PASS,
         ),
         (
             "a neighbour's frame",
-            vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner),
+            vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner),
             XDP_PASS,
         ),
         (
@@ -346,15 +358,15 @@ fn only_local_traffic_passes_while_disabled() {
     let Some(mut fixture) = Fixture::new("stopped") else {
         return;
     };
-    fixture.local(HERE, VETH);
+    fixture.set_local_mac(LOCAL_MAC, VETH);
     let config = fixture.maps.config().unwrap();
     fixture.maps.set_config(Config { flags: 0, ..config }).unwrap();
-    let inner = ipv4_frame(HERE, THERE, 60, true);
+    let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     assert_eq!(
         fixture
             .tc(
                 "weave_underlay",
-                &vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner)
+                &vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner)
             )
             .0,
         DROP

@@ -1,4 +1,4 @@
-//! Packets between hosts that have IPv6.
+//! Tests of VXLAN packets between hosts that have IPv6.
 
 use std::net::Ipv6Addr;
 
@@ -7,7 +7,7 @@ use weave_common::{Ipv6, ip_bytes, ipv6};
 use super::*;
 
 /// Neighbour that has only IPv4.
-const FOUR: u32 = 0x444;
+const IPV4_PEER: u32 = 0x444;
 const OUR_IP: Ipv6 = ip(1);
 const THEIR_IP: Ipv6 = ip(2);
 const OTHER_IP: Ipv6 = ip(3);
@@ -19,15 +19,21 @@ const fn ip(host: u16) -> Ipv6 {
 }
 
 /// Returns programs and maps of a host with IPv4 and IPv6, one neighbour with IPv4, and two with IPv6.
-fn ipv6_bench(test: &str) -> Option<Fixture> {
+fn ipv6_fixture(test: &str) -> Option<Fixture> {
     let mut fixture = Fixture::new(test)?;
     let mut config = fixture.maps.config().unwrap();
     config.local_ips[1] = OUR_IP;
     fixture.maps.set_config(config).unwrap();
     let mut peers = fixture.maps.peers().unwrap();
-    let ipv4 = peers[&THEIRS];
-    peers.insert(FOUR, NextHop { via: FOUR, ..ipv4 });
-    for (via, remote_ip) in [(THEIRS, THEIR_IP), (OTHER, OTHER_IP)] {
+    let ipv4 = peers[&THEIR_ID];
+    peers.insert(
+        IPV4_PEER,
+        NextHop {
+            via: IPV4_PEER,
+            ..ipv4
+        },
+    );
+    for (via, remote_ip) in [(THEIR_ID, THEIR_IP), (OTHER_ID, OTHER_IP)] {
         let hop = NextHop {
             flags: ipv4.flags | NextHop::NARROW | NextHop::IPV6,
             via,
@@ -48,7 +54,7 @@ fn ipv6_bench(test: &str) -> Option<Fixture> {
         )
     });
     fixture.maps.sync_senders(&senders.collect()).unwrap();
-    fixture.local(HERE, VETH);
+    fixture.set_local_mac(LOCAL_MAC, VETH);
     Some(fixture)
 }
 
@@ -85,15 +91,15 @@ fn vxlan(from: Ipv6, dst: u32, src: u32, hop_limit: u8, inner: &[u8]) -> Vec<u8>
 
 #[test]
 fn frames_get_an_ipv6_header() {
-    let Some(mut fixture) = ipv6_bench("encap6") else {
+    let Some(mut fixture) = ipv6_fixture("encap6") else {
         return;
     };
-    fixture.remote(THERE, THEIRS);
-    for frame in frames(THERE, HERE) {
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+    for frame in frames(REMOTE_MAC, LOCAL_MAC) {
         let before = fixture.maps.counters().unwrap();
         let (verdict, out) = fixture.tc("weave_port", &frame);
         assert_eq!(verdict, REDIRECT);
-        assert!(fixture.counted(&before).contains(&("encap", 1)));
+        assert!(fixture.counted_since(&before).contains(&("encap", 1)));
         assert_eq!(out.len(), frame.len() + 70);
         assert_eq!(
             out[..14],
@@ -114,40 +120,40 @@ fn frames_get_an_ipv6_header() {
 
 #[test]
 fn frames_for_local_containers_lose_the_ipv6_header() {
-    let Some(mut fixture) = ipv6_bench("decap6") else {
+    let Some(mut fixture) = ipv6_fixture("decap6") else {
         return;
     };
-    for frame in frames(HERE, THERE) {
+    for frame in frames(LOCAL_MAC, REMOTE_MAC) {
         let before = fixture.maps.counters().unwrap();
-        let packet = vxlan(THEIR_IP, OURS, THEIRS, 64, &frame);
+        let packet = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
         let (verdict, out) = fixture.tc("weave_underlay", &packet);
-        let counted = fixture.counted(&before);
+        let counted = fixture.counted_since(&before);
         assert_eq!(verdict, REDIRECT, "{counted:?}");
         assert!(counted.contains(&("decap", 1)), "{counted:?}");
         assert_eq!(out, frame);
     }
-    let [frame, _] = frames(HERE, THERE);
-    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OURS, THEIRS, 64, &frame));
+    let [frame, _] = frames(LOCAL_MAC, REMOTE_MAC);
+    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OUR_ID, THEIR_ID, 64, &frame));
     assert_eq!(verdict, DROP, "an unknown sender");
-    let mut elsewhere = vxlan(THEIR_IP, OURS, THEIRS, 64, &frame);
+    let mut elsewhere = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
     elsewhere[53] = 9;
     assert_eq!(
         fixture.tc("weave_underlay", &elsewhere).0,
         NEXT,
         "for another host"
     );
-    let mut fragment = vxlan(THEIR_IP, OURS, THEIRS, 64, &frame);
+    let mut fragment = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
     fragment[20] = 44;
     assert_eq!(fixture.tc("weave_underlay", &fragment).0, NEXT, "a fragment");
 }
 
 #[test]
 fn packets_for_other_peers_are_relayed() {
-    let Some(mut fixture) = ipv6_bench("relay6") else {
+    let Some(mut fixture) = ipv6_fixture("relay6") else {
         return;
     };
-    let [frame, _] = frames(HERE, THERE);
-    let packet = vxlan(THEIR_IP, OTHER, THEIRS, 64, &frame);
+    let [frame, _] = frames(LOCAL_MAC, REMOTE_MAC);
+    let packet = vxlan(THEIR_IP, OTHER_ID, THEIR_ID, 64, &frame);
     for (verdict, out) in [fixture.tc("weave_underlay", &packet), fixture.xdp(&packet)] {
         assert!([REDIRECT, XDP_TX].contains(&verdict));
         assert_eq!(out[21], 63, "hop limit");
@@ -156,35 +162,38 @@ fn packets_for_other_peers_are_relayed() {
     }
     assert_eq!(
         fixture
-            .tc("weave_underlay", &vxlan(THEIR_IP, OTHER, THEIRS, 1, &frame))
+            .tc("weave_underlay", &vxlan(THEIR_IP, OTHER_ID, THEIR_ID, 1, &frame))
             .0,
         DROP
     );
-    assert_eq!(fixture.xdp(&vxlan(ip(99), OTHER, THEIRS, 64, &frame)).0, XDP_DROP);
+    assert_eq!(
+        fixture.xdp(&vxlan(ip(99), OTHER_ID, THEIR_ID, 64, &frame)).0,
+        XDP_DROP
+    );
 
     // The VXLAN device of the host changes to IPv4.
     let before = fixture.maps.counters().unwrap();
-    let packet = vxlan(THEIR_IP, FOUR, THEIRS, 64, &frame);
+    let packet = vxlan(THEIR_IP, IPV4_PEER, THEIR_ID, 64, &frame);
     assert_eq!(fixture.xdp(&packet).0, XDP_PASS);
     assert_eq!(fixture.tc("weave_underlay", &packet).0, NEXT);
-    assert_eq!(fixture.counted(&before), [("to_stack", 1)]);
+    assert_eq!(fixture.counted_since(&before), [("to_stack", 1)]);
 }
 
 #[test]
 fn heartbeats_are_reported_with_their_sender() {
-    let Some(mut fixture) = ipv6_bench("heartbeat6") else {
+    let Some(mut fixture) = ipv6_fixture("heartbeat6") else {
         return;
     };
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
     let mut frame = vec![0; 14];
     frame.extend([7, 0, 0, 0, 0, 0, 0, 1, 0, 100]);
     frame.resize(100, 0);
-    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OURS, THEIRS, 64, &frame));
+    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OUR_ID, THEIR_ID, 64, &frame));
     assert_eq!(verdict, DROP);
     let event = Heartbeat::read(&events.next().unwrap()).unwrap();
     assert_eq!(
         (event.outer_src, event.frame_len, event.claimed_len),
         (ip(99), 100, 100)
     );
-    assert_eq!((event.src, event.dst), (THEIRS, OURS));
+    assert_eq!((event.src, event.dst), (THEIR_ID, OUR_ID));
 }

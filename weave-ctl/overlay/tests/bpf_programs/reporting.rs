@@ -8,12 +8,12 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
         return;
     };
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
-    fixture.remote(THERE, THEIRS);
-    let via = fixture.maps.peers().unwrap()[&THEIRS].via;
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+    let via = fixture.maps.peers().unwrap()[&THEIR_ID].via;
     assert!(!fixture.maps.take_traffic(via).unwrap(), "no traffic yet");
     for turn in ["at first", "after a check"] {
         for _ in 0..3 {
-            let frame = ipv4_frame(THERE, HERE, 100, true);
+            let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
             assert_eq!(fixture.tc("weave_port", &frame).0, REDIRECT);
         }
         let event = events.next().and_then(|item| Heartbeat::read(&item));
@@ -22,14 +22,14 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
         assert!(fixture.maps.take_traffic(via).unwrap());
         assert!(!fixture.maps.take_traffic(via).unwrap());
     }
-    // A frame for a local container is no traffic to a neighbour.
+    // A frame for a local container is not traffic to a neighbour.
     let packet = vxlan(
         THEIR_IP,
         OUR_IP,
-        OURS,
-        THEIRS,
+        OUR_ID,
+        THEIR_ID,
         64,
-        &ipv4_frame(HERE, THERE, 60, true),
+        &ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true),
     );
     fixture.tc("weave_underlay", &packet);
     assert!(events.next().is_none());
@@ -41,11 +41,11 @@ fn packets_and_bytes_are_counted_by_neighbour() {
         return;
     };
     let mut peers = fixture.maps.peers().unwrap();
-    peers.get_mut(&OTHER).unwrap().via = OTHER;
+    peers.get_mut(&OTHER_ID).unwrap().via = OTHER_ID;
     fixture.maps.sync_peers(&peers).unwrap();
-    fixture.remote(THERE, THEIRS);
-    fixture.local(HERE, VETH);
-    let both = |fixture: &Fixture| [THEIRS, OTHER].map(|id| fixture.maps.neighbour(id).unwrap());
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+    fixture.set_local_mac(LOCAL_MAC, VETH);
+    let both = |fixture: &Fixture| [THEIR_ID, OTHER_ID].map(|id| fixture.maps.neighbour(id).unwrap());
     let traffic = |[packets_in, bytes_in, packets_out, bytes_out]: [u64; 4]| NeighbourTraffic {
         packets_in,
         bytes_in,
@@ -54,7 +54,7 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     };
     let none = traffic([0; 4]);
 
-    let frame = ipv4_frame(THERE, HERE, 100, true);
+    let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
     for _ in 0..3 {
         assert_eq!(fixture.tc("weave_port", &frame).0, REDIRECT);
     }
@@ -68,15 +68,15 @@ fn packets_and_bytes_are_counted_by_neighbour() {
         "sent by the VXLAN device"
     );
 
-    let inner = ipv4_frame(HERE, THERE, 84, true);
-    let packet = vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner);
+    let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 84, true);
+    let packet = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner);
     for _ in 0..2 {
         assert_eq!(fixture.tc("weave_underlay", &packet).0, REDIRECT);
     }
     assert_eq!(both(&fixture), [traffic([2, 196, 4, 456]), none], "received");
 
     // A packet relayed from one neighbour to the other counts for both, independently of its origin.
-    let packet = vxlan(THEIR_IP, OUR_IP, OTHER, 0x555, 64, &inner);
+    let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, 0x555, 64, &inner);
     assert_eq!(fixture.tc("weave_underlay", &packet).0, REDIRECT);
     assert_eq!(fixture.xdp(&packet).0, XDP_TX);
     let (theirs, other) = (traffic([4, 392, 4, 456]), traffic([0, 0, 2, 196]));
@@ -84,43 +84,46 @@ fn packets_and_bytes_are_counted_by_neighbour() {
 
     // Not counted: dropped frames, heartbeats, frames counted by other programs, and local frames.
     for packet in [
-        vxlan(THEIR_IP, OUR_IP, OTHER, 0x555, 1, &inner),
-        vxlan(THEIR_IP, OUR_IP, OURS, 0x555, 64, &inner),
-        vxlan(UNKNOWN_SENDER, OUR_IP, OURS, THEIRS, 64, &inner),
-        vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &heartbeat(7, 100)),
+        vxlan(THEIR_IP, OUR_IP, OTHER_ID, 0x555, 1, &inner),
+        vxlan(THEIR_IP, OUR_IP, OUR_ID, 0x555, 64, &inner),
+        vxlan(UNKNOWN_SENDER, OUR_IP, OUR_ID, THEIR_ID, 64, &inner),
+        vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &heartbeat(7, 100)),
         vxlan(
             THEIR_IP,
             OUR_IP,
-            OURS,
-            THEIRS,
+            OUR_ID,
+            THEIR_ID,
             64,
-            &ipv4_frame([0xff; 6], THERE, 84, true),
+            &ipv4_frame([0xff; 6], REMOTE_MAC, 84, true),
         ),
     ] {
         assert_ne!(fixture.tc("weave_underlay", &packet).0, REDIRECT);
     }
-    fixture.tc("weave_port", &ipv4_frame(HERE, [2, 0, 0, 0, 0, 9], 100, true));
+    fixture.tc(
+        "weave_port",
+        &ipv4_frame(LOCAL_MAC, [2, 0, 0, 0, 0, 9], 100, true),
+    );
     assert_eq!(both(&fixture), [theirs, other]);
 
-    // Each segment of a super-packet is counted.
-    assert_eq!(fixture.super_packet("weave_port", &frame, 5), REDIRECT);
-    let packet = vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &inner);
-    assert_eq!(fixture.super_packet("weave_underlay", &packet, 7), REDIRECT);
+    // Each segment of a GSO packet is counted.
+    assert_eq!(fixture.run_gso_packet("weave_port", &frame, 5), REDIRECT);
+    let packet = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner);
+    assert_eq!(fixture.run_gso_packet("weave_underlay", &packet, 7), REDIRECT);
     let theirs = traffic([11, 490, 9, 570]);
     assert_eq!(both(&fixture), [theirs, other]);
 
     // The counters outlive the daemon, and are reset when the neighbour is removed or has a new short ID.
     let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off).unwrap();
-    let both = |datapath: &Datapath| [THEIRS, OTHER].map(|id| datapath.traffic(id as u16).unwrap());
+    let both = |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
     assert_eq!(both(&datapath), [theirs, other]);
-    peers.remove(&OTHER);
+    peers.remove(&OTHER_ID);
     let mut tables = Tables {
         peers,
         ..Tables::default()
     };
     datapath.apply(&tables).unwrap();
     assert_eq!(both(&datapath), [theirs, none], "reset after the removal");
-    tables.renumbered = vec![(THEIRS, 0x555)];
+    tables.renumbered = vec![(THEIR_ID, 0x555)];
     datapath.apply(&tables).unwrap();
     assert_eq!(
         both(&datapath),
@@ -139,8 +142,8 @@ fn heartbeats_of_any_sender_are_reported_to_the_daemon() {
         let packet = vxlan(
             from,
             OUR_IP,
-            OURS,
-            THEIRS,
+            OUR_ID,
+            THEIR_ID,
             64,
             &heartbeat(0x0123_4567_89ab_cdef, len),
         );
@@ -154,15 +157,15 @@ fn heartbeats_of_any_sender_are_reported_to_the_daemon() {
         assert_eq!(event.conn_uid, 0x0123_4567_89ab_cdef);
         assert_eq!((event.frame_len as usize, event.claimed_len as usize), (len, len));
         assert_eq!(event.outer_src, ipv4_mapped(from));
-        assert_eq!((event.src, event.dst), (THEIRS, OURS));
+        assert_eq!((event.src, event.dst), (THEIR_ID, OUR_ID));
     }
     let before = fixture.maps.counters().unwrap();
     fixture.tc(
         "weave_underlay",
-        &vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &heartbeat(7, 24)[..23]),
+        &vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &heartbeat(7, 24)[..23]),
     );
     assert_eq!(
-        fixture.counted(&before),
+        fixture.counted_since(&before),
         [("drop_malformed", 1)],
         "a heartbeat that is too short (wire.md 8.6)"
     );

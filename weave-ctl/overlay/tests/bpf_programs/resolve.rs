@@ -7,7 +7,7 @@ use super::spoof::{arp_frame, icmpv6, ipv6_with};
 use super::*;
 
 /// Address whose owner is asked for, in both families.
-const WANTED: ([u8; 4], &str) = ([10, 40, 0, 1], "fd00::2");
+const TARGET: ([u8; 4], &str) = ([10, 40, 0, 1], "fd00::2");
 
 /// Returns an ARP message with all addresses.
 fn arp(operation: u8, src: [u8; 6], sender: [u8; 4], dst: [u8; 6], target: [u8; 4]) -> Vec<u8> {
@@ -18,7 +18,7 @@ fn arp(operation: u8, src: [u8; 6], sender: [u8; 4], dst: [u8; 6], target: [u8; 
     frame
 }
 
-/// Returns a message of neighbour discovery, type 135 for a question or 136 for an answer.
+/// Returns a message of neighbour discovery, type 135 for a request or 136 for an answer.
 fn discovery(kind: u8, src: [u8; 6], source: &str, dst: [u8; 6], target: &str) -> Vec<u8> {
     let mut frame = ipv6_with(source, 58, &icmpv6(kind, target, src));
     frame[..6].copy_from_slice(&dst);
@@ -26,7 +26,7 @@ fn discovery(kind: u8, src: [u8; 6], source: &str, dst: [u8; 6], target: &str) -
     frame
 }
 
-/// Treatment of a question by the program of a container's port.
+/// Treatment of a request by the program of a container's port.
 #[derive(Debug, PartialEq)]
 enum Treatment {
     /// Passed on to the bridge.
@@ -37,17 +37,17 @@ enum Treatment {
     Answered,
 }
 
-/// Returns the answer to a question of [`HERE`] for [`WANTED`], whose owner is [`THERE`].
-fn reply(question: &[u8]) -> Vec<u8> {
-    if question[12..14] == [8, 6] {
-        let mut reply = arp(2, THERE, WANTED.0, [0xff; 6], [10, 32, 0, 1]);
+/// Returns the answer to a request of [`LOCAL_MAC`] for [`TARGET`], whose owner is [`REMOTE_MAC`].
+fn reply(request: &[u8]) -> Vec<u8> {
+    if request[12..14] == [8, 6] {
+        let mut reply = arp(2, REMOTE_MAC, TARGET.0, [0xff; 6], [10, 32, 0, 1]);
         // The target's MAC address.
-        reply[32..38].copy_from_slice(&HERE);
+        reply[32..38].copy_from_slice(&LOCAL_MAC);
         return reply;
     }
-    let mut reply = discovery(136, THERE, WANTED.1, HERE, WANTED.1);
-    // To the address of the asker.
-    reply[38..54].copy_from_slice(&question[22..38]);
+    let mut reply = discovery(136, REMOTE_MAC, TARGET.1, LOCAL_MAC, TARGET.1);
+    // To the address of the requester.
+    reply[38..54].copy_from_slice(&request[22..38]);
     let pseudo = [&reply[22..54], &[0, 0, 0, 32, 0, 0, 0, 58], &reply[54..]].concat();
     let sum = checksum(&pseudo);
     reply[56..58].copy_from_slice(&sum.to_be_bytes());
@@ -60,41 +60,41 @@ fn questions_for_a_known_address_are_not_flooded() {
         return;
     };
     const GROUP: [u8; 6] = [0x33, 0x33, 0xff, 0, 0, 2];
-    let everybody = [0xff; 6];
-    fixture.local(HERE, LO);
-    fixture.remote(THERE, THEIRS);
+    let broadcast = [0xff; 6];
+    fixture.set_local_mac(LOCAL_MAC, LO);
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
     let (own, own_ipv6) = ([10, 32, 0, 1], "fd00::1");
     let families = [
         (
             "arp_to_owner",
             "arp_answered",
-            ipv4_mapped(WANTED.0),
-            arp(1, HERE, own, everybody, WANTED.0),
-            arp(2, THERE, WANTED.0, HERE, own),
+            ipv4_mapped(TARGET.0),
+            arp(1, LOCAL_MAC, own, broadcast, TARGET.0),
+            arp(2, REMOTE_MAC, TARGET.0, LOCAL_MAC, own),
             // A probe, and an announcement.
             [
-                arp(1, HERE, [0; 4], everybody, WANTED.0),
-                arp(1, HERE, own, everybody, own),
+                arp(1, LOCAL_MAC, [0; 4], broadcast, TARGET.0),
+                arp(1, LOCAL_MAC, own, broadcast, own),
             ],
         ),
         (
             "ns_to_owner",
             "ns_answered",
-            ipv6(WANTED.1.parse::<std::net::Ipv6Addr>().unwrap().octets()),
-            discovery(135, HERE, own_ipv6, GROUP, WANTED.1),
-            discovery(136, THERE, WANTED.1, HERE, WANTED.1),
+            ipv6(TARGET.1.parse::<std::net::Ipv6Addr>().unwrap().octets()),
+            discovery(135, LOCAL_MAC, own_ipv6, GROUP, TARGET.1),
+            discovery(136, REMOTE_MAC, TARGET.1, LOCAL_MAC, TARGET.1),
             [
-                discovery(135, HERE, "::", GROUP, WANTED.1),
-                discovery(136, HERE, own_ipv6, GROUP, own_ipv6),
+                discovery(135, LOCAL_MAC, "::", GROUP, TARGET.1),
+                discovery(136, LOCAL_MAC, own_ipv6, GROUP, own_ipv6),
             ],
         ),
     ];
-    for (to_owner, answered, wanted, question, answer, for_all) in families {
+    for (to_owner, answered, wanted, request, answer, for_all) in families {
         let handle = |fixture: &mut Fixture, frame: &Vec<u8>| {
             let before = fixture.maps.counters().unwrap();
             let (verdict, out) = fixture.tc("weave_port", frame);
-            let counted = fixture.counted(&before);
+            let counted = fixture.counted_since(&before);
             if counted.contains(&(answered, 1)) {
                 assert_eq!(out, reply(frame), "{answered}");
                 return Treatment::Answered;
@@ -102,31 +102,31 @@ fn questions_for_a_known_address_are_not_flooded() {
             if counted.contains(&(to_owner, 1)) {
                 // Behind the VXLAN header of an IPv6 packet. The device adds that of ARP.
                 let inner = &out[out.len() - frame.len()..];
-                assert_eq!(inner, [&THERE, &frame[6..]].concat(), "{to_owner}");
+                assert_eq!(inner, [&REMOTE_MAC, &frame[6..]].concat(), "{to_owner}");
                 return Treatment::ToOwner;
             }
             assert_eq!((verdict, &out), (OK, frame), "{to_owner}");
             Treatment::Flooded
         };
-        let speaks = |fixture: &mut Fixture| {
+        let receive_from_owner = |fixture: &mut Fixture| {
             // As the VXLAN device delivers it. The program of a port learns in the same way.
-            let packet = vxlan(THEIR_IP, OUR_IP, OURS, THEIRS, 64, &answer);
+            let packet = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &answer);
             assert_eq!(
                 fixture.tc("weave_underlay", &packet).0,
                 NEXT,
                 "{to_owner}: not past the VXLAN device"
             );
             fixture.tc("weave_port", &answer);
-            fixture.remote(THERE, THEIRS);
+            fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
         };
         // The owner of the address is not known yet.
-        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
-        speaks(&mut fixture);
+        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        receive_from_owner(&mut fixture);
         let owner = || {
             let entries = owners.entries().unwrap();
             entries.into_iter().find(|(key, _)| *key == wanted).unwrap().1
         };
-        assert_eq!((owner().mac, owner().asked_ns), (THERE, 0));
+        assert_eq!((owner().mac, owner().asked_ns), (REMOTE_MAC, 0));
         for frame in &for_all {
             assert_eq!(
                 handle(&mut fixture, frame),
@@ -134,22 +134,22 @@ fn questions_for_a_known_address_are_not_flooded() {
                 "{to_owner}: a message for everybody"
             );
         }
-        assert_eq!(handle(&mut fixture, &question), Treatment::Answered, "{to_owner}");
+        assert_eq!(handle(&mut fixture, &request), Treatment::Answered, "{to_owner}");
         // The answer may be outdated, so the owner itself is asked next, and then everybody.
-        assert_eq!(handle(&mut fixture, &question), Treatment::ToOwner, "{to_owner}");
+        assert_eq!(handle(&mut fixture, &request), Treatment::ToOwner, "{to_owner}");
         assert_ne!(owner().asked_ns, 0);
-        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
-        speaks(&mut fixture);
-        assert_eq!(handle(&mut fixture, &question), Treatment::Answered, "{to_owner}");
+        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        receive_from_owner(&mut fixture);
+        assert_eq!(handle(&mut fixture, &request), Treatment::Answered, "{to_owner}");
 
         // The owner's MAC address is no longer known, or there is no route to its peer.
-        speaks(&mut fixture);
-        fixture.maps.set_mac(MacKey::new(THERE), None).unwrap();
-        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
-        fixture.remote(THERE, 0x999);
-        assert_eq!(handle(&mut fixture, &question), Treatment::Flooded, "{to_owner}");
-        fixture.remote(THERE, THEIRS);
-        assert_eq!(handle(&mut fixture, &question), Treatment::Answered, "{to_owner}");
+        receive_from_owner(&mut fixture);
+        fixture.maps.set_mac(MacKey::new(REMOTE_MAC), None).unwrap();
+        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        fixture.set_remote_mac(REMOTE_MAC, 0x999);
+        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+        assert_eq!(handle(&mut fixture, &request), Treatment::Answered, "{to_owner}");
     }
 }
 
@@ -159,11 +159,11 @@ fn an_address_that_moves_has_a_new_owner_at_once() {
         return;
     };
     let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
-    for mac in [HERE, [2, 0, 0, 0, 0, 9]] {
-        fixture.tc("weave_port", &arp(1, mac, WANTED.0, [0xff; 6], WANTED.0));
+    for mac in [LOCAL_MAC, [2, 0, 0, 0, 0, 9]] {
+        fixture.tc("weave_port", &arp(1, mac, TARGET.0, [0xff; 6], TARGET.0));
         fixture.tc(
             "weave_port",
-            &discovery(136, mac, WANTED.1, [0x33, 0x33, 0, 0, 0, 1], WANTED.1),
+            &discovery(136, mac, TARGET.1, [0x33, 0x33, 0, 0, 0, 1], TARGET.1),
         );
         let found: Vec<[u8; 6]> = owners
             .entries()

@@ -32,47 +32,50 @@ fn frames_with_foreign_source_addresses_are_dropped() {
     };
     let ours = [10, 32, 0, 1];
     let identity = |addrs: Option<&[[u8; 4]]>| Identity {
-        mac: HERE,
+        mac: LOCAL_MAC,
         addrs: addrs.map(|addrs| {
             let ipv4 = addrs.iter().map(|addr| IpAddr::from(*addr));
             ipv4.chain(["fd00::1".parse().unwrap()]).collect()
         }),
     };
     let source = |identity: &Identity| datapath::source(identity);
-    let (mut spoofed_ip, spoofed_mac) = (ipv4_frame([0xff; 6], HERE, 60, true), [2, 0, 0, 0, 0, 9]);
+    let (mut spoofed_ip, spoofed_mac) = (ipv4_frame([0xff; 6], LOCAL_MAC, 60, true), [2, 0, 0, 0, 0, 9]);
     spoofed_ip[14 + 12..14 + 16].copy_from_slice(&[10, 32, 0, 2]);
     let table: [(&str, Vec<u8>, Option<&str>); 9] = [
-        ("its own", ipv4_frame([0xff; 6], HERE, 60, true), None),
+        ("its own", ipv4_frame([0xff; 6], LOCAL_MAC, 60, true), None),
         ("other IPv4 source", spoofed_ip.clone(), Some("drop_spoofed_ip")),
         (
             "other MAC",
             ipv4_frame([0xff; 6], spoofed_mac, 60, true),
             Some("drop_spoofed_mac"),
         ),
-        ("IPv6", ipv6_frame([0xff; 6], HERE, 80), None),
+        ("IPv6", ipv6_frame([0xff; 6], LOCAL_MAC, 80), None),
         (
             "IPv6 from another MAC",
             ipv6_frame([0xff; 6], spoofed_mac, 80),
             Some("drop_spoofed_mac"),
         ),
-        ("ARP", arp_frame(HERE, HERE, ours), None),
-        ("ARP probe", arp_frame(HERE, HERE, [0; 4]), None),
+        ("ARP", arp_frame(LOCAL_MAC, LOCAL_MAC, ours), None),
+        ("ARP probe", arp_frame(LOCAL_MAC, LOCAL_MAC, [0; 4]), None),
         (
             "ARP for another address",
-            arp_frame(HERE, HERE, [10, 32, 0, 2]),
+            arp_frame(LOCAL_MAC, LOCAL_MAC, [10, 32, 0, 2]),
             Some("drop_spoofed_ip"),
         ),
         (
             "ARP with another MAC",
-            arp_frame(HERE, spoofed_mac, ours),
+            arp_frame(LOCAL_MAC, spoofed_mac, ours),
             Some("drop_spoofed_mac"),
         ),
     ];
     // Receivers also accept packets behind VLAN tags. The kernel has removed one more tag before the program
     // runs.
-    let own = ipv4_frame([0xff; 6], HERE, 60, true);
-    let (own_arp, spoofed_arp) = (arp_frame(HERE, HERE, ours), arp_frame(HERE, HERE, [10, 32, 0, 2]));
-    let other_mac_arp = arp_frame(HERE, spoofed_mac, ours);
+    let own = ipv4_frame([0xff; 6], LOCAL_MAC, 60, true);
+    let (own_arp, spoofed_arp) = (
+        arp_frame(LOCAL_MAC, LOCAL_MAC, ours),
+        arp_frame(LOCAL_MAC, LOCAL_MAC, [10, 32, 0, 2]),
+    );
+    let other_mac_arp = arp_frame(LOCAL_MAC, spoofed_mac, ours);
     let mut table = Vec::from(table);
     for tags in [
         &[0x8100][..],
@@ -101,7 +104,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             ),
             (
                 "IPv6, tagged",
-                tagged(&ipv6_frame([0xff; 6], HERE, 80), tags),
+                tagged(&ipv6_frame([0xff; 6], LOCAL_MAC, 80), tags),
                 None,
             ),
         ]);
@@ -147,7 +150,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         let before = fixture.maps.counters().unwrap();
         let verdict = if dropped.is_some() { DROP } else { OK };
         assert_eq!(fixture.tc("weave_port", frame).0, verdict, "{what}");
-        let counted = fixture.counted(&before);
+        let counted = fixture.counted_since(&before);
         let counter = dropped.unwrap_or("to_bridge");
         assert!(counted.contains(&(counter, 1)), "{what}: {counted:?}");
     }
@@ -169,7 +172,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
 
 /// Returns a frame to all nodes with an IPv6 packet whose first header is of type `next`.
 pub(crate) fn ipv6_with(source: &str, next: u8, payload: &[u8]) -> Vec<u8> {
-    let mut frame = [&[0x33, 0x33, 0, 0, 0, 1][..], &HERE, &[0x86, 0xdd]].concat();
+    let mut frame = [&[0x33, 0x33, 0, 0, 0, 1][..], &LOCAL_MAC, &[0x86, 0xdd]].concat();
     frame.extend([0x60, 0, 0, 0]);
     frame.extend((payload.len() as u16).to_be_bytes());
     frame.extend([next, 255]);
@@ -220,9 +223,9 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
     const FOREIGN: &str = "fd00::2";
     let other_mac = [2, 0, 0, 0, 0, 9];
     let tcp = [0x5a; 20];
-    let ask = |source, target| ipv6_with(source, ICMPV6, &icmpv6(SOLICITATION, target, HERE));
-    let claim = |source, target| ipv6_with(source, ICMPV6, &icmpv6(ADVERTISEMENT, target, HERE));
-    let router = icmpv6(ROUTER_ADVERTISEMENT, FOREIGN, HERE);
+    let solicitation = |source, target| ipv6_with(source, ICMPV6, &icmpv6(SOLICITATION, target, LOCAL_MAC));
+    let claim = |source, target| ipv6_with(source, ICMPV6, &icmpv6(ADVERTISEMENT, target, LOCAL_MAC));
+    let router = icmpv6(ROUTER_ADVERTISEMENT, FOREIGN, LOCAL_MAC);
     let echo = [128, 0, 0, 0, 0, 1, 0, 1];
     // Multicast listener report, behind the hop-by-hop option "router alert".
     let report = [&[ICMPV6, 0, 5, 2, 0, 0, 1, 0, 143][..], &[0; 27]].concat();
@@ -238,9 +241,9 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         }
         ipv6_with(OWN, OPTIONS, &packet)
     };
-    let mut with_nonce = icmpv6(SOLICITATION, OWN, HERE);
+    let mut with_nonce = icmpv6(SOLICITATION, OWN, LOCAL_MAC);
     with_nonce[24..].copy_from_slice(&[14, 1, 1, 2, 3, 4, 5, 6]);
-    let mut second_option = icmpv6(ADVERTISEMENT, OWN, HERE);
+    let mut second_option = icmpv6(ADVERTISEMENT, OWN, LOCAL_MAC);
     second_option.extend([2, 1, 2, 0, 0, 0, 0, 9]);
     let mut cut_short = ipv6_with(
         OWN,
@@ -270,10 +273,14 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         ("ping", ipv6_with(OWN, ICMPV6, &echo), None),
         ("ping without a source", ipv6_with("::", ICMPV6, &echo), ip),
         ("nothing behind the header", ipv6_with(OWN, ICMPV6, &[]), ip),
-        ("question", ask(OWN, FOREIGN), None),
-        ("question from a foreign address", ask(FOREIGN, OWN), ip),
+        ("solicitation", solicitation(OWN, FOREIGN), None),
         (
-            "question with a foreign MAC address",
+            "solicitation from a foreign address",
+            solicitation(FOREIGN, OWN),
+            ip,
+        ),
+        (
+            "solicitation with a foreign MAC address",
             ipv6_with(OWN, ICMPV6, &icmpv6(SOLICITATION, FOREIGN, other_mac)),
             mac,
         ),
@@ -282,8 +289,12 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ipv6_with("::", ICMPV6, &with_nonce),
             None,
         ),
-        ("the same for a foreign address", ask("::", FOREIGN), ip),
-        ("the same for the link-local address", ask("::", LOCAL), None),
+        ("the same for a foreign address", solicitation("::", FOREIGN), ip),
+        (
+            "the same for the link-local address",
+            solicitation("::", LOCAL),
+            None,
+        ),
         ("answer", claim(OWN, OWN), None),
         ("answer about the link-local address", claim(LOCAL, LOCAL), None),
         ("answer about a foreign address", claim(OWN, FOREIGN), ip),
@@ -299,7 +310,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         ),
         (
             "half an answer",
-            ipv6_with(OWN, ICMPV6, &icmpv6(ADVERTISEMENT, OWN, HERE)[..20]),
+            ipv6_with(OWN, ICMPV6, &icmpv6(ADVERTISEMENT, OWN, LOCAL_MAC)[..20]),
             ip,
         ),
         ("listener report", ipv6_with(LOCAL, HOP_BY_HOP, &report), None),
@@ -313,14 +324,14 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ipv6_with(
                 LOCAL,
                 ICMPV6,
-                &[&[ROUTER_SOLICITATION, 0, 0, 0, 0, 0, 0, 0, 1, 1][..], &HERE].concat(),
+                &[&[ROUTER_SOLICITATION, 0, 0, 0, 0, 0, 0, 0, 1, 1][..], &LOCAL_MAC].concat(),
             ),
             None,
         ),
         ("router advertisement", ipv6_with(LOCAL, ICMPV6, &router), ra),
         (
             "redirect",
-            ipv6_with(LOCAL, ICMPV6, &icmpv6(REDIRECT, FOREIGN, HERE)),
+            ipv6_with(LOCAL, ICMPV6, &icmpv6(REDIRECT, FOREIGN, LOCAL_MAC)),
             ra,
         ),
         (
@@ -350,7 +361,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ipv6_with(
                 OWN,
                 FRAGMENT,
-                &fragment(ICMPV6, 0, true, &icmpv6(ADVERTISEMENT, OWN, HERE)),
+                &fragment(ICMPV6, 0, true, &icmpv6(ADVERTISEMENT, OWN, LOCAL_MAC)),
             ),
             ip,
         ),
@@ -381,7 +392,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         ),
     ];
     let identity = Identity {
-        mac: HERE,
+        mac: LOCAL_MAC,
         addrs: Some(vec!["10.32.0.1".parse().unwrap(), OWN.parse().unwrap()]),
     };
     fixture
@@ -397,14 +408,14 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             let before = fixture.maps.counters().unwrap();
             let verdict = if dropped.is_some() { DROP } else { OK };
             assert_eq!(fixture.tc("weave_port", &frame).0, verdict, "{what}");
-            let counted = fixture.counted(&before);
+            let counted = fixture.counted_since(&before);
             let counter = dropped.unwrap_or("to_bridge");
             assert!(counted.contains(&(counter, 1)), "{what}: {counted:?}");
         }
     }
-    // A container with any address is no router either; one without a check may be one.
+    // A container with any address is not a router either; one without a check may be one.
     let any = Identity {
-        mac: HERE,
+        mac: LOCAL_MAC,
         addrs: None,
     };
     let advertisement = ipv6_with(LOCAL, ICMPV6, &router);

@@ -7,25 +7,25 @@ fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
     let Some(mut fixture) = Fixture::new("to-sleeve") else {
         return;
     };
-    fixture.remote(THERE, THEIRS);
-    fixture.on_sleeve(THEIRS, OTHER, TAP);
-    fixture.local(HERE, LO);
-    let fits = ipv4_frame(THERE, HERE, 1400, true);
-    let divisible = ipv4_frame(THERE, HERE, 1500, false);
-    let arp = [&THERE[..], &HERE[..], &[8, 6], &[0; 28]].concat();
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+    fixture.on_sleeve(THEIR_ID, OTHER_ID, TAP);
+    fixture.set_local_mac(LOCAL_MAC, LO);
+    let fits = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1400, true);
+    let fragmentable = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1500, false);
+    let arp = [&REMOTE_MAC[..], &LOCAL_MAC[..], &[8, 6], &[0; 28]].concat();
     for program in ["weave_port", "weave_vxlan_out"] {
-        for frame in [&fits, &divisible, &arp] {
+        for frame in [&fits, &fragmentable, &arp] {
             let before = fixture.maps.counters().unwrap();
             assert_eq!(fixture.tc(program, frame), (REDIRECT, frame.clone()), "{program}");
-            assert_eq!(fixture.counted(&before), [("to_sleeve", 1)], "{program}");
+            assert_eq!(fixture.counted_since(&before), [("to_sleeve", 1)], "{program}");
             assert_eq!(
                 fixture.priority(program, frame),
-                (REDIRECT, THEIRS << 12 | OURS),
+                (REDIRECT, THEIR_ID << 12 | OUR_ID),
                 "{program}: the TAP's program is told the peers"
             );
         }
     }
-    let too_long = ipv4_frame(THERE, HERE, 1401, true);
+    let too_long = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1401, true);
     let (verdict, out) = fixture.tc("weave_port", &too_long);
     assert_eq!(
         (verdict, &out[34..36], &out[38..42]),
@@ -37,9 +37,12 @@ fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
         REDIRECT,
         "userspace sends the ICMP error"
     );
-    fixture.on_sleeve(THEIRS, OTHER, 0);
+    fixture.on_sleeve(THEIR_ID, OTHER_ID, 0);
     assert_eq!(fixture.tc("weave_vxlan_out", &fits).0, DROP, "no TAP");
-    assert_eq!(fixture.counted(&before), [("to_sleeve", 2), ("drop_no_route", 1)]);
+    assert_eq!(
+        fixture.counted_since(&before),
+        [("to_sleeve", 2), ("drop_no_route", 1)]
+    );
 }
 
 #[test]
@@ -48,14 +51,14 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
         return;
     };
     const FAR: [u8; 6] = [2, 0, 0, 0, 0, 3];
-    fixture.on_sleeve(OTHER, OTHER, LO);
+    fixture.on_sleeve(OTHER_ID, OTHER_ID, LO);
     let mut peers = fixture.maps.peers().unwrap();
-    peers.get_mut(&THEIRS).unwrap().vxlan_ifindex = VETH;
+    peers.get_mut(&THEIR_ID).unwrap().vxlan_ifindex = VETH;
     fixture.maps.sync_peers(&peers).unwrap();
-    fixture.remote(THERE, THEIRS);
-    fixture.remote(FAR, OTHER);
-    fixture.local(HERE, 0);
-    let frame = ipv4_frame(FAR, HERE, 1400, true);
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+    fixture.set_remote_mac(FAR, OTHER_ID);
+    fixture.set_local_mac(LOCAL_MAC, 0);
+    let frame = ipv4_frame(FAR, LOCAL_MAC, 1400, true);
     let prefix = [
         &b"wv"[..],
         &0u16.to_ne_bytes(),
@@ -71,25 +74,25 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
     let table: [(&str, Vec<u8>, u32, &str); 4] = [
         (
             "a peer on the fast path",
-            ipv4_frame(THERE, HERE, 60, true),
+            ipv4_frame(REMOTE_MAC, LOCAL_MAC, 60, true),
             REDIRECT,
             "bridge_out",
         ),
         (
             "an unknown address: left to userspace",
-            ipv4_frame([2, 9, 9, 9, 9, 9], HERE, 60, true),
+            ipv4_frame([2, 9, 9, 9, 9, 9], LOCAL_MAC, 60, true),
             OK,
             "",
         ),
         (
             "a local address",
-            ipv4_frame(HERE, HERE, 60, true),
+            ipv4_frame(LOCAL_MAC, LOCAL_MAC, 60, true),
             DROP,
             "drop_local_destination",
         ),
         (
             "spanning tree",
-            ipv4_frame([1, 0x80, 0xc2, 0, 0, 0], HERE, 60, true),
+            ipv4_frame([1, 0x80, 0xc2, 0, 0, 0], LOCAL_MAC, 60, true),
             DROP,
             "drop_spanning_tree",
         ),
@@ -97,7 +100,7 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
     for (what, frame, verdict, counter) in table {
         let before = fixture.maps.counters().unwrap();
         assert_eq!(fixture.tc("weave_sleeve_out", &frame), (verdict, frame), "{what}");
-        let counted: Vec<_> = fixture.counted(&before);
+        let counted: Vec<_> = fixture.counted_since(&before);
         let expected = Some((counter, 1)).filter(|(name, _)| !name.is_empty());
         assert_eq!(counted, Vec::from_iter(expected), "{what}");
     }
@@ -111,10 +114,10 @@ fn untagged_frames_from_sleeve_go_to_the_bridge() {
     let Some(mut fixture) = Fixture::new("sleeve-in") else {
         return;
     };
-    let frame = ipv4_frame(HERE, THERE, 60, true);
+    let frame = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     assert_eq!(fixture.tc("weave_sleeve_in", &frame), (OK, frame));
     assert!(
-        fixture.mac(THERE).is_none(),
+        fixture.mac(REMOTE_MAC).is_none(),
         "without tag, the source peer is not known"
     );
 }
@@ -124,15 +127,15 @@ fn vxlan_packets_for_a_peer_on_sleeve_go_to_the_network_stack() {
     let Some(mut fixture) = Fixture::new("relay-sleeve") else {
         return;
     };
-    fixture.on_sleeve(0x555, OTHER, TAP);
-    let inner = ipv4_frame(HERE, THERE, 60, true);
-    let packet = vxlan(THEIR_IP, OUR_IP, 0x555, THEIRS, 64, &inner);
+    fixture.on_sleeve(0x555, OTHER_ID, TAP);
+    let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
+    let packet = vxlan(THEIR_IP, OUR_IP, 0x555, THEIR_ID, 64, &inner);
     assert_eq!(fixture.xdp(&packet), (XDP_PASS, packet.clone()));
     let before = fixture.maps.counters().unwrap();
     assert_eq!(fixture.tc("weave_underlay", &packet), (NEXT, packet));
-    assert_eq!(fixture.counted(&before), [("to_stack", 1)]);
+    assert_eq!(fixture.counted_since(&before), [("to_stack", 1)]);
     let before = fixture.maps.counters().unwrap();
-    let back = vxlan(OTHER_IP, OUR_IP, 0x555, THEIRS, 64, &inner);
+    let back = vxlan(OTHER_IP, OUR_IP, 0x555, THEIR_ID, 64, &inner);
     assert_eq!(fixture.tc("weave_underlay", &back).0, DROP, "never back");
-    assert_eq!(fixture.counted(&before), [("drop_returning", 1)]);
+    assert_eq!(fixture.counted_since(&before), [("drop_returning", 1)]);
 }

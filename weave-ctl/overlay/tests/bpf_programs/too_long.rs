@@ -7,22 +7,22 @@ fn packets_too_long_for_the_path_get_an_icmp_error() {
     let Some(mut fixture) = Fixture::new("too-big") else {
         return;
     };
-    fixture.remote(THERE, THEIRS);
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     assert_eq!(
         fixture
-            .tc("weave_port", &ipv4_frame(THERE, HERE, 1416, true))
+            .tc("weave_port", &ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1416, true))
             .1
             .len(),
         14 + 1416 + 50,
         "just fits"
     );
 
-    let frame = ipv4_frame(THERE, HERE, 1417, true);
+    let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1417, true);
     let (verdict, out) = fixture.tc("weave_port", &frame);
     assert_eq!(verdict, REDIRECT);
     assert_eq!(
         out[..14],
-        [&HERE[..], &THERE[..], &[8, 0]].concat(),
+        [&LOCAL_MAC[..], &REMOTE_MAC[..], &[8, 0]].concat(),
         "back to the sender"
     );
     assert_eq!(out[14..16], [0x45, 0]);
@@ -38,7 +38,7 @@ fn packets_too_long_for_the_path_get_an_icmp_error() {
     assert_eq!(checksum(&out[34..]), 0);
     assert_eq!(out[42..], frame[14..110], "header and the start of its payload");
 
-    let frame = ipv6_frame(THERE, HERE, 1417);
+    let frame = ipv6_frame(REMOTE_MAC, LOCAL_MAC, 1417);
     let (verdict, out) = fixture.tc("weave_port", &frame);
     assert_eq!((verdict, out[54], out[55]), (REDIRECT, 2, 0), "packet too big");
     assert_eq!(out[58..62], [0, 0, 5, 0x88]);
@@ -47,13 +47,13 @@ fn packets_too_long_for_the_path_get_an_icmp_error() {
     assert_eq!(out[22..38], frame[38..54], "from the destination");
 
     let before = fixture.maps.counters().unwrap();
-    let frame = ipv4_frame(THERE, HERE, 1417, false);
+    let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1417, false);
     assert_eq!(
         fixture.tc("weave_port", &frame).1,
         frame,
         "without DF the outer packet may be fragmented"
     );
-    assert_eq!(fixture.counted(&before), [("encap_device", 1)]);
+    assert_eq!(fixture.counted_since(&before), [("encap_device", 1)]);
 }
 
 #[test]
@@ -61,8 +61,8 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
     let Some(mut fixture) = Fixture::new("narrow") else {
         return;
     };
-    fixture.remote(THERE, THEIRS);
-    fixture.local(HERE, LO);
+    fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+    fixture.set_local_mac(LOCAL_MAC, LO);
     let mut peers = fixture.maps.peers().unwrap();
     for hop in peers.values_mut() {
         hop.flags |= NextHop::NARROW;
@@ -75,9 +75,9 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
         ..config
     };
     fixture.maps.set_config(config).unwrap();
-    let [fits, long, divisible] =
-        [(1000, true), (1001, true), (1001, false)].map(|(len, df)| ipv4_frame(THERE, HERE, len, df));
-    let relayed = |frame: &[u8]| vxlan(THEIR_IP, OUR_IP, OTHER, THEIRS, 64, frame);
+    let [fits, long, fragmentable] = [(1000, true), (1001, true), (1001, false)]
+        .map(|(len, df)| ipv4_frame(REMOTE_MAC, LOCAL_MAC, len, df));
+    let relayed = |frame: &[u8]| vxlan(THEIR_IP, OUR_IP, OTHER_ID, THEIR_ID, 64, frame);
     for (what, program, packet, verdict, counter) in [
         ("fits", "weave_port", fits.clone(), REDIRECT, "encap"),
         (
@@ -90,7 +90,7 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
         (
             "without DF: to be fragmented",
             "weave_port",
-            divisible.clone(),
+            fragmentable.clone(),
             REDIRECT,
             "to_sleeve",
         ),
@@ -105,7 +105,7 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
         (
             "without DF: to be fragmented",
             "weave_vxlan_out",
-            divisible,
+            fragmentable,
             REDIRECT,
             "to_sleeve",
         ),
@@ -120,7 +120,7 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
     ] {
         let before = fixture.maps.counters().unwrap();
         assert_eq!(fixture.tc(program, &packet).0, verdict, "{what}");
-        assert_eq!(fixture.counted(&before), [(counter, 1)], "{what}");
+        assert_eq!(fixture.counted_since(&before), [(counter, 1)], "{what}");
     }
     let packet = relayed(&long);
     assert_eq!(

@@ -29,7 +29,7 @@ pub(super) struct Identities<'a> {
     world: &'a World,
     pub(super) addresses: BTreeMap<Block, AddressIdentity>,
     /// One member of each identity.
-    pub(super) examples: BTreeMap<u32, Remote<'a>>,
+    pub(super) representatives: BTreeMap<u32, Remote<'a>>,
     /// Identities of containers, nodes and this host.
     known: BTreeSet<u32>,
     /// Identities that each peer of a rule matches, as far as needed.
@@ -57,32 +57,36 @@ impl<'a> Identities<'a> {
             }
         }
         let lengths: BTreeSet<u8> = blocks.iter().map(|block| block.len).collect();
-        let asked = |labels: &Labels| -> Labels {
-            let asked = labels.iter().filter(|(key, _)| keys.contains(key));
-            asked.map(|(key, value)| (key.clone(), value.clone())).collect()
+        let relevant_labels = |labels: &Labels| -> Labels {
+            let relevant_labels = labels.iter().filter(|(key, _)| keys.contains(key));
+            relevant_labels
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect()
         };
-        let traits = |remote: &Remote<'_>| {
-            let mut around = lengths
+        let properties = |remote: &Remote<'_>| {
+            let mut enclosing = lengths
                 .range(..=remote.addresses.len)
                 .rev()
                 .map(|len| remote.addresses.widen(*len));
             IdentityProperties {
-                block: around.find(|block| blocks.contains(block)).unwrap_or(Block::IPV6),
+                block: enclosing
+                    .find(|block| blocks.contains(block))
+                    .unwrap_or(Block::IPV6),
                 workload: remote.workload.map(|workload| Workload {
                     name: String::new(),
                     namespace: workload.namespace.clone(),
-                    labels: asked(&workload.labels),
+                    labels: relevant_labels(&workload.labels),
                     ports: workload.ports.clone(),
                 }),
-                node: remote.node.map(asked),
+                node: remote.node.map(relevant_labels),
                 is_host: remote.is_host,
             }
         };
-        let (mut addresses, mut examples) = (BTreeMap::new(), BTreeMap::new());
+        let (mut addresses, mut representatives) = (BTreeMap::new(), BTreeMap::new());
         let mut add = |remote: Remote<'a>, owner| {
-            let identity = numbering.number(traits(&remote));
+            let identity = numbering.number(properties(&remote));
             addresses.insert(remote.addresses, AddressIdentity { identity, owner });
-            examples.entry(identity).or_insert(remote);
+            representatives.entry(identity).or_insert(remote);
             identity
         };
         for block in &blocks {
@@ -95,7 +99,7 @@ impl<'a> Identities<'a> {
         Self {
             world,
             addresses,
-            examples,
+            representatives,
             known,
             matched: HashMap::new(),
         }
@@ -110,7 +114,7 @@ impl<'a> Identities<'a> {
             let special = self
                 .known
                 .iter()
-                .filter(|identity| uses_names || self.examples[identity].is_host);
+                .filter(|identity| uses_names || self.representatives[identity].is_host);
             named.extend(special.map(|identity| (*identity, BTreeSet::new())));
         }
         for (position, placed) in set.rules.iter().enumerate() {
@@ -125,11 +129,14 @@ impl<'a> Identities<'a> {
 
     fn matched_by(&mut self, peer: &'a Peer) -> &BTreeSet<u32> {
         self.matched.entry(peer).or_insert_with(|| {
-            let matches = |identity: &u32| self.world.matches(peer, &self.examples[identity]);
+            let matches = |identity: &u32| self.world.matches(peer, &self.representatives[identity]);
             match peer {
                 Peer::Addresses { block, .. } => {
                     let inside = self.addresses.range(*block..=block.last());
-                    inside.map(|(_, party)| party.identity).filter(matches).collect()
+                    inside
+                        .map(|(_, address)| address.identity)
+                        .filter(matches)
+                        .collect()
                 }
                 _ => self.known.iter().copied().filter(matches).collect(),
             }

@@ -1,4 +1,4 @@
-//! Decisions for all ports at once, and their division into prefixes. Ports are values of [`Port::index`].
+//! Policy decisions for port ranges, and their division into prefixes. Ports are values of [`Port::index`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

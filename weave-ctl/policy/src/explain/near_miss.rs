@@ -23,15 +23,15 @@ pub(super) fn closest(
         .flat_map(|document| PlacedRule::all(document, set.direction));
     let rules = rules.filter(|placed| placed.rule.action == Action::Accept);
     let misses = rules.filter_map(|placed| {
-        let mut differences = pods(world, &placed.document.policy.as_ref()?.subject, set.subject);
+        let mut differences = pod_differences(world, &placed.document.policy.as_ref()?.subject, set.subject);
         let is_foreign = !differences.is_empty();
         let peers = placed
             .rule
             .peers
             .iter()
-            .map(|wanted| peer(world, wanted, remote, set.direction));
+            .map(|wanted| peer_differences(world, wanted, remote, set.direction));
         differences.extend(peers.min_by_key(Vec::len).unwrap_or_default());
-        differences.extend(ports(&placed, set.subject, remote, port));
+        differences.extend(port_difference(&placed, set.subject, remote, port));
         if placed.document.is_audit && !denying.document.is_audit {
             differences.push("it were not in audit mode".to_owned());
         }
@@ -50,7 +50,7 @@ pub(super) fn closest(
     ))
 }
 
-fn pods(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
+fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
     let namespaces = wanted
         .namespaces
         .unmet(world.namespace_labels(workload))
@@ -68,7 +68,7 @@ fn pods(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
     namespaces.chain(labels).collect()
 }
 
-fn peer(world: &World, wanted: &Peer, remote: &Remote<'_>, direction: Direction) -> Vec<String> {
+fn peer_differences(world: &World, wanted: &Peer, remote: &Remote<'_>, direction: Direction) -> Vec<String> {
     let end = if direction == Direction::Ingress {
         "source"
     } else {
@@ -76,7 +76,7 @@ fn peer(world: &World, wanted: &Peer, remote: &Remote<'_>, direction: Direction)
     };
     match (wanted, remote.workload) {
         _ if world.matches(wanted, remote) => Vec::new(),
-        (Peer::Pods(wanted), Some(workload)) => pods(world, wanted, workload),
+        (Peer::Pods(wanted), Some(workload)) => pod_differences(world, wanted, workload),
         (Peer::Addresses { block, except }, _) => {
             match except.iter().find(|except| except.contains(remote.addresses)) {
                 Some(except) => vec![format!("{except} were not excepted")],
@@ -87,7 +87,12 @@ fn peer(world: &World, wanted: &Peer, remote: &Remote<'_>, direction: Direction)
     }
 }
 
-fn ports(placed: &PlacedRule<'_>, subject: &Workload, remote: &Remote<'_>, port: Port) -> Option<String> {
+fn port_difference(
+    placed: &PlacedRule<'_>,
+    subject: &Workload,
+    remote: &Remote<'_>,
+    port: Port,
+) -> Option<String> {
     let ranges = placed.ports(subject, remote);
     if ranges.iter().any(|range| range.contains(&port.index())) {
         return None;

@@ -12,7 +12,7 @@ use weave_tests::process::{self, LIMIT};
 use weave_tests::soak::sample;
 
 /// Limit for the convergence of the cluster.
-const CONVERGED: Duration = Duration::from_secs(300);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Load of all peers at rest.
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +24,7 @@ pub struct IdleLoad {
     /// Mean resident memory of a daemon, in MB.
     pub memory_mean: f64,
     /// Resident memory of the largest daemon, in MB.
-    pub memory_most: f64,
+    pub memory_max: f64,
 }
 
 impl fmt::Display for IdleLoad {
@@ -35,13 +35,13 @@ impl fmt::Display for IdleLoad {
             self.sent / 1024.0,
             self.cpu,
             self.memory_mean,
-            self.memory_most
+            self.memory_max
         )
     }
 }
 
 /// Launches all hosts at once, each with all others as peers. Returns the seconds until all connections are
-/// established and all hosts have the same ring.
+/// established and all hosts have the same IPAM ring.
 pub fn converge(lab: &Lab) -> Result<f64> {
     let addresses: Vec<String> = lab.hosts().iter().map(|h| h.address().to_string()).collect();
     let start = Instant::now();
@@ -63,7 +63,7 @@ pub fn converge(lab: &Lab) -> Result<f64> {
             .into_iter()
             .try_for_each(|launch| launch.join().map_err(|_| anyhow!("a launch panicked"))?)
     })?;
-    process::wait_for("all peers to converge", CONVERGED, || {
+    process::wait_for("all peers to converge", CONVERGENCE_TIMEOUT, || {
         let mut rings = Vec::new();
         for host in lab.hosts() {
             rings.push(ring_when_connected(host, lab.hosts().len() - 1)?);
@@ -80,7 +80,7 @@ fn get(host: &Host, path: &str) -> Result<String> {
     netns::inside(host.netns(), || load::get(address, path, LIMIT))
 }
 
-/// Returns the ring entries (start, owner, version) of a host with the given number of established connections.
+/// Returns the IPAM ring entries (start, owner, version) of a host with the given number of established connections.
 fn ring_when_connected(host: &Host, connections: usize) -> Result<Vec<(String, String, u64)>> {
     let report: Value = serde_json::from_str(&get(host, "/report")?)?;
     let all = report["Router"]["Connections"]
@@ -98,21 +98,21 @@ fn ring_when_connected(host: &Host, connections: usize) -> Result<Vec<(String, S
         Some((text("Token")?, text("Peer")?, entry["Version"].as_u64()?))
     };
     let ring: Option<Vec<_>> = entries.iter().map(entry).collect();
-    let ring = ring.context("odd ring")?;
+    let ring = ring.context("the IPAM ring has an invalid entry")?;
     ensure!(!ring.is_empty(), "{} has no ring", host.name());
     Ok(ring)
 }
 
 /// Time for new connections to come to rest: they start with frequent heartbeats and path MTU discovery.
-const SETTLE: Duration = Duration::from_secs(20);
+const WARM_UP: Duration = Duration::from_secs(20);
 
 /// Measures the load of the cluster at rest for the given number of seconds.
-pub fn rest(lab: &Lab, seconds: u64) -> Result<IdleLoad> {
+pub fn measure_idle_load(lab: &Lab, seconds: u64) -> Result<IdleLoad> {
     for host in lab.hosts() {
         count_control_traffic(host)?;
     }
     let pids: Vec<i32> = lab.hosts().iter().flat_map(Host::daemon_pids).collect();
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(WARM_UP);
     let (cpu, sent) = (cpu_seconds(&pids)?, bytes_sent(lab)?);
     let start = Instant::now();
     // The measurement needs a period of fixed length.
@@ -127,11 +127,11 @@ pub fn rest(lab: &Lab, seconds: u64) -> Result<IdleLoad> {
         sent: sent / minutes / lab.hosts().len() as f64,
         cpu: cpu / minutes,
         memory_mean: memory.iter().sum::<f64>() / memory.len() as f64,
-        memory_most: memory.into_iter().fold(0.0, f64::max),
+        memory_max: memory.into_iter().fold(0.0, f64::max),
     })
 }
 
-/// Adds a firewall counter for packets sent from the port of control connections.
+/// Adds a firewall counter for packets sent from or to the port of control connections.
 fn count_control_traffic(host: &Host) -> Result<()> {
     for rule in [
         "add table inet bench",
@@ -139,9 +139,9 @@ fn count_control_traffic(host: &Host) -> Result<()> {
         "add rule inet bench out tcp sport 6783 counter",
         "add rule inet bench out tcp dport 6783 counter",
     ] {
-        let mut words = vec!["nft"];
-        words.extend(rule.split(' '));
-        netns::run_in(host.netns(), &words)?.ok()?;
+        let mut args = vec!["nft"];
+        args.extend(rule.split(' '));
+        netns::run_in(host.netns(), &args)?.ok()?;
     }
     Ok(())
 }

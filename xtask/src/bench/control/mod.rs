@@ -1,6 +1,6 @@
 //! `cargo xtask bench control`: performance, memory and traffic of the control plane.
 //!
-//! Uses real daemons on hosts of labs. The table shows figures of Weave Net on a comparable machine beside the
+//! Uses real daemons on hosts of labs. The table shows results of Weave Net on a comparable machine beside the
 //! results.
 
 mod cluster;
@@ -17,11 +17,11 @@ use weave_tests::lab::{Options, Plan};
 
 pub use self::rates::load;
 use self::table::Row;
-use crate::released::is_released_and_root;
+use crate::released::ensure_release_build_as_root;
 use crate::shell::{heading, target};
 
-/// Figures of Weave Net 2.8.1 on two cores, medians of three runs.
-mod original {
+/// Results of Weave Net 2.8.1 on two cores, medians of three runs.
+mod weave_net {
     pub const ALLOCATIONS: f64 = 1470.0;
     pub const FREES: f64 = 1420.0;
     pub const P50: f64 = 570.0;
@@ -55,7 +55,7 @@ pub struct Arguments {
 
 /// Runs the measurements, prints the table and writes target/bench-control.json.
 pub fn run(arguments: Arguments) -> Result<()> {
-    if !is_released_and_root(arguments.built)? {
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     let machine = super::machine()?;
@@ -84,41 +84,41 @@ fn rates() -> Result<Vec<Row>> {
     for (addresses, connections) in [(1000, 1), (1000, 32), (10_000, 1), (10_000, 32)] {
         heading(&format!("{addresses} addresses, {connections} connections"));
         let name = format!("bench-rate{addresses}x{connections}");
-        let lab = super::paths::released(Plan::mesh(1)).build(&name)?;
+        let lab = super::paths::use_release_build(Plan::mesh(1)).build(&name)?;
         let host = lab.host(1)?;
         let found = rates::measure(host, addresses, connections)?;
         println!("{found}");
         let what = |text: &str| format!("{text}, {addresses} over {connections} connections");
-        let against = |figure| (connections == 1).then_some(figure);
+        let baseline = |figure| (connections == 1).then_some(figure);
         if rows.is_empty() {
             rows.push(Row::lower_is_better(
                 "launch to HTTP up, s",
                 found.launch,
-                Some(original::LAUNCH),
+                Some(weave_net::LAUNCH),
             ));
             rows.push(Row::lower_is_better(
                 "memory of a daemon alone, MB",
                 found.memory_before,
-                Some(original::MEMORY),
+                Some(weave_net::MEMORY),
             ));
         }
         rows.extend([
-            Row::more(
+            Row::higher_is_better(
                 &what("allocations a second"),
                 found.allocate.rate,
-                Some(original::ALLOCATIONS),
+                Some(weave_net::ALLOCATIONS),
             ),
             Row::lower_is_better(
                 &what("allocation p50, us"),
                 found.allocate.p50,
-                against(original::P50),
+                baseline(weave_net::P50),
             ),
             Row::lower_is_better(
                 &what("allocation p99, us"),
                 found.allocate.p99,
-                against(original::P99),
+                baseline(weave_net::P99),
             ),
-            Row::more(&what("frees a second"), found.free.rate, Some(original::FREES)),
+            Row::higher_is_better(&what("frees a second"), found.free.rate, Some(weave_net::FREES)),
             Row::lower_is_better(&what("free p50, us"), found.free.p50, None),
             Row::lower_is_better(&what("free p99, us"), found.free.p99, None),
             Row::without_baseline("disk meanwhile: fdatasync of 4 KB p50, us", found.disk.p50),
@@ -126,7 +126,7 @@ fn rates() -> Result<Vec<Row>> {
             Row::lower_is_better(
                 &what("memory with the addresses, MB"),
                 found.memory_full,
-                (addresses == 1000).then_some(original::MEMORY_1000),
+                (addresses == 1000).then_some(weave_net::MEMORY_1000),
             ),
         ]);
         lab.remove()?;
@@ -138,7 +138,7 @@ fn three_peers() -> Result<Vec<Row>> {
     heading("Three peers");
     let mut seconds = Vec::new();
     for attempt in 0..3 {
-        let lab = super::paths::released(Plan::mesh(3)).build(&format!("bench-three{attempt}"))?;
+        let lab = super::paths::use_release_build(Plan::mesh(3)).build(&format!("bench-three{attempt}"))?;
         let took = cluster::converge(&lab)?;
         println!("{took:.2} s to converge");
         seconds.push(took);
@@ -149,18 +149,18 @@ fn three_peers() -> Result<Vec<Row>> {
     Ok(vec![Row::lower_is_better(
         "3 peers from launch to converged, s",
         median,
-        Some(original::THREE_PEERS),
+        Some(weave_net::THREE_PEERS),
     )])
 }
 
 fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
     heading(&format!("{peers} peers"));
-    let plan = super::paths::released(Plan::mesh(peers).options(Options::new()));
+    let plan = super::paths::use_release_build(Plan::mesh(peers).options(Options::new()));
     let lab = plan.build("bench-many")?;
     let what = |text: &str| format!("{peers} peers: {text}");
     let seconds = cluster::converge(&lab)?;
     println!("{seconds:.2} s to converge");
-    let idle = cluster::rest(&lab, rest)?;
+    let idle = cluster::measure_idle_load(&lab, rest)?;
     println!("{idle}");
     let peers = f64::from(peers);
     let rows = vec![
@@ -172,18 +172,18 @@ fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
         Row::lower_is_better(
             &what("CPU a peer at rest, s a minute"),
             idle.cpu / peers,
-            Some(original::IDLE_CPU),
+            Some(weave_net::IDLE_CPU),
         ),
         Row::without_baseline(&what("CPU of all at rest, % of a core"), idle.cpu / 60.0 * 100.0),
         Row::lower_is_better(
             &what("memory of a daemon, MB, the largest"),
-            idle.memory_most,
-            Some(original::MEMORY),
+            idle.memory_max,
+            Some(weave_net::MEMORY),
         ),
         Row::lower_is_better(
             &what("memory of a daemon, MB, mean"),
             idle.memory_mean,
-            Some(original::MEMORY),
+            Some(weave_net::MEMORY),
         ),
     ];
     lab.remove()?;

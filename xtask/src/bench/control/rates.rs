@@ -68,14 +68,14 @@ pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<Rate
     let launch = start.elapsed().as_secs_f64();
     let pids = host.daemon_pids();
     let pid = *pids.first().context("no daemon")?;
-    // Triggers the creation of the ring and warms up the connection handling.
-    own(host, "allocate", 1, 1)?;
-    own(host, "free", 1, 1)?;
+    // Triggers the creation of the IPAM ring and warms up the connection handling.
+    run_load_client(host, "allocate", 1, 1)?;
+    run_load_client(host, "free", 1, 1)?;
     let memory_before = sample(pid)?.memory;
     let before = disk::measure(&host.data_dir())?;
-    let allocate = own(host, "allocate", addresses, connections)?;
+    let allocate = run_load_client(host, "allocate", addresses, connections)?;
     let memory_full = sample(pid)?.memory;
-    let free = own(host, "free", addresses, connections)?;
+    let free = run_load_client(host, "free", addresses, connections)?;
     let after = disk::measure(&host.data_dir())?;
     Ok(Rates {
         launch,
@@ -91,11 +91,11 @@ pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<Rate
 }
 
 /// Runs this program on the host, on the last core.
-fn own(host: &Host, task: &str, addresses: usize, connections: usize) -> Result<Series> {
-    let me = std::env::current_exe()?;
+fn run_load_client(host: &Host, task: &str, addresses: usize, connections: usize) -> Result<Series> {
+    let current_exe = std::env::current_exe()?;
     let core = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
     let mut command = Command::new("taskset");
-    command.args(["-c", &core.to_string()]).arg(me);
+    command.args(["-c", &core.to_string()]).arg(current_exe);
     command.args([
         "http-load",
         task,
@@ -113,7 +113,7 @@ pub fn load(task: &str, addresses: usize, connections: usize) -> Result<()> {
         "allocate" => Request::allocate,
         _ => Request::free,
     };
-    ensure!(connections > 0, "over no connection");
+    ensure!(connections > 0, "at least one connection is required");
     // Container IDs have 64 digits.
     let id = |number: usize| format!("{number:064x}");
     let scripts: Vec<Vec<Request>> = (0..connections)

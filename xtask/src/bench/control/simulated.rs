@@ -11,16 +11,16 @@ const CONN_LIMIT: usize = 200;
 
 /// Simulates the given number of peers, each of them new and with one address, until the cluster is at rest.
 pub fn rows(peers: usize) -> Result<Vec<Row>> {
-    let figures = run(&Options {
+    let statistics = run(&Options {
         seed: 1,
         peers,
         conn_limit: CONN_LIMIT,
-        originals: 0,
+        weave_net_percent: 0,
         scenario: Scenario::Idle,
         verbose: false,
     });
-    println!("{figures}");
-    let rest = figures.phases.last().context("nothing was simulated")?;
+    println!("{statistics}");
+    let rest = statistics.phases.last().context("nothing was simulated")?;
     let each = |bytes: u64| bytes as f64 / peers as f64;
     let minutes = rest.time.as_secs_f64() / 60.0;
     let sent = each(rest.traffic.total().bytes) / 1024.0 / minutes;
@@ -29,7 +29,7 @@ pub fn rows(peers: usize) -> Result<Vec<Row>> {
         Row::without_baseline(&what("gossip a peer at rest, KB a minute"), sent),
         Row::without_baseline(
             &what("memory a peer, MB"),
-            each(figures.memory) / f64::from(1 << 20),
+            each(statistics.memory) / f64::from(1 << 20),
         ),
     ])
 }

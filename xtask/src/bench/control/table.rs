@@ -1,4 +1,4 @@
-//! Table of the control plane's figures.
+//! Table of the control plane's results.
 
 use std::fmt::Write as _;
 
@@ -15,17 +15,17 @@ pub struct Row {
 }
 
 impl Row {
-    /// Creates a row in which a higher figure is better.
-    pub fn more(what: &str, ours: f64, original: Option<f64>) -> Self {
+    /// Creates a row in which a higher value is better.
+    pub fn higher_is_better(what: &str, ours: f64, original: Option<f64>) -> Self {
         Self::new(what, ours, original, original.map(|o| ours / o))
     }
 
-    /// Creates a row in which a lower figure is better.
+    /// Creates a row in which a lower value is better.
     pub fn lower_is_better(what: &str, ours: f64, original: Option<f64>) -> Self {
         Self::new(what, ours, original, original.map(|o| o / ours))
     }
 
-    /// Creates a row without a figure of Weave Net.
+    /// Creates a row without a value of Weave Net.
     pub fn without_baseline(what: &str, ours: f64) -> Self {
         Self::new(what, ours, None, None)
     }
@@ -44,7 +44,7 @@ impl Row {
 pub fn render(rows: &[Row]) -> String {
     let mut text = String::from("| | weave | original | times better |\n|---|---|---|---|\n");
     for row in rows {
-        let original = row.original.map(figure).unwrap_or_default();
+        let original = row.original.map(format_number).unwrap_or_default();
         let times = row
             .times_better
             .map(|t| format!("**{t:.1}**"))
@@ -53,14 +53,14 @@ pub fn render(rows: &[Row]) -> String {
             text,
             "| {} | {} | {original} | {times} |",
             row.what,
-            figure(row.ours)
+            format_number(row.ours)
         );
     }
     text.trim_end().to_owned()
 }
 
 /// Formats a number with three significant digits.
-fn figure(number: f64) -> String {
+fn format_number(number: f64) -> String {
     match number.abs() {
         n if n >= 100.0 => format!("{number:.0}"),
         n if n >= 10.0 => format!("{number:.1}"),
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn ratios_say_how_much_better() {
         let rows = [
-            Row::more("rate, /s", 14_700.0, Some(1470.0)),
+            Row::higher_is_better("rate, /s", 14_700.0, Some(1470.0)),
             Row::lower_is_better("time, s", 0.07, Some(0.28)),
             Row::without_baseline("disk, us", 91.26),
         ];

@@ -22,10 +22,10 @@ use crate::plugin::options::Networks;
 
 /// Address backend that records all calls and gives out addresses of `10.32.0.0/12`.
 #[derive(Clone, Default)]
-struct Recorded(Arc<Mutex<Vec<String>>>);
+struct RecordingBackend(Arc<Mutex<Vec<String>>>);
 
-impl Recorded {
-    fn note(&self, call: String) {
+impl RecordingBackend {
+    fn record(&self, call: String) {
         self.0.lock().unwrap().push(call);
     }
 
@@ -34,29 +34,29 @@ impl Recorded {
     }
 }
 
-impl AddressBackend for Recorded {
+impl AddressBackend for RecordingBackend {
     fn default_subnet(&self) -> Option<Cidr> {
         Some("10.32.0.0/12".parse().unwrap())
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), String> {
-        self.note(format!("claim {cidr}"));
+        self.record(format!("claim {cidr}"));
         Ok(())
     }
 
     async fn allocate(&self, range: Cidr) -> Result<Cidr, String> {
-        self.note(format!("allocate {range}"));
+        self.record(format!("allocate {range}"));
         Ok(range)
     }
 
     async fn release(&self, addr: Address) -> Result<(), String> {
         let text = format!("no addresses for {}", Ipv4Addr::from(addr));
-        self.note(format!("release {addr}"));
+        self.record(format!("release {addr}"));
         Err(text)
     }
 }
 
-async fn plugin(backend: Recorded) -> Plugin<Recorded> {
+async fn plugin(backend: RecordingBackend) -> Plugin<RecordingBackend> {
     Plugin::new(Context {
         backend,
         nl: Netlink::current().await.unwrap(),
@@ -76,10 +76,10 @@ async fn mesh() -> Router {
         scope: Scope::Local,
         ipam: true,
     };
-    router(plugin(Recorded::default()).await, driver)
+    router(plugin(RecordingBackend::default()).await, driver)
 }
 
-async fn ask(router: &Router, path: &str, body: &str) -> (u16, String) {
+async fn send_request(router: &Router, path: &str, body: &str) -> (u16, String) {
     let request = HttpRequest::post(path).body(Body::from(body.to_owned())).unwrap();
     let response = TowerToHyperService::new(router.clone())
         .call(request)
@@ -161,7 +161,7 @@ async fn responses_equal_those_of_the_original_plugin() {
         ("/IpamDriver.ReleasePool", r#"{"PoolID":"x"}"#, "{}"),
     ] {
         assert_eq!(
-            ask(&router, path, body).await,
+            send_request(&router, path, body).await,
             (200, expected.to_owned()),
             "{path} {body}"
         );
@@ -170,7 +170,7 @@ async fn responses_equal_those_of_the_original_plugin() {
 
 #[tokio::test]
 async fn addresses_are_claimed_allocated_and_released() {
-    let backend = Recorded::default();
+    let backend = RecordingBackend::default();
     let driver = Driver {
         name: "weavemesh".to_owned(),
         scope: Scope::Local,
@@ -179,22 +179,22 @@ async fn addresses_are_claimed_allocated_and_released() {
     let router = router(plugin(backend.clone()).await, driver);
     let pool = "weave-10.32.0.0/16-10.32.7.0/24";
     let request = |address: &str| json!({"PoolID": pool, "Address": address, "Options": {}}).to_string();
-    let (status, given) = ask(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
+    let (status, given) = send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
     let expected = r#"{"Error":"","Address":"10.32.7.9/16","Data":null}"#;
     assert_eq!((status, given.as_str()), (200, expected));
-    let (status, given) = ask(&router, "/IpamDriver.RequestAddress", &request("")).await;
+    let (status, given) = send_request(&router, "/IpamDriver.RequestAddress", &request("")).await;
     assert!(status == 200 && given.contains("/16\",\"Data\":null"), "{given}");
     // A claimed address has the prefix length of the whole subnet.
     assert_eq!(backend.calls(), ["claim 10.32.7.9/16", "allocate 10.32.7.0/24"]);
-    let error = ask(&router, "/IpamDriver.ReleaseAddress", &request("10.32.7.9")).await;
+    let error = send_request(&router, "/IpamDriver.ReleaseAddress", &request("10.32.7.9")).await;
     let expected = r#"{"Err":"no addresses for 10.32.7.9"}"#;
     assert_eq!(error, (500, expected.to_owned()));
     backend.calls();
     // Placeholder for a gateway, which is not allocated.
-    let released = ask(&router, "/IpamDriver.ReleaseAddress", &request("10.32.0.0")).await;
+    let released = send_request(&router, "/IpamDriver.ReleaseAddress", &request("10.32.0.0")).await;
     assert_eq!(released, (200, "{}".to_owned()));
     assert!(backend.calls().is_empty());
-    let bad = ask(&router, "/IpamDriver.RequestAddress", r#"{"PoolID":"x"}"#).await;
+    let bad = send_request(&router, "/IpamDriver.RequestAddress", r#"{"PoolID":"x"}"#).await;
     assert_eq!(bad, (500, r#"{"Err":"Unrecognized pool ID: x"}"#.to_owned()));
 }
 
@@ -238,12 +238,12 @@ async fn invalid_requests_are_refused() {
         ),
     ] {
         assert_eq!(
-            ask(&router, path, body).await,
+            send_request(&router, path, body).await,
             (status, text.to_owned()),
             "{path} {body}"
         );
     }
-    let (status, text) = ask(&router, "/NetworkDriver.Join", "").await;
+    let (status, text) = send_request(&router, "/NetworkDriver.Join", "").await;
     assert_eq!(status, 400);
     assert!(text.starts_with("Unable to decode JSON payload: "), "{text}");
 }
@@ -255,12 +255,17 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
         scope: Scope::Global,
         ipam: false,
     };
-    let router = router(plugin(Recorded::default()).await, driver);
-    let activated = ask(&router, "/Plugin.Activate", "").await;
+    let router = router(plugin(RecordingBackend::default()).await, driver);
+    let activated = send_request(&router, "/Plugin.Activate", "").await;
     assert_eq!(activated.1, r#"{"Implements":["NetworkDriver"]}"#);
-    let scope = ask(&router, "/NetworkDriver.GetCapabilities", "").await.1;
+    let scope = send_request(&router, "/NetworkDriver.GetCapabilities", "")
+        .await
+        .1;
     assert_eq!(scope, r#"{"Err":"","Scope":"global","ConnectivityScope":""}"#);
-    assert_eq!(ask(&router, "/IpamDriver.GetCapabilities", "").await.0, 404);
+    assert_eq!(
+        send_request(&router, "/IpamDriver.GetCapabilities", "").await.0,
+        404
+    );
     let request = HttpRequest::get("/Plugin.Activate").body(Body::empty()).unwrap();
     let response = TowerToHyperService::new(router).call(request).await.unwrap();
     assert_eq!(response.status().as_u16(), 404);

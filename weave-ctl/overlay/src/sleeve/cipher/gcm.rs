@@ -7,7 +7,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use weave_mesh::crypto::SessionKey;
 
-use super::TAG;
+use super::TAG_LEN;
 
 /// Salt of the key derivation.
 const SALT: &[u8] = b"weave sleeve aes-gcm";
@@ -45,7 +45,7 @@ impl Gcm {
 
     /// Encrypts `data` in place, and returns the tag; `None` only for gigabytes of data. Each packet number must be used
     /// only once.
-    pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> Option<[u8; TAG]> {
+    pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> Option<[u8; TAG_LEN]> {
         let tag = self.with_key(number, |key, nonce| {
             key.seal_in_place_separate_tag(nonce, Aad::empty(), data).ok()
         })?;
@@ -53,7 +53,7 @@ impl Gcm {
     }
 
     /// Checks the tag and decrypts `data` in place; `None` if the data is forged.
-    pub(crate) fn open(&self, number: u64, data: &mut [u8], tag: &[u8; TAG]) -> Option<()> {
+    pub(crate) fn open(&self, number: u64, data: &mut [u8], tag: &[u8; TAG_LEN]) -> Option<()> {
         self.with_key(number, |key, nonce| {
             key.open_in_place_separate_tag(nonce, Aad::empty(), (*tag).into(), data, 0..)
                 .ok()

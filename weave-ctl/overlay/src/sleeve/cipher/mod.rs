@@ -22,10 +22,10 @@ use self::salsa::{BLOCK, Batch, Salsa20, Variant};
 pub(crate) struct Forged;
 
 /// Length of the tag in front of the ciphertext, in bytes.
-pub(crate) const TAG: usize = 16;
+pub(crate) const TAG_LEN: usize = 16;
 
 /// Length of the Poly1305 key at the start of the keystream, in bytes.
-const MAC_KEY: usize = 32;
+const MAC_KEY_LEN: usize = 32;
 
 /// Encrypts or decrypts the packets of one direction. Nonce (wire.md 6.3): byte 0 is 0x80 if the sender has
 /// dialled the connection, bytes 1-15 are zero, bytes 16-23 are the packet number, big endian.
@@ -47,46 +47,46 @@ impl Cipher {
 
     /// Encrypts `data` in place, and returns the tag. Each packet number must be used only once.
     #[must_use]
-    pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> [u8; TAG] {
+    pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> [u8; TAG_LEN] {
         let mut batch = Batch::new();
-        let (mac_key, keystream) = self.first(number, data.len(), &mut batch);
+        let (mac_key, keystream) = self.start_keystream(number, data.len(), &mut batch);
         xor(data, keystream);
         let done = keystream.len();
-        self.rest(number, data, done, &mut batch);
+        self.xor_remainder(number, data, done, &mut batch);
         poly1305::tag(&mac_key, data)
     }
 
     /// Checks the tag and decrypts `data` in place. Forged data is not changed.
-    pub(crate) fn open(&self, number: u64, data: &mut [u8], tag: &[u8; TAG]) -> Result<(), Forged> {
+    pub(crate) fn open(&self, number: u64, data: &mut [u8], tag: &[u8; TAG_LEN]) -> Result<(), Forged> {
         let mut batch = Batch::new();
-        let (mac_key, keystream) = self.first(number, data.len(), &mut batch);
+        let (mac_key, keystream) = self.start_keystream(number, data.len(), &mut batch);
         if !equal(&poly1305::tag(&mac_key, data), tag) {
             return Err(Forged);
         }
         xor(data, keystream);
         let done = keystream.len();
-        self.rest(number, data, done, &mut batch);
+        self.xor_remainder(number, data, done, &mut batch);
         Ok(())
     }
 
     /// Returns the Poly1305 key of a packet, and keystream for all `len` bytes or the first part.
-    fn first<'a>(
+    fn start_keystream<'a>(
         &self,
         number: u64,
         len: usize,
         batch: &'a mut Batch,
-    ) -> (Zeroizing<[u8; MAC_KEY]>, &'a [u8]) {
-        let blocks = (MAC_KEY + len).div_ceil(BLOCK);
-        let (start, keystream) = self.0.keystream(number, 0, blocks, batch).split_at(MAC_KEY);
-        let mut mac_key = Zeroizing::new([0; MAC_KEY]);
+    ) -> (Zeroizing<[u8; MAC_KEY_LEN]>, &'a [u8]) {
+        let blocks = (MAC_KEY_LEN + len).div_ceil(BLOCK);
+        let (start, keystream) = self.0.keystream(number, 0, blocks, batch).split_at(MAC_KEY_LEN);
+        let mut mac_key = Zeroizing::new([0; MAC_KEY_LEN]);
         mac_key.copy_from_slice(start);
         (mac_key, keystream)
     }
 
     /// Encrypts or decrypts the data behind the first `done` bytes, if any.
-    fn rest(&self, number: u64, data: &mut [u8], mut done: usize, batch: &mut Batch) {
+    fn xor_remainder(&self, number: u64, data: &mut [u8], mut done: usize, batch: &mut Batch) {
         while let Some(rest) = data.get_mut(done..).filter(|rest| !rest.is_empty()) {
-            let block = (MAC_KEY + done) / BLOCK;
+            let block = (MAC_KEY_LEN + done) / BLOCK;
             let blocks = rest.len().div_ceil(BLOCK);
             let keystream = self.0.keystream(number, block as u32, blocks, batch);
             xor(rest, keystream);
@@ -103,7 +103,7 @@ fn xor(data: &mut [u8], keystream: &[u8]) {
 }
 
 /// Compares two tags in constant time.
-fn equal(a: &[u8; TAG], b: &[u8; TAG]) -> bool {
+fn equal(a: &[u8; TAG_LEN], b: &[u8; TAG_LEN]) -> bool {
     black_box(u128::from_ne_bytes(*a) ^ u128::from_ne_bytes(*b)) == 0
 }
 
@@ -123,7 +123,12 @@ mod tests {
     }
 
     /// Returns tag and ciphertext of the reference implementation.
-    fn secretbox(key: &[u8; 32], sender_outbound: bool, number: u64, data: &[u8]) -> ([u8; TAG], Vec<u8>) {
+    fn secretbox(
+        key: &[u8; 32],
+        sender_outbound: bool,
+        number: u64,
+        data: &[u8],
+    ) -> ([u8; TAG_LEN], Vec<u8>) {
         let mut nonce = [0; 24];
         nonce[0] = if sender_outbound { 0x80 } else { 0 };
         nonce[16..].copy_from_slice(&number.to_be_bytes());
@@ -148,7 +153,7 @@ mod tests {
         );
 
         let mut forged_tag = tag;
-        forged_tag[data.len() % TAG] ^= 1 << (number % 8);
+        forged_tag[data.len() % TAG_LEN] ^= 1 << (number % 8);
         assert_eq!(cipher.open(number, &mut packet, &forged_tag), Err(Forged));
         assert_eq!(cipher.open(number ^ 1, &mut packet, &tag), Err(Forged));
         if let Some(at) = (number as usize).checked_rem(data.len()) {
