@@ -62,7 +62,7 @@ fn change_namespaces(host: &Host, verb: &str, pods: &[Container]) -> Result<()> 
 pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
     let host = runtime.host();
     let daemon = *host.daemon_pids().first().context("no daemon runs")?;
-    let inventory = || host.exec(&["sh", "-ec", INVENTORY])?.ok();
+    let inventory = || host.sh(INVENTORY);
     // The first pod would do this.
     host.weave(&["expose"])?.ok()?;
     let (before, descriptors) = (inventory()?, sample(daemon)?.descriptors);

@@ -12,7 +12,7 @@ fn address(text: &str) -> Result<Ipv4Addr> {
 }
 
 /// Returns the addresses of the container's interface `ethwe`, with prefix lengths, in the kernel's order.
-fn on_interface(container: &Container) -> Result<Vec<String>> {
+fn interface_addresses(container: &Container) -> Result<Vec<String>> {
     let text = netns::ip(&[
         "-n",
         container.netns(),
@@ -52,9 +52,9 @@ fn attach_accepts_all_forms_of_addresses() {
         );
         let cidrs = ["10.60.1.1/24", "10.60.2.1/24", "10.40.2.1/24", "10.40.1.1/24"];
         ensure!(
-            on_interface(&container)? == cidrs,
+            interface_addresses(&container)? == cidrs,
             "{:?}",
-            on_interface(&container)?
+            interface_addresses(&container)?
         );
 
         let ps = host.weave(&["ps", &container.id()])?.ok()?;
@@ -78,14 +78,14 @@ fn attach_accepts_all_forms_of_addresses() {
             "the second attach returned other addresses"
         );
         ensure!(
-            on_interface(&container)? == cidrs,
+            interface_addresses(&container)? == cidrs,
             "{:?}",
-            on_interface(&container)?
+            interface_addresses(&container)?
         );
 
         // Detaching one address keeps the others. Without any address, the interface disappears.
         ensure!(host.detach(&container, &["net:10.40.2.0/24"])? == [address("10.40.2.1")?]);
-        ensure!(on_interface(&container)? == ["10.60.1.1/24", "10.60.2.1/24", "10.40.1.1/24"]);
+        ensure!(interface_addresses(&container)? == ["10.60.1.1/24", "10.60.2.1/24", "10.40.1.1/24"]);
         host.detach(&container, &["10.60.1.1/24", "10.60.2.1/24", "net:default"])?;
         ensure!(
             !container.exec(&["ip", "link", "show", "ethwe"])?.success(),
@@ -165,7 +165,7 @@ fn detach_ignores_addresses_that_a_container_does_not_have() {
         let (container, own) = host.attached("c")?;
         host.detach(&container, &["10.99.9.9/24"])?;
         ensure!(
-            on_interface(&container)?.len() == 1,
+            interface_addresses(&container)?.len() == 1,
             "the container lost its address"
         );
         ensure!(host.detach(&container, &[])? == [own]);

@@ -20,20 +20,16 @@ const TRANSFER: usize = 300_000;
 
 type Attached = (Container, Ipv4Addr);
 
-fn sh(host: &Host, script: &str) -> Result<String> {
-    host.exec(&["sh", "-ec", script])?.ok()
-}
-
 /// Returns the number of bytes that have passed each token bucket of the host.
 fn buckets(host: &Host) -> Result<Vec<u64>> {
-    let qdiscs: Vec<serde_json::Value> = serde_json::from_str(&sh(host, "tc -s -j qdisc")?)?;
+    let qdiscs: Vec<serde_json::Value> = serde_json::from_str(&host.sh("tc -s -j qdisc")?)?;
     let buckets = qdiscs.iter().filter(|qdisc| qdisc["kind"] == "tbf");
     buckets
         .map(|qdisc| qdisc["bytes"].as_u64().context("no counter"))
         .collect()
 }
 
-/// Waits until the daemon has told the BPF programs of this many limited ports.
+/// Waits until the daemon has entered `count` rate-limited ports in the BPF map.
 fn wait_limited(host: &Host, count: usize) -> Result<()> {
     wait_for("the limited ports in the BPF map", LIMIT, || {
         let ports = Hash::<u32, u32>::open(host.bpf_dir(), "LIMITED")?.entries()?;
@@ -43,6 +39,7 @@ fn wait_limited(host: &Host, count: usize) -> Result<()> {
     host.weave(&["status"])?.ok().map(drop)
 }
 
+/// Checks that a transfer stays within the rate limit and passes a token bucket of the host.
 fn assert_limited(host: &Host, from: &Attached, to: &Attached) -> Result<()> {
     from.0.wait_ping(to.1)?;
     let before: u64 = buckets(host)?.iter().sum();
@@ -64,6 +61,7 @@ fn assert_both_limited(host: &Host, one: &Attached, other: &Attached) -> Result<
     assert_limited(host, other, one)
 }
 
+/// Waits until the output of `ps` ends with `end`.
 fn wait_ps(ps: impl Fn() -> Result<String>, end: &str) -> Result<()> {
     wait_for(&format!("{end:?} in ps"), LIMIT, || {
         let line = ps()?;
@@ -105,7 +103,7 @@ fn limits_apply_to_both_directions_of_every_path() {
                     .exec(&["ping", "-c1", "-W0.3", "-I", "10.47.9.9", &local.1.to_string()])?;
             ensure!(!spoofed.success(), "{spoofed}");
 
-            // The sender of a packet that is too long for the overlay is still told so.
+            // The sender of a packet that is too long for the overlay still gets an ICMP error.
             limited
                 .0
                 .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
@@ -145,16 +143,15 @@ fn limits_are_kept_repaired_and_removed() {
         host.kill_daemon()?;
         assert_both_limited(host, &limited, &other)?;
         let port = "$(tc qdisc | grep tbf | grep -o 'vethwe[^ ]*')";
-        sh(
-            host,
-            &format!("tc qdisc del dev {port} root; ip link del $(tc qdisc | grep -o 'weavebw[^ ]*')"),
-        )?;
+        host.sh(&format!(
+            "tc qdisc del dev {port} root; ip link del $(tc qdisc | grep -o 'weavebw[^ ]*')"
+        ))?;
         host.launch(&["--resume", "--no-spoof-check"])?;
         wait_for("the repair", LIMIT, || {
             Ok(host.log().contains("lost its bandwidth limit").then_some(()))
         })?;
         assert_both_limited(host, &limited, &other)?;
-        sh(host, &format!("ip link del {port}"))?;
+        host.sh(&format!("ip link del {port}"))?;
         wait_for("the new interface", LIMIT, || {
             Ok(host.log().contains("lost its interface").then_some(()))
         })?;
@@ -166,7 +163,7 @@ fn limits_are_kept_repaired_and_removed() {
         })?;
         host.attach(&other.0, &OPTIONS)?;
         host.weave(&["reset"])?.ok()?;
-        let links = sh(host, "ip link")?;
+        let links = host.sh("ip link")?;
         ensure!(!links.contains("weave"), "{links}");
         Ok(())
     });
@@ -190,8 +187,8 @@ fn cni_sets_a_limit_for_each_direction() {
             json!({"ingressRate": 8_000_000, "ingressBurst": BURST * 8}),
             " ingress-rate=8mbit ingress-burst=16kb",
         )?;
-        let of_containerd = json!({"IngressRate": 0, "EgressRate": 4_000_000, "EgressBurst": u32::MAX});
-        let sender = add("out", of_containerd, " egress-rate=4mbit")?;
+        let containerd_limits = json!({"IngressRate": 0, "EgressRate": 4_000_000, "EgressBurst": u32::MAX});
+        let sender = add("out", containerd_limits, " egress-rate=4mbit")?;
         wait_limited(host, 2)?;
         assert_limited(host, &other, &receiver)?;
         assert_limited(host, &sender, &other)

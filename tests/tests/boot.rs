@@ -34,7 +34,7 @@ impl<'a> AttachLoop<'a> {
     }
 
     /// Waits until the container is attached, and returns its address.
-    fn end(self) -> Result<(Container, Ipv4Addr)> {
+    fn finish(self) -> Result<(Container, Ipv4Addr)> {
         let printed = self.attempts.finish(LIMIT)?.ok()?;
         let address = printed.trim().parse();
         let address = address.with_context(|| format!("{}: {printed}", self.host.name()))?;
@@ -66,7 +66,7 @@ fn containers_get_distinct_addresses_while_hosts_start() {
         for host in late {
             host.launch(&[&target])?;
         }
-        let attached: Result<Vec<_>> = attach_loops?.into_iter().map(AttachLoop::end).collect();
+        let attached: Result<Vec<_>> = attach_loops?.into_iter().map(AttachLoop::finish).collect();
         let attached = attached?;
         let mut addresses = vec![address];
         addresses.extend(attached.iter().map(|(_, address)| *address));
@@ -95,7 +95,7 @@ fn containers_get_distinct_addresses_when_a_third_host_connects_two() {
             })?;
         }
         let attach_loops = [AttachLoop::start(left, "a")?, AttachLoop::start(right, "b")?];
-        let [a, b] = attach_loops.map(AttachLoop::end);
+        let [a, b] = attach_loops.map(AttachLoop::finish);
         let ((a, first), (b, second)) = (a?, b?);
         check_distinct(&[first, second])?;
         a.wait_ping(second)?;
@@ -124,14 +124,14 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
     Plan::mesh(3).test("boot-clone", |lab: &Lab| {
         let (known, member, clone) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         launch_clone(clone, &[])?;
-        let (_, twice) = clone.attached("c3")?;
+        let (_, duplicate) = clone.attached("c3")?;
         launch_clone(known, &[])?;
         let name = peer_name(known)?;
         ensure!(name == peer_name(clone)?, "the hosts have different peer names");
         let (one, address) = known.attached("c1")?;
         ensure!(
-            twice == address,
-            "the containers have different addresses: {twice} and {address}"
+            duplicate == address,
+            "the containers have different addresses: {duplicate} and {address}"
         );
         member.launch(&[&known.address().to_string()])?;
         let (two, second) = member.attached("c2")?;

@@ -24,7 +24,7 @@ fn cluster_recovers_from_random_actions() {
     chaos.plan().test("chaos", |lab| {
         let summary = chaos.run(lab)?;
         // `eprintln!` cannot be used, because the test harness hides its output.
-        let _nobody_listens = writeln!(std::io::stderr(), "{summary}");
+        let _ignored = writeln!(std::io::stderr(), "{summary}");
         Ok(())
     });
 }

@@ -6,7 +6,8 @@ use anyhow::{Result, ensure};
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::wait_for;
 
-fn lines(host: &Host, page: &str) -> Result<Vec<String>> {
+/// Returns the non-empty lines of `weave status PAGE`.
+fn status_lines(host: &Host, page: &str) -> Result<Vec<String>> {
     let text = host.weave(&["status", page])?.ok()?;
     Ok(text
         .lines()
@@ -27,27 +28,27 @@ fn connect_replace_and_forget() {
         let (two, three) = (second.address().to_string(), third.address().to_string());
         first.weave(&["connect", &two])?.ok()?;
         ensure!(
-            lines(first, "targets")? == [two.clone()],
+            status_lines(first, "targets")? == [two.clone()],
             "{:?}",
-            lines(first, "targets")?
+            status_lines(first, "targets")?
         );
         first.wait_connections(1, "established fastdp")?;
         second.wait_connections(1, "established fastdp")?;
 
         first.weave(&["connect", "--replace", &three])?.ok()?;
         ensure!(
-            lines(first, "targets")? == [three.clone()],
+            status_lines(first, "targets")? == [three.clone()],
             "{:?}",
-            lines(first, "targets")?
+            status_lines(first, "targets")?
         );
         third.wait_connections(1, "established fastdp")?;
         first.weave(&["forget", &three])?.ok()?;
         ensure!(
-            lines(first, "targets")?.is_empty(),
+            status_lines(first, "targets")?.is_empty(),
             "{:?}",
-            lines(first, "targets")?
+            status_lines(first, "targets")?
         );
-        // Forgetting an unknown peer is no error. Connecting to a name that cannot be resolved is one.
+        // Forgetting an unknown peer succeeds. Connecting to a name that cannot be resolved fails.
         first.weave(&["forget", "172.30.0.77"])?.ok()?;
         let message = first.weave(&["connect", "no.such.host.invalid"])?.fails_with(1)?;
         ensure!(message.contains("no.such.host.invalid"), "{message}");
@@ -68,7 +69,7 @@ fn connection_to_a_peer_that_starts_later_is_retried() {
             "the failed attempt in status connections",
             Duration::from_secs(60),
             || {
-                let page = lines(first, "connections")?;
+                let page = status_lines(first, "connections")?;
                 let shown = page
                     .iter()
                     .any(|line| line.starts_with(&target) && line.contains("retry"));
@@ -100,7 +101,7 @@ fn prime_waits_for_the_ring() {
             },
         )?;
         ensure!(
-            lines(first, "ipam")?.is_empty(),
+            status_lines(first, "ipam")?.is_empty(),
             "an address ring exists without a quorum"
         );
         let address = first.address().to_string();
@@ -108,7 +109,7 @@ fn prime_waits_for_the_ring() {
         let output = prime.finish(Duration::from_secs(60))?;
         ensure!(output.success() && output.stdout.is_empty(), "{output}");
         ensure!(
-            !lines(first, "ipam")?.is_empty(),
+            !status_lines(first, "ipam")?.is_empty(),
             "no address ring exists after prime"
         );
         Ok(())
@@ -132,14 +133,14 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
             "the lost peer to be shown as unreachable",
             Duration::from_secs(120),
             || {
-                let page = lines(first, "ipam")?;
+                let page = status_lines(first, "ipam")?;
                 ensure!(page.iter().any(|line| line.contains("unreachable!")), "{page:?}");
                 Ok(Some(()))
             },
         )?;
         let took = first.weave(&["rmpeer", &second.name()])?.ok()?;
         ensure!(took.trim() == "524288 IPs taken over from h2", "{took}");
-        let page = lines(first, "ipam")?;
+        let page = status_lines(first, "ipam")?;
         ensure!(
             page.len() == 1 && page.iter().all(|line| line.contains("100.0% of total")),
             "{page:?}"
@@ -167,7 +168,7 @@ fn rmpeer_waits_until_a_failed_host_is_disconnected() {
         let _cut = [lab.block_all(first, dead)?, lab.block_all(second, dead)?];
         dead.kill_daemon()?;
         ensure!(
-            lines(second, "peers")?.concat().contains(&dead.name()),
+            status_lines(second, "peers")?.concat().contains(&dead.name()),
             "a peer has already noticed the failure"
         );
         let took = first.weave(&["rmpeer", &dead.name()])?.ok()?;

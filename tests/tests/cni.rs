@@ -68,7 +68,7 @@ fn results_have_the_form_of_their_version() {
                 "CHECK",
                 &container,
                 "eth0",
-                &with(&mut config, "prevResult", result),
+                &set_and_clone(&mut config, "prevResult", result),
             )?;
             if version < "0.4.0" {
                 check.error()?;
@@ -95,7 +95,7 @@ fn results_have_the_form_of_their_version() {
     });
 }
 
-fn with(config: &mut Value, key: &str, value: Value) -> Value {
+fn set_and_clone(config: &mut Value, key: &str, value: Value) -> Value {
     config[key] = value;
     config.clone()
 }
@@ -139,7 +139,7 @@ fn the_first_packet_reaches_another_host() {
 }
 
 #[test]
-fn addresses_subnets_and_interfaces_are_chosen() {
+fn the_configuration_selects_addresses_subnets_and_interfaces() {
     Plan::mesh(1).test("cni-choice", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[
@@ -181,7 +181,7 @@ fn addresses_subnets_and_interfaces_are_chosen() {
         runtime.call("DEL", &container, "net1", &second)?.ok()?;
         ensure!(addresses_of(&container, "eth0")? == ["10.40.1.77/24"]);
 
-        // Addresses alone, for a third-party plugin.
+        // Address allocation only, for a third-party plugin.
         let variables = [
             ("CNI_COMMAND", "ADD"),
             ("CNI_CONTAINERID", "x"),
@@ -257,7 +257,7 @@ fn failures_leave_nothing_behind() {
 }
 
 #[test]
-fn requests_survive_the_daemon() {
+fn cni_requests_are_refused_or_saved_without_a_daemon() {
     Plan::mesh(1).test("cni-away", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
@@ -338,7 +338,7 @@ fn garbage_is_collected_in_its_own_network_only() {
         let (_, next) = runtime.attached("next")?;
         ensure!(next == lost_address, "{next}");
         // Go writes an empty list as `null`.
-        collect(&with(
+        collect(&set_and_clone(
             &mut config("1.1.0"),
             "cni.dev/valid-attachments",
             Value::Null,
@@ -388,7 +388,7 @@ fn netavark_attaches_containers_with_the_same_plugin() {
 }
 
 #[test]
-fn the_daemon_is_killed_while_containers_start() {
+fn killing_the_daemon_while_containers_start_leaks_nothing() {
     Plan::mesh(1).test("cni-killed", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;

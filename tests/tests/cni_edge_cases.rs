@@ -22,7 +22,7 @@ fn config_with(key: &str, value: Value) -> Value {
 }
 
 #[test]
-fn refused_requests_can_be_deleted_and_harm_no_other() {
+fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
     test("cni-refused", |runtime, container| {
         for invalid in [
             config_with(

@@ -105,7 +105,7 @@ fn containerd_attaches_pods() {
             far.wait_ping(address)?;
         }
 
-        // A pod can end without the daemon. The other one keeps its address.
+        // A pod can be removed while no daemon runs. The other one keeps its address.
         host.kill_daemon()?;
         containerd.remove_pod(&plain)?;
         host.launch(&["--resume"])?;

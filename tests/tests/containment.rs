@@ -32,20 +32,20 @@ fn detach_works_after_a_container_changed_its_interfaces() {
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;
         let (_target, target) = two.attached("target")?;
-        let (hiding, address) = one.attached("hiding")?;
-        hiding.wait_ping(target)?;
+        let (renaming, address) = one.attached("hiding")?;
+        renaming.wait_ping(target)?;
 
         // The container renames its interface and creates another one with the original name.
         ip_commands(
-            &hiding,
+            &renaming,
             "link set ethwe down; link set ethwe name evil0; link set evil0 up; \
              link add ethwe type veth peer name evil1; route replace 10.32.0.0/12 dev evil0",
         )?;
-        hiding.wait_ping(target)?;
-        ensure!(one.detach(&hiding, &[])? == [address]);
-        hiding.no_ping(target)?;
+        renaming.wait_ping(target)?;
+        ensure!(one.detach(&renaming, &[])? == [address]);
+        renaming.no_ping(target)?;
         let owned = page(one, "/ip")?;
-        ensure!(!owned.contains(&hiding.id()), "{owned}");
+        ensure!(!owned.contains(&renaming.id()), "{owned}");
         let (next, given) = one.attached("next")?;
         ensure!(
             given == address,

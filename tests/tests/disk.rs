@@ -57,10 +57,10 @@ impl Drop for Disk {
 
 fn allocate(host: &Host, id: &str) -> Result<Answer> {
     let script = [vec![Request::allocate(id)]];
-    let asked = netns::inside(host.netns(), || {
+    let result = netns::inside(host.netns(), || {
         load::run(CONTROL.parse()?, &script, LIMIT, &AtomicUsize::new(0))
     });
-    asked?.answers.into_iter().flatten().next().context("no answer")
+    result?.answers.into_iter().flatten().next().context("no answer")
 }
 
 /// Allocates addresses until an allocation is refused, and returns the number of successful ones.
@@ -99,7 +99,7 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         let (_, there) = two.attached("b")?;
         disk.fill()?;
         log.fill()?;
-        let given = allocate_until_refused(one, "x")?;
+        let allocated = allocate_until_refused(one, "x")?;
 
         a.wait_ping(there)?;
         two.attached("c")?;
@@ -121,8 +121,11 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         a.wait_ping(there)?;
         let owned = page(one, "/ip")?;
         let last = |number: usize| format!("\"x{number}\"");
-        ensure!(given == 0 || owned.contains(&last(given - 1)), "{given}: {owned}");
-        ensure!(!owned.contains(&last(given)), "{given}: {owned}");
+        ensure!(
+            allocated == 0 || owned.contains(&last(allocated - 1)),
+            "{allocated}: {owned}"
+        );
+        ensure!(!owned.contains(&last(allocated)), "{allocated}: {owned}");
 
         disk.free_space()?;
         ensure!(

@@ -65,6 +65,7 @@ fn attach_with_name(host: &Host, name: &str, fqdn: &str) -> Result<(Container, I
     Ok((container, address))
 }
 
+/// Returns the response code in the output of `dig`, such as `NXDOMAIN`.
 fn status(answer: &str) -> &str {
     let rest = answer.split_once("status: ").map_or("", |(_, rest)| rest);
     rest.split(',').next().unwrap_or_default()
@@ -148,7 +149,7 @@ fn all_hosts_answer_queries_alike() {
 
         // Replacement of a container: its successor is already running when its name is removed.
         let Some(old) = containers.first() else {
-            anyhow::bail!("the lab does not have three containers")
+            anyhow::bail!("no container was attached")
         };
         weave_silently(first, &format!("dns-remove {}", old.id()))?;
         let left = sorted(addresses.get(1..).unwrap_or_default());
@@ -243,15 +244,15 @@ fn dns_options_commands_and_response_sizes() {
             let found: BTreeSet<&str> = found.iter().map(String::as_str).collect();
             ensure!(found == all, "{how}: {found:?}");
         }
-        for (how, flag) in [
+        for (how, expect_truncated) in [
             ("+ignore +noedns", true),
             ("+ignore +bufsize=700", true),
             ("+ignore +bufsize=4096", false),
         ] {
             let answer = dig(host, &format!("{how} big.foo.example"))?;
             let flags = answer.split_once(";; flags:").map_or("", |(_, rest)| rest);
-            let cut = flags.split(';').next().unwrap_or_default().contains(" tc");
-            ensure!(cut == flag, "{how}: {answer}");
+            let is_truncated = flags.split(';').next().unwrap_or_default().contains(" tc");
+            ensure!(is_truncated == expect_truncated, "{how}: {answer}");
         }
         for name in ["big", "big.foo.example"] {
             let count = weave(host, &format!("dns-lookup {name}"))?.lines().count();
@@ -272,10 +273,10 @@ fn dns_options_commands_and_response_sizes() {
 
         // DNS commands without a daemon.
         other.weave(&["stop"])?.ok()?;
-        let away = other.weave(&["dns-args"])?;
+        let stopped = other.weave(&["dns-args"])?;
         ensure!(
-            away.code == 7 && away.stdout.is_empty() && away.stderr.is_empty(),
-            "{away}"
+            stopped.code == 7 && stopped.stdout.is_empty() && stopped.stderr.is_empty(),
+            "{stopped}"
         );
         let message = other.weave(&["dns-add", "192.0.2.1", "-h", "x.weave.local"])?;
         ensure!(
@@ -287,7 +288,7 @@ fn dns_options_commands_and_response_sizes() {
 }
 
 /// Upstream DNS server for tests.
-mod outside {
+mod upstream {
     use std::net::UdpSocket;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Duration;
@@ -347,13 +348,13 @@ mod outside {
 }
 
 /// Calls `body` while an upstream DNS server runs on `host`.
-fn with_outside<T>(host: &Host, body: impl FnOnce() -> Result<T>) -> Result<T> {
+fn with_upstream<T>(host: &Host, body: impl FnOnce() -> Result<T>) -> Result<T> {
     use std::sync::atomic::{AtomicBool, Ordering};
     let address = (host.address(), 53);
     let socket = weave_tests::lab::netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind(address)?))?;
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let server = scope.spawn(|| outside::serve(&socket, &stop));
+        let server = scope.spawn(|| upstream::serve(&socket, &stop));
         let result = body();
         stop.store(true, Ordering::Relaxed);
         server
@@ -373,7 +374,7 @@ fn queries_for_other_domains_are_forwarded() {
         // The first name server does not respond.
         let text = format!("nameserver 172.30.0.77\nnameserver {}\n", world.address());
         std::fs::write(&resolv, text)?;
-        with_outside(world, || {
+        with_upstream(world, || {
             host.launch(&[&format!("--resolv-conf={}", resolv.display())])?;
             ensure!(short(host, "www.example.com")? == ["192.0.2.99"]);
             ensure!(short(host, "www.example.com MX")? == ["10 mail.example."]);

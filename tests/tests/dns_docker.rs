@@ -42,6 +42,7 @@ tar -C names -cf names.tar . && docker import names.tar names
 /// Commands that resolve names to IPv4 addresses, through glibc and musl.
 const RESOLVERS: [&[&str]; 2] = [&["getent", "ahostsv4"], &["musl"]];
 
+/// Docker engine with the image `names`.
 struct World<'a> {
     engine: Engine<'a>,
 }

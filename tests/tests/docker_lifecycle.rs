@@ -21,8 +21,8 @@ struct WaitingContainers<'a> {
 }
 
 impl<'a> WaitingContainers<'a> {
-    fn new(engine: &'a Engine<'a>, host: &Host, way: &str) -> Self {
-        let folder = host.data_dir().join("wait").join(way);
+    fn new(engine: &'a Engine<'a>, host: &Host, variant: &str) -> Self {
+        let folder = host.data_dir().join("wait").join(variant);
         Self {
             engine,
             folder: format!("{}:/w:ro", folder.display()),
@@ -68,8 +68,8 @@ fn import_bare(host: &Host) -> Result<()> {
 
 /// Checks that waiting works without a shell and libraries, for any user, and with a read-only root file system, and
 /// that errors have the same texts as in Weave Net.
-fn check_any_image(held: &WaitingContainers<'_>) -> Result<()> {
-    let shown = held.docker(
+fn check_any_image(waiting: &WaitingContainers<'_>) -> Result<()> {
+    let shown = waiting.docker(
         "run",
         &[
             "--rm",
@@ -107,11 +107,12 @@ fn check_any_image(held: &WaitingContainers<'_>) -> Result<()> {
     ] {
         let mut all = vec!["--rm"];
         all.extend(args);
-        let message = held.docker("run", &all)?.fails_with(1)?;
+        let message = waiting.docker("run", &all)?.fails_with(1)?;
         ensure!(message == error, "{args:?}: {message:?}");
     }
     // Exit status and signals of the command are passed on.
-    held.docker("run", &["--rm", "box", "sh", "-c", "exit 7"])?
+    waiting
+        .docker("run", &["--rm", "box", "sh", "-c", "exit 7"])?
         .fails_with(7)?;
     Ok(())
 }
@@ -130,7 +131,7 @@ fn check_other_versions(engine: &Engine<'_>, host: &Host) -> Result<()> {
 }
 
 /// Checks that a container has the same address after each kind of restart.
-fn check_restarts(engine: &Engine<'_>, held: &WaitingContainers<'_>) -> Result<()> {
+fn check_restarts(engine: &Engine<'_>, waiting: &WaitingContainers<'_>) -> Result<()> {
     let keep = &[
         "--detach",
         "--restart",
@@ -141,7 +142,7 @@ fn check_restarts(engine: &Engine<'_>, held: &WaitingContainers<'_>) -> Result<(
         "sleep",
         "100000",
     ];
-    held.docker("run", keep)?.ok()?;
+    waiting.docker("run", keep)?.ok()?;
     let cidr = wait_address(engine, "keep")?;
     engine.docker(&["restart", "--time", "0", "keep"])?.ok()?;
     let again = wait_address(engine, "keep")?;
@@ -205,7 +206,7 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
 /// start.
 fn check_short_lived_containers(
     engine: &Engine<'_>,
-    held: &WaitingContainers<'_>,
+    waiting: &WaitingContainers<'_>,
     host: &Host,
 ) -> Result<()> {
     let script = r#"
@@ -222,7 +223,7 @@ fn check_short_lived_containers(
             n=$((n + 5))
         done"#;
     let mut command = host.command("sh")?;
-    command.args(["-c", script, "sh", &held.folder, SMALL_SUBNET]);
+    command.args(["-c", script, "sh", &waiting.folder, SMALL_SUBNET]);
     let printed_text = process::run(&mut command, 2 * CONTAINER_LIMIT)?.ok()?;
     ensure!(printed_text.is_empty(), "{printed_text}");
     wait_for("the addresses to be released", CONTAINER_LIMIT, || {
@@ -270,13 +271,13 @@ fn containers_are_attached_before_their_command_starts() {
         import_bare(host)?;
         engine.launch(&[])?;
         {
-            let held = WaitingContainers::new(&engine, host, "w");
-            check_any_image(&held)?;
+            let waiting = WaitingContainers::new(&engine, host, "w");
+            check_any_image(&waiting)?;
             check_other_versions(&engine, host)?;
-            check_restarts(&engine, &held)?;
+            check_restarts(&engine, &waiting)?;
             check_reattach(&engine)?;
             check_weave_run(&engine)?;
-            check_short_lived_containers(&engine, &held, host)?;
+            check_short_lived_containers(&engine, &waiting, host)?;
         }
         let cidr = address(&engine, "keep")?.context("keep has no address")?;
 

@@ -129,7 +129,7 @@ fn doctor_explains_why_no_daemon_runs() {
     Plan::mesh(1).test("doctor-stopped", |lab: &Lab| {
         let host = lab.host(1)?;
         let (what, _) = wait_finding(host, "daemon-not-running")?;
-        ensure!(what.contains("none has been here"), "{what}");
+        ensure!(what.contains("none has run here before"), "{what}");
         host.launch(&[])?;
         wait_healthy(host)?;
         host.kill_daemon()?;
@@ -154,8 +154,8 @@ fn doctor_explains_why_no_daemon_runs() {
             "{what}"
         );
         drop(taken);
-        let stranger = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:6784")?))?;
-        let answering = std::thread::spawn(move || serve_unrelated_response(&stranger));
+        let other_server = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:6784")?))?;
+        let answering = std::thread::spawn(move || serve_unrelated_response(&other_server));
         let output = host.weave(&["doctor"])?;
         ensure!(
             output.code == 2 && output.stdout.contains("not-weave"),

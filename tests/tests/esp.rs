@@ -21,19 +21,15 @@ use weave_tests::wiretap::{SECRET, Wiretap, secret_pings};
 const PASSWORD: &str = "correct horse battery staple";
 const ESP: &str = "established encrypted fastdp";
 const SLEEVE: &str = "established encrypted sleeve";
-/// Number of states for one neighbour: four lanes in each direction.
+/// Number of IPsec states for one neighbour: four parallel ones (lanes) in each direction.
 const STATES: usize = 8;
 
 fn with_password() -> Options {
     Options::new().password(PASSWORD)
 }
 
-fn sh(host: &Host, script: &str) -> Result<String> {
-    host.exec(&["sh", "-ec", script])?.ok()
-}
-
-/// Skips the test without ESP, and otherwise starts to watch the last host.
-fn watch(lab: &Lab) -> Result<Wiretap> {
+/// Skips the test without ESP, and otherwise starts to capture the last host's packets.
+fn start_wiretap(lab: &Lab) -> Result<Wiretap> {
     let last = lab.host(lab.hosts().len())?;
     ensure!(
         last.has_esp()?,
@@ -82,7 +78,7 @@ fn send_flows(from: &End, to: &End) -> Result<()> {
 }
 
 fn check_traffic(lab: &Lab) -> Result<()> {
-    let tap = watch(lab)?;
+    let tap = start_wiretap(lab)?;
     let (one, two, pings) = launch(lab)?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     // Without sleeve, only ESP can carry the following.
@@ -96,7 +92,7 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() == STATES))?;
     check_no_loss(pings)?;
 
-    // Packets of the host's own users are encapsulated in their name.
+    // The outer packet keeps the user ID of a local sender, and must pass although that user is not root.
     first.weave(&["expose"])?.ok()?;
     first.ping_as_nobody(two.1)?;
     tap.check_encrypted()
@@ -121,7 +117,7 @@ fn keys_and_the_password_change_without_a_lost_packet() {
         .host_options(1, with_password().arg("--rekey-after=4s"))
         .host_options(2, with_password().arg("--rekey-packets=100"));
     plan.test("esp-keys", |lab: &Lab| {
-        let tap = watch(lab)?;
+        let tap = start_wiretap(lab)?;
         let (_, _, pings) = launch(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let earlier = spis(first)?;
@@ -153,7 +149,7 @@ fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
     Plan::mesh(2)
         .options(with_password())
         .test("esp-crash", |lab: &Lab| {
-            let tap = watch(lab)?;
+            let tap = start_wiretap(lab)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (_, _, pings) = launch(lab)?;
             let earlier = spis(first)?;
@@ -181,11 +177,11 @@ fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
 fn nothing_is_in_clear_from_launch_to_reset() {
     let plan = Plan::mesh(2).options(with_password().arg("--rekey-after=4s"));
     plan.test("esp-life", |lab: &Lab| {
-        let tap = watch(lab)?;
+        let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let foreign = "ip xfrm policy add dst 192.0.2.1 dir out mark 0x20000 tmpl proto esp reqid 7";
         let list = "ip xfrm state; ip xfrm policy";
-        let before = sh(first, &format!("{foreign}; {list}"))?;
+        let before = first.sh(&format!("{foreign}; {list}"))?;
         let (one, two, pings) = launch(lab)?;
         let _back = secret_pings(&two.0, one.1)?;
 
@@ -214,7 +210,7 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         first.weave(&["reset", "--force"])?.ok()?;
         second.weave(&["stop"])?.ok()?;
         send_flows(&two, &one)?;
-        let left = sh(first, list)? + &sh(second, list)?;
+        let left = first.sh(list)? + &second.sh(list)?;
         ensure!(left == before, "left in the kernel: {left}");
         tap.check_encrypted()
     });
@@ -228,7 +224,7 @@ fn other_programs_cannot_turn_the_encryption_off() {
         .options(with_password())
         .host_options(1, trusting)
         .test("esp-flush", |lab: &Lab| {
-            let tap = watch(lab)?;
+            let tap = start_wiretap(lab)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (one, two, pings) = launch(lab)?;
             for (host, damage) in [
@@ -239,11 +235,11 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 (first, "nft flush ruleset"),
                 (first, "nft flush ruleset; ip xfrm policy flush"),
             ] {
-                sh(host, damage)?;
+                host.sh(damage)?;
                 send_flows(&one, &two)?;
                 send_flows(&two, &one)?;
                 wait_until(&format!("the repair after {damage}"), || {
-                    let policies = sh(host, "nft list table inet weave; ip xfrm policy")?;
+                    let policies = host.sh("nft list table inet weave; ip xfrm policy")?;
                     Ok(
                         policies.matches("proto esp spi").count() == STATES / 2
                             && spis(host)?.len() >= STATES,
@@ -255,7 +251,7 @@ fn other_programs_cannot_turn_the_encryption_off() {
             }
             // The kernel now answers with ICMP errors, which quote the decrypted packet.
             second.kill_daemon()?;
-            sh(second, "ip link delete vxlan-6784")?;
+            second.sh("ip link delete vxlan-6784")?;
             send_flows(&one, &two)?;
             one.0.no_ping(two.1)?;
             tap.check_encrypted()
@@ -267,17 +263,14 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
     Plan::mesh(2)
         .options(with_password())
         .test("esp-ike", |lab: &Lab| {
-            let tap = watch(lab)?;
+            let tap = start_wiretap(lab)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             // With a listener, the kernel creates a placeholder for each missing state. These outlast the test.
             let _listener = first.spawn(&["ip", "xfrm", "monitor", "acquire"])?;
-            sh(first, "echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
+            first.sh("echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
             let (one, two, pings) = launch(lab)?;
             let _block = lab.block_sleeve(first, second)?;
-            sh(
-                first,
-                &format!("ip xfrm state deleteall dst {}", second.address()),
-            )?;
+            first.sh(&format!("ip xfrm state deleteall dst {}", second.address()))?;
             send_flows(&one, &two)?;
             wait_answers(&pings, 10)?;
             wait_both(first, second, ESP)?;
@@ -294,7 +287,7 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
 fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
     let plan = Plan::mesh(2).underlay(Underlay::Ipv4).options(with_password());
     plan.test("esp-forged", |lab: &Lab| {
-        let tap = watch(lab)?;
+        let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         // The pings end here: their answers would be counted as well.
         let (one, two, _) = launch(lab)?;
@@ -313,14 +306,14 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
         let socket = netns::inside(two.0.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
         socket.set_nonblocking(true)?;
         second.kill_daemon()?;
-        // The packet is refused at the network card, and with all of that gone at the VXLAN device.
+        // The packet is refused at the network card or, once the filters there are removed, at the VXLAN device.
         let links = second.bpf_dir().join("links");
         let remove = format!(
             "nft flush ruleset; ip xfrm policy flush; rm -f {}/*underlay*; tc qdisc del dev eth0 clsact || true",
             links.display()
         );
         for damage in ["true", &remove] {
-            sh(second, damage)?;
+            second.sh(damage)?;
             let before = maps.counters()?.drop_unencrypted;
             attack()?;
             wait_until("the refusal", || Ok(maps.counters()?.drop_unencrypted > before))?;
@@ -339,7 +332,7 @@ fn relayed_packets_are_encrypted() {
     ] {
         let plan = Plan::line(3).underlay(Underlay::Ipv4).options(trusting.clone());
         plan.host_options(1, first).test("esp-relay", |lab: &Lab| {
-            let tap = watch(lab)?;
+            let tap = start_wiretap(lab)?;
             let (one, two, pings) = launch(lab)?;
             wait_both(lab.host(1)?, lab.host(2)?, state)?;
             wait_answers(&pings, 10)?;
@@ -369,8 +362,12 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
             .context("the next hop of the earlier daemon is still in use")?;
 
         relaunch(second, first, &["--password", PASSWORD])?;
-        let lacking = "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";
-        wait_both(first, second, if first.has_esp()? { ESP } else { lacking })?;
+        let fallback_reason = "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";
+        wait_both(
+            first,
+            second,
+            if first.has_esp()? { ESP } else { fallback_reason },
+        )?;
         one.0.wait_ping(two.1)?;
 
         relaunch(first, second, &[])?;

@@ -9,7 +9,7 @@ use weave_tests::endpoints::{both_families, in_family_of};
 use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// Returns two hosts that have IPv4 and IPv6.
+/// Returns a plan with two hosts that have IPv4 and IPv6.
 fn dual_stack() -> Plan {
     Plan::mesh(2).underlay(Underlay::Both)
 }

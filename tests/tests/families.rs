@@ -121,7 +121,7 @@ fn check_traffic(from: &Container, (to, address): &End) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a name leads to the addresses of both families, and each address back to the name.
+/// Checks that a name resolves to the addresses of both families, and each address back to the name.
 fn check_name(host: &Host, name: &str, address: Ipv4Addr) -> Result<()> {
     let [ipv4, ipv6] = both_families(address).map(|address| address.to_string());
     wait_for("the name and its addresses", LIMIT, || {
@@ -145,8 +145,8 @@ fn check_name(host: &Host, name: &str, address: Ipv4Addr) -> Result<()> {
 }
 
 /// Checks that multicast of `sender` reaches `member`, which is in the same subnet, and that neither multicast nor
-/// unicast reaches `stranger`, which is on the host of `member` in another subnet.
-fn check_isolation(sender: &Container, member: &Container, (stranger, address): &End) -> Result<()> {
+/// unicast reaches `outsider`, which is on the host of `member` in another subnet.
+fn check_isolation(sender: &Container, member: &Container, (outsider, address): &End) -> Result<()> {
     const PORT: u16 = 5997;
     for address in both_families(*address) {
         // Every interface is a member of these groups.
@@ -161,7 +161,7 @@ fn check_isolation(sender: &Container, member: &Container, (stranger, address): 
                 Ok(socket)
             })
         };
-        let (sender, member, stranger) = (open(sender)?, open(member)?, open(stranger)?);
+        let (sender, member, outsider) = (open(sender)?, open(member)?, open(outsider)?);
         let port = sender.local_addr()?.port();
         ensure!(
             sender.send_to(b"unicast", (address, port)).is_err(),
@@ -172,7 +172,7 @@ fn check_isolation(sender: &Container, member: &Container, (stranger, address): 
             Ok(member.recv(&mut [0; 16]).ok())
         })?;
         ensure!(
-            stranger.recv(&mut [0; 16]).is_err(),
+            outsider.recv(&mut [0; 16]).is_err(),
             "multicast to {all_nodes} reaches another subnet"
         );
     }

@@ -31,38 +31,42 @@ fn rules(host: &Host) -> Result<String> {
 struct Receiver {
     container: Container,
     address: Ipv4Addr,
-    inbox: UdpSocket,
+    socket: UdpSocket,
 }
 
 impl Receiver {
     fn new(host: &Host, name: &str) -> Result<Self> {
         let (container, address) = host.attached(name)?;
-        let inbox = netns::inside(container.netns(), || {
-            let inbox = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
-            inbox.join_multicast_v4(&GROUP, &address)?;
-            inbox.set_broadcast(true)?;
-            inbox.set_read_timeout(Some(Duration::from_millis(200)))?;
-            Ok(inbox)
+        let socket = netns::inside(container.netns(), || {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
+            socket.join_multicast_v4(&GROUP, &address)?;
+            socket.set_broadcast(true)?;
+            socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+            Ok(socket)
         })?;
         Ok(Self {
             container,
             address,
-            inbox,
+            socket,
         })
     }
 
     /// Sends UDP packets to `target` until each receiver in `by` has received one.
     fn wait_received(&self, target: Ipv4Addr, by: &[&Self], text: &str) -> Result<()> {
-        for guest in by {
-            wait_for(&format!("{text} to {target} at {}", guest.address), LIMIT, || {
-                self.inbox.send_to(text.as_bytes(), (target, PORT))?;
-                let mut received = [0; 100];
-                let received = guest
-                    .inbox
-                    .recv(&mut received)
-                    .map(|len| received.get(..len) == Some(text.as_bytes()));
-                Ok(received.unwrap_or_default().then_some(()))
-            })?;
+        for receiver in by {
+            wait_for(
+                &format!("{text} to {target} at {}", receiver.address),
+                LIMIT,
+                || {
+                    self.socket.send_to(text.as_bytes(), (target, PORT))?;
+                    let mut received = [0; 100];
+                    let received = receiver
+                        .socket
+                        .recv(&mut received)
+                        .map(|len| received.get(..len) == Some(text.as_bytes()));
+                    Ok(received.unwrap_or_default().then_some(()))
+                },
+            )?;
         }
         Ok(())
     }
@@ -71,7 +75,7 @@ impl Receiver {
 /// Two containers on the first host and one on the second, all attached to weave. Another container on the first host
 /// is connected only to Docker's bridge.
 struct Containers {
-    guests: [Receiver; 3],
+    receivers: [Receiver; 3],
     exposed: String,
     docker: Container,
 }
@@ -97,16 +101,16 @@ impl Containers {
         }
         host.launch(&[])?;
         other.launch(&[&host.address().to_string()])?;
-        let guests = [
+        let receivers = [
             Receiver::new(host, "a")?,
             Receiver::new(host, "b")?,
             Receiver::new(other, "c")?,
         ];
-        host.weave(&["dns-add", &guests[0].container.id(), "-h", NAME])?
+        host.weave(&["dns-add", &receivers[0].container.id(), "-h", NAME])?
             .ok()?;
         let exposed = host.weave(&["expose"])?.ok()?.trim().to_owned();
         Ok(Self {
-            guests,
+            receivers,
             exposed,
             docker,
         })
@@ -114,14 +118,14 @@ impl Containers {
 
     /// Checks that containers reach each other by unicast, multicast and broadcast, and can resolve names.
     fn check(&self, when: &str) -> Result<()> {
-        let [one, near, far] = &self.guests;
+        let [one, near, far] = &self.receivers;
         let checked = || -> Result<()> {
-            for guest in [near, far] {
+            for receiver in [near, far] {
                 // Without a neighbour entry, the first packet passes the bridge instead of the fast path.
                 netns::ip(&["-n", one.container.netns(), "neighbour", "flush", "dev", "ethwe"])?;
-                one.container.wait_ping(guest.address)?;
-                one.container.wait_ping(implied_ipv6(guest.address))?;
-                one.wait_received(guest.address, &[guest], when)?;
+                one.container.wait_ping(receiver.address)?;
+                one.container.wait_ping(implied_ipv6(receiver.address))?;
+                one.wait_received(receiver.address, &[receiver], when)?;
             }
             one.wait_received(GROUP, &[near, far], when)?;
             one.wait_received(BROADCAST, &[near, far], when)?;
@@ -150,10 +154,10 @@ impl Containers {
         {
             sh(machine, &format!("ip route add {subnet} via {router}"))?.ok()?;
         }
-        for guest in &self.guests {
+        for receiver in &self.receivers {
             for gateway in both_families(self.exposed.parse()?) {
                 let route = ["ip", "route", "add", "default", "via", &gateway.to_string()];
-                guest.container.exec(&route)?.ok()?;
+                receiver.container.exec(&route)?.ok()?;
             }
         }
         Ok(())
@@ -161,9 +165,11 @@ impl Containers {
 
     /// Checks that the machine and the containers of both hosts reach each other.
     fn check_routed(&self, machine: &Host, when: &str) -> Result<()> {
-        for guest in &self.guests {
-            let inbound = both_families(guest.address).map(|to| (machine.netns(), to));
-            let outbound = machine.both_families()?.map(|to| (guest.container.netns(), to));
+        for receiver in &self.receivers {
+            let inbound = both_families(receiver.address).map(|to| (machine.netns(), to));
+            let outbound = machine
+                .both_families()?
+                .map(|to| (receiver.container.netns(), to));
             for (from, to) in inbound.into_iter().chain(outbound) {
                 wait_for(&format!("a ping response from {to}, {when}"), LIMIT, || {
                     let ping = ["ping", "-n", "-c", "1", "-W", "1", &to.to_string()];

@@ -15,7 +15,7 @@ fn cluster_recovers_from_an_attack() {
     Hostile::plan().test("stranger", |lab| {
         let summary = hostile.run(lab)?;
         // `eprintln!` cannot be used, because the test harness hides its output.
-        let _nobody_listens = writeln!(std::io::stderr(), "{summary}");
+        let _ignored = writeln!(std::io::stderr(), "{summary}");
         Ok(())
     });
 }

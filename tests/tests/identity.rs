@@ -39,7 +39,7 @@ fn wait_renamed(host: &Host, from: &str) -> Result<String> {
 }
 
 #[test]
-fn of_two_cloned_hosts_the_one_without_containers_is_renamed() {
+fn the_cloned_host_without_containers_is_renamed() {
     Plan::mesh(2).test("clones", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         launch_with_default_name(first, &[])?;

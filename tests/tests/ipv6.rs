@@ -1,4 +1,4 @@
-//! IPv6 addresses of containers: those that IPv4 addresses imply, and those given by hand.
+//! IPv6 addresses of containers: those derived from IPv4 addresses, and those given explicitly.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -22,13 +22,13 @@ fn weave(host: &Host, args: &str) -> Result<String> {
     host.weave(&words)?.ok()
 }
 
-/// All addresses of a container in the output of `ps`.
+/// Returns all addresses of a container in the output of `ps`.
 fn listed(host: &Host, container: &Container) -> Result<Vec<String>> {
     let line = host.weave(&["ps", &container.id()])?.ok()?;
     Ok(line.split_whitespace().skip(2).map(str::to_owned).collect())
 }
 
-/// Waits until the host answers a question for a name with exactly these lines.
+/// Waits until the host answers a DNS query with exactly these lines.
 fn wait_answer(host: &Host, question: &str, expected: &[&str]) -> Result<()> {
     wait_for(&format!("{expected:?} for {question}"), LIMIT, || {
         let mut args = vec!["dig", "@127.0.0.1", "+short"];
@@ -62,7 +62,7 @@ fn containers_have_both_families() {
         bulk_tcp(a.netns(), b.netns(), b6, 20_000_000)?;
         bulk_tcp(a.netns(), b.netns(), b4, 20_000_000)?;
 
-        // Names lead to both, and both back.
+        // The name resolves to both addresses, and reverse lookups find the name.
         weave(one, &format!("dns-add {} -h a.weave.local", a.id()))?;
         let (text4, text6) = (a4.to_string(), a6.to_string());
         for host in [one, two] {
@@ -72,7 +72,7 @@ fn containers_have_both_families() {
         }
         ensure!(weave(two, "dns-lookup a")? == format!("{a4}\n"));
 
-        // The daemon's end and its return change nothing.
+        // Killing and restarting the daemon changes nothing.
         let stream = Stream::start(a.netns(), b.netns(), b6)?;
         stream.wait_more(50)?;
         two.kill_daemon()?;
@@ -83,7 +83,7 @@ fn containers_have_both_families() {
         ensure!(listed(two, &b)? == [format!("{b4}/12"), format!("{b6}/64")]);
         wait_answer(two, "a.weave.local AAAA", &[&text6])?;
 
-        // The address that is taken away takes the other one with it.
+        // Detaching the IPv4 address also removes the IPv6 address derived from it.
         one.detach(&a, &[])?;
         ensure!(!a.exec(&["ip", "link", "show", "ethwe"])?.success());
         wait_answer(two, "a.weave.local AAAA", &[])?;
@@ -163,7 +163,7 @@ fn hosts_reach_containers_of_both_families() {
 }
 
 #[test]
-fn addresses_given_by_hand() {
+fn containers_can_have_explicit_ipv6_addresses() {
     plan().test("sixhand", |lab: &Lab| {
         need("dig")?;
         lab.launch_all(&["--resolv-conf=/dev/null"])?;
@@ -188,7 +188,7 @@ fn addresses_given_by_hand() {
         weave(one, &format!("dns-remove fd00:1::5 {}", a.id()))?;
         wait_answer(two, "a.weave.local AAAA", &[])?;
 
-        // An address that an IPv4 address implies may belong to another container.
+        // An address derived from an IPv4 address is refused, because it may belong to another container.
         let refused = one
             .weave(&["attach", "fd77:6561:7665::5/64", &a.id()])?
             .fails_with(1)?;
@@ -206,7 +206,7 @@ fn addresses_given_by_hand() {
 }
 
 #[test]
-fn another_prefix_reaches_attached_containers() {
+fn a_new_ipv6_prefix_applies_to_attached_containers() {
     Plan::mesh(1).test("sixprefix", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range6=none"])?;
@@ -237,7 +237,7 @@ fn another_prefix_reaches_attached_containers() {
 }
 
 #[test]
-fn containers_of_docker_have_both_families() {
+fn docker_containers_have_both_families() {
     Plan::mesh(1).test("sixdocker", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
         world.launch(&["--rewrite-inspect"])?;
@@ -263,7 +263,7 @@ fn containers_of_docker_have_both_families() {
 }
 
 #[test]
-fn networks_of_docker_have_both_families() {
+fn docker_networks_have_both_families() {
     plan().underlay(Underlay::Both).test("sixplugin", |lab: &Lab| {
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         one.launch(&["--no-discovery"])?;

@@ -25,6 +25,7 @@ fn run_ip(container: &Container, args: &[&str]) -> Result<()> {
     netns::ip(&[&["-n", container.netns()], args].concat()).map(drop)
 }
 
+/// Returns the value of a drop counter of the fast path.
 fn dropped(host: &Host, counter: &str) -> Result<u64> {
     let format = format!("{{{{.FastDatapath.Counters.{counter}}}}}");
     Ok(host.weave(&["report", "-f", &format])?.ok()?.trim().parse()?)
@@ -138,17 +139,17 @@ struct Target {
     mac: [u8; 6],
     /// Address in the sender's subnet, and address in the subnet to which the sender has no access.
     addresses: [Ipv4Addr; 2],
-    inbox: UdpSocket,
+    socket: UdpSocket,
 }
 
 impl Target {
     fn new(host: &Host, addresses: [&str; 2]) -> Result<Self> {
         let container = host.container("target")?;
         let given = host.attach(&container, &addresses)?;
-        let inbox = netns::inside(container.netns(), || {
+        let socket = netns::inside(container.netns(), || {
             Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?)
         })?;
-        inbox.set_read_timeout(Some(LIMIT))?;
+        socket.set_read_timeout(Some(LIMIT))?;
         Ok(Self {
             mac: packets::mac(container.netns(), "ethwe")?,
             addresses: given
@@ -156,14 +157,14 @@ impl Target {
                 .ok()
                 .context("attach did not return two addresses")?,
             container,
-            inbox,
+            socket,
         })
     }
 
     /// Returns sender and text of the next UDP packet.
     fn next(&self) -> Result<(SocketAddr, String)> {
         let mut text = [0; 100];
-        let (len, from) = self.inbox.recv_from(&mut text)?;
+        let (len, from) = self.socket.recv_from(&mut text)?;
         let text = text.get(..len).unwrap_or_default();
         Ok((from, String::from_utf8_lossy(text).into_owned()))
     }
@@ -199,8 +200,8 @@ fn vlan_tags_do_not_hide_forged_addresses() {
             Target::new(one, ["10.2.1.2/24", "10.2.2.2/24"])?,
             Target::new(two, ["10.2.1.3/24", "10.2.2.3/24"])?,
         ] {
-            let [honest, other] = target.addresses;
-            red.wait_ping(honest)?;
+            let [same_subnet, other] = target.addresses;
+            red.wait_ping(same_subnet)?;
             let send = |tags: &[u16], ethertype: u16, packet: &[u8]| {
                 sender.send(target.mac, &packets::tagged(tags, ethertype, packet))
             };
@@ -209,12 +210,12 @@ fn vlan_tags_do_not_hide_forged_addresses() {
             let arp_request = packets::arp_request(sender.mac, forged, other);
             let mut sent = 0;
             for tags in TAGS {
-                let half = |packet: &[u8], len| packet.get(..len).unwrap_or_default().to_vec();
+                let truncated = |packet: &[u8], len| packet.get(..len).unwrap_or_default().to_vec();
                 for (ethertype, packet) in [
                     (IPV4, udp_packet.clone()),
-                    (IPV4, half(&udp_packet, 15)),
+                    (IPV4, truncated(&udp_packet, 15)),
                     (ARP, arp_request.clone()),
-                    (ARP, half(&arp_request, 17)),
+                    (ARP, truncated(&arp_request, 17)),
                 ] {
                     send(tags, ethertype, &packet)?;
                     sent += 1;
@@ -238,11 +239,11 @@ fn vlan_tags_do_not_hide_forged_addresses() {
             // frame did.
             for tags in TAGS {
                 let text = format!("{tags:?}");
-                send(tags, IPV4, &packets::udp(own, honest, PORT, &text))?;
+                send(tags, IPV4, &packets::udp(own, same_subnet, PORT, &text))?;
                 let got = target.next().with_context(|| format!("tags {text}"))?;
                 ensure!(got == (SocketAddr::from((own, PORT)), text), "{got:?} arrived");
                 run_ip(&target.container, &["neigh", "flush", "dev", "ethwe"])?;
-                send(tags, ARP, &packets::arp_request(sender.mac, own, honest))?;
+                send(tags, ARP, &packets::arp_request(sender.mac, own, same_subnet))?;
                 wait_for("the receiver to accept an ARP request", LIMIT, || {
                     Ok(target.knows(own, sender.mac)?.then_some(()))
                 })?;

@@ -27,7 +27,7 @@ fn the_programs_load_and_carry_traffic() {
 
         one.0.wait_ping(implied_ipv6(two.1))?;
 
-        // The VXLAN device sends packets of the host's users in their name.
+        // The VXLAN packet keeps the user ID of a local sender, and must pass although that user is not root.
         first.weave(&["expose"])?.ok()?;
         first.ping_as_nobody(two.1)?;
 

@@ -98,7 +98,7 @@ fn check_takeover(underlay: Underlay) {
         let seed = format!("seed={},{}", first.peer_name(), second.peer_name());
         second.launch(&["--ipalloc-init", &seed])?;
         let (far, there) = second.attached("far")?;
-        // Packets that the container sends without the test would correct the forwarding table.
+        // Unsolicited IPv6 packets from the container would correct the forwarding table.
         far.exec(&["sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1"])?.ok()?;
         let old = first.container("old")?;
         create_weave_net_interfaces(first, old.netns())?;
@@ -179,13 +179,13 @@ fn check_takeover(underlay: Underlay) {
         ensure!(page.contains("(6 active)"), "{page}");
 
         // Weave Net has run on this host again. Its newer state is used if the state file was copied to the host.
-        for is_brought in [false, true] {
+        for has_newer_state in [false, true] {
             first.weave(&["stop", "--for-weave-net"])?.ok()?;
-            if is_brought {
+            if has_newer_state {
                 fs::copy(&source, &file)?;
             }
             first.weave(&launch)?.ok()?;
-            ensure!(first.log().contains("Weave Net was here") == is_brought, "{}", first.log());
+            ensure!(first.log().contains("Weave Net was here") == has_newer_state, "{}", first.log());
             old.wait_ping(there)?;
         }
         first.weave(&["reset"])?.ok()?;
@@ -207,7 +207,7 @@ fn launch_refuses_an_unusable_state_file_of_weave_net() {
         fs::write(&file, b"half of it")?;
         let damaged = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
         ensure!(
-            damaged.contains("weavedata.db") && damaged.contains("no BoltDB file"),
+            damaged.contains("weavedata.db") && damaged.contains("not a BoltDB file"),
             "{damaged}"
         );
         // After the file is moved away, as the message suggests, the daemon starts without it.

@@ -97,7 +97,7 @@ fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
 }
 
 #[test]
-fn a_path_mtu_that_falls_below_the_mtu_of_both_hosts() {
+fn the_fast_path_adapts_to_a_smaller_path_mtu() {
     Plan::mesh(2).test("narrow", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         lab.launch_all(&[])?;

@@ -16,7 +16,7 @@ use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::runtime::Runtime;
 use weave_tests::traffic::bulk_tcp;
 
-/// Number of packets that show which way a container's traffic takes.
+/// Number of packets sent to find out which path a container's traffic takes.
 const PACKETS: u64 = 100;
 
 #[test]
@@ -24,13 +24,13 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
     Plan::mesh(2).test("netkit", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         need_netkit(first)?;
-        let [client, stranger, server] = App::launch_trio(lab)?;
+        let [client, outsider, server] = App::launch_trio(lab)?;
         ensure!(first.weave(&["status"])?.ok()?.contains("Interfaces: netkit\n"));
         let IpAddr::V4(target) = server.ip else {
             bail!("the server has no IPv4 address")
         };
         let (pod, _) = Runtime::new(first)?.attached("pod")?;
-        for container in [&client.container, &stranger.container, &pod] {
+        for container in [&client.container, &outsider.container, &pod] {
             ensure!(interface(container)?.0 == "netkit");
             wait_linked(first, container)?;
             container.wait_ping(client.ip)?;
@@ -49,7 +49,7 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
         wait_large_ping(&client.container, target)?;
         check_source_validation(first, &client.container, &server.container, target)?;
 
-        // The link is restored, outlives the daemon, and is adopted by one that creates veth pairs.
+        // The BPF link is restored, outlives the daemon, and is adopted by a daemon that creates veth pairs.
         std::fs::remove_file(wait_linked(first, &client.container)?)?;
         wait_linked(first, &client.container)?;
         first.kill_daemon()?;
@@ -65,11 +65,11 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
         policy::apply(first, &only_between("client", "server", 80)[..1])?;
         client.connect(&allowed)?;
         client.cannot_connect(&forbidden)?;
-        stranger.connect(&forbidden)?;
+        outsider.connect(&forbidden)?;
 
-        first.detach(&stranger.container, &[])?;
+        first.detach(&outsider.container, &[])?;
         ensure!(
-            interface(&stranger.container).is_err(),
+            interface(&outsider.container).is_err(),
             "detach has left the interface"
         );
         first.weave(&["reset"])?.ok()?;
@@ -82,7 +82,7 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
 }
 
 #[test]
-fn containers_of_docker_get_netkit_and_are_named_for_weave_net() {
+fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
     Plan::mesh(1).test("netkit-docker", |lab: &Lab| {
         let host = lab.host(1)?;
         need_netkit(host)?;
@@ -126,7 +126,7 @@ fn containers_of_docker_get_netkit_and_are_named_for_weave_net() {
     });
 }
 
-/// Skips the test unless the kernel has netkit. The daemon's own probe is under test, so this is another one.
+/// Skips the test unless the kernel has netkit. The daemon's own probe is under test, so it is not used here.
 fn need_netkit(host: &Host) -> Result<()> {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let refuses_macs = ["6.7.", "6.8.", "6.9."]

@@ -18,20 +18,16 @@ use weave_tests::policy::{self, App};
 use weave_tests::process::{LIMIT, signal, wait_for};
 use weave_tests::wiretap::{Wiretap, secret_pings};
 
-fn asked() -> Options {
+fn explicit_ovs() -> Options {
     Options::new().arg("--datapath=ovs")
 }
 
-fn forbidden() -> Options {
+fn bpf_forbidden() -> Options {
     Options::new().without_bpf()
 }
 
-fn sh(host: &Host, script: &str) -> Result<String> {
-    host.exec(&["sh", "-ec", script])?.ok()
-}
-
 fn has_open_vswitch(host: &Host) -> bool {
-    sh(host, "genl ctrl get name ovs_datapath").is_ok()
+    host.sh("genl ctrl get name ovs_datapath").is_ok()
 }
 
 /// Launches all hosts, waits until each has a fast path to the next, and returns a container on each.
@@ -58,6 +54,7 @@ fn report(host: &Host) -> Result<Report> {
     Ok(serde_json::from_str(&host.weave(&["report"])?.ok()?)?)
 }
 
+/// Waits until Open vSwitch works and the daemon's report satisfies `holds`.
 fn wait_report(host: &Host, what: &str, holds: impl Fn(&FastDatapath, &OpenVswitch) -> bool) -> Result<()> {
     let log = host.log();
     ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
@@ -81,15 +78,15 @@ fn dpctl(host: &Host, arguments: &str) -> Result<String> {
         usr.display()
     );
     ensure!(
-        sh(host, &format!("{program} --version")).is_ok(),
+        host.sh(&format!("{program} --version")).is_ok(),
         Unsupported::new("needs ovs-dpctl")
     );
-    sh(host, &format!("{program} {arguments}"))
+    host.sh(&format!("{program} {arguments}"))
 }
 
 fn check_reset(host: &Host) -> Result<()> {
     host.weave(&["reset", "--force"])?.ok()?;
-    let left = sh(host, "ip -o link | cut -d ' ' -f 2; ls $WEAVE_RUN_DIR")?;
+    let left = host.sh("ip -o link | cut -d ' ' -f 2; ls $WEAVE_RUN_DIR")?;
     ensure!(!left.contains("weave") && !left.contains("vxlan"), "{left}");
     Ok(())
 }
@@ -141,12 +138,9 @@ fn check_refused(lab: &Lab, (one, two): (&End, &End), source: [u8; 4], verdict: 
         Sender::open(&lab.underlay(), "s0")?,
         packets::mac(second.netns(), "eth0")?,
     );
-    // The daemon must not restore the other defences before the packet has met the flows.
+    // The daemon must not restore the other defences before the packet has reached the flows.
     while_frozen(second, || {
-        sh(
-            second,
-            "nft delete table inet weave; ip xfrm policy deleteall dir in",
-        )?;
+        second.sh("nft delete table inet weave; ip xfrm policy deleteall dir in")?;
         attacker.send(to, &packets::tagged(&[], 0x0800, &forged))
     })?;
     wait_counted(second, verdict)?;
@@ -154,6 +148,7 @@ fn check_refused(lab: &Lab, (one, two): (&End, &End), source: [u8; 4], verdict: 
     Ok(())
 }
 
+/// Calls `work` while the daemon is stopped by SIGSTOP.
 fn while_frozen(host: &Host, work: impl FnOnce() -> Result<()>) -> Result<()> {
     let pids = host.daemon_pids();
     pids.iter().for_each(|pid| signal(*pid, libc::SIGSTOP));
@@ -165,7 +160,7 @@ fn while_frozen(host: &Host, work: impl FnOnce() -> Result<()>) -> Result<()> {
 #[test]
 fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
     Plan::mesh(1)
-        .options(forbidden())
+        .options(bpf_forbidden())
         .test("ovs-lacking", |lab: &Lab| {
             let host = lab.host(1)?;
             let no_ovs = (!has_open_vswitch(host)).then_some(("--datapath=ovs", "modprobe openvswitch"));
@@ -180,7 +175,7 @@ fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
 #[test]
 fn a_host_without_bpf_uses_open_vswitch() {
     Plan::mesh(2)
-        .host_options(1, forbidden())
+        .host_options(1, bpf_forbidden())
         .test("ovs", |lab: &Lab| {
             let (ends, first) = (launch(lab)?, lab.host(1)?);
             let (one, two) = first_and_last(&ends)?;
@@ -201,7 +196,7 @@ fn a_host_without_bpf_uses_open_vswitch() {
 
 #[test]
 fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
-    let plan = Plan::line(3).options(forbidden()).underlay(Underlay::Both);
+    let plan = Plan::line(3).options(bpf_forbidden()).underlay(Underlay::Both);
     let plan = plan
         .host_underlay(1, Underlay::Ipv4)
         .host_underlay(3, Underlay::Ipv6);
@@ -238,7 +233,7 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
             })?;
         }
 
-        // All at once, so that no daemon changes its flows for the death of another.
+        // All at once, so that no daemon changes its flows because another has died.
         let daemons: Vec<i32> = lab.hosts().iter().flat_map(Host::daemon_pids).collect();
         for number in [libc::SIGSTOP, libc::SIGKILL] {
             daemons.iter().for_each(|pid| signal(*pid, number));
@@ -250,7 +245,7 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
 #[test]
 fn a_broadcast_arrives_once_in_a_triangle() {
     Plan::mesh(3)
-        .options(forbidden())
+        .options(bpf_forbidden())
         .test("ovs-triangle", |lab: &Lab| {
             let ends = launch(lab)?;
             wait_overlay(lab.host(1)?, lab.host(3)?, "fastdp")?;
@@ -275,7 +270,7 @@ fn a_broadcast_arrives_once_in_a_triangle() {
 #[test]
 fn flows_outlive_the_daemon_and_are_repaired() {
     Plan::mesh(2)
-        .options(forbidden())
+        .options(bpf_forbidden())
         .test("ovs-repair", |lab: &Lab| {
             let ends = launch(lab)?;
             let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
@@ -320,7 +315,7 @@ fn flows_outlive_the_daemon_and_are_repaired() {
                 let run = if damage.starts_with("ip ") { sh } else { dpctl };
                 run(first, damage)?;
                 wait_for(&format!("the repair after {damage}"), LIMIT, || {
-                    Ok((sh(first, "ip -o link show master weave-ovs")?.lines().count() == 2).then_some(()))
+                    Ok((first.sh("ip -o link show master weave-ovs")?.lines().count() == 2).then_some(()))
                 })?;
                 wait_overlay(first, second, "fastdp").context(damage)?;
                 one.0.wait_ping(two.1).context(damage)?;
@@ -339,8 +334,8 @@ fn traffic_is_encrypted_and_never_in_clear() {
     for underlay in [Underlay::Ipv4, Underlay::Ipv6] {
         let plan = Plan::mesh(2)
             .underlay(underlay)
-            .options(forbidden().password(password));
-        plan.host_options(1, asked().password(password).arg("--rekey-after=4s"))
+            .options(bpf_forbidden().password(password));
+        plan.host_options(1, explicit_ovs().password(password).arg("--rekey-after=4s"))
             .test("ovs-esp", |lab: &Lab| {
                 let (first, second) = (lab.host(1)?, lab.host(2)?);
                 ensure!(
@@ -368,9 +363,9 @@ fn traffic_is_encrypted_and_never_in_clear() {
                     (second, "ip xfrm policy flush"),
                 ] {
                     wait_for("the firewall rules", LIMIT, || {
-                        sh(host, "nft list table inet weave").map(Some)
+                        host.sh("nft list table inet weave").map(Some)
                     })?;
-                    while_frozen(host, || sh(host, damage).and_then(|_| one.0.no_ping(two.1)))?;
+                    while_frozen(host, || host.sh(damage).and_then(|_| one.0.no_ping(two.1)))?;
                     wait_answers(&pings[0], 10)?;
                     wait_overlay(first, second, "fastdp")?;
                 }
@@ -384,8 +379,8 @@ fn traffic_is_encrypted_and_never_in_clear() {
 }
 
 #[test]
-fn addresses_may_move_but_are_not_forged_and_policy_holds() {
-    Plan::mesh(2).underlay(Underlay::Ipv4).options(asked()).test("ovs-checks", |lab: &Lab| {
+fn source_validation_mac_moves_and_policy_work() {
+    Plan::mesh(2).underlay(Underlay::Ipv4).options(explicit_ovs()).test("ovs-checks", |lab: &Lab| {
         let ends = launch(lab)?;
         let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
         let findings = first.weave(&["doctor"])?;
@@ -399,10 +394,10 @@ fn addresses_may_move_but_are_not_forged_and_policy_holds() {
         let plug = format!("ip link add guest up master weave type veth peer name eth0 netns {}", guest.netns());
         let set_up = "ip link set eth0 address 02:00:00:00:00:77 up; ip address add 10.33.0.7/12 dev eth0";
         for host in [first, second, first] {
-            sh(host, &plug)?;
+            host.sh(&plug)?;
             guest.exec(&["sh", "-ec", set_up])?.ok()?;
             ends.iter().try_for_each(|end| guest.wait_ping(end.1))?;
-            sh(host, "ip link delete guest")?;
+            host.sh("ip link delete guest")?;
         }
 
         let (client, server) = (App::attach(first, "client")?, App::attach(second, "server")?);
@@ -413,13 +408,13 @@ fn addresses_may_move_but_are_not_forged_and_policy_holds() {
             second.kill_daemon()?;
             second.launch(&["--datapath", datapath, &first.address().to_string()])?;
             wait_overlay(first, second, "fastdp")?;
-            ensure!(sh(second, "ip link show weave-ovs").is_ok() == (datapath == "ovs"));
+            ensure!(second.sh("ip link show weave-ovs").is_ok() == (datapath == "ovs"));
             client.container.wait_ping(server.ip).context(datapath)?;
             ends.iter().try_for_each(|end| end.0.no_ping(server.ip)).context(datapath)?;
         }
         second.kill_daemon()?;
         second.launch(&["--no-fastdp", &first.address().to_string()])?;
-        ensure!(sh(second, "ip link show weave-ovs").is_err());
+        ensure!(second.sh("ip link show weave-ovs").is_err());
         one.0.wait_ping(two.1)
     });
 }

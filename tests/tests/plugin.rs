@@ -139,7 +139,11 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             one.docker(&["rm", "--force", name])?.ok()?;
         }
         wait_resolved(lab.host(2)?, "first", &[])?;
-        ensure!(!one.owned()?.contains("/12"), "{}", one.owned()?);
+        wait_for("the release of the addresses", LIMIT, || {
+            let owned = one.owned()?;
+            ensure!(!owned.contains("/12"), "{owned}");
+            Ok(Some(()))
+        })?;
         one.weave(&["stop"])?.ok()?;
         let networks = one.docker(&["network", "ls"])?.ok()?;
         ensure!(!networks.contains("weave"), "{networks}");

@@ -49,12 +49,12 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         ])?
         .ok()?;
 
-        let made = folder(lab.host(1)?)?.join("managed");
-        image::plugin(&made, lab.host(1)?.binary(), &lab.host(1)?.artifacts()?)?;
+        let plugin_dir = folder(lab.host(1)?)?.join("managed");
+        image::plugin(&plugin_dir, lab.host(1)?.binary(), &lab.host(1)?.artifacts()?)?;
         std::thread::scope(|scope| {
             let enabling = engines
                 .each_ref()
-                .map(|engine| scope.spawn(|| enable_plugin(engine, &made)));
+                .map(|engine| scope.spawn(|| enable_plugin(engine, &plugin_dir)));
             enabling.into_iter().try_for_each(|thread| {
                 thread
                     .join()
@@ -99,11 +99,11 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
     });
 }
 
-fn enable_plugin(engine: &Engine, made: &Path) -> Result<()> {
+fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
     let host = engine.host();
     // The Docker client compresses the plugin on a single core.
     let mut create = host.command("docker")?;
-    create.args(["plugin", "create", "weave:test"]).arg(made);
+    create.args(["plugin", "create", "weave:test"]).arg(plugin_dir);
     process::run(&mut create, COMPRESSION_LIMIT)?.ok()?;
     let docker = format!("docker.source={}", folder(host)?.join("docker.sock").display());
     // The hosts of a lab have the same machine ID, so their default peer names would be the same.

@@ -119,7 +119,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
     plan.test("fence", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         host.launch(&[])?;
-        let witness = Receiver::new(other)?;
+        let receiver = Receiver::new(other)?;
         host.enable_forwarding()?;
         host.exec(&["nft", NAT])?.ok()?;
         // These interfaces are created while the daemon runs.
@@ -139,7 +139,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ] {
             container.wait_ping(other.ipv4()?)?;
             let shell = |script: &str| Ok(container.exec(&["bash", "-c", script])?.success());
-            witness.check_blocked(sender, &target, &shell)?;
+            receiver.check_blocked(sender, &target, &shell)?;
             if sender.starts_with("a container") {
                 for own in [&own, &gateway] {
                     ensure!(
@@ -150,7 +150,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
             }
         }
         let shell = |script: &str| Ok(bridged.exec(&["bash", "-c", script])?.success());
-        witness.check_blocked("a container by IPv6", &other.ipv6()?.to_string(), &shell)?;
+        receiver.check_blocked("a container by IPv6", &other.ipv6()?.to_string(), &shell)?;
         let nobody = [
             "setpriv",
             "--reuid=65534",
@@ -160,8 +160,8 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
             "-c",
         ];
         let shell = |script: &str| Ok(host.exec(&[&nobody[..], &[script]].concat())?.success());
-        witness.check_blocked("a user", &target, &shell)?;
-        witness.check_blocked("a user by IPv6", &other.ipv6()?.to_string(), &shell)?;
+        receiver.check_blocked("a user", &target, &shell)?;
+        receiver.check_blocked("a user by IPv6", &other.ipv6()?.to_string(), &shell)?;
         ensure!(
             !shell(&connect("127.0.0.1", PORTS[0], BLOCKED_LIMIT))?,
             "a user connects to the daemon"
@@ -175,7 +175,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ensure!(doctor.contains("--peers-behind"), "{doctor}");
         host.weave(&["stop"])?.ok()?;
         let shell = |script: &str| Ok(bridged.exec(&["bash", "-c", script])?.success());
-        witness.check_blocked("a container, after the daemon was stopped,", &target, &shell)
+        receiver.check_blocked("a container, after the daemon was stopped,", &target, &shell)
     });
 }
 
@@ -270,16 +270,16 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
     // IPv6 has no setting like `route_localnet`.
     let plan = Plan::mesh(2).underlay(Underlay::Ipv4).without_firewall();
     plan.test("localnet", |lab: &Lab| {
-        let (host, stranger) = (lab.host(1)?, lab.host(2)?);
+        let (host, attacker) = (lab.host(1)?, lab.host(2)?);
         accept_remote_loopback(host)?;
-        route_loopback_to(stranger, host.ipv4()?)?;
+        route_loopback_to(attacker, host.ipv4()?)?;
         // nftables cannot be used, so the daemon itself has to refuse requests from other hosts.
         let mut command = host.command("weave-ctl")?;
         command
             .env("PATH", "/nowhere")
             .args(["launch", "--name", &host.peer_name()]);
         run(&mut command, LIMIT)?.ok()?;
-        let refused = status(stranger)?;
+        let refused = status(attacker)?;
         ensure!(refused.contains(" 403 "), "{refused}");
         ensure!(
             status(host)?.contains(" 200 "),
@@ -295,7 +295,7 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
 
         host.weave(&["stop"])?.ok()?;
         host.launch(&["--resume"])?;
-        ensure!(status(stranger).is_err(), "another host can connect to 127.0.0.1");
+        ensure!(status(attacker).is_err(), "another host can connect to 127.0.0.1");
         ensure!(
             status(host)?.contains(" 200 "),
             "the daemon refuses requests from its own host"

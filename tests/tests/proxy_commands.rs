@@ -80,7 +80,7 @@ fn check_hosts_file_without_root(world: &World<'_>) -> Result<()> {
 }
 
 /// Returns the body of a chunked HTTP response and the size of its largest chunk.
-fn unchunked(answer: &str) -> Result<(String, usize)> {
+fn decode_chunked(answer: &str) -> Result<(String, usize)> {
     let (head, mut rest) = answer
         .split_once("\r\n\r\n")
         .context("the response has no header")?;
@@ -108,9 +108,9 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
         .docker(&["create", "--name", "large", &label, "nothing", "show"])?
         .ok()?;
     let request = "GET /containers/large/json HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
-    let (body, largest) = unchunked(&raw(&world.files()?.join("docker.sock"), request)?)?;
+    let (body, largest) = decode_chunked(&raw(&world.files()?.join("docker.sock"), request)?)?;
     ensure!(largest > 1 << 16, "Docker's largest chunk has {largest} bytes");
-    let (passed_on, _) = unchunked(&world.raw(request)?)?;
+    let (passed_on, _) = decode_chunked(&world.raw(request)?)?;
     ensure!(passed_on == body, "the proxy changed the response: {passed_on}");
 
     let saved = world.files()?.join("saved.tar");

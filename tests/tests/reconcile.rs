@@ -54,6 +54,7 @@ fn host_state(host: &Host) -> Result<Vec<String>> {
     Ok(all)
 }
 
+/// Host under test with its original state, a container on it, and the address of a container on another host.
 struct Pair<'a> {
     host: &'a Host,
     one: Container,
@@ -92,7 +93,7 @@ fn the_daemon_repairs_changes_of_the_host() {
         host.weave(&["expose"])?.ok()?;
         one.wait_ping(two)?;
         host.wait_connections(1, "established fastdp")?;
-        // On kernels with links, that of a new port is created last.
+        // On kernels with BPF links, a new port's link is created last, so wait for it.
         if host_state(host)?.iter().any(|line| line == "pin underlay-") {
             wait_linked(host, &one)?;
         }
@@ -133,7 +134,7 @@ fn the_daemon_repairs_changes_of_the_host() {
         let status = host.weave(&["status"])?.ok()?;
         ensure!(status.contains("Service: upkeep") && status.contains("bridge "), "{status}");
 
-        // The MTU changes while the bridge is missing. This once ended the daemon.
+        // The MTU changes while the bridge is missing. This once crashed the daemon.
         pair.sh("ip link del weave; ip link set eth0 mtu 1400")?;
         wait_for("the bridge with the new MTU", LIMIT, || {
             let now = host_state(host)?;

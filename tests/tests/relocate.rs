@@ -13,7 +13,7 @@ use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
-/// Gives a host its own podman in the folder `$1`.
+/// Script that gives a host its own podman configuration and storage in the folder `$1`.
 const CONFIGURE: &str = r#"
 cd "$1"
 weave-ctl cni install --bin-dir "$1/cni" --conf-dir "$1/networks"
@@ -119,7 +119,7 @@ fn a_running_container_moves_with_its_connections() {
         ensure!(message.contains("lacks the same image"), "{message}");
         on(&here, &format!("podman save box | sh {there} podman load"))?.ok()?;
 
-        // The client keeps sending, so that packets meet the container at every stage.
+        // The client keeps sending, so that packets arrive at every stage.
         let (stop, stopped) = mpsc::channel::<()>();
         let talking = std::thread::spawn(move || {
             while stopped.recv_timeout(Duration::from_millis(10)) == Err(RecvTimeoutError::Timeout) {

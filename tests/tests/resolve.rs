@@ -10,10 +10,11 @@ use weave_tests::process::{LIMIT, wait_for};
 
 const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
-const EVERYBODY: [u8; 6] = [0xff; 6];
+const BROADCAST: [u8; 6] = [0xff; 6];
 const ALL_NODES: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
-fn counted(host: &Host, counter: &str) -> Result<u64> {
+/// Returns the value of a counter of the fast path.
+fn read_counter(host: &Host, counter: &str) -> Result<u64> {
     let format = format!("{{{{.FastDatapath.Counters.{counter}}}}}");
     Ok(host.weave(&["report", "-f", &format])?.ok()?.trim().parse()?)
 }
@@ -33,7 +34,7 @@ impl<'a> End<'a> {
         let end = Self {
             host,
             container,
-            ipv4: *given.first().context("an address")?,
+            ipv4: *given.first().context("attach printed no address")?,
             ipv6: Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, number.into()),
         };
         end.allow(end.ipv6)?;
@@ -77,6 +78,7 @@ impl<'a> End<'a> {
         packets::mac(self.container.netns(), "ethwe")
     }
 
+    /// Runs `ip` in the container's network namespace.
     fn inside(&self, args: &[&str]) -> Result<String> {
         netns::ip(&[&["-n", self.container.netns()], args].concat())
     }
@@ -106,8 +108,8 @@ impl<'a> End<'a> {
     }
 }
 
-/// Returns the address whose owner a frame asks for.
-fn wanted(frame: &[u8]) -> Option<IpAddr> {
+/// Returns the target address of an ARP request or a neighbour solicitation.
+fn requested_address(frame: &[u8]) -> Option<IpAddr> {
     let bytes = |at| frame.get(at..);
     match frame.get(12..14)? {
         [8, 6] if frame.get(21) == Some(&1) => Some(Ipv4Addr::from(*bytes(38)?.first_chunk::<4>()?).into()),
@@ -126,10 +128,10 @@ fn launch(lab: &Lab) -> Result<()> {
 }
 
 #[test]
-fn questions_for_a_known_address_do_not_reach_other_hosts() {
+fn requests_for_a_known_address_are_not_flooded() {
     Plan::mesh(3).test("resolve", |lab: &Lab| {
         launch(lab)?;
-        let asker = End::new(lab.host(1)?, "asker", 1)?;
+        let requester = End::new(lab.host(1)?, "asker", 1)?;
         let owner = End::new(lab.host(2)?, "owner", 2)?;
         let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
         for (target, unknown, [answered, to_owner]) in [
@@ -144,27 +146,36 @@ fn questions_for_a_known_address_do_not_reach_other_hosts() {
                 ["ns_answered", "ns_to_owner"],
             ),
         ] {
-            asker.wait_pings(target)?;
+            requester.wait_pings(target)?;
             // The first request, if there was one, has arrived before this one.
-            ensure!(!asker.pings(unknown)?);
-            while wanted(&bystander.receive()?) != Some(unknown) {}
+            ensure!(!requester.pings(unknown)?);
+            while requested_address(&bystander.receive()?) != Some(unknown) {}
 
-            let before = [counted(asker.host, answered)?, counted(asker.host, to_owner)?];
+            let before = [
+                read_counter(requester.host, answered)?,
+                read_counter(requester.host, to_owner)?,
+            ];
             for _ in 0..3 {
-                asker.forget_neighbours()?;
-                ensure!(asker.pings(target)?, "no answer from {target}");
+                requester.forget_neighbours()?;
+                ensure!(requester.pings(target)?, "no answer from {target}");
             }
-            let after = [counted(asker.host, answered)?, counted(asker.host, to_owner)?];
-            ensure!(after[0] > before[0], "no question for {target} was answered here");
-            let questions = after.iter().sum::<u64>() - before.iter().sum::<u64>();
+            let after = [
+                read_counter(requester.host, answered)?,
+                read_counter(requester.host, to_owner)?,
+            ];
             ensure!(
-                questions >= 3,
-                "{questions} of 3 questions for {target} were not flooded"
+                after[0] > before[0],
+                "no request for {target} was answered locally"
             );
-            ensure!(!asker.pings(unknown)?);
+            let requests = after.iter().sum::<u64>() - before.iter().sum::<u64>();
+            ensure!(
+                requests >= 3,
+                "only {requests} of 3 requests for {target} were handled without flooding"
+            );
+            ensure!(!requester.pings(unknown)?);
             let mut received = Vec::new();
             while received.last() != Some(&unknown) {
-                received.extend(wanted(&bystander.receive()?));
+                received.extend(requested_address(&bystander.receive()?));
             }
             ensure!(!received.contains(&target), "another host was asked for {target}");
         }
@@ -176,12 +187,12 @@ fn questions_for_a_known_address_do_not_reach_other_hosts() {
 fn an_address_that_moved_unnoticed_is_found() {
     Plan::mesh(3).test("resmoved", |lab: &Lab| {
         launch(lab)?;
-        let asker = End::new(lab.host(1)?, "asker", 1)?;
+        let requester = End::new(lab.host(1)?, "asker", 1)?;
         let old = End::new(lab.host(2)?, "old", 2)?;
         for target in [old.ipv4.into(), old.ipv6.into()] {
-            asker.wait_pings(target)?;
+            requester.wait_pings(target)?;
         }
-        let mut owners = Hash::<[u8; 16], [u8; 16]>::open(asker.host.bpf_dir(), "OWNERS")?;
+        let mut owners = Hash::<[u8; 16], [u8; 16]>::open(requester.host.bpf_dir(), "OWNERS")?;
         let before = owners.entries()?;
         netns::destroy(old.container.netns())?;
         let new = End::new(lab.host(3)?, "new", 2)?;
@@ -191,16 +202,16 @@ fn an_address_that_moved_unnoticed_is_found() {
             let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
             owners.set(*key, Some(*owner))?;
         }
-        asker.forget_neighbours()?;
+        requester.forget_neighbours()?;
         for (target, counter) in [
             (IpAddr::from(new.ipv4), "arp_to_owner"),
             (new.ipv6.into(), "ns_to_owner"),
         ] {
-            let asked = counted(asker.host, counter)?;
+            let asked = read_counter(requester.host, counter)?;
             // The kernel may first use an outdated answer of its own host, which it checks within seconds.
-            asker.wait_pings(target)?;
+            requester.wait_pings(target)?;
             ensure!(
-                counted(asker.host, counter)? > asked,
+                read_counter(requester.host, counter)? > asked,
                 "the old owner was not asked first"
             );
         }
@@ -212,27 +223,27 @@ fn an_address_that_moved_unnoticed_is_found() {
 fn duplicate_addresses_are_found_on_other_hosts() {
     Plan::mesh(2).test("resdup", |lab: &Lab| {
         launch(lab)?;
-        let asker = End::new(lab.host(1)?, "asker", 1)?;
+        let requester = End::new(lab.host(1)?, "asker", 1)?;
         let owner = End::new(lab.host(2)?, "owner", 2)?;
         for target in [owner.ipv4.into(), owner.ipv6.into()] {
-            asker.wait_pings(target)?;
+            requester.wait_pings(target)?;
         }
-        let socket = Sender::open(asker.container.netns(), "ethwe")?;
+        let socket = Sender::open(requester.container.netns(), "ethwe")?;
         let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
-        socket.send(EVERYBODY, &packets::tagged(&[], ARP, &probe))?;
+        socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
         let is_answer = |frame: &[u8]| {
             frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&owner.ipv4.octets())
         };
         while !is_answer(&socket.receive()?) {}
 
-        asker.allow(owner.ipv6)?;
+        requester.allow(owner.ipv6)?;
         wait_for("the duplicate to be found", LIMIT, || {
             // The daemon may not have noticed yet that the address is allowed.
             let taken = format!("{}/64", owner.ipv6);
-            let _ = asker.inside(&["address", "del", &taken, "dev", "ethwe"]);
-            asker.add(owner.ipv6, &[])?;
+            let _ = requester.inside(&["address", "del", &taken, "dev", "ethwe"]);
+            requester.add(owner.ipv6, &[])?;
             wait_for("the end of the detection", LIMIT, || {
-                let shown = asker.inside(&["-6", "address", "show", "dev", "ethwe"])?;
+                let shown = requester.inside(&["-6", "address", "show", "dev", "ethwe"])?;
                 let line = shown
                     .lines()
                     .find(|line| line.contains(&taken))
@@ -246,29 +257,29 @@ fn duplicate_addresses_are_found_on_other_hosts() {
 }
 
 #[test]
-fn a_container_is_no_router_and_claims_no_foreign_address() {
+fn forged_router_and_neighbour_advertisements_are_dropped() {
     Plan::mesh(2).test("resforge", |lab: &Lab| {
         launch(lab)?;
         let forger = End::new(lab.host(1)?, "forger", 1)?;
         let victim = End::new(lab.host(2)?, "victim", 2)?;
-        let friend = End::new(lab.host(2)?, "friend", 3)?;
+        let neighbour = End::new(lab.host(2)?, "friend", 3)?;
         let settings = ["accept_ra=2", "autoconf=1"].map(|setting| format!("net.ipv6.conf.ethwe.{setting}"));
         let command = ["sysctl", "-qw", &settings[0], &settings[1]];
         victim.container.exec(&command)?.ok()?;
-        victim.wait_pings(friend.ipv6.into())?;
+        victim.wait_pings(neighbour.ipv6.into())?;
         victim.wait_pings(forger.ipv6.into())?;
         let socket = Sender::open(forger.container.netns(), "ethwe")?;
         let [a, b, c, d, e, f] = socket.mac;
         let local = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
         let all: Ipv6Addr = "ff02::1".parse()?;
 
-        // A router with a prefix from which hosts choose their addresses.
+        // Router advertisement with a prefix from which hosts choose their addresses.
         let mut router = vec![134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 3, 4, 64, 0xc0];
         router.extend([0, 0, 0x70, 0x80, 0, 0, 0x70, 0x80, 0, 0, 0, 0]);
         router.extend("fd77::".parse::<Ipv6Addr>()?.octets());
-        // An override: the friend's address is at the forger.
+        // Neighbour advertisement with the override flag, which maps the neighbour's address to the forger.
         let mut claim = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
-        claim.extend(friend.ipv6.octets());
+        claim.extend(neighbour.ipv6.octets());
         claim.extend([2, 1]);
         claim.extend(socket.mac);
         let send = |message: &[u8]| {
@@ -276,32 +287,32 @@ fn a_container_is_no_router_and_claims_no_foreign_address() {
             socket.send(ALL_NODES, &packets::tagged(&[], IPV6, &packet))
         };
         let has_prefix = || Ok::<_, anyhow::Error>(victim.inside(&["-6", "address"])?.contains("fd77:"));
-        let is_misled = || -> Result<bool> {
-            let shown = victim.inside(&["neigh", "show", &friend.ipv6.to_string()])?;
+        let is_poisoned = || -> Result<bool> {
+            let shown = victim.inside(&["neigh", "show", &neighbour.ipv6.to_string()])?;
             Ok(shown.contains(&socket.mac.map(|byte| format!("{byte:02x}")).join(":")))
         };
         let counters = ["drop_router_advertisement", "drop_spoofed_ip"];
         for (message, counter) in [&router, &claim].into_iter().zip(counters) {
-            let before = counted(forger.host, counter)?;
+            let before = read_counter(forger.host, counter)?;
             send(message)?;
             wait_for("the packet to be dropped", LIMIT, || {
-                Ok((counted(forger.host, counter)? > before).then_some(()))
+                Ok((read_counter(forger.host, counter)? > before).then_some(()))
             })?;
         }
         // The arrival of a later frame shows that no other one is in flight.
         ensure!(forger.pings(victim.ipv6.into())?);
-        ensure!(!has_prefix()? && !is_misled()?);
+        ensure!(!has_prefix()? && !is_poisoned()?);
 
-        // Without the check, both are believed.
+        // Without source validation, the victim accepts both.
         let (port, _) = forger.port()?;
         forger.set_alias(&port, "")?;
-        wait_for("the router to be believed", LIMIT, || {
+        wait_for("the router advertisement to be accepted", LIMIT, || {
             send(&router)?;
             Ok(has_prefix()?.then_some(()))
         })?;
-        wait_for("the claim to be believed", LIMIT, || {
+        wait_for("the neighbour advertisement to be accepted", LIMIT, || {
             send(&claim)?;
-            Ok(is_misled()?.then_some(()))
+            Ok(is_poisoned()?.then_some(()))
         })
     });
 }

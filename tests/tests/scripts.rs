@@ -146,14 +146,14 @@ fn commands_find_the_daemon_without_options() {
             ],
         )?;
 
-        let asked = Instant::now();
+        let start = Instant::now();
         let mut command = host.command("weave-ctl")?;
         command.env("WEAVE_HTTP_ADDR", "127.0.0.1:6790").arg("prime");
         let message = process::run(&mut command, LIMIT)?.fails_with(7)?;
         ensure!(
-            message.contains("WEAVE_HTTP_ADDR=127.0.0.1:6785") && asked.elapsed() < Duration::from_secs(30),
+            message.contains("WEAVE_HTTP_ADDR=127.0.0.1:6785") && start.elapsed() < Duration::from_secs(30),
             "after {:?}: {message}",
-            asked.elapsed()
+            start.elapsed()
         );
 
         host.weave(&["stop"])?.ok()?;

@@ -1,4 +1,4 @@
-//! Tests of `weave service` with real TCP and UDP servers. All hosts have Docker's rules and a firewall that drops.
+//! Tests of `weave service` with real TCP and UDP servers. All hosts have Docker's rules and a default-drop firewall.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -19,13 +19,13 @@ fn reload_firewall(host: &Host) -> Result<()> {
     host_firewall::load(host.netns())
 }
 
-/// Returns a port at the IPv4 and the IPv6 address of the host's `eth0`.
-fn outside(host: &Host, port: u16) -> Result<[SocketAddr; 2]> {
+/// Returns `port` at the IPv4 and the IPv6 address of the host's `eth0`.
+fn underlay_addresses(host: &Host, port: u16) -> Result<[SocketAddr; 2]> {
     Ok([(host.ipv4()?, port).into(), (host.ipv6()?, port).into()])
 }
 
-/// Returns a port at the IPv4 and the IPv6 address of a container, or of `weave:expose`.
-fn inside(host: &Host, container: &str, port: u16) -> Result<[SocketAddr; 2]> {
+/// Returns `port` at the IPv4 and the IPv6 address of a container, or of `weave:expose`.
+fn overlay_addresses(host: &Host, container: &str, port: u16) -> Result<[SocketAddr; 2]> {
     let line = weave(host, &format!("ps {container}"))?;
     let ips = line
         .split(' ')
@@ -51,7 +51,7 @@ fn wait_output(host: &Host, command: &str, part: &str) -> Result<()> {
 }
 
 /// Attaches a container with a server at port 4422, and names it `web.weave.local`.
-fn web(host: &Host, name: &'static str, addresses: &[&str]) -> Result<(Container, Server)> {
+fn start_web(host: &Host, name: &'static str, addresses: &[&str]) -> Result<(Container, Server)> {
     let container = host.container(name)?;
     let server = Server::start(container.netns(), 4422, name)?;
     host.attach(&container, addresses)?;
@@ -70,18 +70,18 @@ fn launch_middle(lab: &Lab) -> Result<(&Host, &Host)> {
 }
 
 #[test]
-fn export_shares_connections_and_avoids_targets_that_are_down() {
+fn export_balances_connections_and_avoids_targets_that_are_down() {
     Plan::line(3)
         .underlay(Underlay::Both)
         .test("export", |lab: &Lab| {
             let (client, (host, other)) = (lab.host(1)?, launch_middle(lab)?);
-            let (local, local_server) = web(host, "local", &[])?;
+            let (local, local_server) = start_web(host, "local", &[])?;
             weave(host, "service export eth0:2211 web:4422")?;
-            let _remote = web(other, "remote", &[])?;
-            let exported = outside(host, 2211)?;
+            let _remote = start_web(other, "remote", &[])?;
+            let exported = underlay_addresses(host, 2211)?;
             for (name, seen) in [
-                ("local", outside(client, 0)?),
-                ("remote", inside(host, "weave:expose", 0)?),
+                ("local", underlay_addresses(client, 0)?),
+                ("remote", overlay_addresses(host, "weave:expose", 0)?),
             ] {
                 // A late probe can send a connection through the relay for a moment.
                 wait_for("the expected client addresses", LIMIT, || {
@@ -117,7 +117,7 @@ fn export_shares_connections_and_avoids_targets_that_are_down() {
 
             let flow = Client::reach(client.netns(), Protocol::Udp, exported[0], "local")?;
             drop(local_server);
-            let down = inside(host, &local.id(), 0)?[0].ip();
+            let down = overlay_addresses(host, &local.id(), 0)?[0].ip();
             wait_output(
                 host,
                 "status",
@@ -150,12 +150,15 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
                 database.open_port("tcp", port)?;
                 database.open_port("udp", port)?;
             }
-            let [ipv4, ipv6] = outside(database, 2211)?;
+            let [ipv4, ipv6] = underlay_addresses(database, 2211)?;
             ensure!(
                 weave(importer, &format!("service import 3322 {ipv4} {ipv6}"))? == "h3.weave.local:3322\n"
             );
             weave(router, "service route eth0:4433 h3:3322")?;
-            let (imported, routed) = (inside(importer, "weave:expose", 3322)?, outside(router, 4433)?);
+            let (imported, routed) = (
+                overlay_addresses(importer, "weave:expose", 3322)?,
+                underlay_addresses(router, 4433)?,
+            );
             let (near, far) = (importer.attached("near")?.0, router.attached("far")?.0);
             let reach_all = |name| -> Result<Vec<Client>> {
                 let mut all = reach(client.netns(), &routed, name)?;
@@ -218,7 +221,7 @@ fn names_outside_the_network_are_looked_up_again() {
             ];
             other.open_port("udp", 22)?;
             weave(host, "service import 3322 db.example.com:22")?;
-            let imported = inside(host, "weave:expose", 3322)?;
+            let imported = overlay_addresses(host, "weave:expose", 3322)?;
             reach(container.netns(), &imported, "own")?;
             fs::write(&hosts, format!("{} db.example.com\n", other.ipv6()?))?;
             reach(container.netns(), &imported, "other").map(drop)
@@ -232,13 +235,17 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
         .test("follow", |lab: &Lab| {
             let (client, (host, other)) = (lab.host(1)?, launch_middle(lab)?);
             let address = ["10.40.7.7/12"];
-            let (container, _server) = web(host, "mover", &address)?;
+            let (container, _server) = start_web(host, "mover", &address)?;
             let neighbour = host.attached("neighbour")?.0;
             weave(host, "service export eth0:2211 web:4422")?;
             weave(host, "service export --masquerade eth0:2212 10.40.7.7:4422")?;
-            let exported = outside(host, 2211)?;
-            let mut open = reach(neighbour.netns(), &inside(host, &container.id(), 4422)?, "mover")?;
-            open.extend(reach(client.netns(), &outside(host, 2212)?, "mover")?);
+            let exported = underlay_addresses(host, 2211)?;
+            let mut open = reach(
+                neighbour.netns(),
+                &overlay_addresses(host, &container.id(), 4422)?,
+                "mover",
+            )?;
+            open.extend(reach(client.netns(), &underlay_addresses(host, 2212)?, "mover")?);
             open.push(Client::reach(
                 client.netns(),
                 Protocol::Udp,
@@ -282,12 +289,12 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
             "a refused command has exposed the host"
         );
 
-        let (container, _server) = web(host, "web", &["net:10.32.5.0/24"])?;
+        let (container, _server) = start_web(host, "web", &["net:10.32.5.0/24"])?;
         for _ in 0..2 {
             weave(host, &format!("service export 2211 {}:4422", container.id()))?;
         }
         refused("service export eth0:2211/udp web:1", "weave service bind *:2211")?;
-        reach(client.netns(), &outside(host, 2211)?, "web")?;
+        reach(client.netns(), &underlay_addresses(host, 2211)?, "web")?;
         reach(
             host.netns(),
             &["127.0.0.1:2211".parse()?, "[::1]:2211".parse()?],
@@ -301,7 +308,7 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
         let warned = host.weave(&["service", "bind", "2211", "nobody:1"])?;
         ensure!(warned.success(), "{warned}");
         wait_output(host, "status", "nobody:1 is down: no such name")?;
-        ensure!(Client::connect(client.netns(), Protocol::Tcp, outside(host, 2211)?[0]).is_err());
+        ensure!(Client::connect(client.netns(), Protocol::Tcp, underlay_addresses(host, 2211)?[0]).is_err());
         Ok(())
     });
 }

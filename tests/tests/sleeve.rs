@@ -250,18 +250,18 @@ fn prevent_open_vswitch(host: &Host) -> Result<()> {
 
 /// Checks that one line of `status`, and one of the log, name BPF as the reason for using sleeve.
 fn check_reason(host: &Host) -> Result<()> {
-    let about = |text: &str| {
+    let count_bpf_lines = |text: &str| {
         text.lines()
             .filter(|line| line.to_lowercase().contains("bpf"))
             .count()
     };
     let (status, log) = (host.weave(&["status"])?.ok()?, host.log());
     ensure!(
-        about(&status) == 1,
+        count_bpf_lines(&status) == 1,
         "expected exactly one line about BPF in the status:\n{status}"
     );
     ensure!(
-        about(&log) == 1,
+        count_bpf_lines(&log) == 1,
         "expected exactly one line about BPF in the log:\n{log}"
     );
     Ok(())

@@ -186,10 +186,10 @@ fn forged_packet(sender: &[u8], neighbour: &[u8], to: &End, port: u16, text: &[u
 #[test]
 fn forged_packets_do_not_reach_containers() {
     for (name, options, state) in cases("forged") {
-        let sealed = state == ENCRYPTED;
+        let is_encrypted = state == ENCRYPTED;
         Plan::mesh(3).options(options).test(&name, |lab: &Lab| {
             const PORT: u16 = 7777;
-            let (first, second, stranger) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+            let (first, second, outsider) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
             first.launch(&["--ipalloc-init=consensus=2"])?;
             second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
             let (one, two) = (first.attached("c1")?, second.attached("c2")?);
@@ -209,13 +209,13 @@ fn forged_packets_do_not_reach_containers() {
             let mut received = 0;
             // With a password, a packet from the neighbour's address is refused, too. Without one, the address is the
             // only criterion.
-            let strangers = if sealed {
-                vec![stranger, second]
+            let attackers = if is_encrypted {
+                vec![outsider, second]
             } else {
-                vec![stranger]
+                vec![outsider]
             };
             wait_for("20 packets from the other container", LIMIT, || {
-                for host in &strangers {
+                for host in &attackers {
                     forge_on(host)?;
                 }
                 sender.send_to(b"genuine", (one.1, PORT))?;
@@ -230,7 +230,7 @@ fn forged_packets_do_not_reach_containers() {
             })?
             .then_some(())
             .context("a forged packet reached the container")?;
-            if !sealed {
+            if !is_encrypted {
                 // From the neighbour's address, the same packet is accepted. This shows that the forged packet is
                 // valid.
                 wait_for("the packet from the neighbour's address", LIMIT, || {

@@ -180,9 +180,9 @@ fn sleeve_works_with_lost_reordered_and_duplicated_packets() {
 fn a_short_soak_test_finds_no_problem() {
     // Both tests run at the same time, as in the long version (`cargo xtask soak`).
     std::thread::scope(|scope| {
-        for (name, sealed) in [("soak", false), ("soak-sealed", true)] {
+        for (name, is_encrypted) in [("soak", false), ("soak-sealed", true)] {
             scope.spawn(move || {
-                let mut soak = Soak::new(sealed, Duration::from_secs(15));
+                let mut soak = Soak::new(is_encrypted, Duration::from_secs(15));
                 // The limit for memory growth is high, because buffers are still being filled.
                 soak.growth = 16.0;
                 soak.plan(Plan::mesh(2))

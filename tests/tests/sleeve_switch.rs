@@ -85,24 +85,24 @@ fn check_switch(
     );
     for ((host, other), before) in switching.iter().zip(logged) {
         let (log, name) = (host.log(), other.peer_name());
-        let news = log.get(before..).context("the log was truncated")?;
-        let mut about = news
+        let new_log = log.get(before..).context("the log was truncated")?;
+        let mut peer_lines = new_log
             .lines()
             .filter(|line| line.contains("fastdp to") && line.contains(&name));
         ensure!(
-            about.any(|line| line.contains("is not in use: ")),
-            "the log of {} does not mention the change to sleeve:\n{news}",
+            peer_lines.any(|line| line.contains("is not in use: ")),
+            "the log of {} does not mention the change to sleeve:\n{new_log}",
             host.name()
         );
         ensure!(
-            about.any(|line| line.contains("is in use")),
-            "the log of {} does not mention the return to the fast path:\n{news}",
+            peer_lines.any(|line| line.contains("is in use")),
+            "the log of {} does not mention the return to the fast path:\n{new_log}",
             host.name()
         );
     }
     // The interruptions are printed, but have no limit, because the machine may be busy. `eprintln!` cannot be used,
     // because the test harness hides its output.
-    let _nobody_listens = writeln!(
+    let _ignored = writeln!(
         std::io::stderr(),
         "longest interruptions: pings {silence:.2?}; TCP {gap_to_sleeve:.2?} on the change to sleeve, {gap_to_fastdp:.2?} on the return"
     );
@@ -140,10 +140,15 @@ fn traffic_moves_to_sleeve_if_one_direction_is_blocked() {
 
 #[test]
 fn connections_are_encrypted_unless_both_peers_trust_the_subnet() {
-    let sealed = Options::new().password("correct horse battery staple");
+    let with_password = Options::new().password("correct horse battery staple");
     let plan = Plan::mesh(2)
-        .host_options(1, sealed.clone().trusted_subnets("172.30.0.0/16,2001:db8::/32"))
-        .host_options(2, sealed);
+        .host_options(
+            1,
+            with_password
+                .clone()
+                .trusted_subnets("172.30.0.0/16,2001:db8::/32"),
+        )
+        .host_options(2, with_password);
     plan.test("one-trusts", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;

@@ -123,7 +123,7 @@ fn status_pages_json_metrics_and_watch() {
             Ok((gossip > 0.0 && round_trip.is_some_and(|s| s > 0.0 && s < 10.0)).then_some(()))
         })?;
 
-        // `--watch` prints the page repeatedly until Ctrl-C, without escape sequences if the output is no terminal.
+        // `--watch` prints the page repeatedly until Ctrl-C, without escape sequences if the output is not a terminal.
         let watch = first.spawn(&["weave-ctl", "status", "connections", "--watch=0.1"])?;
         wait_for("three printed pages", LIMIT, || {
             let pages = watch.printed()?.matches(" established ").count();
@@ -244,8 +244,8 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
 #[test]
 fn containers_cannot_use_the_http_api() {
     let addresses = ["10.32.7.7/12", "198.51.100.7", "10.33.0.1/24", "10.33.0.2/24"];
-    check_guard(Underlay::Ipv4, "0.0.0.0", addresses);
-    check_guard(Underlay::Ipv4, "[::]", addresses);
+    check_api_access(Underlay::Ipv4, "0.0.0.0", addresses);
+    check_api_access(Underlay::Ipv4, "[::]", addresses);
 }
 
 #[test]
@@ -256,12 +256,12 @@ fn containers_cannot_use_the_http_api_over_ipv6() {
         "fd77:6561:7665::1:1/120",
         "fd77:6561:7665::1:2/120",
     ];
-    check_guard(Underlay::Ipv6, "[::]", addresses);
+    check_api_access(Underlay::Ipv6, "[::]", addresses);
 }
 
 /// Checks who may use the HTTP API if it listens on all addresses (`any`). The other addresses are one for the bridge,
 /// one outside the range of containers, and two within that range for the hosts.
-fn check_guard(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: [&str; 4]) {
+fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: [&str; 4]) {
     let ip = |netns: &str, args: String| {
         netns::ip(
             &["-n", netns]
@@ -320,12 +320,12 @@ fn check_guard(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: 
                     let (status, body) = get(first.netns(), address, port, "/status")?;
                     ensure!(
                         status == 200,
-                        "request of the host through {target}, port {port}: {status} {body}"
+                        "request from the host through {target}, port {port}: {status} {body}"
                     );
                 }
             }
             let (status, body) = get(second.netns(), host, STATUS, "/status")?;
-            ensure!(status == 200, "request of another host: {status} {body}");
+            ensure!(status == 200, "request from another host: {status} {body}");
             // Hosts may have underlay addresses within the range of containers.
             for (host, address) in [(first, near1), (second, near2)] {
                 ip(host.netns(), format!("address add {address} dev eth0 nodad"))?;
@@ -335,12 +335,12 @@ fn check_guard(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: 
             let (status, body) = get(second.netns(), neighbour, STATUS, "/status")?;
             ensure!(
                 status == 200,
-                "request of a host with an address of the range: {status} {body}"
+                "request from a host with an address of the range: {status} {body}"
             );
             let (status, body) = get(container.netns(), neighbour, STATUS, "/status")?;
             ensure!(
                 status == 403,
-                "request of a container to this address: {status} {body}"
+                "request from a container to this address: {status} {body}"
             );
             Ok(())
         });
@@ -359,8 +359,8 @@ fn the_http_api_answers_only_the_host_by_default() {
             for port in [CONTROL, STATUS] {
                 let (status, _) = get(first.netns(), Ipv4Addr::LOCALHOST, port, "/status")?;
                 ensure!(status == 200, "{status}");
-                let asked = get(second.netns(), first.address(), port, "/status");
-                ensure!(asked.is_err(), "{asked:?}");
+                let result = get(second.netns(), first.address(), port, "/status");
+                ensure!(result.is_err(), "{result:?}");
             }
             // Messages and exit status for misspelt commands (cli.md 1.3).
             let wrong = first.weave(&["stauts"])?;

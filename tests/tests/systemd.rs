@@ -119,7 +119,7 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     })
 }
 
-/// Checks that neither requests of Docker nor a reboot will start the service.
+/// Checks that neither requests from Docker nor a reboot will start the service.
 fn check_disabled(systemd: &Systemd<'_>) -> Result<()> {
     ensure!(
         service_state(systemd)? == "inactive",
@@ -148,13 +148,13 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
             Ok((!standby.success()).then_some(()))
         },
     )?;
-    // A request of Docker to the plugin's socket starts the daemon.
+    // A request from Docker to the plugin's socket starts the daemon.
     docker(systemd, &["rm", "--force", "networked"])?.ok()?;
     wait_for("the daemon to start", LIMIT, || {
         Ok((service_state(systemd)? == "active").then_some(()))
     })?;
 
-    // After `weave stop`, requests of Docker do not start the daemon, but still get a response.
+    // After `weave stop`, requests from Docker do not start the daemon, but still get a response.
     let networked = ["run", "--detach", "--network", "weave", "--name", "networked"];
     docker(systemd, &[&networked[..], &SLEEP].concat())?.ok()?;
     systemd.systemctl(&["enable", "weave"])?;

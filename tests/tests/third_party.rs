@@ -1,4 +1,5 @@
-//! Weave together with peers that use the mesh library of Weave Net, as packaged by Debian.
+//! Weave together with peers that use the mesh library of Weave Net, as packaged by Debian. Such a peer is called
+//! the guest here.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -61,13 +62,13 @@ fn ring_in(payload: &[u8]) -> Result<BTreeSet<(String, String)>> {
         .collect())
 }
 
-fn check_common_mesh(lab: &Lab, sealed: bool) -> Result<()> {
+fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
     let [first, second, third] = lab.hosts() else {
         anyhow::bail!("the lab does not have three hosts")
     };
     let address = first.address().to_string();
     let mut args = vec!["-listen", "IPallocation"];
-    if sealed {
+    if is_encrypted {
         args.extend(["-password", "wombat"]);
     }
     args.push(&address);
@@ -79,7 +80,11 @@ fn check_common_mesh(lab: &Lab, sealed: bool) -> Result<()> {
     guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
     for host in [first, second] {
         wait_daemon(host, "three peers in a full mesh", |s| is_complete(s, 3, 2))?;
-        let overlay = if sealed { "encrypted sleeve" } else { "sleeve" };
+        let overlay = if is_encrypted {
+            "encrypted sleeve"
+        } else {
+            "sleeve"
+        };
         host.wait_connection_to(third, &["established", overlay, guest.name()])?;
         let page = host.weave(&["status", "peers"])?.ok()?;
         let titles: Vec<&str> = page.lines().filter(|line| !line.starts_with(' ')).collect();
@@ -89,7 +94,7 @@ fn check_common_mesh(lab: &Lab, sealed: bool) -> Result<()> {
         );
     }
 
-    if sealed {
+    if is_encrypted {
         let file = first.run_dir().join("../new-password");
         std::fs::write(&file, "correct horse battery staple")?;
         let change = ["password", "change", "--password-file", &file.to_string_lossy()];
@@ -142,17 +147,20 @@ fn mesh_library_peer_without_the_right_password_is_refused() {
         };
         host.launch(&[])?;
         let address = host.address().to_string();
-        for (stranger, password, reason) in [
+        for (guest_host, password, reason) in [
             (wrong, vec!["-password", "numbat"], "has another password"),
             (none, vec![], "peer requested an unencrypted connection"),
         ] {
-            let mut guest = MeshPeer::start(stranger, &password)?;
+            let mut guest = MeshPeer::start(guest_host, &password)?;
             let name = guest.name().to_owned();
             // The daemon dials the guest and shows why the connection failed.
-            host.weave(&["connect", &stranger.address().to_string()])?.ok()?;
+            host.weave(&["connect", &guest_host.address().to_string()])?
+                .ok()?;
             wait_for("the reason in status connections", LIMIT, || {
                 let page = host.weave(&["status", "connections"])?.ok()?;
-                let line = page.lines().find(|l| l.contains(&stranger.address().to_string()));
+                let line = page
+                    .lines()
+                    .find(|l| l.contains(&guest_host.address().to_string()));
                 ensure!(line.is_some_and(|l| l.contains(reason)), "{page}");
                 Ok(Some(()))
             })?;
@@ -214,8 +222,11 @@ fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
         first.launch(&["--ipalloc-init=consensus=2"])?;
         // IPv6 address of the first host.
         second.launch(&["--ipalloc-init=consensus=2", "2001:db8::1"])?;
-        let page = second.weave(&["status", "connections"])?.ok()?;
-        ensure!(page.contains("-> [2001:db8::"), "{page}");
+        wait_for("the connection over IPv6", LIMIT, || {
+            let page = second.weave(&["status", "connections"])?.ok()?;
+            ensure!(page.contains("-> [2001:db8::"), "{page}");
+            Ok(Some(()))
+        })?;
         // The guest needs IPv4, so the second host finds it by discovery.
         let status = guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
         let attempts = status.connections.unwrap_or_default();
@@ -276,13 +287,13 @@ fn the_daemon_relays_unknown_gossip_channels() {
             four,
             &["-words", "right", &three.address_towards(four)?.to_string()],
         )?;
-        let everybody = |s: &Status| s.peers.len() >= 3 && s.peers.iter().all(|p| established(p) > 0);
-        right.wait("both daemons", everybody)?;
+        let all_connected = |s: &Status| s.peers.len() >= 3 && s.peers.iter().all(|p| established(p) > 0);
+        right.wait("both daemons", all_connected)?;
         // The guest sends its words when a neighbour connects.
         let mut left = MeshPeer::start(one, &["-words", "left", &two.address_towards(one)?.to_string()])?;
         for (peer, from) in [(&mut left, four), (&mut right, one)] {
             peer.wait("all four peers", |s| {
-                s.peers.len() == 4 && everybody(s) && s.peer(&from.peer_name()).is_some()
+                s.peers.len() == 4 && all_connected(s) && s.peer(&from.peer_name()).is_some()
             })?;
         }
         wait_for("gossip that both daemons relayed", LIMIT, || {
@@ -294,7 +305,7 @@ fn the_daemon_relays_unknown_gossip_channels() {
         left.send_command("broadcast to all")?;
         right.send_command(&format!("unicast {} and back", left.name()))?;
         wait_for("messages that both daemons relayed", LIMIT, || {
-            let there = |how, peer: &MeshPeer, source: &MeshPeer, text| {
+            let check_received = |how, peer: &MeshPeer, source: &MeshPeer, text| {
                 let messages = peer.received("test", how);
                 let [message] = messages.as_slice() else {
                     anyhow::bail!("{how}: {messages:?}")
@@ -305,9 +316,9 @@ fn the_daemon_relays_unknown_gossip_channels() {
                 );
                 Ok(())
             };
-            there("unicast", &right, &left, "to you")?;
-            there("broadcast", &right, &left, "to all")?;
-            there("unicast", &left, &right, "and back")?;
+            check_received("unicast", &right, &left, "to you")?;
+            check_received("broadcast", &right, &left, "to all")?;
+            check_received("unicast", &left, &right, "and back")?;
             Ok(Some(()))
         })
     });

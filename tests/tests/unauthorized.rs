@@ -14,22 +14,31 @@ use weave_types::name::PeerName;
 
 /// Last bytes of the attacker's additional addresses.
 const ADDRESSES: std::ops::Range<u8> = 100..118;
-/// Announced length of a message. Its last byte is never sent.
+/// Announced length of a message, in bytes. Its last byte is never sent.
 const MESSAGE: u32 = 10 * 1024 * 1024;
 
 /// Opens `each` connections from each of the attacker's addresses.
 fn connect_from_all(from: &Host, to: Ipv4Addr, each: usize) -> Result<Vec<TcpStream>> {
-    let mut crowd = Vec::new();
+    let mut connections = Vec::new();
     for last in ADDRESSES {
-        let (to_us, source) = (to.to_string(), format!("172.30.0.{last}"));
-        from.exec(&["ip", "route", "replace", &to_us, "dev", "eth0", "src", &source])?
-            .ok()?;
+        let (destination, source) = (to.to_string(), format!("172.30.0.{last}"));
+        from.exec(&[
+            "ip",
+            "route",
+            "replace",
+            &destination,
+            "dev",
+            "eth0",
+            "src",
+            &source,
+        ])?
+        .ok()?;
         let connect = || TcpStream::connect((to, 6783)).context("cannot connect to the daemon");
-        crowd.extend(netns::inside(from.netns(), || {
+        connections.extend(netns::inside(from.netns(), || {
             (0..each).map(|_| connect()).collect::<Result<Vec<_>>>()
         })?);
     }
-    Ok(crowd)
+    Ok(connections)
 }
 
 /// Returns everything that a peer sends before its first message: header and features.
@@ -75,9 +84,9 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
         let before = memory(first)?;
 
         // The attacker opens more connections than the limit for peers. Each sends an incomplete large message.
-        let mut members = connect_from_all(attacker, to, 2)?;
+        let mut streams = connect_from_all(attacker, to, 2)?;
         let message = vec![4; MESSAGE as usize - 1];
-        for (number, stream) in (1..).zip(&mut members) {
+        for (number, stream) in (1..).zip(&mut streams) {
             // The daemon may close the connection or stop reading at any time.
             stream.set_write_timeout(Some(Duration::from_millis(200)))?;
             let _refused = stream
@@ -89,7 +98,7 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
         ensure!(
             more < 200,
             "{} connections used {more} MiB of memory",
-            members.len()
+            streams.len()
         );
 
         // The attacker repeatedly opens more connections than the limit for handshakes. Some complete the handshake and
@@ -102,8 +111,8 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
                     let mut next = connect_from_all(attacker, to, 16)?;
                     for (number, stream) in (0..).zip(&mut next) {
                         let whole = handshake_bytes(1000 * round + number)?;
-                        let printed = if number % 8 == 0 { &whole[..] } else { &HEADER };
-                        let _refused = stream.write_all(printed);
+                        let bytes = if number % 8 == 0 { &whole[..] } else { &HEADER };
+                        let _refused = stream.write_all(bytes);
                     }
                     last.push(next);
                     if last.len() > 20 {

@@ -13,7 +13,7 @@ const BULK: usize = 8 << 20;
 const FAST: &str = "established fastdp";
 const SLEEVE: &str = "established sleeve";
 
-/// The second host has two interfaces, so that only the zone tells where a link-local address is.
+/// The second host has two interfaces, so that only the zone identifies the link of a link-local address.
 #[test]
 fn hosts_connect_by_link_local_addresses() {
     Plan::line(3)
@@ -44,7 +44,7 @@ fn hosts_connect_by_link_local_addresses() {
         });
 }
 
-/// The second host has both, and joins the other two.
+/// The second host has both families, and relays between the other two.
 #[test]
 fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
     let plan = Plan::mesh(3)
@@ -79,7 +79,7 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
 
 /// The first host looks names up in a file of its own.
 #[test]
-fn a_name_with_both_kinds_of_addresses_is_reached_by_the_one_that_answers() {
+fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
     let plan = Plan::mesh(2).underlay(Underlay::Both);
     plan.test("names", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -128,7 +128,7 @@ fn hosts_find_each_other_over_ipv6() {
 }
 
 #[test]
-fn a_path_over_ipv6_that_carries_less_than_both_hosts() {
+fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
     Plan::mesh(2)
         .underlay(Underlay::Ipv6)
         .test("ipv6-narrow", |lab: &Lab| {

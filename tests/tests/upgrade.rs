@@ -11,7 +11,7 @@ use weave_tests::process::{LIMIT, wait_for};
 /// The host had a second peer, containers of Docker and CNI, an exposed bridge, a name, a service and a policy. After
 /// its daemon was killed, the containers at 10.32.0.2 (Docker's plugin) and 10.32.0.4 (CNI) were removed.
 #[test]
-fn a_data_directory_of_3_0_0_alpha_1() {
+fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
     Plan::mesh(1).test("upgrade", |lab: &Lab| {
         let host = lab.host(1)?;
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/data/weave-3.0.0-alpha.1.tar.gz");

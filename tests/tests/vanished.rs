@@ -81,9 +81,9 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         })?;
         // State after `attach` was killed while the container continues to run. The request names a process that no
         // longer exists.
-        let unplugged = host.container("unplugged")?;
+        let without_interface = host.container("unplugged")?;
         let gone = host.spawn(&["true"])?;
-        let path = format!("/ip/{}?attaching={}", unplugged.id(), gone.pid());
+        let path = format!("/ip/{}?attaching={}", without_interface.id(), gone.pid());
         drop(gone);
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", &path, LIMIT)
@@ -93,7 +93,10 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", &path, LIMIT)
         })?;
-        wait_free(host, &[&away.id(), &second.id(), interrupted, &unplugged.id()])?;
+        wait_free(
+            host,
+            &[&away.id(), &second.id(), interrupted, &without_interface.id()],
+        )?;
         ensure!(host.weave(&["dns-lookup", "second"])?.ok()?.trim().is_empty());
 
         let owned = owned(host)?;

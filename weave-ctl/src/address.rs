@@ -15,8 +15,8 @@ pub enum AddressArg {
     Net(Option<Cidr>),
 }
 
-/// Splits the arguments into the leading addresses and the rest. Without any address, one in the default subnet is
-/// meant.
+/// Splits the arguments into the leading addresses and the rest. If there is no address, the result is one
+/// request for a free address in the default subnet.
 pub fn leading(args: &[String]) -> Result<(Vec<AddressArg>, &[String]), Failure> {
     let count = args.iter().take_while(|a| is_address(a)).count();
     let (addresses, rest) = args.split_at(count);
@@ -43,7 +43,7 @@ fn parse(text: &str) -> Result<AddressArg, Failure> {
 /// digits, or an IPv6 address, `/` and up to three digits, optionally after `ip:` or `net:`; or `net:default`.
 fn is_address(text: &str) -> bool {
     let digits =
-        |t: &str, most: usize| (1..=most).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
+        |t: &str, max_len: usize| (1..=max_len).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
     let cidr = text
         .strip_prefix("ip:")
         .or_else(|| text.strip_prefix("net:"))
@@ -56,8 +56,8 @@ fn is_address(text: &str) -> bool {
 }
 
 /// Error for superfluous arguments. If one of them is an address without a prefix length, the error says so.
-pub fn left_over(rest: &[String], otherwise: &str) -> Failure {
-    let bare = |text: &String| {
+pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> Failure {
+    let with_prefix_length = |text: &String| {
         let ip = text.strip_prefix("ip:").or_else(|| text.strip_prefix("net:"));
         let length = match ip.unwrap_or(text).parse().ok()? {
             IpAddr::V4(_) => 12,
@@ -65,9 +65,12 @@ pub fn left_over(rest: &[String], otherwise: &str) -> Failure {
         };
         Some(format!("{text}/{length}"))
     };
-    Failure::usage(&match rest.iter().find_map(|text| Some((text, bare(text)?))) {
-        Some((text, whole)) => format!("'{text}' has no prefix length: write {whole}, for example\n\n"),
-        None => format!("{otherwise}\n\n"),
+    Failure::usage(&match rest
+        .iter()
+        .find_map(|text| Some((text, with_prefix_length(text)?)))
+    {
+        Some((text, example)) => format!("'{text}' has no prefix length: write {example}, for example\n\n"),
+        None => format!("{default_reason}\n\n"),
     })
 }
 
@@ -157,7 +160,7 @@ mod tests {
             ("c d", "other\n\n"),
         ] {
             let rest: Vec<String> = rest.split(' ').map(str::to_owned).collect();
-            assert_eq!(left_over(&rest, "other"), Failure::usage(reason));
+            assert_eq!(unexpected_arguments(&rest, "other"), Failure::usage(reason));
         }
     }
 

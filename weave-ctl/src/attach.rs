@@ -22,9 +22,9 @@ use super::{Context, Failure, Outcome, need_root, note, out};
 /// Attach a running container to the network, and print its addresses
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Addresses come first: [ip:]CIDR for a given address, net:CIDR or net:default for a free one in a subnet.\n\n\
+    after_help = "Addresses come first: [ip:]CIDR for a specific address, net:CIDR or net:default for any free address in a subnet.\n\n\
     A Docker container whose host name has a domain (docker run --hostname web.weave.local) is added to WeaveDNS.\n\
-    It uses WeaveDNS as nameserver if it was started with 'docker run $(weave dns-args)' or attached --with-dns.\n\
+    It uses WeaveDNS as its nameserver if it was started with 'docker run $(weave dns-args)' or attached with --with-dns.\n\
     A Docker container is attached again automatically when it restarts.\n\n\
     Examples:\n  weave attach web\n  weave attach net:10.2.0.0/16 10.3.0.1/24 web\n  weave attach netns:blue\n  \
     weave attach --namespace shop --label app=db netns:db\n  \
@@ -43,7 +43,7 @@ pub(crate) struct AttachArgs {
     /// Make WeaveDNS the first nameserver of the container, until it is detached
     #[arg(long, conflicts_with = "without_dns")]
     with_dns: bool,
-    /// Put the addresses into the hosts file of the container (Docker only)
+    /// Add the addresses to the container's hosts file (Docker only)
     #[arg(long)]
     rewrite_hosts: bool,
     /// With --rewrite-hosts: add this line to the hosts file; may be repeated
@@ -51,15 +51,17 @@ pub(crate) struct AttachArgs {
     add_host: Vec<StaticHost>,
     #[command(flatten)]
     labels: super::policy::LabelArgs,
-    /// Limit the bandwidth in each direction, e.g. 100mbit; 'none' removes the limit [default: the Docker label weave.rate]
+    /// Limit the bandwidth in each direction, e.g. 100mbit; 'none' removes the limit [default: the Docker label
+    /// weave.rate]
     #[arg(long)]
     rate: Option<String>,
-    /// With --rate: amount that may pass at full speed after a pause, e.g. 1mb [default: 100 ms of the rate]
+    /// With --rate: amount of data that may pass at full speed after an idle period, e.g. 1mb [default: 100 ms of
+    /// traffic at the rate]
     #[arg(long, value_name = "SIZE", requires = "rate")]
     burst: Option<String>,
 }
 
-/// Remove addresses from a container, and with the last one its interface; print them
+/// Remove addresses from a container and print them; removing the last one also removes the interface
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave detach web\n  weave detach net:10.2.0.0/16 web")]
 pub(crate) struct DetachArgs {
@@ -71,8 +73,8 @@ pub(crate) struct DetachArgs {
 fn split(args: &[String]) -> Result<(Vec<AddressArg>, &str), Failure> {
     match address::leading(args)? {
         (addresses, [container]) => Ok((addresses, container)),
-        (_, []) => Err(Failure::usage("a container is missing\n\n")),
-        (_, rest) => Err(address::left_over(rest, "more than one container")),
+        (_, []) => Err(Failure::usage("no container was given\n\n")),
+        (_, rest) => Err(address::unexpected_arguments(rest, "more than one container")),
     }
 }
 
@@ -81,12 +83,12 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
     let (wanted, text) = split(&args.args)?;
     let container = container::resolve(text).await?;
     let nl = Netlink::current().await?;
-    // This check comes before addresses are allocated.
+    // Checked before addresses are allocated, so that a refusal leaves nothing to release.
     if container.ns.id() == nl.ns().id() {
         return Err(NetError::HostNamespace.into());
     }
     let hosts = hosts(&container, &args)?;
-    args.labels.of(&container)?;
+    args.labels.for_container(&container)?;
     let chosen = args
         .rate
         .as_ref()
@@ -122,7 +124,7 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
     };
     weave_net::attach::attach_admitted(&nl, &request, admit).await?;
     if !args.without_dns {
-        let names = Names::of(context, &container);
+        let names = Names::for_container(context, &container);
         if let Some(name) = fqdn(&container) {
             for address in &addrs {
                 names.add(address.ip(), &name).await;
@@ -165,18 +167,18 @@ fn hosts(container: &Resolved, args: &AttachArgs) -> Result<Option<Hosts>, Failu
     hosts.map(Some)
 }
 
-/// Address and domain of WeaveDNS; `None` if it is off or the daemon not running.
+/// Address and domain of WeaveDNS; `None` if it is off or the daemon is not running.
 async fn weave_dns(context: &Context) -> Option<WeaveDns> {
     let client = context.env.client();
-    let ask = async |path| client.call("GET", path, &[]).await.ok();
+    let get = async |path| client.call("GET", path, &[]).await.ok();
     Some(WeaveDns {
-        address: ask("/dns-address").await?.trim().parse().ok()?,
-        domain: ask("/domain").await?,
+        address: get("/dns-address").await?.trim().parse().ok()?,
+        domain: get("/domain").await?,
     })
 }
 
-/// Makes the daemon attach the container again whenever the container restarts. Only possible for containers of
-/// Docker.
+/// Makes the daemon attach the container again whenever the container restarts. Does nothing unless it is a Docker
+/// container.
 async fn save_attachment(
     context: &Context,
     container: &Resolved,
@@ -192,24 +194,24 @@ async fn save_attachment(
         .iter()
         .map(|host| format!("{}:{}", host.name, host.address))
         .collect();
-    let yes = |is_so: bool| if is_so { "true" } else { "false" };
+    let bool_text = |value: bool| if value { "true" } else { "false" };
     let form = [
         ("addr", addrs.join(" ")),
-        ("multicast-route", yes(!args.no_multicast_route).to_owned()),
-        ("dns", yes(!args.without_dns).to_owned()),
-        ("nameserver", yes(args.with_dns).to_owned()),
-        ("rewrite-hosts", yes(args.rewrite_hosts).to_owned()),
+        ("multicast-route", bool_text(!args.no_multicast_route).to_owned()),
+        ("dns", bool_text(!args.without_dns).to_owned()),
+        ("nameserver", bool_text(args.with_dns).to_owned()),
+        ("rewrite-hosts", bool_text(args.rewrite_hosts).to_owned()),
         ("add-host", hosts.join(" ")),
     ];
     let mut form: Vec<(&str, &str)> = form.iter().map(|(name, value)| (*name, value.as_str())).collect();
     form.extend(args.rate.as_deref().map(|rate| ("rate", rate)));
     form.extend(args.burst.as_deref().map(|burst| ("burst", burst)));
-    let asked = context
+    let response = context
         .env
         .client()
-        .ask("PUT", &attachment(container), &form)
+        .request("PUT", &attachment_path(container), &form)
         .await;
-    if let Ok(reply) = asked
+    if let Ok(reply) = response
         && reply.status == 503
     {
         let why = reply.body.trim_end();
@@ -222,12 +224,12 @@ async fn save_attachment(
 async fn remove_saved_attachment(context: &Context, container: &Resolved, addrs: &[IpNetwork]) {
     if container.docker.is_some() {
         let addrs: Vec<String> = addrs.iter().map(|address| address.ip().to_string()).collect();
-        let path = format!("{}?addr={}", attachment(container), addrs.join("+"));
-        let _ = context.env.client().ask("DELETE", &path, &[]).await;
+        let path = format!("{}?addr={}", attachment_path(container), addrs.join("+"));
+        let _ = context.env.client().request("DELETE", &path, &[]).await;
     }
 }
 
-fn attachment(container: &Resolved) -> String {
+fn attachment_path(container: &Resolved) -> String {
     format!("/attachment/{}", segment(&container.id))
 }
 
@@ -246,7 +248,7 @@ fn mtu(context: &Context) -> Result<u32, Failure> {
         None | Some("auto") => Ok(0),
         Some(text) => text
             .parse()
-            .map_err(|_| Failure::new(1, format!("invalid value \"{text}\" of WEAVE_MTU"))),
+            .map_err(|_| Failure::new(1, format!("invalid value \"{text}\" for WEAVE_MTU"))),
     }
 }
 
@@ -264,9 +266,9 @@ async fn detach_missing(text: &str, error: NetError, context: &Context) -> Outco
 }
 
 /// Fails if the daemon cannot save changes now.
-async fn can_save(client: &Client) -> Outcome {
+async fn check_can_save(client: &Client) -> Outcome {
     let accept = Some("application/json");
-    let Ok(reply) = client.ask_accepting("GET", "/report", &[], accept).await else {
+    let Ok(reply) = client.request_accepting("GET", "/report", &[], accept).await else {
         return Ok(());
     };
     let report = serde_json::from_str::<Report>(&reply.body).unwrap_or_default();
@@ -297,7 +299,7 @@ pub(super) async fn detach(args: DetachArgs, context: &Context) -> Outcome {
     addrs.extend(allocated.iter().copied().map(IpNetwork::from));
     if !allocated.is_empty() {
         // Otherwise the container would be disconnected, but keep its addresses.
-        can_save(&context.env.client()).await?;
+        check_can_save(&context.env.client()).await?;
     }
     if !addrs.is_empty() {
         let nl = Netlink::current().await?;
@@ -307,7 +309,7 @@ pub(super) async fn detach(args: DetachArgs, context: &Context) -> Outcome {
             Err(NetError::NotAttached) if !allocated.is_empty() => false,
             detached => detached?.is_attached,
         };
-        let names = Names::of(context, &container);
+        let names = Names::for_container(context, &container);
         if let Some(name) = fqdn(&container) {
             for address in &addrs {
                 names.remove(address.ip(), Some(&name)).await;

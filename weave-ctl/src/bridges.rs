@@ -44,7 +44,7 @@ pub(crate) struct BridgeIpArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    after_help = "Without a bridge the command prints nothing, and its exit status is 1.\n\nExample:\n  weave bridge-type"
+    after_help = "If the bridge does not exist, the command prints nothing and exits with status 1.\n\nExample:\n  weave bridge-type"
 )]
 pub(crate) struct BridgeTypeArgs {
     #[command(flatten)]
@@ -54,8 +54,8 @@ pub(crate) struct BridgeTypeArgs {
 /// Connect another bridge of this host to the network, with everything that is attached to it
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The connection lasts until 'weave reset' or a reboot. Give all containers at the connected bridges\n\
-    different addresses of one subnet.\n\nExamples:\n  weave attach-bridge\n  weave attach-bridge br0"
+    after_help = "The connection lasts until 'weave reset' or a reboot. Give the containers on all connected bridges\n\
+    distinct addresses in the same subnet.\n\nExamples:\n  weave attach-bridge\n  weave attach-bridge br0"
 )]
 pub(crate) struct AttachBridgeArgs {
     /// Name of the other bridge [default: Docker's bridge]
@@ -63,7 +63,7 @@ pub(crate) struct AttachBridgeArgs {
 }
 
 pub(super) fn setup() -> Outcome {
-    query::warn_of_missing_parts();
+    query::warn_if_incomplete();
     if std::io::stderr().is_terminal() {
         note("No setup is needed: run 'weave launch'.");
     }

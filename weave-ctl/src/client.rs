@@ -21,18 +21,18 @@ use weave_api::http::CONTROL_SOCKET;
 use weave_api::launched::Launched;
 
 /// Time limit for connecting. There is none for the response.
-const CONNECT_TIME: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for a running daemon that does not listen yet.
-const START_TIME: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a crashed daemon that is about to be restarted.
-const RESTART_TIME: Duration = Duration::from_secs(5);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts to connect.
 const START_POLL: Duration = Duration::from_millis(50);
 /// Maximum length of a response, in bytes.
 const BODY_LIMIT: usize = 64 * 1024 * 1024;
 /// Content type of a form.
 const FORM: &str = "application/x-www-form-urlencoded";
-/// Exit status of a call to a component that is disabled.
+/// Exit status if the requested component of the daemon is disabled (HTTP status 404).
 pub const DISABLED: u8 = 4;
 
 /// Client of the daemon's control interface.
@@ -40,8 +40,8 @@ pub const DISABLED: u8 = 4;
 pub struct Client {
     address: String,
     run_dir: PathBuf,
-    waits: bool,
-    follows: bool,
+    waits_for_start: bool,
+    follows_daemon: bool,
 }
 
 /// HTTP response of any status.
@@ -51,7 +51,7 @@ pub struct Reply {
     pub body: String,
 }
 
-/// Error of a request to the daemon.
+/// Failure to get a response from the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// The connection failed.
@@ -63,7 +63,7 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Exit status that `curl` gives for this error, as the original's shell script did.
+    /// Exit status that `curl` gives for this error, as Weave Net's shell script did.
     #[must_use]
     pub fn code(&self) -> u8 {
         match self {
@@ -88,31 +88,42 @@ impl Client {
         Self {
             address,
             run_dir: run_dir.to_owned(),
-            waits: true,
-            follows: false,
+            waits_for_start: true,
+            follows_daemon: false,
         }
     }
 
-    /// Makes the client follow a starting daemon that listens at another address, if `follows` is true.
+    /// Makes the client follow a starting daemon that listens at another address, if `follows_daemon` is true.
     #[must_use]
-    pub(super) fn following(self, follows: bool) -> Self {
-        Self { follows, ..self }
+    pub(super) fn following(self, follows_daemon: bool) -> Self {
+        Self {
+            follows_daemon,
+            ..self
+        }
     }
 
-    /// Makes requests fail at once while the daemon starts.
+    /// Makes requests fail immediately instead of waiting for a daemon that is still starting.
     #[must_use]
     pub fn without_waiting(self) -> Self {
-        Self { waits: false, ..self }
+        Self {
+            waits_for_start: false,
+            ..self
+        }
     }
 
     /// Sends a request; `form` becomes the body.
-    pub async fn ask(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<Reply, RequestError> {
-        self.ask_accepting(method, path, form, None).await
+    pub async fn request(
+        &self,
+        method: &str,
+        path: &str,
+        form: &[(&str, &str)],
+    ) -> Result<Reply, RequestError> {
+        self.request_accepting(method, path, form, None).await
     }
 
     /// Sends a request with an `Accept` header. Waits for a daemon that starts, or that restarts because another host
     /// has its name, so that units and scripts can attach containers at boot without checking first.
-    pub async fn ask_accepting(
+    pub async fn request_accepting(
         &self,
         method: &str,
         path: &str,
@@ -120,42 +131,47 @@ impl Client {
         accept: Option<&'static str>,
     ) -> Result<Reply, RequestError> {
         let body = (!form.is_empty()).then(|| (Bytes::from(form_body(form)), FORM));
-        self.ask_patiently(method, path, body, accept).await
+        self.request_with_retry(method, path, body, accept).await
     }
 
-    /// Sends a POST request with a JSON body, and waits for a starting daemon likewise.
-    pub async fn ask_json(&self, path: &str, body: &impl serde::Serialize) -> Result<Reply, RequestError> {
+    /// Sends a POST request with a JSON body, and waits for a starting daemon like [`Self::request_accepting`].
+    pub async fn request_json(
+        &self,
+        path: &str,
+        body: &impl serde::Serialize,
+    ) -> Result<Reply, RequestError> {
         let body = (
             serde_json::to_vec(body).unwrap_or_default().into(),
             "application/json",
         );
-        self.ask_patiently("POST", path, Some(body), None).await
+        self.request_with_retry("POST", path, Some(body), None).await
     }
 
-    async fn ask_patiently(
+    async fn request_with_retry(
         &self,
         method: &str,
         path: &str,
         body: Option<(Bytes, &'static str)>,
         accept: Option<&'static str>,
     ) -> Result<Reply, RequestError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            let answer = self.ask_once(method, path, body.clone(), accept).await;
-            if !self.waits || !is_starting(&answer) || begun.elapsed() > START_TIME {
+            let answer = self.request_once(method, path, body.clone(), accept).await;
+            if !self.waits_for_start || !is_starting(&answer) || started.elapsed() > START_TIMEOUT {
                 return answer;
             }
             match self.other_address() {
-                Some(there) if self.follows && !there.is_empty() => {
-                    let there = Self::new(&there, &self.run_dir);
-                    return Box::pin(there.ask_patiently(method, path, body, accept)).await;
+                Some(other) if self.follows_daemon && !other.is_empty() => {
+                    let other = Self::new(&other, &self.run_dir);
+                    return Box::pin(other.request_with_retry(method, path, body, accept)).await;
                 }
                 Some(_) => return answer,
                 None => {}
             }
             tokio::time::sleep(START_POLL).await;
-            let due = || begun.elapsed() < RESTART_TIME && restart::is_pending(&self.run_dir);
-            if Lock::holder(&self.run_dir).is_none() && !due() {
+            let restart_pending =
+                || started.elapsed() < RESTART_TIMEOUT && restart::is_pending(&self.run_dir);
+            if Lock::holder(&self.run_dir).is_none() && !restart_pending() {
                 return answer;
             }
         }
@@ -170,17 +186,17 @@ impl Client {
         let port = |address: &str| address.trim().rsplit(':').next().map(str::to_owned);
         let mut ports = listens.split(',').map(port);
         let is_socket = !listens.is_empty() && Path::new(&self.address) == self.run_dir.join(CONTROL_SOCKET);
-        let here = is_socket || ports.any(|listens| listens == port(&self.address));
-        (!here).then_some(listens)
+        let is_same = is_socket || ports.any(|listens| listens == port(&self.address));
+        (!is_same).then_some(listens)
     }
 
     /// Sends a POST request whose body is not a form.
     pub async fn post(&self, path: &str, body: &[u8]) -> Result<String, Failure> {
         let body = (Bytes::copy_from_slice(body), "application/octet-stream");
-        self.outcome(self.ask_once("POST", path, Some(body), None).await)
+        self.outcome(self.request_once("POST", path, Some(body), None).await)
     }
 
-    async fn ask_once(
+    async fn request_once(
         &self,
         method: &str,
         path: &str,
@@ -228,7 +244,7 @@ impl Client {
                 Box::new(TcpStream::connect(&self.address).await?)
             })
         };
-        match tokio::time::timeout(CONNECT_TIME, connecting).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(stream) => stream,
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -237,15 +253,15 @@ impl Client {
         }
     }
 
-    /// Sends a request and returns the body, or the error for the exit status (cli.md 1.2).
+    /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`] (cli.md 1.2).
     pub async fn call(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<String, Failure> {
-        self.outcome(self.ask(method, path, form).await)
+        self.outcome(self.request(method, path, form).await)
     }
 
     /// Returns the daemon's report.
     pub async fn report(&self) -> Result<weave_report::Report, Failure> {
         let text = self.outcome(
-            self.ask_accepting("GET", "/report", &[], Some("application/json"))
+            self.request_accepting("GET", "/report", &[], Some("application/json"))
                 .await,
         )?;
         serde_json::from_str(&text)
@@ -253,8 +269,8 @@ impl Client {
     }
 
     /// Maps a response to the result of the command by the table of cli.md 1.2.
-    pub fn outcome(&self, asked: Result<Reply, RequestError>) -> Result<String, Failure> {
-        match asked {
+    pub fn outcome(&self, response: Result<Reply, RequestError>) -> Result<String, Failure> {
+        match response {
             Ok(Reply {
                 status: 200..=299,
                 body,
@@ -295,7 +311,7 @@ fn is_starting(answer: &Result<Reply, RequestError>) -> bool {
     }
 }
 
-/// Escapes a text as one segment of a URL path.
+/// Percent-encodes text for use as one segment of a URL path, or as a query or form value.
 #[must_use]
 pub fn segment(text: &str) -> String {
     let mut out = String::new();

@@ -24,8 +24,8 @@ const OLD_CONFIG: &str = "10-weave.conf";
 /// Attach the containers of Kubernetes, containerd, podman and Nomad automatically
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Installs a plugin of the Container Network Interface (CNI) and the network configuration for it. Each \
-    container that starts afterwards gets an interface and an address of weave.\n\n\
+    after_help = "Installs the Container Network Interface (CNI) plugin and its network configuration. Each \
+    container that starts afterwards gets an interface and an address on the weave network.\n\n\
     Examples:\n  weave cni install\n  weave cni install --bin-dir /usr/lib/cni\n  weave cni uninstall"
 )]
 pub(crate) struct CniArgs {
@@ -35,7 +35,7 @@ pub(crate) struct CniArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Step {
-    /// Install or update the plugin; an existing network configuration stays as it is
+    /// Install or update the plugin; an existing network configuration is left unchanged
     Install(Folders),
     /// Remove the plugin and its network configuration
     Uninstall(Folders),
@@ -73,7 +73,10 @@ fn install(folders: &Folders) -> io::Result<()> {
     remove(&folders.conf_dir.join(OLD_CONFIG))?;
     let config = folders.conf_dir.join(CONFIG);
     if config.exists() {
-        note(&format!("{} exists and stays as it is", config.display()));
+        note(&format!(
+            "{} already exists and was left unchanged",
+            config.display()
+        ));
     } else {
         // The configuration comes last: as soon as it exists, runtimes run the plugin.
         let hairpin = std::env::var("HAIRPIN_MODE").map_or(true, |mode| mode != "false");
@@ -81,7 +84,7 @@ fn install(folders: &Folders) -> io::Result<()> {
     }
     if !folders.bin_dir.join(PORTMAP).exists() {
         note(&format!(
-            "{} has no plugin \"{PORTMAP}\", which the configuration needs: install the plugins of the CNI project there \
+            "{} has no plugin \"{PORTMAP}\", which the configuration needs: install the standard CNI plugins there \
              (Debian: apt-get install containernetworking-plugins, in /usr/lib/cni)",
             folders.bin_dir.display()
         ));
@@ -99,7 +102,7 @@ fn uninstall(folders: &Folders) -> io::Result<()> {
     for name in PLUGINS {
         remove(&folders.bin_dir.join(name))?;
     }
-    // Programs of Weave Net 2, to which the names above led.
+    // Binaries of Weave Net 2, to which the names above were links.
     let entries = fs::read_dir(&folders.bin_dir).into_iter().flatten().flatten();
     let old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("weave-plugin-"));
     old.map(|entry| entry.path()).try_for_each(|file| remove(&file))
@@ -121,11 +124,11 @@ fn default_config(hairpin: bool) -> String {
     format!("{config:#}\n")
 }
 
-/// Writes a file, which appears or changes as a whole.
+/// Writes a file atomically and prints its path.
 fn replace(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let folder = file.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(folder).map_err(|error| failed("create", folder, &error))?;
-    // Runtimes ignore files with other extensions than their own.
+    // Runtimes ignore files with unknown extensions, so they never read the temporary file.
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let new = folder.join(format!(".{name}.new"));
     let written = fs::write(&new, content)

@@ -23,7 +23,7 @@ const EXTERN: &str = "weave:extern";
 )]
 pub(crate) struct DnsAddArgs {
     #[command(flatten)]
-    shape: Shape,
+    raw: RawArgs,
 }
 
 /// Remove a name from WeaveDNS
@@ -36,11 +36,11 @@ pub(crate) struct DnsAddArgs {
 )]
 pub(crate) struct DnsRemoveArgs {
     #[command(flatten)]
-    shape: Shape,
+    raw: RawArgs,
 }
 
 #[derive(Debug, clap::Args)]
-struct Shape {
+struct RawArgs {
     /// IP addresses, then the container as in 'weave attach'
     #[arg(required = true, value_name = "ADDR ... CONTAINER")]
     args: Vec<String>,
@@ -60,13 +60,13 @@ struct NameArgs<'a> {
     name: Option<&'a str>,
 }
 
-impl Shape {
+impl RawArgs {
     fn parse(&self) -> Result<NameArgs<'_>, Failure> {
         let count = self.args.iter().take_while(|a| is_address(a)).count();
         let (addresses, rest) = self.args.split_at(count);
         let container = match rest {
             [] if self.name.is_none() => {
-                return Err(Failure::usage("a container, or a name with -h, is missing\n\n"));
+                return Err(Failure::usage("give a container, or a name with -h\n\n"));
             }
             [] => None,
             [container] => Some(container.as_str()),
@@ -98,7 +98,7 @@ struct Target {
     fqdn: Option<String>,
 }
 
-/// Resolves the arguments. Returns `None` if WeaveDNS is off, when there is nothing to do.
+/// Resolves the arguments. Returns `None` if WeaveDNS is off, in which case there is nothing to do.
 async fn target(args: &NameArgs<'_>, context: &Context) -> Result<Option<Target>, Failure> {
     need_root()?;
     let dns = context.env.client().call("GET", "/domain", &[]).await;
@@ -111,12 +111,12 @@ async fn target(args: &NameArgs<'_>, context: &Context) -> Result<Option<Target>
         ),
     };
     match dns {
-        Err(off) if off.code == DISABLED => return Ok(None),
+        Err(failure) if failure.code == DISABLED => return Ok(None),
         other => other?,
     };
     let Some(container) = container else {
         return Ok(Some(Target {
-            names: Names::of_no_container(context, EXTERN),
+            names: Names::for_owner(context, EXTERN),
             addresses: args.addresses.clone(),
             fqdn: None,
         }));
@@ -125,14 +125,14 @@ async fn target(args: &NameArgs<'_>, context: &Context) -> Result<Option<Target>
     if addresses.is_empty() {
         let nl = Netlink::current().await?;
         let interfaces = ps::attached(&nl, &context.env.bridge, &container.ns).await?;
-        // The names of IPv4 addresses also lead to the IPv6 addresses that these imply.
+        // A name for an IPv4 address also resolves to the IPv6 address derived from it.
         let range = ipv6::range(&nl, &context.env.bridge).await;
         let all = interfaces.iter().flat_map(|interface| interface.addresses());
         let given = ipv6::without_implied(range, all.collect());
         addresses.extend(given.map(|address| address.ip()));
     }
     Ok(Some(Target {
-        names: Names::of(context, &container),
+        names: Names::for_container(context, &container),
         addresses,
         fqdn: container.docker.as_ref().and_then(|d| d.fqdn()),
     }))
@@ -153,7 +153,7 @@ fn container_error(text: &str, error: NetError) -> Failure {
 }
 
 pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
-    let args = args.shape.parse()?;
+    let args = args.raw.parse()?;
     let Some(target) = target(&args, context).await? else {
         return Ok(());
     };
@@ -167,7 +167,7 @@ pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
 }
 
 pub(super) async fn dns_remove(args: DnsRemoveArgs, context: &Context) -> Outcome {
-    let args = args.shape.parse()?;
+    let args = args.raw.parse()?;
     if let Some(text) = args.container
         && let Err(error) = container::resolve(text).await
     {
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn parsing_of_addresses_container_and_name() {
-        let shape = |args: &str, name: Option<&str>| Shape {
+        let raw = |args: &str, name: Option<&str>| RawArgs {
             args: args.split(' ').map(str::to_owned).collect(),
             name: name.map(str::to_owned),
             help: None,
@@ -218,15 +218,15 @@ mod tests {
                 container,
                 name,
             };
-            assert_eq!(shape(args, name).parse().unwrap(), expected, "{args}");
+            assert_eq!(raw(args, name).parse().unwrap(), expected, "{args}");
         }
         for (args, name) in [("10.0.0.1", None), ("c d", None), ("c 10.0.0.1", Some("n"))] {
             assert!(
-                shape(args, name).parse().unwrap_err().text.contains("Usage:"),
+                raw(args, name).parse().unwrap_err().text.contains("Usage:"),
                 "{args}"
             );
         }
-        let bad = shape("10.0.0.300 c", None).parse().unwrap_err();
+        let bad = raw("10.0.0.300 c", None).parse().unwrap_err();
         assert_eq!(bad, Failure::new(1, "invalid IP Address: 10.0.0.300"));
     }
 }

@@ -21,7 +21,7 @@ const UDP_LIMIT: usize = 4096;
 /// Port of WeaveDNS if only an address is given.
 const PORT: u16 = 53;
 
-/// Print the IPv4 addresses of a name in WeaveDNS, one per line; its IPv6 addresses if it has no others
+/// Print the IPv4 addresses of a name in WeaveDNS, one per line, or its IPv6 addresses if there are none
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave dns-lookup web\n  weave dns-lookup web.weave.local")]
 pub(crate) struct DnsLookupArgs {
@@ -76,8 +76,8 @@ fn endpoint(text: &str) -> Option<SocketAddr> {
     text.parse().ok().or_else(address)
 }
 
-/// Queries like `dig`: over UDP, then over TCP if the answer was truncated. Returns `None` if the name does not
-/// exist.
+/// Queries like `dig`: over UDP, then over TCP if the answer was truncated. Returns no addresses if the name does
+/// not exist.
 async fn lookup(server: SocketAddr, name: &Name, kind: RecordType) -> io::Result<Vec<IpAddr>> {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
@@ -85,8 +85,8 @@ async fn lookup(server: SocketAddr, name: &Name, kind: RecordType) -> io::Result
     let question = message.to_vec().map_err(io::Error::other)?;
     let mut answer = Err(io::ErrorKind::TimedOut.into());
     for _ in 0..ATTEMPTS {
-        let asked = tokio::time::timeout(TIMEOUT, over_udp(server, &message, &question)).await;
-        answer = asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let result = tokio::time::timeout(TIMEOUT, over_udp(server, &message, &question)).await;
+        answer = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         if answer.is_ok() {
             break;
         }
@@ -99,24 +99,24 @@ async fn lookup(server: SocketAddr, name: &Name, kind: RecordType) -> io::Result
     Ok(addresses.collect())
 }
 
-async fn over_udp(server: SocketAddr, asked: &Message, question: &[u8]) -> io::Result<Message> {
-    let here: IpAddr = match server {
+async fn over_udp(server: SocketAddr, sent: &Message, question: &[u8]) -> io::Result<Message> {
+    let local: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((here, 0)).await?;
+    let socket = UdpSocket::bind((local, 0)).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
     let mut buffer = vec![0; UDP_LIMIT];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if let Some(answer) = answer_to(asked, buffer.get(..length).unwrap_or_default()) {
+        if let Some(answer) = answer_to(sent, buffer.get(..length).unwrap_or_default()) {
             return Ok(answer);
         }
     }
 }
 
-async fn over_tcp(server: SocketAddr, asked: &Message, question: &[u8]) -> io::Result<Message> {
+async fn over_tcp(server: SocketAddr, sent: &Message, question: &[u8]) -> io::Result<Message> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(question.len()).map_err(io::Error::other)?;
     stream
@@ -124,33 +124,36 @@ async fn over_tcp(server: SocketAddr, asked: &Message, question: &[u8]) -> io::R
         .await?;
     let mut buffer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut buffer).await?;
-    answer_to(asked, &buffer).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    answer_to(sent, &buffer).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Returns whether the message is the answer to this query; other packets are ignored.
-fn answer_to(asked: &Message, bytes: &[u8]) -> Option<Message> {
+/// Parses `bytes` as the response to `sent`; `None` for any other packet.
+fn answer_to(sent: &Message, bytes: &[u8]) -> Option<Message> {
     let answer = Message::from_vec(bytes).ok()?;
     let ours =
-        answer.metadata.id == asked.metadata.id && answer.metadata.message_type == MessageType::Response;
+        answer.metadata.id == sent.metadata.id && answer.metadata.message_type == MessageType::Response;
     ours.then_some(answer)
 }
 
 pub(super) async fn dns_args(context: &Context) -> Outcome {
     let client = context.env.client();
-    let ask = async |given: &Option<String>, path| match given {
+    let given_or_get = async |given: &Option<String>, path| match given {
         Some(given) => Ok(given.clone()),
         None => client.call("GET", path, &[]).await,
     };
     let both = async {
-        let domain = ask(&context.env.dns_domain, "/domain").await?;
-        Ok((ask(&context.env.dns_address, "/dns-address").await?, domain))
+        let domain = given_or_get(&context.env.dns_domain, "/domain").await?;
+        Ok((
+            given_or_get(&context.env.dns_address, "/dns-address").await?,
+            domain,
+        ))
     };
     match both.await {
         Ok((address, domain)) => {
             match reachable(address.trim(), context).await {
                 Some(address) => out(&format!("--dns={address} --dns-search={}", domain.trim())),
                 None => note(
-                    "WeaveDNS listens at this host's address on the network, but there is none: run 'weave expose'",
+                    "Containers cannot reach WeaveDNS, because this host has no address on the weave network: run 'weave expose'",
                 ),
             }
             Ok(())
@@ -182,9 +185,9 @@ mod tests {
 
     /// DNS server with three addresses for a name, of which only one fits into an answer over UDP.
     fn reply(question: &[u8], whole: bool) -> Vec<u8> {
-        let asked = Message::from_vec(question).unwrap();
-        let query = asked.queries.first().unwrap();
-        let mut answer = Message::response(asked.metadata.id, asked.metadata.op_code);
+        let sent = Message::from_vec(question).unwrap();
+        let query = sent.queries.first().unwrap();
+        let mut answer = Message::response(sent.metadata.id, sent.metadata.op_code);
         answer.add_query(query.clone());
         answer.metadata.truncation = !whole;
         for last in 1..=if whole { 3 } else { 1 } {
@@ -195,14 +198,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_truncated_answer_is_repeated_over_tcp() {
+    async fn a_truncated_answer_is_retried_over_tcp() {
         let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let server = udp.local_addr().unwrap();
         let tcp = TcpListener::bind(server).await.unwrap();
         tokio::spawn(async move {
             let mut buffer = [0; 512];
             let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
-            // An answer with a wrong ID comes first.
+            // A packet that is not the response comes first.
             udp.send_to(b"noise", from).await.unwrap();
             udp.send_to(&reply(&buffer[..length], false), from).await.unwrap();
         });

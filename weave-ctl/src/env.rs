@@ -19,7 +19,7 @@ const BRIDGE: &str = "weave";
 /// Environment variable with the network's password.
 pub(super) const PASSWORD: &str = "WEAVE_PASSWORD";
 
-/// Environment variables of the original that have no effect any more, and the reason that is printed.
+/// Environment variables of Weave Net that no longer have any effect, and the reason that is printed.
 const WITHOUT_EFFECT: [(&str, &str); 2] = [
     (
         "WEAVE_DOCKER_ARGS",
@@ -28,19 +28,20 @@ const WITHOUT_EFFECT: [(&str, &str); 2] = [
     ("AWSVPC", "there is no AWSVPC mode"),
 ];
 
+/// Settings from environment variables, with their defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Env {
     /// `WEAVE_HTTP_ADDR`: control API.
     pub http_addr: String,
-    /// `WEAVE_HTTP_ADDR` names another address than the usual one.
-    http_addr_is_special: bool,
+    /// Whether `WEAVE_HTTP_ADDR` differs from the default address.
+    http_addr_is_custom: bool,
     /// `WEAVE_STATUS_ADDR`: read-only API; empty disables it.
     pub status_addr: String,
     /// `WEAVE_PORT`.
     pub port: Option<String>,
     /// `WEAVE_MTU`.
     pub mtu: Option<String>,
-    /// `WEAVE_PASSWORD`; empty: none.
+    /// `WEAVE_PASSWORD`; empty for no password.
     pub password: Password,
     /// Whether `WEAVE_NO_FASTDP` is set.
     pub no_fastdp: bool,
@@ -69,9 +70,9 @@ pub struct Env {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DockerEnv {
     /// `-H` in `DOCKER_CLIENT_ARGS`.
-    pub host_of_args: Option<String>,
+    pub host_from_args: Option<String>,
     /// `--context` in `DOCKER_CLIENT_ARGS`.
-    pub context_of_args: Option<String>,
+    pub context_from_args: Option<String>,
     /// `DOCKER_CONTEXT`.
     pub context: Option<String>,
     /// `DOCKER_CONFIG`, or `~/.docker`.
@@ -90,15 +91,15 @@ impl DockerEnv {
     fn from_lookup(lookup: &impl Fn(&str) -> Option<String>) -> Self {
         let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
         let words = set("DOCKER_CLIENT_ARGS").unwrap_or_default();
-        let host_of_args = option(&words, "-H", "--host");
-        let client = host_of_args
+        let host_from_args = option(&words, "-H", "--host");
+        let client = host_from_args
             .clone()
             .or_else(|| set("DOCKER_CLIENT_HOST"))
             .or_else(|| set("DOCKER_HOST"));
         let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
         Self {
-            host_of_args,
-            context_of_args: option(&words, "-c", "--context"),
+            host_from_args,
+            context_from_args: option(&words, "-c", "--context"),
             context: set("DOCKER_CONTEXT"),
             config_dir: set("DOCKER_CONFIG").map_or_else(home, PathBuf::from),
             client,
@@ -118,14 +119,16 @@ impl DockerEnv {
     /// Host at which clients reach a proxy that listens at all addresses.
     #[must_use]
     pub fn proxy_host(&self) -> String {
-        let of_docker = || {
+        let docker_host = || {
             let client = self.client.as_deref().filter(|_| !self.client_is_local())?;
             let address = client.split_once("://").map_or(client, |(_, address)| address);
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             Some(host.to_owned()).filter(|host| !host.is_empty())
         };
         let given = self.given_proxy_host.clone();
-        given.or_else(of_docker).unwrap_or_else(|| "127.0.0.1".to_owned())
+        given
+            .or_else(docker_host)
+            .unwrap_or_else(|| "127.0.0.1".to_owned())
     }
 }
 
@@ -147,7 +150,7 @@ fn option(words: &str, short: &str, long: &str) -> Option<String> {
 impl Env {
     /// Reads the environment of this process.
     #[must_use]
-    pub fn of_process() -> Self {
+    pub fn from_process() -> Self {
         // The password may be any bytes, not only text.
         let password = std::env::var_os(PASSWORD).unwrap_or_default().into_vec();
         Self {
@@ -164,7 +167,7 @@ impl Env {
         let path = |name: &str, default: &str| absolute(Path::new(&or(name, default)));
         let http_addr = or("WEAVE_HTTP_ADDR", HTTP_ADDR);
         Self {
-            http_addr_is_special: http_addr != HTTP_ADDR,
+            http_addr_is_custom: http_addr != HTTP_ADDR,
             http_addr,
             status_addr: lookup("WEAVE_STATUS_ADDR").unwrap_or_else(|| "127.0.0.1:6782".to_owned()),
             port: set("WEAVE_PORT"),
@@ -201,7 +204,7 @@ impl Env {
             self.bridge = launched.bridge;
         }
         let http_addr = launched.http_addr.filter(|address| !address.is_empty());
-        if let Some(http_addr) = http_addr.filter(|_| !self.http_addr_is_special) {
+        if let Some(http_addr) = http_addr.filter(|_| !self.http_addr_is_custom) {
             self.http_addr = http_addr;
         }
     }
@@ -210,14 +213,14 @@ impl Env {
     /// the socket.
     pub(super) fn client(&self) -> Client {
         let socket = self.paths.run_dir.join(CONTROL_SOCKET);
-        let by_group = !self.http_addr_is_special
+        let use_socket = !self.http_addr_is_custom
             && !nix::unistd::geteuid().is_root()
             && access(&socket, AccessFlags::W_OK).is_ok();
-        let address = if by_group {
+        let address = if use_socket {
             socket.to_string_lossy().into_owned()
         } else {
             self.http_addr.clone()
         };
-        Client::new(&address, &self.paths.run_dir).following(!self.http_addr_is_special)
+        Client::new(&address, &self.paths.run_dir).following(!self.http_addr_is_custom)
     }
 }

@@ -14,8 +14,8 @@ use super::{Context, Outcome, need_root, out};
 #[command(
     disable_help_flag = true,
     override_usage = "weave expose [ADDR ...] [-h FQDN] [--without-masquerade]",
-    after_help = "Traffic between containers and other networks can then be routed through this host, which replaces\n\
-    the source addresses by its own. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1.\n\n\
+    after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades\n\
+    it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1.\n\n\
     Examples:\n  weave expose\n  weave expose net:10.2.0.0/16 -h host1.weave.local\n  \
     weave expose 10.3.0.1/24 --without-masquerade"
 )]
@@ -47,7 +47,10 @@ pub(crate) struct HideArgs {
 fn addresses(args: &[String]) -> Result<Vec<address::AddressArg>, super::Failure> {
     match address::leading(args)? {
         (addresses, []) => Ok(addresses),
-        (_, rest @ [left, ..]) => Err(address::left_over(rest, &format!("'{left}' is not an address"))),
+        (_, rest @ [left, ..]) => Err(address::unexpected_arguments(
+            rest,
+            &format!("'{left}' is not an address"),
+        )),
     }
 }
 
@@ -61,7 +64,7 @@ pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
     let addrs = add(wanted, args.without_masquerade, context).await?;
     if let Some(name) = &args.name {
         for cidr in &addrs {
-            Names::of_no_container(context, OWNER).add(cidr.ip(), name).await;
+            Names::for_owner(context, OWNER).add(cidr.ip(), name).await;
         }
     }
     out(&address::line(&addrs));
@@ -116,7 +119,7 @@ pub(super) async fn remove(
         .await?
         .ok_or(NetError::NotAttached)?;
     let exposed = exposed_addresses::addresses(&nl, &bridge).await?;
-    let (client, names) = (context.env.client(), Names::of_no_container(context, OWNER));
+    let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
     for cidr in &addrs {
         // The address is removed with its prefix length on the bridge, whatever the argument says.
         for found in exposed.iter().filter(|found| found.ip() == cidr.ip()) {

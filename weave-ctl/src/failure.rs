@@ -7,6 +7,7 @@ use super::usage;
 /// Exit status and error message of a failed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
+    /// Exit status; 0 after help was requested.
     pub code: u8,
     /// Message for standard error, printed with a newline; nothing is printed if it is empty.
     pub text: String,

@@ -11,20 +11,20 @@ use weave_net::migration::{self, WeaveNetMode};
 use weave_net::{NetError, Netlink, pair, ps};
 use weave_types::address::Cidr;
 
-use super::reset::{remove, report, withdraw};
+use super::reset::{remove, warn_on_error, withdraw};
 use super::{Context, Failure, Outcome, note};
 
 /// Removes BPF programs, firewall rules and the standby process, but not the bridge and the interfaces of containers.
-/// The daemon must have ended.
+/// The daemon must have exited.
 pub(super) async fn prepare(context: &Context) -> Outcome {
     let (env, run_dir) = (&context.env, &context.env.paths.run_dir);
     standby::end(run_dir);
-    // The lock prevents a launch meanwhile.
+    // The lock prevents a concurrent launch.
     let _lock = Lock::acquire(run_dir).map_err(|e| Failure::new(1, e.to_string()))?;
     let nl = Netlink::current().await?;
-    report(mark_outdated(&env.paths.data_dir));
-    report(remove(&env.paths.bpf_dir));
-    report(withdraw(&nl, &env.bridge).await);
+    warn_on_error(mark_outdated(&env.paths.data_dir));
+    warn_on_error(remove(&env.paths.bpf_dir));
+    warn_on_error(withdraw(&nl, &env.bridge).await);
     let mode = match migration::to_weave_net(&nl, &env.bridge, env.no_fastdp).await {
         Err(NetError::NoDevice(_)) => return Ok(()),
         mode => mode?,
@@ -52,18 +52,19 @@ async fn print_unknown_addresses(context: &Context, nl: &Netlink) -> Outcome {
     let attached = ps::list_attached(nl, &context.env.bridge).await?;
     let netkits = pair::netkit_namespaces(nl).await?;
     let calls = attached.iter().flat_map(|container| {
-        let is_of_docker = !container.display.contains(':');
-        let id = match is_of_docker {
+        let is_docker = !container.display.contains(':');
+        let id = match is_docker {
             true => container.id.clone(),
             false => container.display.replace('/', "-"),
         };
-        // Weave Net 2 searches Docker's containers for veth pairs only. Its data may name an ended owner of the address.
-        let is_unseen = |cidr: &&Cidr| match is_of_docker {
+        // Weave Net 2 searches Docker's containers for veth pairs only. Its data may still assign the address to a
+        // container that has exited.
+        let is_unknown = |cidr: &&Cidr| match is_docker {
             true => netkits.contains(&container.netns_id),
             false => !known.contains(&cidr.addr),
         };
         let call = |cidr| format!("  curl -X PUT http://127.0.0.1:6784/ip/{id}/{cidr}");
-        Vec::from_iter(container.cidrs.iter().filter(is_unseen).map(call))
+        Vec::from_iter(container.cidrs.iter().filter(is_unknown).map(call))
     });
     let calls: Vec<String> = calls.collect();
     if !calls.is_empty() {

@@ -27,11 +27,11 @@ enum Shell {
     Fish,
 }
 
-/// Write the manual pages to a folder
+/// Write the manual pages to a directory
 #[derive(Debug, clap::Args)]
 #[command(hide = true, after_help = "Example:\n  weave man /usr/local/share/man/man1")]
 pub(crate) struct ManArgs {
-    /// Existing folder for the manual pages
+    /// Existing directory for the manual pages
     folder: PathBuf,
 }
 

@@ -33,7 +33,7 @@ const SYSCTLS: [&str; 4] = [
     Examples:\n  kubectl apply -f contrib/kubernetes/weave.yaml\n  weave kube --log-level=debug"
 )]
 pub(crate) struct KubeArgs {
-    /// Further options of 'weave launch'
+    /// Additional options for 'weave launch'
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     options: Vec<String>,
 }
@@ -41,7 +41,7 @@ pub(crate) struct KubeArgs {
 pub(super) fn kube(args: KubeArgs, context: &Context) -> Outcome {
     need_root()?;
     let settings = Settings::from_env().map_err(failed)?;
-    let mut env = Env::of_process();
+    let mut env = Env::from_process();
     let mut words = vec!["launch".to_owned()];
     if let Some(dir) = &settings.data_dir {
         env.paths.data_dir = absolute(Path::new(dir));
@@ -77,7 +77,7 @@ async fn prepare(settings: &Settings, env: &Env, bridge: &str) -> Result<Start, 
 fn prepare_kernel() -> Outcome {
     let net = Path::new("/proc/sys/net");
     if !net.join("bridge").exists() {
-        // The image has no modules, so the node's own program loads them.
+        // The image has no modules, so the node's own modprobe is run.
         let mut modprobe = Command::new("modprobe");
         // SAFETY: between fork and exec only the chroot system call is made.
         unsafe { modprobe.pre_exec(|| Ok(nix::unistd::chroot(c"/proc/1/root")?)) };

@@ -1,5 +1,5 @@
 //! The command `weave-ctl`, also called `weave` (cli.md), and the daemon that `weave-ctl launch` starts.
-//! One file for each group of commands.
+//! This file parses the command line and dispatches it; each group of commands has its own module.
 
 mod address;
 mod attach;
@@ -112,7 +112,7 @@ enum Command {
 
 impl Command {
     /// Returns whether the command works without this host's state, or already knows which host it is for.
-    fn is_for_any_machine(&self, env: &Env) -> bool {
+    fn skips_remote_docker_check(&self, env: &Env) -> bool {
         match self {
             Self::Launch(args) => args.is_daemon(env),
             Self::Cni(_) | Self::Completion(_) | Self::Man(_) | Self::Setup(_) | Self::Version(_) => true,
@@ -123,8 +123,8 @@ impl Command {
     }
 }
 
-/// Ignored arguments of a command that takes none: scripts pass arguments of `docker run` to some commands, and the
-/// original ignores them.
+/// Ignored arguments of a command that takes none: scripts pass arguments of `docker run` to some commands, and
+/// Weave Net ignores them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Ignored {
     #[arg(hide = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -146,7 +146,7 @@ fn main() -> ExitCode {
         .skip(1)
         .map(|a| a.to_string_lossy().into_owned())
         .collect();
-    match run(&args, Env::of_process()) {
+    match run(&args, Env::from_process()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             failure.print();
@@ -185,7 +185,7 @@ fn run(args: &[String], env: Env) -> Outcome {
         args => args,
     };
     let command = parse(args)?;
-    if !command.is_for_any_machine(&context.env) {
+    if !command.skips_remote_docker_check(&context.env) {
         remote_docker::check(&context, name.unwrap_or_default())?;
     }
     dispatch(command, &context, args)
@@ -229,7 +229,7 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
         }
         _ if name == "launch" => launch::flag_error(&e),
         _ => {
-            // The parser's own usage text is cut off; the one of this program follows.
+            // The parser's own usage text is cut off; `Failure::usage` appends this program's.
             let rendered = e.render().to_string();
             let reason: Vec<&str> = rendered
                 .lines()
@@ -251,12 +251,12 @@ fn suggestion(error: Option<&clap::Error>) -> String {
         ContextKind::SuggestedArg,
         ContextKind::SuggestedValue,
     ];
-    let near = kinds.into_iter().find_map(|kind| match error?.get(kind)? {
+    let similar = kinds.into_iter().find_map(|kind| match error?.get(kind)? {
         ContextValue::String(text) => Some(text.clone()),
         ContextValue::Strings(texts) => texts.last().cloned(),
         _ => None,
     });
-    near.map_or(String::new(), |near| format!("Did you mean '{near}'?\n"))
+    similar.map_or(String::new(), |similar| format!("Did you mean '{similar}'?\n"))
 }
 
 fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
@@ -303,7 +303,7 @@ fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
     }
 }
 
-/// Runs an asynchronous command to its end.
+/// Runs an asynchronous command to completion.
 pub(crate) fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

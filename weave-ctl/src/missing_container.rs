@@ -13,7 +13,7 @@ use super::owner::Owners;
 use super::{Context, Failure, Outcome};
 
 /// Time within which the kernel removes the interfaces of a network namespace that nobody uses any more.
-const CLEANUP: Duration = Duration::from_secs(5);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Container that does not exist any more.
 pub(super) struct MissingContainer {
@@ -22,13 +22,13 @@ pub(super) struct MissingContainer {
     pub addrs: Vec<Cidr>,
 }
 
-/// Returns an address that is still at an interface after [`CLEANUP`]; `None` as soon as there is none.
+/// Returns an address that an interface still has after [`CLEANUP_TIMEOUT`]; `None` as soon as there is none.
 async fn address_in_use(addrs: &[Cidr]) -> Result<Option<Cidr>, NetError> {
     let nl = Netlink::current().await?;
-    let deadline = tokio::time::Instant::now() + CLEANUP;
+    let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
     loop {
-        let plugged: BTreeSet<u32> = ps::container_addresses(&nl).await?;
-        let used = addrs.iter().find(|cidr| plugged.contains(&cidr.addr));
+        let assigned: BTreeSet<u32> = ps::container_addresses(&nl).await?;
+        let used = addrs.iter().find(|cidr| assigned.contains(&cidr.addr));
         if used.is_none() || tokio::time::Instant::now() >= deadline {
             return Ok(used.copied());
         }
@@ -37,7 +37,7 @@ async fn address_in_use(addrs: &[Cidr]) -> Result<Option<Cidr>, NetError> {
 }
 
 /// Returns whether the text is a Docker container ID, or a prefix of at least 12 digits.
-fn is_part_of_id(text: &str) -> bool {
+fn is_id_or_prefix(text: &str) -> bool {
     text.len() >= 12 && text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
@@ -49,7 +49,7 @@ impl MissingContainer {
     /// If a process still uses the container's interface.
     pub async fn find(context: &Context, text: &str, error: &NetError) -> Result<Option<Self>, Failure> {
         let client = context.env.client();
-        let Ok(owners) = client.ask("GET", "/ip", &[]).await else {
+        let Ok(owners) = client.request("GET", "/ip", &[]).await else {
             return Ok(None);
         };
         // Without IPAM no container owns addresses.
@@ -58,18 +58,18 @@ impl MissingContainer {
             NetError::NoNamespace { .. } => text.strip_prefix("netns:").map(netns_id_text),
             NetError::NoProcess(_) => {
                 let path = format!("/vanished/{}", segment(text));
-                let known = client.ask("GET", &path, &[]).await.ok();
+                let known = client.request("GET", &path, &[]).await.ok();
                 let known = known.filter(|reply| reply.status == 200);
                 Some(known.map_or_else(|| text.to_owned(), |reply| reply.body))
             }
-            NetError::Inspect { .. } | NetError::NoDocker { .. } if is_part_of_id(text) => {
+            NetError::Inspect { .. } | NetError::NoDocker { .. } if is_id_or_prefix(text) => {
                 let found = owners.ids().find(|id| id.starts_with(text));
                 found.map(str::to_owned)
             }
             _ => None,
         };
         let Some(id) = id else { return Ok(None) };
-        let addrs = owners.of(&id);
+        let addrs = owners.addresses_of(&id);
         if let Some(used) = address_in_use(&addrs).await? {
             let text = format!(
                 "{error}; but a process still uses the container's interface with {used}: see 'weave ps'"
@@ -89,20 +89,20 @@ impl MissingContainer {
         Ok(())
     }
 
-    /// Removes the container's names: those at the given addresses, or all; with the given name, or any.
+    /// Removes the container's DNS records that match. Empty `addresses`, or no `fqdn`, match all records.
     pub async fn remove_names(&self, context: &Context, addresses: &[IpAddr], fqdn: Option<&str>) {
         let path = format!("/name/{}", segment(&self.id));
         let query = fqdn.map_or_else(String::new, |fqdn| format!("?fqdn={}", segment(fqdn)));
-        let at: Vec<String> = match addresses {
+        let paths: Vec<String> = match addresses {
             [] => vec![path],
             some => some.iter().map(|address| format!("{path}/{address}")).collect(),
         };
-        for path in at {
+        for path in paths {
             // An error is ignored, because WeaveDNS may be off.
             let _ = context
                 .env
                 .client()
-                .ask("DELETE", &format!("{path}{query}"), &[])
+                .request("DELETE", &format!("{path}{query}"), &[])
                 .await;
         }
     }

@@ -17,12 +17,12 @@ pub(super) struct Names {
 
 impl Names {
     /// Names of a container.
-    pub fn of(context: &Context, container: &Resolved) -> Self {
+    pub fn for_container(context: &Context, container: &Resolved) -> Self {
         Self::new(context, &container.id, container.docker.is_some())
     }
 
     /// Names of `weave:extern` or `weave:expose`.
-    pub fn of_no_container(context: &Context, id: &str) -> Self {
+    pub fn for_owner(context: &Context, id: &str) -> Self {
         Self::new(context, id, false)
     }
 
@@ -34,24 +34,24 @@ impl Names {
         }
     }
 
-    /// Adds a name. Errors are ignored, because WeaveDNS may be off (cli.md 4.8, 4.11). Only if the name cannot be
-    /// saved, the reason is printed and false returned.
+    /// Adds a name. Errors are ignored, because WeaveDNS may be off (cli.md 4.8, 4.11). The exception is a daemon that
+    /// cannot save the name: the reason is then printed, and the result is false.
     pub async fn add(&self, address: IpAddr, fqdn: &str) -> bool {
         let mut form = vec![("fqdn", fqdn)];
         form.extend(check_alive(self.in_docker));
         let path = format!("{}/{address}", self.path);
-        is_kept(self.client.ask("PUT", &path, &form).await)
+        is_saved(self.client.request("PUT", &path, &form).await)
     }
 
     /// Removes a name, or all names at that address. Errors are handled as in [`Self::add`].
     pub async fn remove(&self, address: IpAddr, fqdn: Option<&str>) -> bool {
         let query = fqdn.map_or_else(String::new, |fqdn| format!("?fqdn={}", segment(fqdn)));
         let path = format!("{}/{address}{query}", self.path);
-        is_kept(self.client.ask("DELETE", &path, &[]).await)
+        is_saved(self.client.request("DELETE", &path, &[]).await)
     }
 }
 
-fn is_kept(answer: Result<Reply, RequestError>) -> bool {
+fn is_saved(answer: Result<Reply, RequestError>) -> bool {
     let refused = answer.ok().filter(|reply| reply.status == 503);
     if let Some(reply) = &refused {
         note(reply.body.trim_end());

@@ -38,7 +38,7 @@ impl Owners {
     }
 
     /// Addresses of the owner with this ID.
-    pub fn of(&self, id: &str) -> Vec<Cidr> {
+    pub fn addresses_of(&self, id: &str) -> Vec<Cidr> {
         let owned = self.owned.iter().filter(|owner| owner.containerid == id);
         let addrs = owned.flat_map(|owner| &owner.addrs);
         addrs.filter_map(|addr| addr.parse().ok()).collect()
@@ -101,7 +101,7 @@ impl Owner {
                     if let Err(e) = overlap::check_address(nl, address, &[bridge]).await {
                         note(&e.to_string());
                     }
-                    // The allocator knows no IPv6 addresses.
+                    // The allocator manages only IPv4 addresses.
                     for cidr in ipv4(&[address]) {
                         self.claim(cidr).await?;
                     }
@@ -112,14 +112,14 @@ impl Owner {
         Ok(addrs)
     }
 
-    fn within(&self, subnet: Option<Cidr>) -> String {
+    fn subnet_path(&self, subnet: Option<Cidr>) -> String {
         subnet.map_or_else(|| self.path.clone(), |subnet| format!("{}/{subnet}", self.path))
     }
 
     async fn allocate(&self, subnet: Option<Cidr>) -> Result<Cidr, Failure> {
         let body = self
             .client
-            .call("POST", &self.within(subnet), &self.form())
+            .call("POST", &self.subnet_path(subnet), &self.form())
             .await
             .map_err(|failure| {
                 if failure.code == DISABLED {
@@ -136,21 +136,21 @@ impl Owner {
     async fn claim(&self, cidr: Cidr) -> Outcome {
         match self
             .client
-            .ask("PUT", &self.within(Some(cidr)), &self.form())
+            .request("PUT", &self.subnet_path(Some(cidr)), &self.form())
             .await
         {
             Ok(reply) if reply.status == 404 => Ok(()),
             Ok(reply) if reply.status == 200 => Err(Failure::new(1, reply.body)),
             Err(_) => Ok(()),
-            asked => self.client.outcome(asked).map(drop),
+            response => self.client.outcome(response).map(drop),
         }
     }
 
     /// Addresses of the owner in the subnet, or in the default subnet.
     pub async fn lookup(&self, subnet: Option<Cidr>) -> Result<Vec<Cidr>, Failure> {
-        let body = match self.client.call("GET", &self.within(subnet), &[]).await {
+        let body = match self.client.call("GET", &self.subnet_path(subnet), &[]).await {
             Err(failure) if failure.code == DISABLED => return Err(no_ipam()),
-            asked => asked?,
+            response => response?,
         };
         let cidrs: Result<Vec<Cidr>, _> = body.split_whitespace().map(str::parse).collect();
         cidrs.map_err(|e| Failure::new(1, e.to_string()))
@@ -158,17 +158,24 @@ impl Owner {
 
     /// Addresses of the owner in all subnets; `None` without an allocator or a daemon.
     pub async fn all(&self) -> Option<BTreeSet<Address>> {
-        let reply = self.client.ask("GET", "/ip", &[]).await.ok()?;
+        let reply = self.client.request("GET", "/ip", &[]).await.ok()?;
         let owners: Owners = serde_json::from_str(&reply.body).ok()?;
-        Some(owners.of(&self.id).iter().map(|cidr| cidr.addr).collect())
+        Some(
+            owners
+                .addresses_of(&self.id)
+                .iter()
+                .map(|cidr| cidr.addr)
+                .collect(),
+        )
     }
 
-    /// Releases an address. An address that is not allocated is no error.
+    /// Releases an address. It is not an error if the address is not allocated.
     ///
-    /// # Errors If the daemon cannot save the change: the address stays allocated, and can be released later.
+    /// # Errors
+    /// If the daemon cannot save the change: the address stays allocated, and can be released later.
     pub async fn free(&self, cidr: Cidr) -> Outcome {
         let path = format!("{}/{}", self.path, std::net::Ipv4Addr::from(cidr.addr));
-        match self.client.ask("DELETE", &path, &[]).await {
+        match self.client.request("DELETE", &path, &[]).await {
             Ok(reply) if reply.status == 503 => Err(Failure::new(1, reply.body)),
             _ => Ok(()),
         }

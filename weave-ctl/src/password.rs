@@ -12,15 +12,15 @@ use zeroize::Zeroizing;
 use super::launch::{check_password, read_password};
 use super::{Context, Failure, Outcome, note, out, restart};
 
-/// Change the password of the network while it runs
+/// Change the password of a running network
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "1. 'weave password change' on each host, in any order. Both passwords are valid from then on.\n\
-    2. 'weave password status' on each host, until no neighbour uses the previous password.\n\
+    after_help = "1. Run 'weave password change' on each host, in any order. Both passwords are valid from then on.\n\
+    2. Run 'weave password status' on each host, until no neighbour uses the previous password.\n\
     3. Save the new password for the next start: the file for --password-file, or WEAVE_PASSWORD in \
     /etc/default/weave.\n\
-    4. 'weave password finish' on each host, after which the previous password is invalid.\n\n\
-    Connections stay, and no packet is lost.\n\n\
+    4. Run 'weave password finish' on each host, after which the previous password is invalid.\n\n\
+    Connections stay open, and no packet is lost.\n\n\
     Examples:\n  openssl rand -base64 24 > new && weave password change --password-file new\n  \
     weave password status\n  weave password finish"
 )]
@@ -31,9 +31,9 @@ pub(crate) struct PasswordArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Step {
-    /// Give this host a new password, and still accept the present one
+    /// Give this host a new password, and keep accepting the previous one
     Change {
-        /// File with the new password [default: ask at a terminal, else read standard input]
+        /// File with the new password [default: prompt at a terminal, otherwise read standard input]
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
     },
@@ -76,9 +76,9 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
         }
         Step::Status => {
             let json = Some("application/json");
-            let report = client.outcome(client.ask_accepting("GET", "/report", &[], json).await)?;
+            let report = client.outcome(client.request_accepting("GET", "/report", &[], json).await)?;
             let report: Report = serde_json::from_str(&report)
-                .map_err(|error| Failure::new(1, format!("the daemon's report cannot be read: {error}")))?;
+                .map_err(|error| Failure::new(1, format!("cannot read the daemon's report: {error}")))?;
             let change = report.router.password_change;
             out(&PasswordChange::text(change.as_ref()));
             if change.is_some_and(|change| !change.is_complete()) {
@@ -101,7 +101,7 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
 fn ask_twice() -> Result<Password, Failure> {
     let failed = |error: io::Error| Failure::new(1, format!("cannot read the password: {error}"));
     let new = ask("New password: ").map_err(failed)?;
-    if ask("Once more: ").map_err(failed)? != new {
+    if ask("Retype new password: ").map_err(failed)? != new {
         return Err(Failure::new(1, "the two passwords differ: nothing was changed"));
     }
     Ok(new)

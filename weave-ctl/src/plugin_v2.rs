@@ -14,7 +14,7 @@ use weave_types::address::Cidr;
 use super::launch::DEFAULT_RANGE;
 use super::{Failure, Outcome, block_on, need_root, note};
 
-/// Name of the command, which only the entrypoint uses, so that no help mentions it.
+/// Name of the command. Only the plugin's entry point uses it, so the help does not mention it.
 pub(super) const COMMAND: &str = "plugin-v2-launch";
 /// File that exists if this plugin has already run with the peers that Docker reported. While Docker restarts, it
 /// cannot be asked for them.
@@ -59,29 +59,29 @@ pub(crate) fn launch() -> Outcome {
     let lookup = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let root = PathBuf::from(lookup("HOST_ROOT").unwrap_or_else(|| "/host".to_owned()));
     let range = lookup("IPALLOC_RANGE").unwrap_or_else(|| DEFAULT_RANGE.to_owned());
-    writable_settings(&root);
-    let again = Path::new(SENTINEL).exists();
+    mount_proc_sys(&root);
+    let is_restart = Path::new(SENTINEL).exists();
     let info = block_on(async {
         check_range(&range).await?;
-        Ok(if again {
+        Ok(if is_restart {
             Some(Info::default())
         } else {
             info().await
         })
     })?;
-    let informed = info.is_some();
-    let args = arguments(&root, &range, again, &info.unwrap_or_default(), lookup);
+    let has_info = info.is_some();
+    let args = arguments(&root, &range, is_restart, &info.unwrap_or_default(), lookup);
     let failed = |error: std::io::Error| Failure::new(1, format!("cannot start the daemon: {error}"));
     let program = std::env::current_exe().map_err(failed)?;
     let mut daemon = Command::new(program);
-    if informed {
+    if has_info {
         daemon.env(RESTART_SENTINEL, SENTINEL);
     }
     Err(failed(daemon.args(args).exec()))
 }
 
 /// Mounts the host's `/proc/sys`, because Docker mounts it read-only into plugins.
-fn writable_settings(root: &Path) {
+fn mount_proc_sys(root: &Path) {
     let (from, none) = (root.join("proc/sys"), None::<&str>);
     let mounted = nix::mount::mount(Some(&from), "/proc/sys", none, nix::mount::MsFlags::MS_BIND, none);
     if let Err(error) = mounted {
@@ -100,8 +100,8 @@ pub(super) async fn check_range(range: &str) -> Outcome {
 }
 
 async fn info() -> Option<Info> {
-    let asked = tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
-    let why = match asked {
+    let response = tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
+    let why = match response {
         Ok(Ok(info)) => return Some(info),
         Ok(Err(why)) => why,
         Err(_) => "no answer".to_owned(),
@@ -115,7 +115,7 @@ async fn info() -> Option<Info> {
 fn arguments(
     root: &Path,
     range: &str,
-    again: bool,
+    is_restart: bool,
     info: &Info,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
@@ -143,7 +143,7 @@ fn arguments(
     }
     args.push("--no-dns".to_owned());
     // The peers of the last run are saved with the addresses.
-    if again {
+    if is_restart {
         args.push("--resume".to_owned());
     }
     args.extend(or("EXTRA_ARGS", "").split_whitespace().map(str::to_owned));
@@ -180,8 +180,8 @@ mod tests {
         ] {
             assert!(line.contains(part), "{line}");
         }
-        let again = arguments(root, "10.40.0.0/16", true, &Info::default(), |_| None).join(" ");
-        assert!(again.ends_with(" --no-dns --resume"), "{again}");
+        let restarted = arguments(root, "10.40.0.0/16", true, &Info::default(), |_| None).join(" ");
+        assert!(restarted.ends_with(" --no-dns --resume"), "{restarted}");
         let none: Info = serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
         assert!(none.peers().is_empty());
     }

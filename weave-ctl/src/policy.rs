@@ -17,7 +17,7 @@ const DENIED: u8 = 2;
 /// Interval at which `watch` asks for denials.
 const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before a progress message is printed to the terminal.
-const PROGRESS: Duration = Duration::from_secs(1);
+const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
 /// Restrict which containers may connect to each other, and explain why a connection is denied
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,7 @@ pub(crate) struct PolicyArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Add or replace documents on all hosts; a mistake in one refuses all
+    /// Add or replace documents on all hosts; if one is invalid, none is applied
     #[command(
         after_help = "Examples:\n  weave policy apply -f allow-web.yaml\n  weave policy apply --audit -f deny-all.yaml"
     )]
@@ -49,11 +49,12 @@ enum Action {
             num_args = 1.., required = true
         )]
         files: Vec<String>,
-        /// Only report what the documents would deny ('weave policy watch'); this also replaces enforced ones of the same name
+        /// Do not enforce the documents: only report what they would deny in 'weave policy watch'. Enforced documents
+        /// of the same name are replaced
         #[arg(long)]
         audit: bool,
     },
-    /// Withdraw documents from all hosts
+    /// Delete documents from all hosts
     #[command(
         after_help = "Examples:\n  weave policy delete shop/allow-web\n  weave policy delete -f allow-web.yaml"
     )]
@@ -64,7 +65,7 @@ enum Action {
         /// Namespace of the names
         #[arg(short, long)]
         namespace: Option<String>,
-        /// Withdraw the documents that are in this file; may be repeated
+        /// Delete the documents in this file; may be repeated
         #[arg(short, long = "filename", alias = "file", value_name = "FILE", num_args = 1..)]
         files: Vec<String>,
     },
@@ -75,18 +76,18 @@ enum Action {
         /// Container on any host: NAME, NAMESPACE/NAME or address
         container: String,
     },
-    /// Say whether a connection is allowed, and by which rule; the exit status is 2 if it is denied
+    /// Check whether a connection is allowed, and by which rule; the exit status is 2 if it is denied
     #[command(
         after_help = "Examples:\n  weave policy check web db:5432\n  weave policy check shop/web 10.0.0.53:53/udp\n  weave policy check web db:icmp"
     )]
     Check {
-        /// Container on any host (NAME or NAMESPACE/NAME), or any address
+        /// Source: a container on any host (NAME or NAMESPACE/NAME), or any address
         from: String,
-        /// The same, with the port
+        /// Destination: a container or address, and the port
         #[arg(value_name = "TO:PORT[/udp]", value_parser = destination)]
         to: (String, Port),
     },
-    /// Print the connections that this host denies, until interrupted (up to 20 per second and CPU)
+    /// Print the connections that this host denies, until interrupted (up to 20 per second per CPU)
     Watch,
 }
 
@@ -126,14 +127,14 @@ pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
         },
         Action::Watch => return watch(context).await,
     };
-    let mut asked = std::pin::pin!(call(context, &request));
-    let reply = match tokio::time::timeout(PROGRESS, &mut asked).await {
+    let mut response = std::pin::pin!(call(context, &request));
+    let reply = match tokio::time::timeout(PROGRESS_AFTER, &mut response).await {
         Ok(reply) => reply?,
         Err(_) => {
             if io::stderr().is_terminal() {
                 note("Waiting until the hosts enforce the policy ...");
             }
-            asked.await?
+            response.await?
         }
     };
     out(&reply.text);
@@ -183,7 +184,7 @@ fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
             )),
             Err(error) if error.kind() == io::ErrorKind::IsADirectory => Err(Failure::new(
                 1,
-                format!("{name} is a folder: name its files, as in -f {name}/*.yaml"),
+                format!("{name} is a directory: list its files, as in -f {name}/*.yaml"),
             )),
             Err(error) => Err(Failure::new(1, format!("cannot read {name}: {error}"))),
         }
@@ -193,7 +194,9 @@ fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
 
 async fn watch(context: &Context) -> Outcome {
     let mut cursor = call(context, &Request::Watch { cursor: None }).await?.cursor;
-    note("Watching the denials on this host (ingress is denied on the receiver's host); Ctrl-C ends.");
+    note(
+        "Watching the denials on this host (ingress is denied on the receiver's host); press Ctrl-C to stop.",
+    );
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
         let reply = call(context, &Request::Watch { cursor: Some(cursor) }).await?;
@@ -207,21 +210,21 @@ async fn watch(context: &Context) -> Outcome {
 async fn call(context: &Context, request: &Request) -> Result<Reply, Failure> {
     let client = context.env.client();
     let body = client
-        .outcome(client.ask_json("/policy", request).await)
+        .outcome(client.request_json("/policy", request).await)
         .map_err(|failure| match failure.code {
             DISABLED => Failure::new(
                 DISABLED,
-                "the running daemon has no network policy: stop it, and launch this version",
+                "the running daemon does not support network policy: stop it, and launch this version",
             ),
             _ => failure,
         })?;
-    print_warnings(&body)
+    parse_reply(&body)
 }
 
-/// Reads a reply, and prints its warnings.
-fn print_warnings(body: &str) -> Result<Reply, Failure> {
+/// Parses a reply, and prints its warnings.
+fn parse_reply(body: &str) -> Result<Reply, Failure> {
     let reply: Reply = serde_json::from_str(body)
-        .map_err(|error| Failure::new(1, format!("invalid reply of the daemon: {error}")))?;
+        .map_err(|error| Failure::new(1, format!("invalid reply from the daemon: {error}")))?;
     reply
         .warnings
         .iter()
@@ -246,7 +249,7 @@ impl LabelArgs {
     }
 
     /// Returns the labels of a container; `None` if it keeps those that it has.
-    pub(super) fn of(&self, container: &Resolved) -> Result<Option<Labels>, Failure> {
+    pub(super) fn for_container(&self, container: &Resolved) -> Result<Option<Labels>, Failure> {
         let namespace = self
             .namespace
             .iter()
@@ -255,7 +258,7 @@ impl LabelArgs {
             Some(_) if self.are_given() => Err(Failure::new(
                 1,
                 format!(
-                    "the labels of a Docker container are Docker's: use 'docker run --label KEY=VALUE --label {NAMESPACE_LABEL}=NAME'"
+                    "a Docker container gets its labels from Docker: use 'docker run --label KEY=VALUE --label {NAMESPACE_LABEL}=NAME'"
                 ),
             )),
             Some(docker) => Ok(Some(docker.labels.clone())),
@@ -267,9 +270,9 @@ impl LabelArgs {
 
     /// Waits until the rules of a container apply to its bridge port.
     pub(super) async fn admit(&self, context: &Context, container: &Resolved, port: String) -> Outcome {
-        let (client, labels) = (context.env.client(), self.of(container)?);
-        let asked = client
-            .ask_json(
+        let (client, labels) = (context.env.client(), self.for_container(container)?);
+        let response = client
+            .request_json(
                 "/policy",
                 &Request::Admit {
                     port,
@@ -279,10 +282,10 @@ impl LabelArgs {
             )
             .await;
         if !matches!(
-            asked,
+            response,
             Err(RequestError::Connect { .. }) | Ok(super::client::Reply { status: 404, .. })
         ) {
-            return print_warnings(&client.outcome(asked)?).map(drop);
+            return parse_reply(&client.outcome(response)?).map(drop);
         }
         // Containers with given addresses can be attached without a daemon, which discovers them later.
         if self.are_given() || pins::is_enabled(&context.env.paths.bpf_dir) {

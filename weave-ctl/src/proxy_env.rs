@@ -61,10 +61,10 @@ pub(super) async fn config(context: &Context) -> Outcome {
 }
 
 /// Shell commands for `weave env`. The previous `DOCKER_HOST` is saved, unless that is the proxy already.
-fn exports(address: &str, present: &str) -> String {
-    match present == address {
+fn exports(address: &str, current: &str) -> String {
+    match current == address {
         true => format!("export DOCKER_HOST={address} \n"),
-        false => format!("export DOCKER_HOST={address} ORIG_DOCKER_HOST={present}\n"),
+        false => format!("export DOCKER_HOST={address} ORIG_DOCKER_HOST={current}\n"),
     }
 }
 

@@ -17,8 +17,8 @@ const ALL: &str = "weave:allids";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave ps\n  weave ps web")]
 pub(crate) struct PsArgs {
-    /// Containers as in 'weave attach', weave:expose for the bridge, or weave:allids for all containers [default: the
-    /// last two]
+    /// Containers as in 'weave attach', weave:expose for the bridge, or weave:allids for all containers [default:
+    /// weave:expose weave:allids]
     container: Vec<String>,
 }
 

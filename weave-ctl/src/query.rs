@@ -26,9 +26,9 @@ pub(crate) struct StatusArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Format {
-    /// Text for people
+    /// Human-readable text
     Text,
-    /// JSON for programs
+    /// Machine-readable JSON
     Json,
 }
 
@@ -36,7 +36,7 @@ enum Format {
 fn interval(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok().filter(|s| (0.1..=86_400.0).contains(s));
     let interval = seconds.map(Duration::from_secs_f64);
-    interval.ok_or_else(|| "a number of seconds, 0.1 or more".to_owned())
+    interval.ok_or_else(|| "expected a number of seconds, 0.1 or more".to_owned())
 }
 
 /// Print the daemon's whole state, as JSON or through a template
@@ -56,7 +56,7 @@ pub(crate) struct ReportArgs {
 pub(crate) struct VersionArgs {}
 
 pub(super) async fn status(args: &StatusArgs, context: &Context) -> Outcome {
-    let (client, terminal) = (context.env.client(), Terminal::of_process());
+    let (client, terminal) = (context.env.client(), Terminal::from_process());
     if let Some(every) = args.watch {
         return terminal::watch(terminal, every, async || page(args, &client, terminal).await).await;
     }
@@ -73,7 +73,7 @@ pub(super) async fn status(args: &StatusArgs, context: &Context) -> Outcome {
 }
 
 impl StatusArgs {
-    /// Empty line before and after the summary, which the original printed even if the daemon was not running.
+    /// Empty line before and after the summary, which Weave Net printed even if the daemon was not running.
     fn frame(&self) -> &'static str {
         match self.output {
             Format::Text if self.page.is_empty() => "\n",
@@ -91,8 +91,8 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
         path.push_str("?aligned=true");
     }
     let accept = (args.output == Format::Json).then_some("application/json");
-    let asked = client.ask_accepting("GET", &path, &[], accept).await;
-    if let Ok(Reply { status: 404, .. }) = asked {
+    let response = client.request_accepting("GET", &path, &[], accept).await;
+    if let Ok(Reply { status: 404, .. }) = response {
         let page = args.page.join(" ");
         let unknown = format!(
             "Invalid 'weave status' sub-command: {page}\n{}",
@@ -101,7 +101,7 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
         return Err(Failure::usage(&unknown));
     }
     let text = client
-        .outcome(asked)
+        .outcome(response)
         .map_err(|failure| Failure { code: 1, ..failure })?;
     Ok(match args.output {
         Format::Json => text,
@@ -126,19 +126,19 @@ fn similar_page(page: &str) -> String {
 
 pub(super) async fn report(args: &ReportArgs, context: &Context) -> Outcome {
     let client = context.env.client();
-    let asked = match &args.format {
+    let response = match &args.format {
         None => {
             client
-                .ask_accepting("GET", "/report", &[], Some("application/json"))
+                .request_accepting("GET", "/report", &[], Some("application/json"))
                 .await
         }
         Some(format) => {
             client
-                .ask("GET", &format!("/report?format={}", segment(format)), &[])
+                .request("GET", &format!("/report?format={}", segment(format)), &[])
                 .await
         }
     };
-    out(&client.outcome(asked)?);
+    out(&client.outcome(response)?);
     Ok(())
 }
 
@@ -147,18 +147,20 @@ pub(super) fn version(context: &Context) -> Outcome {
     if !context.local {
         out(&format!("weave script {ours}\n"));
     }
-    let asked = super::block_on(async {
+    let response = super::block_on(async {
         let path = format!("/report?format={}", segment("{{ .Version }}"));
         context.env.client().call("GET", &path, &[]).await
     });
-    out(&format!("weave {}\n", asked.as_deref().unwrap_or(ours)));
-    warn_of_missing_parts();
+    out(&format!("weave {}\n", response.as_deref().unwrap_or(ours)));
+    warn_if_incomplete();
     Ok(())
 }
 
 /// Warns if files of the installation are missing, for example because only the program was copied.
-pub(super) fn warn_of_missing_parts() {
+pub(super) fn warn_if_incomplete() {
     if let Err(missing) = object::find() {
-        super::note(&format!("WARNING: this installation cannot launch: {missing}"));
+        super::note(&format!(
+            "WARNING: this installation is incomplete, so 'weave launch' will fail: {missing}"
+        ));
     }
 }

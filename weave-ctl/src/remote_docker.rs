@@ -1,7 +1,7 @@
 //! Detection of a Docker client that is set up for another machine, by `DOCKER_HOST`, `-H` in `DOCKER_CLIENT_ARGS`,
 //! or a Docker context.
 //!
-//! The original ran its commands on that machine (cli.md 1.1). This command always works on the local host, so it
+//! Weave Net ran its commands on that machine (cli.md 1.1). This command always works on the local host, so it
 //! refuses instead of changing the wrong machine.
 
 use std::fs;
@@ -15,7 +15,7 @@ use super::{Context, Env, Failure, Outcome};
 
 /// Refuses a command that is meant for another machine. `--local` selects this one.
 pub(super) fn check(context: &Context, command: &str) -> Outcome {
-    let Some((endpoint, by)) = endpoint(&context.env).filter(|_| !context.local) else {
+    let Some((endpoint, setting)) = endpoint(&context.env).filter(|_| !context.local) else {
         return Ok(());
     };
     match host(&endpoint).filter(|host| is_other_machine(host)) {
@@ -23,7 +23,7 @@ pub(super) fn check(context: &Context, command: &str) -> Outcome {
         Some(host) => Err(Failure::new(
             1,
             format!(
-                "{by}{endpoint} is another machine, but weave commands work only on the local host.\n\
+                "{setting}{endpoint} is another machine, but weave commands work only on the local host.\n\
                  For that machine: ssh {host} weave {command} ...\nFor this one:      weave --local {command} ..."
             ),
         )),
@@ -33,22 +33,22 @@ pub(super) fn check(context: &Context, command: &str) -> Outcome {
 /// Endpoint of Docker that the `docker` command would use, and the setting that it comes from.
 fn endpoint(env: &Env) -> Option<(String, String)> {
     let docker = &env.docker;
-    let of_context = |name: &String| {
+    let from_context = |name: &String| {
         Some((
             context(&docker.config_dir, name)?,
             format!("Docker's context {name}: "),
         ))
     };
-    if let Some(name) = &docker.context_of_args {
-        return of_context(name);
+    if let Some(name) = &docker.context_from_args {
+        return from_context(name);
     }
-    if let Some(host) = &docker.host_of_args {
+    if let Some(host) = &docker.host_from_args {
         return Some((host.clone(), "DOCKER_CLIENT_ARGS=-H ".to_owned()));
     }
     if let Some(host) = &env.docker_host {
         return Some((host.clone(), "DOCKER_HOST=".to_owned()));
     }
-    of_context(&docker.context.clone().or_else(|| current_context(docker))?)
+    from_context(&docker.context.clone().or_else(|| current_context(docker))?)
 }
 
 fn json(path: &Path) -> Option<Value> {

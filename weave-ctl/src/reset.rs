@@ -19,14 +19,14 @@ const HANDOVER: Duration = Duration::from_millis(500);
 /// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Leave the cluster for good and remove everything of weave from this host: daemon, data, bridge, fast path
+/// Leave the cluster permanently and remove all weave state from this host: daemon, data, bridge, fast path
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Running containers are disconnected. Another peer takes over the addresses of this host.\n\n\
     Examples:\n  weave reset\n  weave reset --force"
 )]
 pub(crate) struct ResetArgs {
-    /// Reset even if the daemon is not running, so that its addresses cannot be handed over
+    /// Reset even if the daemon is not running; its addresses are then not handed over to another peer
     #[arg(long)]
     force: bool,
 }
@@ -40,7 +40,7 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
                     Re-launch weave before reset or use --force to override.";
         return Err(Failure::new(1, text));
     }
-    if running && let Ok(reply) = context.env.client().ask("DELETE", "/peer", &[]).await {
+    if running && let Ok(reply) = context.env.client().request("DELETE", "/peer", &[]).await {
         if reply.status == 503 {
             let why = reply.body.trim_end();
             note(&format!(
@@ -50,7 +50,7 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
         tokio::time::sleep(HANDOVER).await;
     }
     // Docker removes the network only if its plugin answers.
-    if running || standby::is_there(&paths.run_dir) {
+    if running || standby::is_running(&paths.run_dir) {
         stop::remove_network(context).await;
     }
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
@@ -59,7 +59,7 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
     for socket in recorded.into_iter().chain(stop::plugin_sockets(context)) {
         // Sockets on which systemd listens belong to systemd.
         if !is_in_use(&socket) {
-            report(remove(&socket));
+            warn_on_error(remove(&socket));
         }
     }
     // The lock prevents a launch during the removal.
@@ -78,7 +78,7 @@ pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
         bridge::delete_all(&nl, bridge).await?;
         withdrawn
     };
-    report(network.await);
+    warn_on_error(network.await);
     remove_files(paths);
 }
 
@@ -98,7 +98,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
                 nl.delete(&device).await?;
             }
         }
-        report(xfrm.clear());
+        warn_on_error(xfrm.clear());
     }
     for link in nl.links().await? {
         attach::remove_filter(&link.name);
@@ -113,20 +113,20 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
     rules.and(others).and(joined).and(services)
 }
 
-/// Removes files. Without their pins the kernel also detaches the BPF programs.
+/// Removes weave's files. Removing the BPF pins also makes the kernel detach the programs.
 fn remove_files(paths: &Paths) {
-    report(remove(&paths.bpf_dir));
-    report(remove(&WaitFolders::root(&paths.data_dir)));
-    report(remove(&paths.saved_requests()));
+    warn_on_error(remove(&paths.bpf_dir));
+    warn_on_error(remove(&WaitFolders::root(&paths.data_dir)));
+    warn_on_error(remove(&paths.saved_requests()));
     for dir in [&paths.data_dir, &paths.run_dir] {
         for file in our_files(dir) {
-            report(remove(&file));
+            warn_on_error(remove(&file));
         }
     }
 }
 
 /// Warns if something could not be removed; the reset continues.
-pub(super) fn report(removed: Result<(), impl std::fmt::Display>) {
+pub(super) fn warn_on_error(removed: Result<(), impl std::fmt::Display>) {
     if let Err(e) = removed {
         note(&format!("WARNING: {e}"));
     }

@@ -12,15 +12,15 @@ use super::{Context, Failure, address, block_on};
 
 /// Exit status of `docker run` if no container could be run.
 const DOCKER_FAILED: u8 = 125;
-const VARIABLE: &str = "WEAVE_CIDR";
+const CIDR_VARIABLE: &str = "WEAVE_CIDR";
 
 /// Run a new Docker container on the network, in the background, and print its ID
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    after_help = "Addresses as in 'weave attach'. All other arguments are passed to 'docker run --detach'; with\n\
-    --detach=false the container runs in the foreground. Its command begins when it has its addresses,\n\
-    which are in its hosts file and in WeaveDNS.\n\n\
+    after_help = "Addresses are given as in 'weave attach'. All other arguments are passed to 'docker run --detach'; with\n\
+    --detach=false the container runs in the foreground. Its command starts once the container has its\n\
+    addresses, which are also added to its hosts file and to WeaveDNS.\n\n\
     Examples:\n  weave run --name c1 busybox top\n  C=$(weave run net:10.2.0.0/16 -ti ubuntu) && docker attach $C\n  \
     weave run --detach=false --rm -ti ubuntu"
 )]
@@ -31,7 +31,7 @@ pub(crate) struct RunArgs {
     /// Use WeaveDNS for the container's name and as its nameserver (the default)
     #[arg(long, overrides_with = "without_dns")]
     with_dns: bool,
-    /// Put the container's addresses into its hosts file (the default)
+    /// Add the container's addresses to its hosts file (the default)
     #[arg(long)]
     rewrite_hosts: bool,
     /// Print help
@@ -56,7 +56,7 @@ pub(super) fn run(args: &RunArgs, context: &Context) -> Result<(), Failure> {
         .exec();
     let text = match error.kind() {
         io::ErrorKind::NotFound => {
-            "'weave run' needs the command docker, which is not installed. Without Docker, create a network namespace with 'ip netns add NAME' and run 'weave attach netns:NAME'"
+            "'weave run' needs the docker command, which is not installed. Without Docker, create a network namespace with 'ip netns add NAME' and run 'weave attach netns:NAME'"
                 .to_owned()
         }
         _ => format!("cannot run docker: {error}"),
@@ -72,7 +72,7 @@ fn docker_run(args: &[String], mut without_dns: bool) -> Result<Vec<String>, Fai
         let (_, after) = address::leading(rest)?;
         addresses.extend_from_slice(rest.get(..rest.len() - after.len()).unwrap_or_default());
         let Some((option, others)) = after.split_first() else {
-            return Err(Failure::usage("an image is missing\n\n"));
+            return Err(Failure::usage("no image was given\n\n"));
         };
         rest = after;
         match option.as_str() {
@@ -85,10 +85,10 @@ fn docker_run(args: &[String], mut without_dns: bool) -> Result<Vec<String>, Fai
     }
     // Docker uses the last `--detach`, so users can override this one with `--detach=false`.
     let mut command = vec!["run".to_owned(), "--detach".to_owned()];
-    // An empty WEAVE_CIDR attaches the container even if the daemon runs with --no-default-ipalloc. The first one
-    // counts.
-    if !addresses.is_empty() || !rest.iter().any(|arg| arg.contains(VARIABLE)) {
-        command.push(format!("--env={VARIABLE}={}", addresses.join(" ")));
+    // An empty WEAVE_CIDR attaches the container even if the daemon runs with --no-default-ipalloc. If the variable
+    // is set twice, the first value is used.
+    if !addresses.is_empty() || !rest.iter().any(|arg| arg.contains(CIDR_VARIABLE)) {
+        command.push(format!("--env={CIDR_VARIABLE}={}", addresses.join(" ")));
     }
     if without_dns {
         command.push("--env=WEAVE_DNS=none".to_owned());

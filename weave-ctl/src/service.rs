@@ -1,4 +1,4 @@
-//! `weave service`: ports that lead into, out of and through the network (docs/services.md).
+//! `weave service`: forwards ports into, out of and through the weave network (docs/services.md).
 
 use std::net::Ipv4Addr;
 
@@ -14,11 +14,11 @@ use super::client::segment;
 use super::names::Names;
 use super::{Context, Failure, Outcome, expose, need_root, note, out};
 
-/// Connect ports of containers with other networks
+/// Forward ports between containers and other networks
 #[derive(Debug, clap::Args)]
 #[command(
     arg_required_else_help = false,
-    after_help = "Services carry TCP and UDP, unless the first port ends with /tcp or /udp. They outlast restarts.\n\n\
+    after_help = "Services carry TCP and UDP, unless the first port ends with /tcp or /udp. They persist across restarts.\n\n\
     Examples:\n  weave service export eth0:2211 web:4422\n  weave service import 3322 db.example.com:2211\n  \
     weave service bind 3322 other.example.com:2211\n  weave service route eth0:4433 host1:3322\n  \
     weave service remove eth0:2211"
@@ -30,18 +30,18 @@ pub(crate) struct ServiceArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Offer a port of containers, on any host, at an address of this host
+    /// Publish a port of containers on any host at an address of this host
     #[command(
         after_help = "Examples:\n  weave service export eth0:2211 web:4422\n  weave service export 53/udp dns1:53 dns2:53"
     )]
     Export(NewService),
-    /// Offer an outside service to all containers, and print its name: HOST.weave.local:PORT
+    /// Make an external service available to all containers, and print its name: HOST.weave.local:PORT
     #[command(after_help = "Examples:\n  weave service import 3322 db.example.com:2211")]
     Import(NewService),
     /// Replace the targets of a service; open TCP connections stay with the old ones
     #[command(after_help = "Examples:\n  weave service bind 3322 other.example.com:2211")]
     Bind(Mapping),
-    /// Offer a service that another host has imported at an address of this host
+    /// Publish, at an address of this host, a service that another host has imported
     #[command(after_help = "Examples:\n  weave service route eth0:4433 host1:3322")]
     Route(NewService),
     /// List the services of this host and the state of their targets
@@ -57,7 +57,7 @@ enum Action {
 struct Mapping {
     /// Port on this host: [INTERFACE: or ADDRESS:]PORT[/tcp or /udp]; an import has no interface or address
     port: String,
-    /// Servers that share the connections: NAME:PORT, CONTAINER:PORT or ADDRESS:PORT
+    /// Servers across which connections are balanced: NAME:PORT, CONTAINER:PORT or ADDRESS:PORT
     #[arg(required = true, value_name = "TARGET")]
     targets: Vec<String>,
 }
@@ -69,7 +69,7 @@ struct NewService {
     /// Do not probe whether the targets are up
     #[arg(long)]
     no_check: bool,
-    /// Show this host's address to the targets even where the client's could be kept
+    /// Always use this host's address as the source towards the targets, even if the client's could be preserved
     #[arg(long)]
     masquerade: bool,
 }
@@ -104,7 +104,10 @@ async fn add(kind: Kind, new: &NewService, context: &Context) -> Outcome {
     let report = change("PUT", &new.mapping, form, context).await?;
     if kind == Kind::Import {
         let Listen { port, .. } = parse(&new.mapping.port)?;
-        out(&format!("{}:{port}\n", name_host(&report, context).await?));
+        out(&format!(
+            "{}:{port}\n",
+            register_host_name(&report, context).await?
+        ));
     }
     Ok(())
 }
@@ -136,7 +139,7 @@ async fn change<'a>(
     }
     for address in added {
         note(&format!(
-            "This host now has the address {address} on the weave network, as after 'weave expose'."
+            "This host now has the address {address} on the weave network, as if 'weave expose' had been run."
         ));
     }
     let report = client.report().await?;
@@ -185,7 +188,7 @@ async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<Ad
 }
 
 /// Registers this host's nickname in WeaveDNS and returns the full name; without WeaveDNS, the host's address.
-async fn name_host(report: &Report, context: &Context) -> Result<String, Failure> {
+async fn register_host_name(report: &Report, context: &Context) -> Result<String, Failure> {
     let (_, exposed) = bridge::exposed(&Netlink::current().await?, &context.env.bridge).await?;
     let mut addresses = exposed.iter().map(|cidr| Ipv4Addr::from(cidr.addr));
     let Some(dns) = &report.dns else {
@@ -198,9 +201,7 @@ async fn name_host(report: &Report, context: &Context) -> Result<String, Failure
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let name = format!("{label}.{}", dns.domain.trim_end_matches('.'));
     for address in addresses {
-        Names::of_no_container(context, OWNER)
-            .add(address.into(), &name)
-            .await;
+        Names::for_owner(context, OWNER).add(address.into(), &name).await;
     }
     Ok(name)
 }

@@ -24,11 +24,11 @@ const KEEP_TRAFFIC: Signal = Signal::SIGUSR1;
 const DOCKER: &str = "unix:///var/run/docker.sock";
 /// Driver of Docker's network `weave`.
 const MESH_DRIVER: &str = "weavemesh";
-/// Time limit for an orderly end of the daemon.
+/// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for the end of a killed daemon.
-const AFTER_KILL: Duration = Duration::from_secs(5);
-/// Interval of checks.
+/// Timeout for a killed daemon to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between checks whether the daemon has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stop the daemon; containers of this host can still reach each other
@@ -42,27 +42,27 @@ pub(crate) struct StopArgs {
     /// Keep forwarding traffic to other hosts for about a minute, until the next launch
     #[arg(long)]
     keep_traffic: bool,
-    /// Prepare this host for the launch of Weave Net 2 instead: containers keep interfaces and addresses. Set
-    /// WEAVE_NO_FASTDP as for that launch
+    /// Prepare this host for going back to Weave Net 2; containers keep their interfaces and addresses. Set
+    /// WEAVE_NO_FASTDP here if that launch will use it
     #[arg(long, conflicts_with = "keep_traffic")]
     for_weave_net: bool,
 }
 
 pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
     need_root()?;
-    let first = if args.keep_traffic {
+    let first_signal = if args.keep_traffic {
         KEEP_TRAFFIC
     } else {
         Signal::SIGTERM
     };
     let run_dir = &context.env.paths.run_dir;
-    if first == Signal::SIGTERM && Lock::holder(run_dir).is_some() {
+    if first_signal == Signal::SIGTERM && Lock::holder(run_dir).is_some() {
         remove_network(context).await;
         warn_of_proxy(context).await;
     }
     let ended = match args.keep_traffic {
-        // The next start is near, so the service keeps its options.
-        true => end_daemon(run_dir, first, STOP_TIMEOUT).await?,
+        // A new launch follows shortly, so the service keeps its options.
+        true => end_daemon(run_dir, first_signal, STOP_TIMEOUT).await?,
         false => stop_daemon(&context.env.paths, STOP_TIMEOUT).await?,
     };
     if !ended {
@@ -119,7 +119,7 @@ pub(super) async fn remove_network(context: &Context) {
         Ok(attached) => attached,
         Err(why) => {
             return note(&format!(
-                "WARNING: Docker keeps its network \"{}\": {why}",
+                "WARNING: cannot remove Docker's network \"{}\": {why}",
                 network::NAME
             ));
         }
@@ -135,7 +135,7 @@ pub(super) async fn remove_network(context: &Context) {
     note("while Weave is not running");
 }
 
-/// Ends the daemon for good. Returns whether one was running.
+/// Stops the daemon and prevents its restart, also at boot. Returns whether one was running.
 pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool, Failure> {
     systemd::close_sockets();
     let ended = end_daemon(&paths.run_dir, Signal::SIGTERM, timeout).await?;
@@ -143,12 +143,12 @@ pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool
 }
 
 /// Ends the daemon and its supervisor, which would start it again.
-async fn end_daemon(run_dir: &Path, first: Signal, timeout: Duration) -> Result<bool, Failure> {
+async fn end_daemon(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
     let mut ended = supervisor::is_running(run_dir);
     supervisor::prevent_restart(run_dir);
     let until = Instant::now() + timeout;
     loop {
-        ended |= end_process(run_dir, first, timeout).await?;
+        ended |= end_process(run_dir, first_signal, timeout).await?;
         // A daemon that was just being started has no lock yet.
         if !supervisor::is_running(run_dir) || Instant::now() > until {
             return Ok(ended);
@@ -157,11 +157,11 @@ async fn end_daemon(run_dir: &Path, first: Signal, timeout: Duration) -> Result<
     }
 }
 
-async fn end_process(run_dir: &Path, first: Signal, timeout: Duration) -> Result<bool, Failure> {
+async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
     let Some(pid) = Lock::holder(run_dir) else {
         return Ok(false);
     };
-    for (signal, limit) in [(first, timeout), (Signal::SIGKILL, AFTER_KILL)] {
+    for (signal, limit) in [(first_signal, timeout), (Signal::SIGKILL, KILL_TIMEOUT)] {
         match kill(Pid::from_raw(pid), signal) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
             Err(e) => {
@@ -181,7 +181,7 @@ async fn end_process(run_dir: &Path, first: Signal, timeout: Duration) -> Result
     }
     Err(Failure::new(
         1,
-        format!("the daemon (process {pid}) does not end, although it was killed"),
+        format!("the daemon (process {pid}) is still running after SIGKILL"),
     ))
 }
 

@@ -15,19 +15,19 @@ use super::{Context, Outcome, note, out};
 const TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time until the mesh notices that a host is dead.
-const DEATH_NOTICED: Duration = Duration::from_secs(20);
+const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(20);
 /// Time limit for a live peer to accept a connection.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of addresses tried.
 const MAX_ADDRESSES: usize = 8;
 
-/// Connect to more peers, and retry until it works
+/// Connect to more peers, retrying until the connections succeed
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  weave connect host2\n  weave connect --replace 192.0.2.7 192.0.2.8:6783"
 )]
 pub(crate) struct ConnectArgs {
-    /// Replace the present list of peers to connect to
+    /// Replace the current list of peers to connect to
     #[arg(long)]
     replace: bool,
     /// Address or name of the peer, with :PORT if it is not 6783
@@ -53,10 +53,10 @@ pub(crate) struct PrimeArgs {}
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run this on one host only, and only for peers that will not return. Peers that are still connected are\n\
-    refused: see 'weave status peers'. The command waits until the cluster has noticed the end of a host.\n\nExample:\n  weave rmpeer host3"
+    refused: see 'weave status peers'. The command waits until the cluster has detected that the host is down.\n\nExample:\n  weave rmpeer host3"
 )]
 pub(crate) struct RmpeerArgs {
-    /// Remove the peer even if it is still connected. Its containers may lose addresses that other hosts then use
+    /// Remove the peer even if it is still connected. Other hosts may then allocate addresses that its containers use
     #[arg(long)]
     force: bool,
     /// Nickname or internal name of the peer
@@ -77,7 +77,7 @@ pub(super) async fn connect(args: ConnectArgs, context: &Context) -> Outcome {
     client.call("POST", "/connect", &form).await?;
     match warn_unresolved(&client, &args.peer).await {
         true => Ok(()),
-        // The exit status of the original (cli.md 4.7), although the daemon goes on trying.
+        // Weave Net's exit status (cli.md 4.7), although the daemon keeps retrying.
         false => Err(super::Failure::silent(1)),
     }
 }
@@ -88,7 +88,7 @@ pub(super) async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
     let until = Instant::now() + TIMEOUT;
     loop {
         let Ok(reply) = client
-            .ask_accepting("GET", "/report", &[], Some("application/json"))
+            .request_accepting("GET", "/report", &[], Some("application/json"))
             .await
         else {
             return true;
@@ -96,22 +96,22 @@ pub(super) async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
         let report = serde_json::from_str::<Report>(&reply.body);
         let router = report.map(|report| report.router).unwrap_or_default();
         let known = peers.iter().all(|peer| router.targets.contains(peer));
-        let asked = router.unresolved.values().all(Option::is_some);
-        if Instant::now() < until && !(known && asked) {
+        let lookups_finished = router.unresolved.values().all(Option::is_some);
+        if Instant::now() < until && !(known && lookups_finished) {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
-        let mut fine = true;
+        let mut all_resolved = true;
         for (peer, why) in router.unresolved {
             if peers.is_empty() || peers.contains(&peer) {
-                fine = false;
+                all_resolved = false;
                 let why = why.unwrap_or_else(|| format!("cannot resolve peer \"{peer}\": no answer yet"));
                 note(&format!(
                     "WARNING: {why}. Weave keeps trying; 'weave forget {peer}' stops this."
                 ));
             }
         }
-        return fine;
+        return all_resolved;
     }
 }
 
@@ -133,7 +133,7 @@ pub(super) async fn rmpeer(args: RmpeerArgs, context: &Context) -> Outcome {
     let mut outcome = Ok(());
     for peer in &args.peer {
         if !args.force {
-            await_death(&client, peer).await;
+            wait_until_peer_is_down(&client, peer).await;
         }
         let force = if args.force { "?force=true" } else { "" };
         match client
@@ -150,29 +150,29 @@ pub(super) async fn rmpeer(args: RmpeerArgs, context: &Context) -> Outcome {
     outcome
 }
 
-/// Waits until the mesh has noticed the death of a host, which takes some seconds. Returns at once if the peer is
+/// Waits until the mesh has detected that a host is down, which takes some seconds. Returns at once if the peer is
 /// unknown or alive.
-async fn await_death(client: &Client, peer: &str) {
-    let until = Instant::now() + DEATH_NOTICED;
+async fn wait_until_peer_is_down(client: &Client, peer: &str) {
+    let until = Instant::now() + FAILURE_DETECTION_TIME;
     let mut printed = !std::io::stderr().is_terminal();
     while Instant::now() < until {
         let json = Some("application/json");
-        let Ok(reply) = client.ask_accepting("GET", "/report", &[], json).await else {
+        let Ok(reply) = client.request_accepting("GET", "/report", &[], json).await else {
             return;
         };
         let report: Report = serde_json::from_str(&reply.body).unwrap_or_default();
         let Some(addresses) = addresses(&report.router, peer) else {
             return;
         };
-        for address_of in addresses {
-            let connecting = tokio::time::timeout(ANSWER_TIME, TcpStream::connect(address_of)).await;
+        for address in addresses {
+            let connecting = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
             if matches!(connecting, Ok(Ok(_))) {
                 return;
             }
         }
         if !std::mem::replace(&mut printed, true) {
             note(&format!(
-                "{peer} does not answer: waiting until the cluster has noticed..."
+                "{peer} does not answer: waiting until the cluster detects that it is down..."
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -210,7 +210,7 @@ mod tests {
         let addresses = |peer: &str| super::addresses(&router, peer);
         let found = addresses(&other.name).unwrap();
         assert!(
-            !found.is_empty() && found.iter().all(|address_of| address_of.port() == 6783),
+            !found.is_empty() && found.iter().all(|address| address.port() == 6783),
             "{found:?}"
         );
         assert_eq!(addresses(&other.nick_name).unwrap(), found);

@@ -35,7 +35,7 @@ pub struct Terminal {
 
 impl Terminal {
     /// Properties of this process's standard output.
-    pub fn of_process() -> Self {
+    pub fn from_process() -> Self {
         let is_terminal = !cfg!(test) && io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
@@ -84,11 +84,11 @@ pub async fn watch(
     let mut interrupt = interrupt.map_err(|e| Failure::new(1, format!("cannot wait for Ctrl-C: {e}")))?;
     let mut first = true;
     loop {
-        let got = tokio::select! {
+        let result = tokio::select! {
             _ = interrupt.recv() => return Ok(()),
-            got = page() => got,
+            result = page() => result,
         };
-        let text = match got {
+        let text = match result {
             Ok(text) => text,
             Err(failure) if first => return Err(failure),
             Err(failure) => format!("{}\n", failure.text.trim_end()),

@@ -285,6 +285,14 @@ impl Host {
         process::run(self.command(program)?.args(args), LIMIT)
     }
 
+    /// Runs a shell script on the host, and returns its standard output.
+    ///
+    /// # Errors
+    /// If a command of the script fails.
+    pub fn sh(&self, script: &str) -> Result<String> {
+        self.exec(&["sh", "-ec", script])?.ok()
+    }
+
     /// Starts a program on the host in the background.
     ///
     /// # Errors

@@ -50,7 +50,7 @@ fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr>
     Ok((ip, 80).into())
 }
 
-/// Waits until `server` answers a connection from a network namespace. Returns the source address that it has seen.
+/// Waits until `server` answers a connection from a network namespace. Returns the source address that the server saw.
 fn reach(from: &str, to: SocketAddr, server: &Pod) -> Result<IpAddr> {
     let what = format!("{} to answer {from} at {to}", server.name);
     let (Reply { server: name, client }, _) = eventually(&what, || request_tcp(from, to, ATTEMPT))?;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use weave_tests::kubernetes::{BOX, Cluster, contrib, eventually, network_policy, pod_spec};
 use weave_tests::process::{self, LIMIT};
 
-use super::policy::{is_blocked, pods};
+use super::policy::{check_blocked, pods};
 use super::{ping, reach, service, step, with_cluster};
 
 /// Script that creates rules and sets like those of Weave Net, which block all new pods, and a set of another program.
@@ -48,7 +48,7 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
         let [old, web] = cluster.run_pods([pod_spec("old", "h1"), pod_spec("web", "h2")])?;
         web.serve()?;
         for host in cluster.lab().hosts() {
-            host.exec(&["sh", "-ec", RULES])?.ok()?;
+            host.sh(RULES)?;
         }
         let mut only_new = pods("name", "web");
         only_new["ingress"] = json!([{"from": [pods("name", "new")]}]);
@@ -92,7 +92,7 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
             "the new pod has {}",
             new.ip
         );
-        is_blocked(&old, web.address())?;
+        check_blocked(&old, web.address())?;
         ping(&web, &old)?;
         reach(&new.netns, service(cluster, "web", json!({}))?, &web)?;
         let status = cluster.kubectl(

@@ -21,38 +21,35 @@ fn addresses_of_removed_nodes_are_given_out_again() {
         step("drain a node", || {
             cluster.kubectl("drain h3 --force --ignore-daemonsets")
         })?;
-        step(
-            "the watches survive the API server, and the peer list its deletion",
-            || {
-                restart_api_server(cluster, h1)?;
-                cluster.kubectl("--namespace=kube-system delete configmap/weave-net")?;
-                one_ring(cluster, &[h1, h2, h3])
-            },
-        )?;
+        step("restart the API server and delete the peer list", || {
+            restart_api_server(cluster, h1)?;
+            cluster.kubectl("--namespace=kube-system delete configmap/weave-net")?;
+            wait_one_ring(cluster, &[h1, h2, h3])
+        })?;
         step("remove the node", || {
             remove(cluster, &[h3])?;
-            one_ring(cluster, &[h1, h2])?;
-            let mut heir = pod_spec("heir", "h2");
-            heir["metadata"]["annotations"] = json!({"weave.works/ip": leaves.ip});
-            let [heir] = cluster.run_pods([heir])?;
+            wait_one_ring(cluster, &[h1, h2])?;
+            let mut successor = pod_spec("heir", "h2");
+            successor["metadata"]["annotations"] = json!({"weave.works/ip": leaves.ip});
+            let [successor] = cluster.run_pods([successor])?;
             ensure!(
-                heir.ip == leaves.ip,
+                successor.ip == leaves.ip,
                 "the pod has {} instead of {}",
-                heir.ip,
+                successor.ip,
                 leaves.ip
             );
-            ping(&stays, &heir)
+            ping(&stays, &successor)
         })?;
         step("scale to zero, and start a node with an empty disk", || {
             remove(cluster, &[h1, h2])?;
             fs::remove_dir_all(disk(h1))?;
             cluster.boot(h1)?;
-            one_ring(cluster, &[h1])
+            wait_one_ring(cluster, &[h1])
         })?;
         step("the other nodes return with the old ring on their disks", || {
             cluster.boot(h2)?;
             cluster.boot(h3)?;
-            one_ring(cluster, &[h1, h2, h3])?;
+            wait_one_ring(cluster, &[h1, h2, h3])?;
             let [a, b, c] = cluster.run_pods(["h1", "h2", "h3"].map(|node| pod_spec(node, node)))?;
             ensure!(
                 BTreeSet::from([a.ip, b.ip, c.ip]).len() == 3,
@@ -84,7 +81,7 @@ fn remove(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
 }
 
 /// Waits until exactly these nodes are in the peer list, and share one ring in which no other peer owns addresses.
-fn one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
+fn wait_one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
     let names: BTreeSet<String> = hosts.iter().map(|host| host.name()).collect();
     eventually(&format!("one ring of {names:?}"), || {
         let mut rings = BTreeSet::new();

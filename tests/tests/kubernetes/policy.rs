@@ -32,7 +32,7 @@ impl Server {
         for to in self.addresses {
             for client in blocked {
                 eventually(&format!("the end of answers from {}", self.pod.name), || {
-                    is_blocked(client, to)
+                    check_blocked(client, to)
                 })?;
             }
             for client in allowed {
@@ -47,7 +47,7 @@ impl Server {
 }
 
 /// Checks that a client gets no answer.
-pub fn is_blocked(client: &Pod, to: SocketAddr) -> Result<()> {
+pub fn check_blocked(client: &Pod, to: SocketAddr) -> Result<()> {
     ensure!(
         request_tcp(&client.netns, to, SILENCE).is_err(),
         "{} reaches {to} by TCP",
@@ -87,7 +87,7 @@ fn policies_apply_to_pods_and_services() {
             cluster.kubectl("label pod/near role=client")?;
             web.expect(&[&near, &far], &[])
         })?;
-        step("egress is judged by the pods behind a Service", || {
+        step("egress rules apply to the pods behind a Service", || {
             let mut spec = pods("role", "client");
             spec["egress"] = json!([{"to": [pods("name", "web")]}]);
             cluster.apply(&[network_policy("egress", spec)])?;
@@ -98,7 +98,7 @@ fn policies_apply_to_pods_and_services() {
             let mut spec = pod_spec("new", "h1");
             spec["metadata"]["labels"]["role"] = "client".into();
             let [new] = cluster.run_pods([spec])?;
-            is_blocked(&new, db.pod.address())?;
+            check_blocked(&new, db.pod.address())?;
             web.expect(&[&new], &[])
         })?;
         step(

@@ -13,7 +13,7 @@ use weave_tests::process::{LIMIT, wait_for_without_backoff};
 
 use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
 
-/// Port of the second node that leads to its pod.
+/// Port of the second node that is forwarded to its pod.
 const HOST_PORT: u16 = 8000;
 
 #[test]
@@ -35,15 +35,17 @@ fn pods_and_services_work_through_updates_and_crashes() {
                 .try_for_each(|from| clients.iter().try_for_each(|to| ping(from, to)))
         })?;
         step("direct connections take the fast path", || {
-            fast_path(cluster, &web, &clients)
+            check_fast_path(cluster, &web, &clients)
         })?;
         let address = service(cluster, "web", json!({"type": "NodePort"}))?;
-        step("ClusterIP", || cluster_ip(cluster, address, &web, &clients))?;
-        step("NodePort and hostPort", || node_ports(cluster, &web, &clients))?;
-        step("update the DaemonSet", || {
-            update(cluster, address, &web, &clients)
+        step("ClusterIP", || check_cluster_ip(cluster, address, &web, &clients))?;
+        step("NodePort and hostPort", || {
+            check_node_ports(cluster, &web, &clients)
         })?;
-        step("kill a daemon while pods start", || crash(cluster, &web))
+        step("update the DaemonSet", || {
+            check_update(cluster, address, &web, &clients)
+        })?;
+        step("kill a daemon while pods start", || check_crash(cluster, &web))
     });
 }
 
@@ -60,7 +62,7 @@ fn echo(mut stream: &TcpStream) -> Result<()> {
 }
 
 /// Checks that direct TCP connections work while the bridges drop their packets.
-fn fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
+fn check_fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     let rule = |action| {
         let words = [
             "iptables",
@@ -89,7 +91,7 @@ fn fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     rule("-D")
 }
 
-fn cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
+fn check_cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
     for client in clients {
         ensure!(
             reach(&client.netns, address, web)? == client.ip,
@@ -110,7 +112,7 @@ fn cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod;
             );
         }
         // The ICMP error crosses the bridge, although connection tracking has not seen the datagram.
-        refused("a closed UDP port", || {
+        wait_refused("a closed UDP port", || {
             let socket = client.udp_to((web.ip, 9).into())?;
             socket.set_read_timeout(Some(ATTEMPT))?;
             socket.send(b"?")?;
@@ -122,12 +124,12 @@ fn cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod;
     }
     reach(&web.netns, address, web).context("hairpin")?;
     let empty = service(cluster, "empty", json!({}))?;
-    refused("a Service without pods", || {
+    wait_refused("a Service without pods", || {
         request_tcp(&clients[0].netns, empty, ATTEMPT)
     })
 }
 
-fn refused<T>(what: &str, attempt: impl Fn() -> Result<T>) -> Result<()> {
+fn wait_refused<T>(what: &str, attempt: impl Fn() -> Result<T>) -> Result<()> {
     eventually(&format!("a refusal from {what}"), || {
         let error: io::Error = attempt().err().context("it has answered")?.downcast()?;
         ensure!(error.kind() == ErrorKind::ConnectionRefused, error);
@@ -135,7 +137,7 @@ fn refused<T>(what: &str, attempt: impl Fn() -> Result<T>) -> Result<()> {
     })
 }
 
-fn node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
+fn check_node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     let (lab, outside) = (cluster.lab(), cluster.lab().underlay());
     let port: u16 = cluster
         .kubectl("get service/web --output=jsonpath={.spec.ports[0].nodePort}")?
@@ -163,7 +165,7 @@ fn node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
 }
 
 /// Replaces all daemons while each client exchanges datagrams with the pod and its Service. None may be lost.
-fn update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
+fn check_update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
     let pairs = clients
         .iter()
         .flat_map(|client| [address, web.address()].map(|to| client.udp_to(to)));
@@ -207,7 +209,7 @@ fn update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3])
 }
 
 /// Kills a daemon as soon as the first of several pods has its interface. All pods must start, and nothing may leak.
-fn crash(cluster: &Cluster, web: &Pod) -> Result<()> {
+fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
     let host = cluster.lab().host(3)?;
     let ports = || {
         anyhow::Ok(

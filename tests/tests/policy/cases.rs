@@ -27,6 +27,7 @@ pub struct State {
 /// Source, destination and port of a connection.
 pub type Cell = (IpAddr, IpAddr, Port);
 
+/// State of the cluster after one step of a case, and the expected verdicts.
 pub struct Step {
     pub name: String,
     pub state: State,
@@ -77,6 +78,7 @@ pub fn steps(file: &Value, prefix: &str) -> impl Iterator<Item = Step> {
         })
 }
 
+/// Reads a step's matrices: a row for each source, a column for each destination. `.` is allowed, `-` is not probed.
 fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
     let mut cells = Vec::new();
     for (family, matrices) in [&step["expect"], step.get("expect6").unwrap_or(&step["expect"])]
@@ -87,11 +89,11 @@ fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
             for (protocol, number) in probes.split(' ').flat_map(|probe| probe.split_once('/')) {
                 let port = format!("{number}/{protocol}").parse().unwrap();
                 for (from, row) in pods.iter().zip(items(rows)) {
-                    let judged = pods
+                    let probed = pods
                         .iter()
                         .zip(text(row).chars())
                         .filter(|(_, mark)| *mark != '-');
-                    cells.extend(judged.map(|(to, mark)| {
+                    cells.extend(probed.map(|(to, mark)| {
                         ((from.addresses[family], to.addresses[family], port), mark == '.')
                     }));
                 }
@@ -101,11 +103,12 @@ fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
     cells.into_iter().collect()
 }
 
+/// Model of a cluster, to which the actions of a case are applied.
 struct Cluster<'a> {
     start: &'a Value,
     state: State,
     deleted: BTreeMap<String, Pod>,
-    /// Last part of the addresses of the latest new pod.
+    /// Last part of the addresses of the most recently created pod.
     serial: u8,
 }
 

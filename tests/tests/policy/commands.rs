@@ -38,7 +38,7 @@ fn list(host: &Host) -> Result<String> {
 #[test]
 fn denials_are_explained_counted_and_logged() {
     Plan::mesh(2).test("pol-why", |lab| {
-        let ([client, stranger, server], one, two) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+        let ([client, outsider, server], one, two) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         let listener = server.listen(8080)?;
         let bad = format!(
             "{ALLOW_WEB}---\n{}",
@@ -53,18 +53,18 @@ fn denials_are_explained_counted_and_logged() {
 
         let watch = two.spawn(&["weave-ctl", "policy", "watch"])?;
         run_with_file(one, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
-        wait_text(&format!("audit TCP {}:", stranger.ip), || {
-            stranger.connect(&listener).and_then(|_| watch.printed())
+        wait_text(&format!("audit TCP {}:", outsider.ip), || {
+            outsider.connect(&listener).and_then(|_| watch.printed())
         })?;
         ensure!(
             run_with_file(one, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n"
         );
         client.connect(&listener)?;
-        wait_text(&format!("denied TCP {}:", stranger.ip), || {
-            stranger.cannot_connect(&listener).and_then(|()| watch.printed())
+        wait_text(&format!("denied TCP {}:", outsider.ip), || {
+            outsider.cannot_connect(&listener).and_then(|()| watch.printed())
         })?;
         wait_text(&format!("to {}:8080 blocked by Weave NPC.\n", server.ip), || {
-            stranger.cannot_connect(&listener).map(|()| two.log())
+            outsider.cannot_connect(&listener).map(|()| two.log())
         })?;
         let metrics = || two.exec(&["curl", "-s", "http://127.0.0.1:6784/metrics"])?.ok();
         wait_text(
@@ -95,7 +95,7 @@ fn denials_are_explained_counted_and_logged() {
                 2,
                 "`allow-web` would allow this if the protocol were TCP",
             ),
-            (&stranger, "8080", 2, "had the label app=client"),
+            (&outsider, "8080", 2, "had the label app=client"),
         ] {
             for host in lab.hosts() {
                 let output = host.weave(&[
@@ -137,7 +137,7 @@ fn denials_are_explained_counted_and_logged() {
         );
 
         two.weave(&["policy", "delete", "allow-web"])?.ok()?;
-        stranger.connect(&listener)?;
+        outsider.connect(&listener)?;
         ensure!(
             one.weave(&["policy", "delete", "allow-web"])?
                 .fails_with(1)?

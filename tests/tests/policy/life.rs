@@ -1,4 +1,4 @@
-//! Policy while things change: documents, containers, the daemon, and the kernel's state.
+//! Network policy stays enforced while documents, containers, the daemon and the kernel's state change.
 
 use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, TcpStream};
@@ -12,7 +12,8 @@ use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
 use weave_tests::runtime::{self, Runtime};
 
-fn is_reset(ends: [TcpStream; 2]) -> Result<()> {
+/// Checks that both ends of a connection were reset.
+fn check_reset(ends: [TcpStream; 2]) -> Result<()> {
     for mut end in ends {
         let result = end.read_exact(&mut [0]).map_err(|error| error.kind());
         ensure!(
@@ -26,7 +27,7 @@ fn is_reset(ends: [TcpStream; 2]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the port of the only container of a host.
+/// Returns the bridge port of the only container of a host.
 fn port(host: &Host) -> Result<String> {
     let links = host.exec(&["ip", "-br", "link"])?.ok()?;
     let mut names = links.lines().filter_map(|line| line.split('@').next());
@@ -39,12 +40,12 @@ fn port(host: &Host) -> Result<String> {
 #[test]
 fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
     Plan::mesh(2).test("pol-reset", |lab| {
-        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-        let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, stranger.listen(40000)?);
-        let (allowed, forbidden) = (client.connect(&listener)?, stranger.connect(&listener)?);
+        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, outsider.listen(40000)?);
+        let (allowed, forbidden) = (client.connect(&listener)?, outsider.connect(&listener)?);
         // These listeners close once they have their connection.
         let (outgoing, other_port) = (
-            server.connect(&stranger.listen(90)?)?,
+            server.connect(&outsider.listen(90)?)?,
             client.connect(&server.listen(81)?)?,
         );
         // The ports of these two suggest the wrong direction.
@@ -59,33 +60,33 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
         let [_, mut ingress] = only_between("client", "server", 80);
         ingress["spec"]["policyTypes"] = json!(["Ingress"]);
         apply(host, &[ingress])?;
-        is_reset(forbidden)?;
-        is_reset(other_port)?;
-        is_reset(high_port)?;
+        check_reset(forbidden)?;
+        check_reset(other_port)?;
+        check_reset(high_port)?;
         policy::exchange(&low_port)?;
         policy::exchange(&outgoing)?;
 
         apply(host, &only_between("client", "server", 80))?;
-        is_reset(outgoing)?;
+        check_reset(outgoing)?;
         policy::exchange(&allowed)?;
         host.attach(&client.container, &[])?;
         policy::exchange(&allowed)?;
         host.attach(&client.container, &["--label=app=other"])?;
-        is_reset(allowed)
+        check_reset(allowed)
     });
 }
 
 #[test]
 fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
     Plan::mesh(1).test("pol-atomic", |lab| {
-        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let by_label = only_between("client", "server", 80);
         // Each change renumbers identities and rule sets.
         let mut by_address = by_label.clone();
         by_address[1]["spec"]["ingress"][0]["from"] =
-            json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("{}/32", stranger.ip)]}}]);
+            json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("{}/32", outsider.ip)]}}]);
         apply(host, &by_label)?;
-        let (good, bad, echo) = (client.udp(0)?, stranger.udp(0)?, server.udp(80)?);
+        let (good, bad, echo) = (client.udp(0)?, outsider.udp(0)?, server.udp(80)?);
         std::thread::scope(|scope| {
             let changing = scope.spawn(|| {
                 (0..8).try_for_each(|_| apply(host, &by_address).and_then(|()| apply(host, &by_label)))?;
@@ -112,7 +113,7 @@ fn new_containers_neither_leak_nor_lose_their_first_packet() {
 }
 
 #[test]
-fn an_address_brings_no_rights_to_its_next_container() {
+fn a_reused_address_does_not_inherit_permissions() {
     Plan::mesh(2).test("pol-reuse", |lab| {
         let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         apply(host, &only_between("client", "server", 80))?;
@@ -139,20 +140,20 @@ fn an_address_brings_no_rights_to_its_next_container() {
 #[test]
 fn the_policy_outlives_the_daemon_and_is_repaired() {
     Plan::mesh(2).test("pol-life", |lab| {
-        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
+        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
         apply(host, &only_between("client", "server", 80))?;
         let mut listener = server.listen(80)?;
-        let lasting = client.connect(&listener)?;
-        let holds = |listener: &_| {
+        let long_lived = client.connect(&listener)?;
+        let check_enforced = |listener: &_| {
             client
                 .connect(listener)
-                .and_then(|_| stranger.cannot_connect(listener))
+                .and_then(|_| outsider.cannot_connect(listener))
         };
         lab.hosts()
             .iter()
             .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
         host.kill_daemon()?;
-        holds(&listener)?;
+        check_enforced(&listener)?;
         let refused = host
             .weave(&["attach", "10.40.9.9/12", &host.container("late")?.id()])?
             .fails_with(1)?;
@@ -160,11 +161,11 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
 
         let peer = lab.host(1)?.address().to_string();
         host.launch(&["--no-fastdp", &peer])?;
-        holds(&listener)?;
-        policy::exchange(&lasting)?;
-        drop(lasting);
+        check_enforced(&listener)?;
+        policy::exchange(&long_lived)?;
+        drop(long_lived);
 
-        let [from, to] = [stranger.ip.to_string(), format!("{}:80", server.ip)];
+        let [from, to] = [outsider.ip.to_string(), format!("{}:80", server.ip)];
         let is_denied = || Ok((host.weave(&["policy", "check", &from, &to])?.code == 2).then_some(()));
         let settings = weave_overlay::policy::pins::dir(host.bpf_dir()).join("POLICY");
         let switch_off = format!(
@@ -184,7 +185,7 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
                     .ok()?;
                 Ok(is_denied()?.filter(|()| filters.contains("weave_pod_in")))
             })?;
-            holds(&listener)?;
+            check_enforced(&listener)?;
         }
 
         // A reboot, after which no other host answers.
@@ -245,7 +246,7 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
 fn labels_come_from_docker_and_from_cni() {
     Plan::mesh(1).test("pol-docker", |lab| {
         let host = lab.host(1)?;
-        // The engine's mount namespace, in which the daemon runs, sees only earlier namespaces.
+        // The engine's mount namespace, in which the daemon runs, sees only network namespaces created before it.
         let pod = host.container("db")?;
         let world = World::start(host)?;
         world.launch(&[])?;

@@ -19,7 +19,7 @@ struct Sockets {
     listeners: Vec<TcpListener>,
     servers: Vec<UdpSocket>,
     client: UdpSocket,
-    /// Raw socket, as not every kernel has SCTP. It has the system calls of a UDP socket.
+    /// Raw socket, as not every kernel has SCTP. `UdpSocket` is used for its `send_to` and `recv_from`.
     sctp: UdpSocket,
 }
 
@@ -55,7 +55,7 @@ impl Sockets {
     }
 }
 
-/// Returns the waiting probes of a step with their senders. Those of earlier steps may have been judged by other rules.
+/// Returns the queued probes of a step with their senders. Those of earlier steps, sent under other rules, are skipped.
 fn received(socket: &UdpSocket, step: u8) -> impl Iterator<Item = ([u8; 12], SocketAddr)> {
     let next = || {
         let mut buffer = [0; 100];
@@ -277,12 +277,12 @@ fn run(name: &str, plan: Plan, overlay: &str) {
 }
 
 #[test]
-fn on_the_fast_path_and_within_a_host() {
+fn verdicts_hold_on_the_fast_path_and_within_a_host() {
     run("pol-fast", Plan::mesh(2), "established fastdp");
 }
 
 #[test]
-fn from_sleeve_into_the_fast_path_and_over_the_bridge() {
+fn verdicts_hold_if_the_second_host_has_no_fast_path() {
     run(
         "pol-mixed",
         Plan::mesh(2).host_options(2, Options::new().no_fastdp()),
@@ -291,7 +291,7 @@ fn from_sleeve_into_the_fast_path_and_over_the_bridge() {
 }
 
 #[test]
-fn from_sleeve_over_the_bridge_and_into_the_fast_path() {
+fn verdicts_hold_if_the_first_host_has_no_fast_path() {
     run(
         "pol-sleeve",
         Plan::mesh(2).host_options(1, Options::new().no_fastdp()),

@@ -1,4 +1,4 @@
-//! Verdicts of the loaded programs on single frames (`BPF_PROG_TEST_RUN`).
+//! Verdicts of the BPF programs for network policy on single frames (`BPF_PROG_TEST_RUN`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,6 +23,7 @@ use weave_tests::{engine, process};
 
 use super::cases::{self, Pod, State};
 
+/// Loaded BPF programs, and the compiler of their rules.
 struct Kernel(Enforcer, Compiler);
 
 fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
@@ -36,7 +37,7 @@ fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
 }
 
 impl Kernel {
-    /// Enforces a state. The pods have the ports 100, 101, … in the order of their names.
+    /// Enforces a state. The pods have the interface indexes 100, 101, … in the order of their names.
     fn enforce(&mut self, state: &State) -> Result<World> {
         let mut world = World::default();
         for source in state.documents.values() {
@@ -192,6 +193,7 @@ fn packet(protocol: u8, from: &str, to: &str) -> Vec<u8> {
     first_frame(protocol, from.parse().unwrap(), to.parse().unwrap())
 }
 
+/// Returns the frame with `bytes` written at the offset `at`.
 fn patched(mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
     frame[at..at + bytes.len()].copy_from_slice(bytes);
     frame
@@ -291,7 +293,7 @@ fn unusual_frames_do_not_get_around_the_rules() {
 }
 
 #[test]
-fn flows_without_a_socket_get_replies_while_the_rules_and_the_other_end_stay() {
+fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
     with_kernel("pol-flows", |kernel| {
         let mut state = pair();
         for (protocol, port) in [(UDP, 40000), (TCP, 40001)] {

@@ -1,4 +1,4 @@
-//! Replies pass, and nothing else passes as a reply. With real sockets.
+//! Tests with real sockets that network policy passes replies, and drops packets that only look like replies.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,7 +10,7 @@ use weave_tests::policy::{self, App, apply, network_policy, only_between};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Checks that the hosts drop a packet, and that the receiver gets none.
-fn is_dropped(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> std::io::Result<usize>) -> Result<()> {
+fn check_dropped(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> std::io::Result<usize>) -> Result<()> {
     let before = policy::denied(lab)?;
     wait_for("a denial", LIMIT, || {
         let _ = send();
@@ -21,8 +21,8 @@ fn is_dropped(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> std::io::Resul
     Ok(receiver.set_nonblocking(false)?)
 }
 
-fn replies(lab: &Lab) -> Result<()> {
-    let [client, stranger, server] = App::launch_trio(lab)?;
+fn check_replies(lab: &Lab) -> Result<()> {
+    let [client, outsider, server] = App::launch_trio(lab)?;
     let host = lab.host(2)?;
     apply(host, &only_between("client", "server", 80))?;
 
@@ -41,7 +41,7 @@ fn replies(lab: &Lab) -> Result<()> {
         server.container.exec(&["sysctl", "-qwe", cookies])?.ok()?;
         client.connect(&listener)?;
     }
-    stranger.cannot_connect(&listener)?;
+    outsider.cannot_connect(&listener)?;
 
     let (echo, mut buffer) = (server.udp(80)?, [0; 9000]);
     for (socket, size) in [(&connected, 1), (&client.udp(0)?, 1), (&client.udp(0)?, 9000)] {
@@ -55,19 +55,19 @@ fn replies(lab: &Lab) -> Result<()> {
         })?;
     }
 
-    // The server's socket looks as if the client had asked for something.
+    // The server's socket looks as if the client had sent a request.
     let victim = client.udp(5000)?;
     victim.connect((server.ip, 80))?;
     echo.connect((client.ip, 5000))?;
-    is_dropped(lab, &victim, || echo.send(b"x"))?;
+    check_dropped(lab, &victim, || echo.send(b"x"))?;
     drop(echo);
-    // The server's socket looks as if it had asked the stranger for something.
-    let (waiting, forger) = (server.udp(80)?, stranger.udp(80)?);
-    waiting.connect((stranger.ip, 80))?;
-    is_dropped(lab, &waiting, || forger.send_to(b"x", (server.ip, 80)))?;
+    // The server's socket looks as if it had sent a request to the outsider.
+    let (waiting, forger) = (server.udp(80)?, outsider.udp(80)?);
+    waiting.connect((outsider.ip, 80))?;
+    check_dropped(lab, &waiting, || forger.send_to(b"x", (server.ip, 80)))?;
     drop(waiting);
 
-    // A container and its own host reach each other; another host is a stranger.
+    // A container and its own host reach each other; packets from another host are dropped.
     let expose = |number| {
         anyhow::Ok(
             lab.host(number)?
@@ -88,42 +88,42 @@ fn replies(lab: &Lab) -> Result<()> {
         server.udp(80)?,
         netns::inside(lab.host(1)?.netns(), || Ok(UdpSocket::bind((other, 0))?))?,
     );
-    is_dropped(lab, &echo, || far.send_to(b"x", to))?;
+    check_dropped(lab, &echo, || far.send_to(b"x", to))?;
 
     // The firewall of an exposed host reassembles fragments, which must not make them the host's own.
     let bind = |app: &App| app.inside(|| Ok(UdpSocket::bind("[::]:6000")?));
-    let (all_nodes, caller) = (bind(&server)?, bind(&stranger)?);
-    is_dropped(lab, &all_nodes, || caller.send_to(&[0; 3000], "[ff02::1]:6000"))?;
+    let (all_nodes, caller) = (bind(&server)?, bind(&outsider)?);
+    check_dropped(lab, &all_nodes, || caller.send_to(&[0; 3000], "[ff02::1]:6000"))?;
 
     // A forged source address does not give a container's rights.
-    stranger
+    outsider
         .container
         .exec(&["sysctl", "-qw", "net.ipv4.ip_nonlocal_bind=1"])?
         .ok()?;
-    stranger
+    outsider
         .container
         .exec(&["ip", "route", "add", "local", &client.ip.to_string(), "dev", "lo"])?
         .ok()?;
-    let spoofed = stranger.inside(|| Ok(UdpSocket::bind((client.ip, 0))?))?;
-    is_dropped(lab, &echo, || {
+    let spoofed = outsider.inside(|| Ok(UdpSocket::bind((client.ip, 0))?))?;
+    check_dropped(lab, &echo, || {
         spoofed.send_to(b"x", to).and(forger.send_to(b"x", to))
     })?;
 
     apply(host, &[network_policy("server", "server", json!({}))])?;
-    server.container.wait_ping(stranger.ip)?;
-    stranger.container.no_ping(server.ip)
+    server.container.wait_ping(outsider.ip)?;
+    outsider.container.no_ping(server.ip)
 }
 
 #[test]
 fn replies_pass_on_the_fast_path() {
-    Plan::mesh(2).test("pol-reply", replies);
+    Plan::mesh(2).test("pol-reply", check_replies);
 }
 
 #[test]
 fn replies_pass_without_the_fast_path() {
     Plan::mesh(2)
         .options(Options::new().no_fastdp())
-        .test("pol-reply2", replies);
+        .test("pol-reply2", check_replies);
 }
 
 #[test]

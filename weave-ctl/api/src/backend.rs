@@ -1,5 +1,5 @@
 //! Interface between the HTTP API and the daemon. Each module of [`crate::http`] declares its calls in a trait beside
-//! its routes. The daemon implements these traits, and so does a double in tests of the API.
+//! its routes. The daemon implements these traits, and so does a test double.
 
 use crate::http::addresses::AddressCalls;
 use crate::http::attachments::AttachmentCalls;

@@ -1,4 +1,4 @@
-//! Double of the daemon for tests of the HTTP API: returns fixed data and records the calls.
+//! Test double of the daemon behind the HTTP API: returns fixed data and records the calls.
 
 #![allow(clippy::unwrap_used)]
 
@@ -27,7 +27,7 @@ use super::http::policy::PolicyCalls;
 use super::http::services::{ServiceCalls, ServiceChange};
 use super::http::status::{Detail, StatusCalls};
 
-/// Double of the daemon. Clones share their state.
+/// Test double of the daemon. Clones share their state.
 #[derive(Clone)]
 pub struct Double(Arc<Inner>);
 
@@ -40,10 +40,11 @@ pub struct Inner {
     pub(crate) names: Mutex<Vec<(Id, State)>>,
     /// One line for each call that changes something.
     pub(crate) calls: Mutex<Vec<String>>,
-    /// Releases allocations for `forever` and waits for the ring.
+    /// Unblocks a waiting request: an allocation for the ID `forever`, or a wait for the ring.
     pub(crate) release: Notify,
-    /// Notified when a request starts to wait, and when it is dropped.
+    /// Notified when a request starts to wait.
     pub(crate) waiting: Notify,
+    /// Notified when a waiting request ends or is dropped.
     pub(crate) dropped: Notify,
 }
 
@@ -77,6 +78,7 @@ impl Double {
         Self::new(Report::default())
     }
 
+    /// Records `cidr` as allocated to the container `id`.
     pub fn own(&self, id: &str, cidr: &str) {
         self.owned
             .lock()
@@ -84,6 +86,7 @@ impl Double {
             .push((id.to_owned(), vec![cidr.parse().unwrap()]));
     }
 
+    /// Returns the recorded calls and clears the record.
     pub fn calls(&self) -> Vec<String> {
         std::mem::take(&mut *self.calls.lock().unwrap())
     }

@@ -19,7 +19,7 @@ pub struct Launched {
 }
 
 impl Launched {
-    /// Reads the file. Returns `None` if no daemon has been ready since the host booted or since `weave reset`.
+    /// Reads the file. Returns `None` if no daemon has become ready since the last boot or `weave reset`.
     #[must_use]
     pub fn read(run_dir: &Path) -> Option<Self> {
         let text = fs::read(run_dir.join(FILE_NAME)).ok()?;

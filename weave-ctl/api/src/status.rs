@@ -30,7 +30,7 @@ pub enum Page {
     Services,
 }
 
-/// Attributes of a connection that the original does not have: conflict of the address rings, different password,
+/// Attributes of a connection that Weave Net does not have: conflict of the address rings, different password,
 /// reason for not using the fast path, and reason for a smaller MTU than this host's.
 const REASONS: [&str; 4] = ["conflict", "password", "reason", "narrow"];
 
@@ -47,7 +47,7 @@ impl Page {
     ];
 
     /// Renders the page, or returns `None` for a disabled component. `aligned` adapts the column widths for a terminal;
-    /// otherwise the text equals the original's byte for byte.
+    /// otherwise the text equals Weave Net's byte for byte.
     #[must_use]
     pub(crate) fn render(self, report: &Report, aligned: bool) -> Option<String> {
         let connections_page = if aligned { connections_aligned } else { connections };
@@ -177,7 +177,7 @@ fn router(out: &mut String, report: &Report) {
         .iter()
         .flat_map(|p| &p.connections)
         .partition(|c| c.established);
-    let of_peers = counts([(established.len(), "established"), (pending.len(), "pending")]);
+    let peer_connections = counts([(established.len(), "established"), (pending.len(), "pending")]);
 
     out.push('\n');
     line(out, "Service", "router");
@@ -208,8 +208,8 @@ fn router(out: &mut String, report: &Report) {
         "Connections",
         &format!("{}{by_state}", router.connections.len()),
     );
-    let of_peers = of_peers.map_or(String::new(), |c| format!(" (with {c} connections)"));
-    line(out, "Peers", &format!("{}{of_peers}", router.peers.len()));
+    let peer_connections = peer_connections.map_or(String::new(), |c| format!(" (with {c} connections)"));
+    line(out, "Peers", &format!("{}{peer_connections}", router.peers.len()));
     line(out, "TrustedSubnets", &list(&router.trusted_subnets));
     if !router.peers_behind.is_empty() {
         line(out, "PeersBehind", &list(&router.peers_behind));
@@ -434,13 +434,13 @@ fn attributes(c: &Connection) -> impl Iterator<Item = String> + '_ {
     })
 }
 
-/// Returns the width of a column: `least` as in the original, or wider if `aligned` and a text requires it.
-fn width<'a>(least: usize, aligned: bool, texts: impl Iterator<Item = &'a str>) -> usize {
+/// Returns the width of a column: `min_width` as in Weave Net, or wider if `aligned` and a text requires it.
+fn width<'a>(min_width: usize, aligned: bool, texts: impl Iterator<Item = &'a str>) -> usize {
     let widest = texts.filter(|_| aligned).map(|text| text.chars().count()).max();
-    widest.unwrap_or(0).max(least)
+    widest.unwrap_or(0).max(min_width)
 }
 
-/// Connections in aligned columns, with round-trip time and traffic, which the original does not show.
+/// Connections in aligned columns, with round-trip time and traffic, which Weave Net does not show.
 fn connections_aligned(report: &Report) -> String {
     let connections = &report.router.connections;
     let addresses = width(21, true, connections.iter().map(|c| c.address.as_str()));
@@ -477,7 +477,7 @@ fn connections(report: &Report) -> String {
     for c in &report.router.connections {
         let attrs: String = attributes(c).collect();
         let (arrow, state) = (arrow(c.outbound), c.state.as_str());
-        // Separated by a space, as the original has no such attributes.
+        // Separated by a space, as Weave Net has no such attributes.
         let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
         let _ = writeln!(
             out,

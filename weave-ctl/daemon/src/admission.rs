@@ -19,7 +19,8 @@ struct Quota {
     rate: Rate,
 }
 
-/// Limits for unknown sources: each source may have as many as Weave Net allows for all sources together (wire.md 2.1).
+/// Limits for unknown sources. Each source may start as many handshakes as Weave Net allows for all sources together
+/// (wire.md 2.1).
 const UNKNOWN: Quota = Quota {
     total: 256,
     per_source: 16,
@@ -62,7 +63,7 @@ pub(crate) struct Admitted {
 pub(crate) struct Admission {
     active: BTreeMap<Ticket, Handshake>,
     rates: HashMap<(IpAddr, bool), TokenBucket>,
-    latest: Ticket,
+    last_ticket: Ticket,
     rejected: u64,
 }
 
@@ -79,15 +80,15 @@ impl Admission {
             self.rejected += 1;
             return None;
         }
-        let evicted = self.to_evict_for(new, quota);
+        let evicted = self.choose_eviction(new, quota);
         if let Some(ticket) = evicted {
             self.active.remove(&ticket);
             self.rejected += 1;
         }
-        self.latest += 1;
-        self.active.insert(self.latest, new);
+        self.last_ticket += 1;
+        self.active.insert(self.last_ticket, new);
         Some(Admitted {
-            ticket: self.latest,
+            ticket: self.last_ticket,
             evicted,
         })
     }
@@ -105,27 +106,27 @@ impl Admission {
     }
 
     /// Returns the handshake to evict for a new one, if no slot is free.
-    fn to_evict_for(&self, new: Handshake, quota: &Quota) -> Option<Ticket> {
+    fn choose_eviction(&self, new: Handshake, quota: &Quota) -> Option<Ticket> {
         if self.active.len() < quota.per_source {
             return None;
         }
-        let alike = || self.active.iter().filter(|(_, h)| h.known == new.known);
+        let same_class = || self.active.iter().filter(|(_, h)| h.known == new.known);
         let (mut networks, mut sources) = (HashMap::new(), HashMap::new());
-        for (_, handshake) in alike() {
+        for (_, handshake) in same_class() {
             *networks.entry(network_of(handshake.source)).or_insert(0_usize) += 1;
             *sources.entry(handshake.source).or_insert(0_usize) += 1;
         }
         if sources.get(&new.source).is_some_and(|n| *n >= quota.per_source) {
-            return alike()
+            return same_class()
                 .find(|(_, h)| h.source == new.source)
                 .map(|(ticket, _)| *ticket);
         }
-        if alike().count() < quota.total {
+        if same_class().count() < quota.total {
             return None;
         }
         let weight = |h: &Handshake| (networks.get(&network_of(h.source)), sources.get(&h.source));
         // `max_by_key` returns the last of equal elements: the oldest.
-        alike()
+        same_class()
             .rev()
             .max_by_key(|(_, h)| weight(h))
             .map(|(ticket, _)| *ticket)
@@ -172,16 +173,16 @@ mod tests {
         IpAddr::from(((0x2001_0db8_0000_u128 << 80) + (n << 64)).to_be_bytes())
     }
 
-    /// Starts a handshake from `source` and asserts that the following crowd does not evict it.
+    /// Starts a handshake from `source` and asserts that the handshakes from `flood` do not evict it.
     fn assert_admitted(
         admission: &mut Admission,
-        crowd: impl Iterator<Item = IpAddr>,
+        flood: impl Iterator<Item = IpAddr>,
         source: IpAddr,
         known: bool,
     ) {
         let now = Duration::from_secs(30);
         let ours = admission.admit(now, source, known).unwrap().ticket;
-        for source in crowd {
+        for source in flood {
             admission.admit(now, source, false);
         }
         assert!(admission.active.contains_key(&ours), "evicted");
@@ -191,18 +192,18 @@ mod tests {
     #[test]
     fn unknown_sources_cannot_occupy_all_slots() {
         // Sources: 18 addresses; one address; one /64 network per connection.
-        let crowds: [fn(u32) -> IpAddr; 3] = [
+        let floods: [fn(u32) -> IpAddr; 3] = [
             |n| host(256 + n % 18),
             |_| host(256),
             |n| network_of_ipv6(u128::from(n)),
         ];
-        for crowd in crowds {
+        for flood in floods {
             let mut admission = Admission::default();
             for n in 0..500 {
-                admission.admit(Now::ZERO, crowd(n), false);
+                admission.admit(Now::ZERO, flood(n), false);
             }
-            assert_admitted(&mut admission, (0..500).map(crowd), host(1), false);
-            assert_admitted(&mut admission, (0..500).map(crowd), host(2), true);
+            assert_admitted(&mut admission, (0..500).map(flood), host(1), false);
+            assert_admitted(&mut admission, (0..500).map(flood), host(2), true);
         }
     }
 
@@ -210,8 +211,8 @@ mod tests {
     fn known_peers_have_separate_slots() {
         let mut admission = Admission::default();
         // More sources than slots, spread over the whole address space.
-        let world = |n: u32| IpAddr::from((n << 12).to_be_bytes());
-        assert_admitted(&mut admission, (1..2000).map(world), host(1), true);
+        let scattered = |n: u32| IpAddr::from((n << 12).to_be_bytes());
+        assert_admitted(&mut admission, (1..2000).map(scattered), host(1), true);
         assert!(admission.take_rejected() > 1500);
         // An unknown host shares an address with a known peer.
         let now = Duration::from_secs(30);

@@ -1,5 +1,5 @@
-//! Attaches Docker containers when they start (control.md 4.3, "Attachment"): containers whose command waits in `/w/w`,
-//! and containers that were attached with `weave attach` before a restart.
+//! Attaches Docker containers when they start (control.md 4.3, "Attachment"): containers whose command is held back by
+//! weave's entry point `/w/w`, and containers that were attached with `weave attach` before a restart.
 //!
 //! Each started container has its own task. The number of tasks that work on the host is limited; tasks that wait for
 //! an address do not count, so that they cannot block others.
@@ -81,14 +81,14 @@ pub(crate) struct AttacherContext {
 /// Container to attach, with its requested and recorded addresses.
 struct Job {
     resolved: Resolved,
-    words: Option<WeaveCidr>,
+    requested: Option<WeaveCidr>,
     recorded: Option<Attachment>,
 }
 
 /// Result of an attempt to attach a container.
 enum Attempt {
     /// The container has ended or needs no attachment.
-    Nothing,
+    Skipped,
     Attached,
     Failed(Failed),
 }
@@ -98,7 +98,7 @@ struct Failed {
     /// Main process, if it waits to be attached.
     pid: Option<u32>,
     /// Whether Docker did not answer, so that the type of container is unknown.
-    unknown: bool,
+    docker_unreachable: bool,
 }
 
 /// Retry policy.
@@ -107,7 +107,7 @@ enum Mode {
     /// The container has just started: one attempt.
     Started,
     /// The container was running when the daemon started: retry while it runs.
-    Found,
+    AlreadyRunning,
 }
 
 impl Attacher {
@@ -120,7 +120,7 @@ impl Attacher {
         }
     }
 
-    /// Starts the work for a container event in the background. The loop has already received the event.
+    /// Starts the work for a container event in the background. The event loop has already received the event.
     pub(crate) fn on_event(&self, event: &ContainerEvent) {
         match event {
             ContainerEvent::Started(id) => self.start_task(id, Mode::Started),
@@ -138,7 +138,7 @@ impl Attacher {
             }
             ContainerEvent::Running { ids, .. } => {
                 for id in ids {
-                    self.start_task(id, Mode::Found);
+                    self.start_task(id, Mode::AlreadyRunning);
                 }
                 // The start and end events of these containers were missed.
                 for id in self.context.tracker.started_with_clients() {
@@ -154,7 +154,7 @@ impl Attacher {
     pub(crate) async fn recover_lost_starts(&self) {
         loop {
             let id = self.context.tracker.next_overdue_start().await;
-            self.report_life(&id).await;
+            self.report_state(&id).await;
             // The event may have arrived meanwhile.
             if self.context.tracker.started_with_clients().contains(&id) {
                 tracing::info!("Attaching container {id} without a start event from Docker");
@@ -208,24 +208,24 @@ impl Attacher {
         let mut delay = FIRST_DELAY;
         loop {
             let failed = match self.attempt(id).await {
-                Attempt::Nothing => return Some(Ok(())),
+                Attempt::Skipped => return Some(Ok(())),
                 Attempt::Attached => {
                     // No client waits for this update.
                     let (attacher, id) = (self.clone(), id.to_owned());
-                    tokio::spawn(async move { attacher.report_life(&id).await });
+                    tokio::spawn(async move { attacher.report_state(&id).await });
                     return Some(Ok(()));
                 }
                 Attempt::Failed(failed) => failed,
             };
             let why = failed.why;
-            match self.report_life(id).await {
+            match self.report_state(id).await {
                 // The container has ended, which explains the failure.
                 ContainerState::Stopped | ContainerState::Missing => return Some(Ok(())),
                 // The container was started again, which is reported as a new event.
-                ContainerState::Running(now) if failed.pid.is_some_and(|pid| pid != now) => {
+                ContainerState::Running(current) if failed.pid.is_some_and(|pid| pid != current) => {
                     return Some(Ok(()));
                 }
-                ContainerState::Running(_) if mode == Mode::Started && !failed.unknown => {
+                ContainerState::Running(_) if mode == Mode::Started && !failed.docker_unreachable => {
                     tracing::warn!("cannot attach container {id}: {why}");
                     // The container does not wait for its interface and can go on without it.
                     let Some(pid) = failed.pid else {
@@ -246,13 +246,13 @@ impl Attacher {
         }
     }
 
-    /// Asks Docker for the state of a container and reports it to the loop. A container may have died before its
-    /// addresses and names were registered, in which case its end did not release them.
-    async fn report_life(&self, id: &str) -> ContainerState {
-        let mut life = weave_docker::container_state(&self.context.docker, id).await;
+    /// Asks Docker for the state of a container and reports it to the event loop. A container may have exited before
+    /// its addresses and names were registered, in which case its exit did not release them.
+    async fn report_state(&self, id: &str) -> ContainerState {
+        let mut state = weave_docker::container_state(&self.context.docker, id).await;
         loop {
             let owned = || id.to_owned();
-            let events = match life {
+            let events = match state {
                 ContainerState::Running(_) => vec![ContainerEvent::Started(owned())],
                 ContainerState::Stopped => vec![ContainerEvent::Died(owned())],
                 ContainerState::Missing => {
@@ -265,25 +265,25 @@ impl Attacher {
                 self.context.events.send(Event::Container(event)).await;
             }
             // The state may have changed between the query and the report. Later changes are reported after this one.
-            let now = weave_docker::container_state(&self.context.docker, id).await;
-            if now == life || now == ContainerState::Unknown {
-                return now;
+            let latest = weave_docker::container_state(&self.context.docker, id).await;
+            if latest == state || latest == ContainerState::Unknown {
+                return latest;
             }
-            life = now;
+            state = latest;
         }
     }
 
     /// Kills a container that cannot be attached. If a client is waiting for the result, Docker must not restart the
     /// container automatically; otherwise it may.
-    async fn kill(&self, id: &str, pid: u32, is_reported: bool) {
+    async fn kill(&self, id: &str, pid: u32, has_clients: bool) {
         let docker = &self.context.docker;
-        let killed = if is_reported {
+        let killed = if has_clients {
             weave_docker::kill(docker, id).await
         } else {
             // Checked after the process was opened, so that a reused PID is not killed.
-            let still =
+            let is_still_running =
                 || async { weave_docker::container_state(docker, id).await == ContainerState::Running(pid) };
-            let killed = process::kill_if(pid, still).await;
+            let killed = process::kill_if(pid, is_still_running).await;
             killed.map_err(|e| NetError::kernel("kill the container's first process", e))
         };
         if let Err(error) = killed {
@@ -295,47 +295,47 @@ impl Attacher {
         let permit = self.permits.acquire().await;
         let resolved = match weave_docker::find_at(&self.context.docker, id).await {
             Ok(Some(resolved)) if resolved.running => resolved,
-            Ok(_) => return Attempt::Nothing,
+            Ok(_) => return Attempt::Skipped,
             Err(error) => {
                 return Attempt::Failed(Failed {
                     why: error.to_string(),
                     pid: None,
-                    unknown: true,
+                    docker_unreachable: true,
                 });
             }
         };
         let recorded = self.context.attachments.get(id).await;
-        let words = resolved.uses_wait_program().then(|| {
+        let requested = resolved.uses_wait_program().then(|| {
             rules::requested_addresses(
                 &resolved.network_mode,
                 &resolved.env,
                 self.context.options.default_ipalloc,
             )
         });
-        let words = match words.transpose() {
-            Ok(words) => words,
+        let requested = match requested.transpose() {
+            Ok(requested) => requested,
             Err(why) => {
                 tracing::info!("Not attaching container {id} because {why}");
                 None
             }
         };
-        if words.is_none() && recorded.is_none() {
-            return Attempt::Nothing;
+        if requested.is_none() && recorded.is_none() {
+            return Attempt::Skipped;
         }
-        let pid = resolved.pid.filter(|_| words.is_some());
+        let pid = resolved.pid.filter(|_| requested.is_some());
         let failed = |why| {
             Attempt::Failed(Failed {
                 why,
                 pid,
-                unknown: false,
+                docker_unreachable: false,
             })
         };
         let resolved = match container::from_docker(id, resolved) {
             Ok(resolved) => resolved,
-            Err(NetError::Died(_) | NetError::NotRunning(_)) => return Attempt::Nothing,
+            Err(NetError::Died(_) | NetError::NotRunning(_)) => return Attempt::Skipped,
             Err(error @ NetError::OtherHost { .. }) => {
                 tracing::info!("{error}");
-                return Attempt::Nothing;
+                return Attempt::Skipped;
             }
             Err(error) => {
                 return failed(error.to_string());
@@ -345,7 +345,7 @@ impl Attacher {
         drop(permit);
         let job = Job {
             resolved,
-            words,
+            requested,
             recorded,
         };
         match self.attach_container(id, &job).await {
@@ -357,9 +357,9 @@ impl Attacher {
     async fn attach_container(&self, id: &str, job: &Job) -> Result<(), String> {
         let previous = self.previous_addresses(id, &job.resolved.container).await;
         let mut addrs = Vec::new();
-        if let Some(words) = &job.words {
-            for (word, ask) in words.requests().map_err(|e| e.to_string())? {
-                let taken = self.take(id, ask, &previous).await;
+        if let Some(requested) = &job.requested {
+            for (word, request) in requested.requests().map_err(|e| e.to_string())? {
+                let taken = self.acquire_address(id, request, &previous).await;
                 addrs.push(taken.map_err(|why| format!("for \"{word}\": {}", why.trim_end()))?);
             }
         }
@@ -371,7 +371,7 @@ impl Attacher {
             {
                 continue;
             }
-            match self.take_again(id, *recorded).await {
+            match self.reclaim_address(id, *recorded).await {
                 Ok(cidr) if addrs.contains(&cidr) => {}
                 Ok(cidr) => addrs.push(cidr),
                 Err(why) => tracing::warn!(
@@ -387,17 +387,18 @@ impl Attacher {
         self.connect(job, &addrs).await
     }
 
+    /// Creates the interface of a container, and updates its hosts file, DNS name and nameserver.
     async fn connect(&self, job: &Job, addrs: &[IpNetwork]) -> Result<(), String> {
         let AttacherContext {
             nl, bridge, options, ..
         } = &*self.context;
         let (resolved, recorded) = (&job.resolved, job.recorded.as_ref());
         let Resolved { container, docker } = resolved;
-        let waits = job.words.is_some();
-        let either = |of_options: bool, of_record: fn(&Attachment) -> bool| {
-            (waits && of_options) || recorded.is_some_and(of_record)
+        let waits = job.requested.is_some();
+        let is_enabled = |in_options: bool, in_record: fn(&Attachment) -> bool| {
+            (waits && in_options) || recorded.is_some_and(in_record)
         };
-        if either(options.rewrite_hosts, |recorded| recorded.rewrite_hosts)
+        if is_enabled(options.rewrite_hosts, |recorded| recorded.rewrite_hosts)
             && let Some(hosts) = Hosts::for_container(
                 resolved,
                 &recorded.map(Attachment::static_hosts).unwrap_or_default(),
@@ -410,7 +411,7 @@ impl Attacher {
             container,
             addrs.iter().copied(),
             bridge,
-            either(options.multicast_route, |recorded| recorded.multicast_route),
+            is_enabled(options.multicast_route, |recorded| recorded.multicast_route),
         );
         request.bandwidth = resolved.bandwidth(recorded.and_then(|recorded| recorded.bandwidth))?;
         let description = docker
@@ -425,7 +426,7 @@ impl Attacher {
         let wants_dns = docker
             .as_ref()
             .is_some_and(|docker| rules::wants_dns(&docker.env));
-        if either(options.dns && wants_dns, |recorded| recorded.dns)
+        if is_enabled(options.dns && wants_dns, |recorded| recorded.dns)
             && let Some(name) = docker.as_ref().and_then(DockerContainer::fqdn)
         {
             for address in addrs {
@@ -455,9 +456,15 @@ impl Attacher {
         Ok(())
     }
 
-    async fn take(&self, id: &str, ask: AddressRequest, previous: &[Cidr]) -> Result<IpNetwork, String> {
+    /// Claims the requested address, or allocates one. An address in `previous` is preferred to a new one.
+    async fn acquire_address(
+        &self,
+        id: &str,
+        request: AddressRequest,
+        previous: &[Cidr],
+    ) -> Result<IpNetwork, String> {
         let handle = &self.context.handle;
-        match ask {
+        match request {
             AddressRequest::Exact(cidr) => self.claim(id, cidr).await.map(|()| cidr),
             AddressRequest::FromSubnet(_) if !handle.ipam_enabled() => {
                 Err("IP address allocation must be enabled to use 'net:'".to_owned())
@@ -477,12 +484,13 @@ impl Attacher {
     }
 
     /// Claims a recorded address again, or allocates another one from the same subnet if it was allocated before.
-    async fn take_again(&self, id: &str, recorded: AttachedAddress) -> Result<IpNetwork, String> {
+    async fn reclaim_address(&self, id: &str, recorded: AttachedAddress) -> Result<IpNetwork, String> {
         match self.claim(id, recorded.cidr).await {
             Ok(()) => Ok(recorded.cidr),
             Err(_) if recorded.allocated => {
                 let subnet = ipv4(&[recorded.cidr]).next().map(Cidr::network);
-                self.take(id, AddressRequest::FromSubnet(subnet), &[]).await
+                self.acquire_address(id, AddressRequest::FromSubnet(subnet), &[])
+                    .await
             }
             Err(why) => Err(why),
         }

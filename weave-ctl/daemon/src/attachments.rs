@@ -48,13 +48,13 @@ impl Attachments {
             let text = format!("the record of attached containers is full ({MAX_CONTAINERS})");
             return Err(BackendError::BadRequest(text));
         }
-        let joined = match &known {
+        let merged = match &known {
             Some(known) => known.clone().merge(attachment),
             None => attachment,
         };
-        if known.as_ref() != Some(&joined) {
-            self.save(&id, Some(joined.clone())).await?;
-            all.insert(id, joined);
+        if known.as_ref() != Some(&merged) {
+            self.save(&id, Some(merged.clone())).await?;
+            all.insert(id, merged);
         }
         Ok(())
     }
@@ -65,10 +65,10 @@ impl Attachments {
         let Some(known) = all.get(id).cloned() else {
             return Ok(());
         };
-        let left = known.without(addrs);
-        self.save(id, left.clone()).await?;
-        match left {
-            Some(left) => all.insert(id.to_owned(), left),
+        let remaining = known.without(addrs);
+        self.save(id, remaining.clone()).await?;
+        match remaining {
+            Some(remaining) => all.insert(id.to_owned(), remaining),
             None => all.remove(id),
         };
         Ok(())

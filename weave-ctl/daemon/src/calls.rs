@@ -1,5 +1,5 @@
-//! Calls of the HTTP API. Each module implements the trait of the module with the same name in `weave_api::http`; the
-//! traits for CNI, policy, services and exposed addresses are implemented beside these features.
+//! Calls of the HTTP API. Each submodule implements the trait of the module with the same name in `weave_api::http`;
+//! the traits for CNI, policy, services and exposed addresses are implemented in the modules of those features.
 //!
 //! This file delays the answers until the allocator has replied and all changes are on disk.
 
@@ -59,7 +59,7 @@ fn refused(error: IpamError) -> BackendError {
     }
 }
 
-fn unsaved(error: &StoreError) -> BackendError {
+fn not_saved_error(error: &StoreError) -> BackendError {
     BackendError::NotSaved(error.to_string())
 }
 
@@ -99,8 +99,8 @@ impl PendingCalls {
         self.ipam.insert(request, on_reply);
     }
 
-    /// Answers with an address as soon as the allocator has replied. The caller must not use the address for good before
-    /// it is saved.
+    /// Answers with an address as soon as the allocator has replied. The caller must not report success before the
+    /// address is saved.
     fn reply_early(&mut self, request: RequestId, answer: Answer<UnsavedAddress>) {
         let on_reply: OnReply = Box::new(move |reply| match reply {
             Reply::Allocated(cidr) => {
@@ -125,19 +125,19 @@ impl Daemon {
     /// Saves the exposed addresses of the bridge.
     pub(super) fn save_exposed(&mut self, exposed: &[Exposed], answer: Answer<()>) {
         let saved = self.storage.store.save_exposed(exposed);
-        send(answer, saved.map_err(|error| unsaved(&error)));
+        send(answer, saved.map_err(|error| not_saved_error(&error)));
     }
 
     /// Saves the exported, imported and routed ports.
     pub(super) fn save_services(&mut self, services: &[Service], answer: Answer<()>) {
         let saved = self.storage.store.save_services(services);
-        send(answer, saved.map_err(|error| unsaved(&error)));
+        send(answer, saved.map_err(|error| not_saved_error(&error)));
     }
 
     /// Saves how a container was attached; `None` removes the record.
     pub(super) fn save_attachment(&mut self, id: &str, attachment: Option<&Attachment>, answer: Answer<()>) {
         let saved = self.storage.store.save_attachment(id, attachment);
-        send(answer, saved.map_err(|error| unsaved(&error)));
+        send(answer, saved.map_err(|error| not_saved_error(&error)));
     }
 
     /// Refuses all calls that wait for the allocator, after its state was rolled back.
@@ -150,7 +150,7 @@ impl Daemon {
     /// Claims the addresses of containers that were already attached. Does nothing for addresses that are already
     /// recorded.
     pub(super) fn claim_attached(&mut self, containers: Vec<(String, Vec<Cidr>)>) {
-        let has = |id: &str, addr| {
+        let has_address = |id: &str, addr| {
             let mut all = containers.iter().filter(|(other, _)| other == id);
             all.any(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr))
         };
@@ -158,9 +158,11 @@ impl Daemon {
             for cidr in cidrs.iter().copied() {
                 let ipam = self.channels.ipam.as_ref();
                 let owner = ipam.and_then(|ipam| ipam.owner_of(cidr.addr));
-                // Another record of the address stands for the same container under another ID (Weave Net 2, API
-                // clients), unless two containers have the address.
-                if let Some(owner) = owner.filter(|owner| owner.id != *id && !has(&owner.id, cidr.addr)) {
+                // If the address is recorded for another owner, that is the same container under another ID (from Weave
+                // Net 2 or an API client), unless both are attached with this address.
+                if let Some(owner) =
+                    owner.filter(|owner| owner.id != *id && !has_address(&owner.id, cidr.addr))
+                {
                     tracing::debug!("{cidr} of {id} is already recorded for owner {}", owner.id);
                     continue;
                 }

@@ -33,11 +33,11 @@ use super::policy::{self, Description};
 use crate::options::LaunchOptions;
 
 /// Time limit for the allocation of an address, which waits until the address range is divided.
-const ALLOCATION_TIME: Duration = Duration::from_secs(20);
-/// Prefix length of a chosen IPv6 address without one.
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Prefix length of an IPv6 address that the runtime requests without one.
 const IPV6_PREFIX: u8 = 64;
 /// Time limit for the check whether addresses can be allocated.
-const STATUS_TIME: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State of the plugin, shared by all requests.
 pub(crate) struct Cni {
@@ -46,11 +46,11 @@ pub(crate) struct Cni {
     bridge: String,
     /// Whether the labels of pods come from the API server.
     is_kubernetes: bool,
-    /// Folder with saved requests.
-    pending: PathBuf,
+    /// Directory with the detach requests that the plugin saved while the daemon was not running.
+    saved_dir: PathBuf,
     /// Held while saved requests are executed.
-    catching_up: Mutex<()>,
-    turns: locks::AttachmentLocks,
+    replaying: Mutex<()>,
+    locks: locks::AttachmentLocks,
     /// Held while the bridge gets its first address.
     exposing: Mutex<()>,
 }
@@ -62,9 +62,9 @@ impl Cni {
             nl,
             bridge: options.bridge.clone(),
             is_kubernetes: options.policy.kubernetes,
-            pending: options.paths.saved_requests(),
-            catching_up: Mutex::default(),
-            turns: locks::AttachmentLocks::default(),
+            saved_dir: options.paths.saved_requests(),
+            replaying: Mutex::default(),
+            locks: locks::AttachmentLocks::default(),
             exposing: Mutex::default(),
         }
     }
@@ -86,17 +86,18 @@ fn bandwidth(request: &Request) -> Result<Limits, CniError> {
 impl CniCalls for Handle {
     async fn run_plugin(&self, call: Vec<u8>, process: Option<u32>) -> Result<String, String> {
         self.detach_pending().await;
-        // The runtime may be in a container, where paths lead elsewhere.
+        // The runtime may be in a container, where paths refer to another file system.
         let root = process.map_or_else(|| "/".into(), |pid| PathBuf::from(format!("/proc/{pid}/root")));
         self.execute(&call, &root).await
     }
 }
 
 impl Handle {
-    /// `root`: root directory of the plugin's process.
+    /// Executes a CNI or netavark call, and returns the JSON that the plugin prints, also for an error. `root` is the
+    /// root directory of the plugin's process.
     async fn execute(&self, body: &[u8], root: &Path) -> Result<String, String> {
         let Some(call) = Call::parse(body) else {
-            let error = CniError::new(Code::Decode, "the request of the plugin is damaged");
+            let error = CniError::new(Code::Decode, "the plugin's request is malformed");
             return Err(error.to_json(Version::default()));
         };
         match netavark::parse(&call, weave_types::VERSION) {
@@ -116,7 +117,7 @@ impl Handle {
             Ok(request) => request,
             Err((error, _)) if error.code == Code::Decode && call.variable("CNI_COMMAND") == "DEL" => {
                 // The configuration is unreadable, so the network to release from is unknown.
-                tracing::warn!("ignored a request of CNI to detach a container: {error}");
+                tracing::warn!("ignored a CNI request to detach a container: {error}");
                 return Ok(String::new());
             }
             Err((error, version)) => return Err(error.to_json(version)),
@@ -142,20 +143,20 @@ impl Handle {
     /// Allocates addresses for a container and attaches it.
     async fn add(&self, request: &Request, root: &Path) -> Result<Outcome, CniError> {
         if !self.ipam_enabled() {
-            return Err(other(
+            return Err(other_error(
                 "address allocation is disabled (launch --ipalloc-range=\"\")",
             ));
         }
-        let turn = self.cni.turns.wait(&request.attachment).await;
+        let lock = self.cni.locks.wait(&request.attachment).await;
         let port = pod::host_end(&request.attachment.port_id());
         let ns = if request.only_address {
             None
         } else {
-            if pod::exists(&self.cni.nl, &port).await.map_err(other)? {
+            if pod::exists(&self.cni.nl, &port).await.map_err(other_error)? {
                 let Attachment {
                     container, ifname, ..
                 } = &request.attachment;
-                return Err(other(format!(
+                return Err(other_error(format!(
                     "container {container} already has the interface {ifname}"
                 )));
             }
@@ -171,29 +172,29 @@ impl Handle {
         if let Some(ns) = ns.as_ref().filter(|_| !request.addresses.is_empty()) {
             self.receive_moved(&request.attachment.container, ns).await?;
         }
-        let taken = tokio::time::timeout(ALLOCATION_TIME, self.take(request, subnet)).await;
-        let taken = taken.unwrap_or_else(|_| {
+        let assigned = tokio::time::timeout(ALLOCATION_TIMEOUT, self.assign_addresses(request, subnet)).await;
+        let assigned = assigned.unwrap_or_else(|_| {
             let text = "no address is available yet; see 'weave status ipam'";
             Err(CniError::new(Code::TryAgain, text))
         });
-        let taken = match taken {
-            Ok(taken) => taken,
+        let assigned = match assigned {
+            Ok(assigned) => assigned,
             Err(error) => {
                 self.undo(&request.attachment).await;
                 return Err(error);
             }
         };
-        // Runs to its end even if the runtime gives up, so that nothing remains half done.
+        // Runs to completion even if the runtime gives up, so that nothing remains half done.
         let (handle, request) = (self.clone(), request.clone());
         let attaching = tokio::spawn(async move {
-            let attached = handle.attach_with(&request, taken, gateways, ns).await;
+            let attached = handle.attach_with(&request, assigned, gateways, ns).await;
             if attached.is_err() {
                 handle.undo(&request.attachment).await;
             }
-            drop(turn);
+            drop(lock);
             attached
         });
-        attaching.await.unwrap_or_else(|error| Err(other(error)))
+        attaching.await.unwrap_or_else(|error| Err(other_error(error)))
     }
 
     /// Ends the reservation of a container that `weave move` restores, and holds back its packets. Does nothing for other
@@ -203,12 +204,12 @@ impl Handle {
         if self
             .owned()
             .await
-            .map_err(other)?
+            .map_err(other_error)?
             .iter()
             .any(|(id, _)| *id == reservation)
         {
-            restore_guard::block(ns).await.map_err(other)?;
-            self.free_all(reservation).await.map_err(other)?;
+            restore_guard::block(ns).await.map_err(other_error)?;
+            self.free_all(reservation).await.map_err(other_error)?;
         }
         Ok(())
     }
@@ -217,28 +218,28 @@ impl Handle {
     async fn attach_with(
         &self,
         request: &Request,
-        taken: AssignedAddresses,
+        assigned: AssignedAddresses,
         gateways: Vec<IpAddr>,
         ns: Option<Netns>,
     ) -> Result<Outcome, CniError> {
         let range = ipv6::range(&self.cni.nl, &self.cni.bridge).await;
-        let range = range.filter(|_| ipv6::fits(request.config.mtu.unwrap_or(0)));
-        let addresses = ipv6::complete(range, &taken.addresses);
+        let range = range.filter(|_| ipv6::is_mtu_sufficient(request.config.mtu.unwrap_or(0)));
+        let addresses = ipv6::complete(range, &assigned.addresses);
         let plan = Plan::new(request, addresses, gateways)?;
         let interface = match ns {
             Some(ns) => Some(self.attach(request, &plan, ns).await?),
             None => None,
         };
-        taken.saved().await?;
+        assigned.saved().await?;
         Ok(plan.outcome(interface, request))
     }
 
     fn open_namespace(&self, root: &Path, path: &str) -> Result<Netns, CniError> {
         let ns = Netns::open_below(root, path);
-        let ns = ns.map_err(|error| other(format!("error accessing namespace {path:?}: {error}")))?;
+        let ns = ns.map_err(|error| other_error(format!("error accessing namespace {path:?}: {error}")))?;
         if ns.id() == self.cni.nl.ns().id() {
             let text = "can not specify host network namespace as network namespace to which container should be added";
-            return Err(other(text));
+            return Err(other_error(text));
         }
         Ok(ns)
     }
@@ -253,12 +254,12 @@ impl Handle {
                 .map_err(|error| CniError::new(Code::Config, format!("ipam.subnet: {error}"))),
             None => self
                 .default_subnet()
-                .ok_or_else(|| other("there is no default subnet")),
+                .ok_or_else(|| other_error("there is no default subnet")),
         }
     }
 
-    /// Claims the chosen addresses, or allocates one.
-    async fn take(&self, request: &Request, subnet: Cidr) -> Result<AssignedAddresses, CniError> {
+    /// Claims the addresses that the runtime requests, or allocates one.
+    async fn assign_addresses(&self, request: &Request, subnet: Cidr) -> Result<AssignedAddresses, CniError> {
         let owner = request.attachment.to_string();
         let refused = |error: BackendError| failed("unable to allocate IP address", &error);
         if request.addresses.is_empty() {
@@ -300,7 +301,7 @@ impl Handle {
     }
 
     /// Returns an address of the bridge, preferably in the subnet of a container, and the IPv6 address that it implies.
-    /// A bridge without any gets one.
+    /// Allocates and exposes an address if the bridge has none.
     async fn bridge_addresses(&self, subnet: Cidr) -> Result<Vec<IpAddr>, CniError> {
         let _exposing = self.cni.exposing.lock().await;
         let exposed: Vec<Cidr> = ipv4(&self.exposure.addresses().await).collect();
@@ -315,9 +316,9 @@ impl Handle {
 
     async fn expose_bridge(&self, subnet: Cidr) -> Result<Cidr, CniError> {
         let allocated = self.allocate(EXPOSE.to_owned(), Some(subnet), false);
-        let late = |_| Err(BackendError::Internal("no address is available yet".to_owned()));
-        let cidr = tokio::time::timeout(ALLOCATION_TIME, allocated).await;
-        let cidr = cidr.unwrap_or_else(late);
+        let timed_out = |_| Err(BackendError::Internal("no address is available yet".to_owned()));
+        let cidr = tokio::time::timeout(ALLOCATION_TIMEOUT, allocated).await;
+        let cidr = cidr.unwrap_or_else(timed_out);
         let cidr = cidr.map_err(|error| failed("unable to allocate IP address for bridge", &error))?;
         let exposed = self.expose(cidr.into(), true).await;
         let action = format!("unable to expose bridge {:?}", self.cni.bridge);
@@ -344,10 +345,10 @@ impl Handle {
                 multicast_filter: plan.has_own_subnet,
             }),
         };
-        let description = Description::of_cni(request, self.cni.is_kubernetes).map_err(other)?;
+        let description = Description::of_cni(request, self.cni.is_kubernetes).map_err(other_error)?;
         let attached = policy::attach(&self.cni.nl, &self.events, &wanted, description)
             .await
-            .map_err(other)?;
+            .map_err(other_error)?;
         Ok(Interface {
             host_end: pod::host_end(&request.attachment.port_id()),
             name: ifname.clone(),
@@ -369,7 +370,7 @@ impl Handle {
 
     /// Detaches a container and releases its addresses. Succeeds if there is nothing to do.
     async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
-        let _turn = self.cni.turns.wait(&request.attachment).await;
+        let _lock = self.cni.locks.wait(&request.attachment).await;
         if !request.only_address
             && let Err(error) = self.delete_interface(request, root).await
         {
@@ -430,7 +431,7 @@ impl Handle {
         let network = &request.attachment.network;
         let left_over = attachments.filter(|found| found.is_left_over(network, valid.unwrap_or_default()));
         let collections: Vec<_> = left_over
-            .map(|attachment| self.collect(attachment, request))
+            .map(|attachment| self.release_stale(attachment, request))
             .collect();
         // An error does not stop the others.
         futures_util::future::join_all(collections)
@@ -440,17 +441,17 @@ impl Handle {
     }
 
     /// Releases an attachment that a GC request does not list.
-    async fn collect(&self, attachment: Attachment, request: &Request) -> Result<(), CniError> {
-        let _turn = self.cni.turns.wait(&attachment).await;
+    async fn release_stale(&self, attachment: Attachment, request: &Request) -> Result<(), CniError> {
+        let _lock = self.cni.locks.wait(&attachment).await;
         let port = pod::host_end(&attachment.port_id());
         // `cnitool gc` sends no list at all. Only a vanished interface then shows that a container has ended.
         if request.config.valid_attachments().is_none()
-            && (request.only_address || pod::exists(&self.cni.nl, &port).await.map_err(other)?)
+            && (request.only_address || pod::exists(&self.cni.nl, &port).await.map_err(other_error)?)
         {
             return Ok(());
         }
         tracing::info!("releasing {attachment}, which its container runtime does not know any more");
-        self.cni.deleter.delete(&port).await.map_err(other)?;
+        self.cni.deleter.delete(&port).await.map_err(other_error)?;
         self.release(&attachment).await
     }
 
@@ -460,7 +461,7 @@ impl Handle {
         if !self.ipam_enabled() {
             return not_available("address allocation is disabled".to_owned());
         }
-        match tokio::time::timeout(STATUS_TIME, self.prime()).await {
+        match tokio::time::timeout(STATUS_TIMEOUT, self.prime()).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => not_available(error.to_string()),
             Err(_) => {
@@ -563,7 +564,7 @@ fn kernel_route(route: &Route) -> weave_net::routes::Route {
     }
 }
 
-fn other(error: impl std::fmt::Display) -> CniError {
+fn other_error(error: impl std::fmt::Display) -> CniError {
     CniError::new(Code::Other, error.to_string())
 }
 

@@ -1,4 +1,5 @@
-//! End of a loop turn: updates the forwarding tables, saves changed state, then sends answers and messages.
+//! End of each iteration of the event loop: updates the forwarding tables, saves changed state, then sends answers and
+//! messages. Also shuts the daemon down.
 
 use weave_ipam::allocator::Allocator;
 use weave_mesh::core::Input;
@@ -46,7 +47,7 @@ impl Daemon {
         writable.append(&mut self.transport.send_quota.take_waiting());
         for conn in writable {
             let is_unproven = self.transport.connections.is_unproven(conn);
-            for _ in 0..self.transport.connections.room(conn) {
+            for _ in 0..self.transport.connections.free_slots(conn) {
                 if is_unproven && !self.transport.send_quota.has_room(conn) {
                     break;
                 }
@@ -72,8 +73,8 @@ impl Daemon {
         }
     }
 
-    /// Saves all state, answers pending calls, and leaves or stops the data path.
-    pub(super) async fn shut_down(mut self, ending: ExitReason) -> anyhow::Result<()> {
+    /// Saves all state, answers pending calls, and stops the data path unless it is handed over to the next daemon.
+    pub(super) async fn shut_down(mut self, reason: ExitReason) -> anyhow::Result<()> {
         self.finish_writes().await;
         if let Err(error) = self.storage.store.set_flag(STOPPED, "yes") {
             tracing::warn!(
@@ -82,7 +83,7 @@ impl Daemon {
         }
         self.mesh_input(Input::Shutdown);
         // After a change of name, clients repeat their calls to the next daemon instead of failing.
-        if ending != ExitReason::Renamed {
+        if reason != ExitReason::Renamed {
             self.with_ipam(|ipam, _| ipam.stop());
         }
         let answers = self.answers();
@@ -100,13 +101,13 @@ impl Daemon {
         }
         let answers = previous.answers.into_iter().chain(answers);
         answers.for_each(|answer| answer(result.is_ok()));
-        if ending == ExitReason::HandOver {
+        if reason == ExitReason::HandOver {
             return Ok(());
         }
         if let Ok(datapath) = &mut self.overlays.fastdp {
             datapath.stop()?;
         }
-        // The threads of sleeve send VXLAN as well, and so end before the tunnels.
+        // Sleeve's threads also send VXLAN packets, so they must stop before the ESP tunnels are removed.
         drop(self.overlays.sleeve);
         if let Ok(tunnels) = self.overlays.tunnels {
             tunnels.clear()?;

@@ -27,7 +27,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(50);
 /// Minimum interval between log lines about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for sending the last message of a connection.
-const FAREWELL: Duration = Duration::from_secs(5);
+const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of a writer's queue: one message being written, one waiting.
 const WRITER_DEPTH: usize = 2;
 
@@ -138,10 +138,10 @@ impl Connections {
         }
     }
 
-    /// Dials a target in the background and reports the result as an event. `texts` are the direct peers at this
-    /// address as the user wrote them: host names are looked up first, and an address that none of them has any more is
-    /// not dialled. `port` is this host's mesh port.
-    pub(crate) fn dial(&mut self, target: SocketAddr, texts: Vec<String>, port: u16) {
+    /// Dials a target in the background and reports the result as an event. `direct_peers` are the configured peers
+    /// at this address, as the user wrote them. Host names are looked up first, and an address that none of them has
+    /// any more is not dialled. `port` is this host's mesh port.
+    pub(crate) fn dial(&mut self, target: SocketAddr, direct_peers: Vec<String>, port: u16) {
         let (events, host) = (self.events.clone(), self.host);
         let (local_features, encryption) = (self.local_features.clone(), self.encryption.clone());
         tokio::spawn(async move {
@@ -151,15 +151,15 @@ impl Connections {
                 connected,
             };
             let mut moved = 0;
-            for text in &texts {
-                if let Some(peer) = peer_names::moved(text, target, port, host).await {
+            for text in &direct_peers {
+                if let Some(peer) = peer_names::resolve_again(text, target, port, host).await {
                     tracing::info!("{text} is at {} now, no longer at {target}", peer.addr.ip());
                     moved += 1;
-                    events.send(Event::Moved(peer)).await;
+                    events.send(Event::Resolved(peer)).await;
                 }
             }
-            if moved > 0 && moved == texts.len() {
-                let error = format!("{} has another address now", texts.join(", "));
+            if moved > 0 && moved == direct_peers.len() {
+                let error = format!("{} has another address now", direct_peers.join(", "));
                 return events.send(failed(error, false)).await;
             }
             let event = match dial_and_handshake(target, host, &local_features, &encryption).await {
@@ -180,8 +180,8 @@ impl Connections {
         let (events, host) = (self.events.clone(), self.host);
         tokio::spawn(async move {
             let event = match peer_names::resolve(&name, port, host).await {
-                Ok(peer) => Event::Moved(peer),
-                Err(error) => Event::NotFound { name, error },
+                Ok(peer) => Event::Resolved(peer),
+                Err(error) => Event::ResolveFailed { name, error },
             };
             events.send(event).await;
         });
@@ -228,10 +228,10 @@ impl Connections {
     }
 
     /// Sends a last message on a connection that has not been started, then closes it.
-    pub(crate) fn farewell(&mut self, conn: ConnId, body: Vec<u8>) {
+    pub(crate) fn send_and_close(&mut self, conn: ConnId, body: Vec<u8>) {
         if let Some(connected) = self.unstarted.remove(&conn) {
             tokio::spawn(async move {
-                let _in_vain = timeout(FAREWELL, connected.send_and_close(&body)).await;
+                let _best_effort = timeout(LAST_MESSAGE_TIMEOUT, connected.send_and_close(&body)).await;
             });
         }
     }
@@ -243,7 +243,7 @@ impl Connections {
     }
 
     /// Marks the peer as proven, which raises the memory limit for its messages.
-    pub(crate) fn prove(&self, conn: ConnId) {
+    pub(crate) fn mark_proven(&self, conn: ConnId) {
         if let Some(live) = self.live.get(&conn) {
             live.proven.store(true, Ordering::Relaxed);
         }
@@ -256,7 +256,7 @@ impl Connections {
     }
 
     /// Returns how many messages the writer can take now; 0 for a closed connection.
-    pub(crate) fn room(&self, conn: ConnId) -> usize {
+    pub(crate) fn free_slots(&self, conn: ConnId) -> usize {
         self.live.get(&conn).map_or(0, |live| live.writer.capacity())
     }
 
@@ -276,7 +276,7 @@ impl Connections {
         self.live.get_mut(&conn)?.proofs.as_mut()
     }
 
-    /// Queues a message; the caller has checked [`Self::room`]. Does nothing on a closed connection.
+    /// Queues a message; the caller has checked [`Self::free_slots`]. Does nothing on a closed connection.
     pub(crate) fn send(&self, conn: ConnId, body: Vec<u8>) {
         if let Some(live) = self.live.get(&conn) {
             let _ = live.writer.try_send(body);
@@ -366,7 +366,7 @@ pub(crate) async fn accept(
                     {
                         logged_at = Some(Instant::now());
                         let count = admission.take_rejected();
-                        tracing::warn!("too many connection attempts: rejected {count}, most recently during one from {source}");
+                        tracing::warn!("too many connection attempts: rejected {count}; the latest attempt came from {source}");
                     }
                     let Some(Admitted { ticket, .. }) = admitted else { continue };
                     let (local_features, encryption) = (local_features.clone(), encryption.clone());
@@ -430,10 +430,10 @@ mod tests {
     }
 
     /// 18 sources occupy all handshake slots and send nothing after the header. An unknown peer and a known peer still
-    /// connect, also one from a crowded address.
+    /// connect, and so does a peer that shares an address with the silent sources.
     #[tokio::test]
     async fn silent_connections_do_not_block_new_peers() {
-        let (events, mut happened) = Events::new();
+        let (events, mut inbox) = Events::new();
         let listener = transport::listen(None, 0).unwrap();
         let to_us = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let local_features = Arc::new(Mutex::new(features(1)));
@@ -441,11 +441,11 @@ mod tests {
         known.remember(["127.0.0.3".parse().unwrap()]);
         let accepting = tokio::spawn(accept(listener, events, local_features, Arc::default(), known));
         let from = |host: String| transport::dial(to_us, Some(host.parse().unwrap()));
-        let mut crowd = Vec::new();
+        let mut silent = Vec::new();
         for n in 0..18 * 16 {
             let mut stream = from(format!("127.0.1.{}", n % 18)).await.unwrap();
             let _may_be_gone = stream.write_all(&HEADER).await;
-            crowd.push(stream);
+            silent.push(stream);
         }
         for (uid, host) in [(2, "127.0.0.2"), (3, "127.0.0.3"), (4, "127.0.1.4")] {
             let stream = from(host.to_owned()).await.unwrap();
@@ -454,7 +454,7 @@ mod tests {
                 .unwrap();
             let handshake = async {
                 loop {
-                    if let Some(Event::HandshakeDone { features, .. }) = happened.recv().await {
+                    if let Some(Event::HandshakeDone { features, .. }) = inbox.recv().await {
                         return features.uid;
                     }
                 }
@@ -494,7 +494,7 @@ mod tests {
     /// The host has a password and trusts 127.0.0.2 only.
     #[tokio::test]
     async fn trust_depends_on_the_remote_address() {
-        let (events, mut happened) = Events::new();
+        let (events, mut inbox) = Events::new();
         let local_features = Arc::new(Mutex::new(features(1)));
         let encryption = Arc::new(Encryption::new(
             Some("p".parse().unwrap()),
@@ -516,22 +516,23 @@ mod tests {
             let host: IpAddr = host.parse().unwrap();
             let to_us = SocketAddr::from(([127, 0, 0, 1], port));
             let stream = transport::dial(to_us, Some(host)).await.unwrap();
-            let (_kept, of_us) = transport::perform_handshake(stream, &features(2), Some(&password), true)
-                .await
-                .unwrap();
-            assert_eq!(of_us.trusted, trusted, "accepted from {host}");
+            let (_kept, announced) =
+                transport::perform_handshake(stream, &features(2), Some(&password), true)
+                    .await
+                    .unwrap();
+            assert_eq!(announced.trusted, trusted, "accepted from {host}");
 
-            let remote_features = transport::listen(Some(host), 0).unwrap();
-            connections.dial(remote_features.local_addr().unwrap(), Vec::new(), 0);
-            let (stream, _) = remote_features.accept().await.unwrap();
-            let (_kept_too, of_us) =
+            let remote_listener = transport::listen(Some(host), 0).unwrap();
+            connections.dial(remote_listener.local_addr().unwrap(), Vec::new(), 0);
+            let (stream, _) = remote_listener.accept().await.unwrap();
+            let (_kept_too, announced) =
                 transport::perform_handshake(stream, &features(2), Some(&password), false)
                     .await
                     .unwrap();
-            assert_eq!(of_us.trusted, trusted, "dialled {host}");
+            assert_eq!(announced.trusted, trusted, "dialled {host}");
 
             for _ in 0..2 {
-                let Some(Event::HandshakeDone { connected, .. }) = happened.recv().await else {
+                let Some(Event::HandshakeDone { connected, .. }) = inbox.recv().await else {
                     panic!("the handshake has failed");
                 };
                 assert_eq!((connected.remote.ip(), connected.trusted_by_us), (host, trusted));

@@ -1,7 +1,8 @@
 //! The daemon's event loop. All state changes happen here, one event after the other.
 //!
-//! Each turn handles events, writes the BPF maps if forwarding has changed, and starts to save changed state. Replies
-//! and messages that depend on unsaved state are delayed until it is on disk; the loop itself never waits for the disk.
+//! Each iteration handles events, writes the BPF maps if forwarding has changed, and starts to save changed state.
+//! Replies and messages that depend on unsaved state are delayed until it is on disk; the loop itself does not wait for
+//! that write.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -43,7 +44,7 @@ use super::state::{Calls, Containers, Dns, ForwardingState, Host, LocalPeer, Sto
 use crate::options::LaunchOptions;
 use crate::store::Store;
 
-/// Maximum number of events in one turn, so that saving and replying are not delayed for long.
+/// Maximum number of events in one iteration, so that saving and replying are not delayed for long.
 pub(super) const BATCH: usize = 256;
 
 /// Gossip channels of this host.
@@ -166,6 +167,7 @@ async fn readable(ring: &mut Option<AsyncFd<Ring>>) -> io::Result<AsyncFdReadyMu
     }
 }
 
+/// Returns the Unix time, in seconds.
 pub(super) fn unix_now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
@@ -222,6 +224,7 @@ impl Daemon {
         self.overlays.programs_mut()
     }
 
+    /// Returns the monotonic time since the start of the daemon.
     pub(super) fn now(&self) -> Now {
         self.started.elapsed()
     }
@@ -250,10 +253,10 @@ impl Daemon {
         self.update_claim();
         let mut stop = std::pin::pin!(stop);
         self.commit()?;
-        let ending = loop {
+        let exit_reason = loop {
             let deadline = tokio::time::Instant::from_std(self.started + self.next_deadline());
             tokio::select! {
-                ending = &mut stop => break ending,
+                exit_reason = &mut stop => break exit_reason,
                 Some(event) = inbox.recv() => {
                     // A request may depend on a change of an interface that its sender has just made.
                     self.on_waiting_changes(&mut watcher).await?;
@@ -291,10 +294,11 @@ impl Daemon {
                 break ExitReason::Renamed;
             }
         };
-        self.shut_down(ending).await?;
-        Ok(ending)
+        self.shut_down(exit_reason).await?;
+        Ok(exit_reason)
     }
 
+    /// Passes an input to the mesh and queues the resulting outputs.
     pub(super) fn mesh_input(&mut self, input: Input) {
         let outputs = self
             .mesh
@@ -357,7 +361,7 @@ impl Daemon {
         self.outputs.extend(outputs);
     }
 
-    /// Stops looking for peers that have left the cluster for good.
+    /// Forgets peers that have left the cluster permanently, and their containers.
     fn forget_departed<'a>(&mut self, messages: impl Iterator<Item = &'a TakeoverMessage>) {
         for message in messages {
             if let TakeoverMessage::Left { peer } = message {
@@ -400,8 +404,8 @@ impl Daemon {
                     connected,
                 });
             }
-            Event::Moved(peer) => self.mesh_input(Input::Resolved(peer)),
-            Event::NotFound { name, error } => self.mesh_input(Input::ResolveFailed { name, error }),
+            Event::Resolved(peer) => self.mesh_input(Input::Resolved(peer)),
+            Event::ResolveFailed { name, error } => self.mesh_input(Input::ResolveFailed { name, error }),
             Event::AcceptFailed { remote, error } => self.mesh_input(Input::AcceptFailed { remote, error }),
             Event::Received {
                 conn,
@@ -430,7 +434,7 @@ impl Daemon {
             Event::Heartbeat(heartbeat) => self.on_heartbeat(&heartbeat),
             Event::Call(when, call) => self.receive_call(when, call),
             Event::PeersSet => self.on_peers_set(),
-            // Wakes the loop; the end of the turn handles the rest.
+            // Wakes the loop; the end of the iteration handles the rest.
             Event::WritesDone => {}
             Event::ContainersFound(containers) => {
                 self.claim_attached(containers);
@@ -440,16 +444,16 @@ impl Daemon {
             Event::Repaired(repairs) => self.host.repair_log.record(self.now(), &repairs),
             Event::ReattachTried { host_end, settled } => self.host.lost.finish_attempt(&host_end, settled),
             Event::Attaching(id, pid) => self.begin_attaching(id, pid),
-            Event::UnusedAddresses(left) => self.release_unused(left),
-            Event::VanishedChecked { ids, plugged, alive } => self.release_vanished(&ids, &plugged, &alive),
+            Event::UnusedAddresses(unused) => self.release_unused(unused),
+            Event::VanishedChecked { ids, attached, alive } => self.release_vanished(&ids, &attached, &alive),
         }
     }
 
     fn on_container(&mut self, event: ContainerEvent) {
         self.update_container_names(&event);
         self.policy.discover_soon();
-        self.containers.vanished.docker_tells |= matches!(event, ContainerEvent::Running { .. });
-        self.update_plugged();
+        self.containers.vanished.docker_has_reported |= matches!(event, ContainerEvent::Running { .. });
+        self.update_attached_addresses();
         self.with_ipam(|ipam, out| match event {
             ContainerEvent::Started(id) => ipam.container_started(&id),
             ContainerEvent::Died(id) => ipam.container_died(out, &id),
@@ -465,11 +469,13 @@ impl Daemon {
         while let Some(output) = self.outputs.pop_front() {
             match output {
                 Output::Dial { target } => {
-                    let texts: Vec<String> = self.mesh.direct_at(target).map(str::to_owned).collect();
-                    if !texts.is_empty() {
+                    let direct_peers: Vec<String> = self.mesh.direct_at(target).map(str::to_owned).collect();
+                    if !direct_peers.is_empty() {
                         self.transport.known_addresses.remember([target.ip()]);
                     }
-                    self.transport.connections.dial(target, texts, self.options.port);
+                    self.transport
+                        .connections
+                        .dial(target, direct_peers, self.options.port);
                 }
                 Output::Resolve { name } => self.transport.connections.resolve(name, self.options.port),
                 Output::Added {
@@ -483,7 +489,7 @@ impl Daemon {
                     self.start_overlays(conn, remote, conn_uid, &features, outbound)
                         .await?;
                 }
-                Output::SendAndClose { conn, body } => self.transport.connections.farewell(conn, body),
+                Output::SendAndClose { conn, body } => self.transport.connections.send_and_close(conn, body),
                 Output::NameTaken(why) => self.take_new_name(&why)?,
                 Output::Close { conn, reason } => {
                     tracing::info!("connection closed: {reason}");

@@ -1,4 +1,4 @@
-//! Detects a host that has lost its data directory. Such a host must not found a new address ring: it would allocate
+//! Detects a host that has lost its data directory. Such a host must not create a new address ring: it would allocate
 //! addresses that other hosts use. Evidence of an earlier installation is a small file in the data directory, or
 //! containers that are still attached.
 
@@ -35,7 +35,7 @@ impl PreviousInstallation {
             }));
         }
         let links = nl.links().await?;
-        // `weave reset` leaves the interfaces of Docker's networks, but on no bridge.
+        // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a bridge.
         let ports = links
             .iter()
             .filter(|link| is_port(&link.name) && link.master.is_some());
@@ -58,20 +58,20 @@ impl PreviousInstallation {
 
 /// Advice shown until the host has received an address ring.
 const ADVICE: &str = "The data of this host are lost. It waits for the address ring of its cluster instead of \
-                      founding a new one: connect it to a peer with 'weave connect'. If this is the only host, run \
+                      creating a new one: connect it to a peer with 'weave connect'. If this is the only host, run \
                       'weave reset' and launch again";
 
 impl Daemon {
-    /// Writes the file once this host has an address ring.
+    /// Writes [`MEMBER_FILE`] once this host has an address ring.
     pub(super) fn write_member_file(&mut self) {
         if self.storage.member_file_written || !self.channels.ipam.as_ref().is_some_and(Allocator::has_ring) {
             return;
         }
         let path = self.options.paths.data_dir.join(MEMBER_FILE);
         let name = format!("{}\n", self.local.name);
-        let is_known = std::fs::read_to_string(&path).is_ok_and(|text| text == name);
+        let is_current = std::fs::read_to_string(&path).is_ok_and(|text| text == name);
         // A full disk may have room later.
-        self.storage.member_file_written = is_known || std::fs::write(&path, name).is_ok();
+        self.storage.member_file_written = is_current || std::fs::write(&path, name).is_ok();
     }
 
     /// Returns the advice to show while the data are lost and no ring has been received.
@@ -99,13 +99,13 @@ mod tests {
         let ip = async |args| ns.run(move || run("ip", args)).await.unwrap();
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(PreviousInstallation::find(dir.path(), &nl).await.unwrap(), None);
-        // Interface of a Weave Net 2, whose data are imported.
+        // Interface left by Weave Net 2, whose data are imported.
         ip("link add vethwepl1 type veth peer name x").await;
         assert_eq!(PreviousInstallation::find(dir.path(), &nl).await.unwrap(), None);
         let port = nl.link("vethwepl1").await.unwrap();
         let identity = Identity::new([2, 0, 0, 0, 0, 1], []);
         identity.write(&nl, port.index).await.unwrap();
-        // State after `weave reset` with a network of Docker's.
+        // State after `weave reset` on a host with a Docker network.
         assert_eq!(PreviousInstallation::find(dir.path(), &nl).await.unwrap(), None);
         ip("link add weave type bridge").await;
         ip("link set vethwepl1 master weave").await;

@@ -13,7 +13,7 @@ use super::saver::PendingOutput;
 use crate::store::StoreError;
 
 /// Interval between attempts to save.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between log lines about an unstable disk.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -79,13 +79,13 @@ impl Daemon {
         let Some(trouble) = self
             .storage
             .store
-            .trouble()
+            .write_failure()
             .filter(|_| self.storage.failure.retry.is_none())
         else {
             return;
         };
         let now = self.now();
-        self.storage.failure.retry = Some(now + RETRY);
+        self.storage.failure.retry = Some(now + RETRY_INTERVAL);
         if let Some(ipam) = &mut self.channels.ipam {
             ipam.set_read_only(true);
         }
@@ -103,7 +103,7 @@ impl Daemon {
 
     /// Resumes normal operation once changes can be saved again.
     pub(super) fn resume_allocator(&mut self) {
-        if self.storage.failure.retry.is_none() || self.storage.store.trouble().is_some() {
+        if self.storage.failure.retry.is_none() || self.storage.store.write_failure().is_some() {
             return;
         }
         self.storage.failure.retry = None;
@@ -121,7 +121,7 @@ impl Daemon {
     pub(super) fn retry_save(&mut self) {
         let now = self.now();
         if self.storage.failure.retry.is_some_and(|at| at <= now) {
-            self.storage.failure.retry = Some(now + RETRY);
+            self.storage.failure.retry = Some(now + RETRY_INTERVAL);
             let store = Arc::clone(&self.storage.store);
             // [`Daemon::resume_allocator`] reads the result.
             tokio::task::spawn_blocking(move || store.recover());

@@ -59,10 +59,10 @@ async fn update_addresses(server: &Handle, options: &LaunchOptions, nl: &Netlink
 }
 
 /// Converts addresses with prefix lengths to addresses with netmasks.
-fn subnets(exposed: &[Cidr]) -> Vec<(Ipv4Addr, Ipv4Addr)> {
+fn subnets(cidrs: &[Cidr]) -> Vec<(Ipv4Addr, Ipv4Addr)> {
     let mask = |length: u8| u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0);
     let subnet = |cidr: &Cidr| (cidr.addr.into(), mask(cidr.prefix_len).into());
-    exposed.iter().map(subnet).collect()
+    cidrs.iter().map(subnet).collect()
 }
 
 impl Daemon {

@@ -1,4 +1,4 @@
-//! Password of the network, and its change without interrupting connections (see `weave_mesh::passwords`).
+//! Holds the network password, and changes it without interrupting connections (see `weave_mesh::passwords`).
 
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -16,7 +16,8 @@ use super::core::Daemon;
 /// Password and trusted subnets, which determine whether connections are encrypted.
 #[derive(Debug, Default)]
 pub(crate) struct Encryption {
-    /// Passwords that are never empty. A handshake uses those that were valid when it began.
+    /// Accepted passwords, none of them empty; `None` without encryption. A handshake uses those that were valid when
+    /// it began.
     passwords: RwLock<Option<Arc<Passwords>>>,
     /// Networks in which only the control connection is encrypted.
     pub(crate) trusted_subnets: TrustedSubnets,
@@ -72,22 +73,22 @@ impl Daemon {
     pub(super) fn change_password(&mut self, new: Password) -> Result<String, BackendError> {
         let Some(passwords) = self.encryption.passwords() else {
             return refused(
-                "this host was launched without a password: all hosts must be launched anew with one",
+                "this host was launched without a password: all hosts must be relaunched with one",
             );
         };
         if new.is_empty() {
             return refused("the new password is empty");
         }
-        let is_original = |conn| self.neighbours.get(conn).is_some_and(|n| n.is_weave_net);
-        let originals: Vec<String> = self
+        let runs_weave_net = |conn| self.neighbours.get(conn).is_some_and(|n| n.is_weave_net);
+        let weave_net_peers: Vec<String> = self
             .neighbours_by_password()
-            .filter(|(conn, ..)| is_original(*conn))
+            .filter(|(conn, ..)| runs_weave_net(*conn))
             .map(|(_, name, _)| name)
             .collect();
-        if !originals.is_empty() {
+        if !weave_net_peers.is_empty() {
             return refused(format!(
-                "these hosts run Weave Net, which would be shut out, as it knows one password only: {}",
-                originals.join(", ")
+                "these hosts run Weave Net, which accepts only one password and would be locked out: {}",
+                weave_net_peers.join(", ")
             ));
         }
         if new != passwords.current {
@@ -115,7 +116,7 @@ impl Daemon {
             ));
         }
         let others = self.neighbours_by_password();
-        let others = others.filter(|(_, _, standing)| *standing != PasswordMatch::Same);
+        let others = others.filter(|(_, _, password_match)| *password_match != PasswordMatch::Same);
         let others: Vec<ConnId> = others.map(|(conn, ..)| conn).collect();
         self.encryption.replace(passwords.finish_change());
         tracing::info!("the previous password is no longer accepted");
@@ -181,8 +182,8 @@ impl Daemon {
             begun: self.encryption.passwords()?.previous.is_some(),
             ..PasswordChange::default()
         };
-        for (_, name, standing) in self.neighbours_by_password() {
-            match standing {
+        for (_, name, password_match) in self.neighbours_by_password() {
+            match password_match {
                 PasswordMatch::Same => {}
                 PasswordMatch::Previous => change.previous.push(name),
                 PasswordMatch::Different => change.different.push(name),
@@ -204,12 +205,12 @@ mod tests {
     fn connections_with_a_revoked_password_are_rejected() {
         let [old, new] = ["old", "new"].map(|text| text.parse::<Password>().unwrap());
         let encryption = Encryption::new(Some(old.clone()), TrustedSubnets::default());
-        let made = Proofs::new(&SessionKey::new([7; 32]), true, &old);
-        assert!(encryption.admits(Some(&made)));
+        let proofs = Proofs::new(&SessionKey::new([7; 32]), true, &old);
+        assert!(encryption.admits(Some(&proofs)));
         encryption.replace(encryption.passwords().unwrap().change_to(new));
-        assert!(encryption.admits(Some(&made)));
+        assert!(encryption.admits(Some(&proofs)));
         encryption.replace(encryption.passwords().unwrap().finish_change());
-        assert!(!encryption.admits(Some(&made)));
+        assert!(!encryption.admits(Some(&proofs)));
         assert!(Encryption::default().admits(None));
     }
 }

@@ -18,7 +18,7 @@ pub(crate) const FEATURE_ESP: &str = "ESP";
 /// Value of [`FEATURE_ESP`].
 pub(crate) const ESP_LANES: &str = "lanes";
 /// First version of Linux in which BPF chooses the source address of a VXLAN device's packets (commit 26101f5ab6bd).
-const CHOOSES_SOURCE: [u32; 2] = [5, 19];
+const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 
 /// Returns the reason for a fallback to sleeve, as `status connections` shows it.
 pub(crate) fn cannot_encrypt(why: &str) -> String {
@@ -36,7 +36,8 @@ fn remote_of(hop: &NextHop) -> SocketAddr {
     SocketAddr::new(ip_addr(hop.remote_ip), hop.port)
 }
 
-/// Returns whether the VXLAN device sends from `local`. If not, heartbeats would find their state, but no frame would.
+/// Returns whether the VXLAN device sends from `local`. Otherwise heartbeats would match the tunnel's IPsec
+/// state, but frames would not.
 fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let by_route = || {
@@ -46,11 +47,12 @@ fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
         socket.local_addr()
     };
     let version = release.split('.').map_while(|part| part.parse::<u32>().ok());
-    version.ge(CHOOSES_SOURCE) || by_route().is_ok_and(|source| source.ip() == local)
+    version.ge(MIN_KERNEL_FOR_SOURCE_IP) || by_route().is_ok_and(|source| source.ip() == local)
 }
 
 impl Daemon {
-    /// Drops the next hops of an earlier daemon that would send unencrypted frames against the options of this one.
+    /// Drops the next hops of an earlier daemon that do not match this daemon's encryption options, or that have lost
+    /// their tunnel.
     pub(super) async fn drop_unprotected_next_hops(&mut self) {
         let (has_password, trusted) = (self.encryption.has_password(), &self.options.trusted_subnets);
         let tunnels = self.overlays.tunnels.as_ref();
@@ -173,7 +175,7 @@ impl Daemon {
         }
     }
 
-    /// Leaves a connection on sleeve for the rest of its life.
+    /// Falls back to sleeve for the rest of the connection.
     fn give_up_esp(&mut self, conn: ConnId, why: &str) {
         self.send_esp(conn, &Message::Refused);
         self.end_esp(conn);
@@ -205,7 +207,7 @@ impl Daemon {
         let connected = self.neighbours.iter().map(|(_, neighbour)| neighbour);
         let connected = connected.filter(|n| n.is_encrypted() && n.switch.fastdp().is_some());
         let mut in_use: BTreeSet<SocketAddr> = connected.map(|n| n.vxlan_address()).collect();
-        // The kernel's map counts, as the last change of it may have failed.
+        // The kernel's map is authoritative, as the last update may have failed.
         if let Ok(datapath) = &self.overlays.fastdp {
             let hops = datapath.next_hops()?;
             in_use.extend(

@@ -18,7 +18,7 @@ use super::core::Daemon;
 use super::repairs::Repairs;
 
 /// Capacity of the event queue; senders wait when it is full.
-const DEPTH: usize = 1024;
+const CAPACITY: usize = 1024;
 
 /// Event from a background task, a connection, or the API.
 pub(crate) enum Event {
@@ -32,10 +32,10 @@ pub(crate) enum Event {
         /// ID that this host chose for the connection.
         our_conn_id: u64,
     },
-    /// The host name of a direct peer has resolved to a new address.
-    Moved(ResolvedPeer),
+    /// The host name of a direct peer has resolved for the first time, or to a new address.
+    Resolved(ResolvedPeer),
     /// The host name of a direct peer cannot be resolved.
-    NotFound {
+    ResolveFailed {
         /// Host name as the user wrote it.
         name: String,
         error: String,
@@ -74,7 +74,7 @@ pub(crate) enum Event {
     ContainersFound(Vec<(String, Vec<Cidr>)>),
     /// Docker has reported the state of its containers.
     Container(ContainerEvent),
-    /// A background task has repaired something.
+    /// A background task has restored host state that another program had changed.
     Repaired(Repairs),
     /// A background task has tried to reattach a container.
     ReattachTried {
@@ -88,7 +88,7 @@ pub(crate) enum Event {
         /// Containers that were checked.
         ids: BTreeSet<String>,
         /// Addresses of all container interfaces on this host.
-        plugged: BTreeSet<Address>,
+        attached: BTreeSet<Address>,
         /// Containers without a named network namespace that still have a process.
         alive: BTreeSet<String>,
     },
@@ -121,7 +121,7 @@ impl Events {
     /// Creates an event queue.
     #[must_use]
     pub(crate) fn new() -> (Self, mpsc::Receiver<Event>) {
-        let (sender, receiver) = mpsc::channel(DEPTH);
+        let (sender, receiver) = mpsc::channel(CAPACITY);
         (Self(sender), receiver)
     }
 

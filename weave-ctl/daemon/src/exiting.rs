@@ -86,11 +86,11 @@ mod tests {
         }
         assert!(!is_exiting(pid), "a zombie that was not waited for");
         child.wait().unwrap();
-        assert!(!is_exiting(pid), "nobody");
+        assert!(!is_exiting(pid), "no such process");
     }
 
     /// Writes the /proc files of a process with up to three threads and evaluates them.
-    fn shown(state: &str, flags: u64, pending: [u64; 3], threads: usize) -> bool {
+    fn is_exiting_with(state: &str, flags: u64, pending: [u64; 3], threads: usize) -> bool {
         let proc = tempfile::tempdir().unwrap();
         let process = proc.path().join("7");
         let write = |folder: &Path, pending: u64| {
@@ -113,14 +113,23 @@ mod tests {
     #[test]
     fn a_killed_process_is_exiting_until_it_is_gone() {
         let (kill, term) = (1 << 8, 1 << 14);
-        assert!(!shown("S", 0x40_0000, [0, term, 0], 3), "asked to end");
-        assert!(shown("D", 0x40_0000, [kill, 0, 0], 3), "has not noticed");
         assert!(
-            shown("S", 0x40_0000, [0, 0, kill], 3),
-            "one thread has not noticed"
+            !is_exiting_with("S", 0x40_0000, [0, term, 0], 3),
+            "SIGTERM is pending"
         );
-        assert!(shown("R", 0x40_0004, [0, 0, 0], 3), "closes its files");
-        assert!(shown("Z", 0x40_0004, [0, 0, 0], 3), "other threads still run");
-        assert!(!shown("Z", 0x40_0004, [0, 0, 0], 1), "a zombie");
+        assert!(
+            is_exiting_with("D", 0x40_0000, [kill, 0, 0], 3),
+            "SIGKILL is pending"
+        );
+        assert!(
+            is_exiting_with("S", 0x40_0000, [0, 0, kill], 3),
+            "SIGKILL is pending for one thread"
+        );
+        assert!(is_exiting_with("R", 0x40_0004, [0, 0, 0], 3), "closes its files");
+        assert!(
+            is_exiting_with("Z", 0x40_0004, [0, 0, 0], 3),
+            "other threads still run"
+        );
+        assert!(!is_exiting_with("Z", 0x40_0004, [0, 0, 0], 1), "a zombie");
     }
 }

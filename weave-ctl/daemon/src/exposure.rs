@@ -128,13 +128,13 @@ impl Exposure {
                 repairs.add("exposed", what, expose::add_address(nl, name, cidr).await);
                 continue;
             }
-            let made = expose::restore_route(nl, &bridge, cidr).await;
-            if !matches!(made, Ok(false)) {
+            let restored = expose::restore_route(nl, &bridge, cidr).await;
+            if !matches!(restored, Ok(false)) {
                 let what = format!(
                     "the route to {} through {name} was gone",
                     expose::network_of(cidr)
                 );
-                repairs.add("exposed", what, made.map(drop));
+                repairs.add("exposed", what, restored.map(drop));
             }
         }
     }
@@ -165,8 +165,9 @@ impl Exposure {
         let mut done = self.apply(&new).await;
         if done.is_ok() {
             let bridge = self.nl.find_link(&self.bridges.weave).await;
-            let is_wide = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
-            for one in expose::complete(&[exposed], self.ipv6.filter(|_| is_wide)) {
+            let mtu_allows_ipv6 =
+                bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
+            for one in expose::complete(&[exposed], self.ipv6.filter(|_| mtu_allows_ipv6)) {
                 let added = expose::add_address(&self.nl, &self.bridges.weave, one.cidr).await;
                 done = done.and(added.map_err(internal));
             }

@@ -26,11 +26,11 @@ impl Failures {
     /// Records a failure and schedules a retry.
     fn record(&mut self, now: Now, error: String) {
         if self.retry_at.is_none() {
-            let is_lasting = self
+            let is_recurring = self
                 .latest
                 .as_ref()
                 .is_some_and(|(_, at)| now < *at + MAX_DELAY * 2);
-            self.delay = if is_lasting {
+            self.delay = if is_recurring {
                 (self.delay * 2).min(MAX_DELAY)
             } else {
                 FIRST_DELAY
@@ -54,8 +54,8 @@ impl Failures {
 
 impl Daemon {
     /// Logs and records a failure, so that the operation is retried later.
-    pub(super) fn record_failure(&mut self, done: anyhow::Result<()>) {
-        if let Err(error) = done {
+    pub(super) fn record_failure(&mut self, result: anyhow::Result<()>) {
+        if let Err(error) = result {
             let error = format!("{error:#}");
             tracing::warn!("{error}; trying again");
             self.failures.record(self.started.elapsed(), error);

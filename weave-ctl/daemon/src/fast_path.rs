@@ -1,5 +1,5 @@
-//! Start of the fast path: the choice between BPF and Open vSwitch, the removal of the other one's remains, and the
-//! network devices that each needs.
+//! Starts the fast path: chooses between BPF and Open vSwitch, removes what the other back end has left behind, and
+//! creates the network devices.
 
 use anyhow::{Result, anyhow};
 use weave_net::bridge::{self, PortFlags};
@@ -37,7 +37,7 @@ impl Start<'_> {
     pub(super) async fn run(&self) -> Result<FastPath> {
         let refuse = |name: &str, error| {
             anyhow!(
-                "--datapath={name}: {}. Without this option, weave uses what the host has",
+                "--datapath={name}: {}. Without this option, weave uses whichever back end works",
                 one_line(&error)
             )
         };
@@ -48,7 +48,7 @@ impl Start<'_> {
             }
             Choice::Bpf => Ok(self.bpf().await.map_err(|error| refuse("bpf", error))?),
             Choice::Ovs => Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?),
-            Choice::Auto => self.any().await,
+            Choice::Auto => self.auto().await,
         };
         if fast_path.is_err() {
             self.clear_bpf().await;
@@ -59,7 +59,8 @@ impl Start<'_> {
         Ok(fast_path)
     }
 
-    async fn any(&self) -> FastPath {
+    /// Tries BPF, then Open vSwitch.
+    async fn auto(&self) -> FastPath {
         let no_bpf = match self.bpf().await {
             Ok(backend) => return Ok(backend),
             Err(error) => one_line(&error),
@@ -123,7 +124,7 @@ impl Start<'_> {
             on_heartbeat,
         )?;
         self.connect(&mut backend).await?;
-        // The devices for peers with other ports would keep sending their misses to the address of the earlier daemon.
+        // The devices for peers with other ports would keep sending flow misses to the earlier daemon.
         for link in self.nl.links().await? {
             if let Some(port) = devices::vxlan_port(&link)
                 && backend.add_vxlan(&link.name, link.index, port).is_err()
@@ -188,8 +189,8 @@ pub(super) fn is_main(options: &LaunchOptions, port: u16) -> bool {
     port == options.port.wrapping_add(1)
 }
 
-/// Returns the first fault of a VXLAN device or of sleeve's TAP. `flags` apply if it belongs into the bridge. `links` are
-/// all devices.
+/// Returns the first fault of a VXLAN device or of sleeve's TAP. `flags` are its expected flags as a bridge
+/// port, which Open vSwitch ignores. `links` are all devices of the host.
 pub(super) fn port_fault(
     backend: Option<&dyn Backend>,
     found: Option<&Link>,

@@ -15,8 +15,8 @@ use super::traffic_rules::TrafficRules;
 
 /// Delay between a notification and the check, as rules usually change in groups.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Checks take at most one part in this many of the time: listing the rules of thousands of services is slow.
-const MAX_SHARE: u32 = 20;
+/// Minimum pause after a check, as a multiple of its duration: listing the rules of thousands of services is slow.
+const PAUSE_FACTOR: u32 = 20;
 /// Minimum delay after a repair, so that a conflict with another program does not cause a busy loop.
 const REPAIR_DELAY: Duration = Duration::from_secs(5);
 /// Interval between checks without a notification.
@@ -34,8 +34,8 @@ pub(crate) async fn watch(
 ) {
     let mut subscription = None;
     loop {
-        let by_clock = subscription.is_some();
-        if !by_clock {
+        let is_poll = subscription.is_some();
+        if !is_poll {
             // Subscribed before the check, so that no change is missed.
             subscription = match Subscription::subscribe(nl.ns()).await {
                 Ok(subscription) => Some(subscription),
@@ -47,18 +47,18 @@ pub(crate) async fn watch(
         }
         let began = Instant::now();
         let mut repairs = Repairs::default();
-        traffic_rules.repair(by_clock, &mut repairs).await;
-        if !by_clock {
+        traffic_rules.repair(is_poll, &mut repairs).await;
+        if !is_poll {
             services.check_rules();
             exposure.repair_rules(&mut repairs).await;
             port_rules.repair(&mut repairs).await;
         }
-        let mut pause = PAUSE.max(began.elapsed() * MAX_SHARE);
+        let mut pause = PAUSE.max(began.elapsed() * PAUSE_FACTOR);
         if !repairs.is_empty() {
             pause = pause.max(REPAIR_DELAY);
             events.send(Event::Repaired(repairs)).await;
         }
-        if has_changed(subscription.as_ref(), &traffic_rules).await {
+        if wait_for_change(subscription.as_ref(), &traffic_rules).await {
             subscription = None;
         }
         tokio::time::sleep(pause).await;
@@ -66,7 +66,7 @@ pub(crate) async fn watch(
 }
 
 /// Waits for a change. Returns `false` if the interval has passed and legacy iptables has to be checked.
-async fn has_changed(subscription: Option<&Subscription>, traffic_rules: &TrafficRules) -> bool {
+async fn wait_for_change(subscription: Option<&Subscription>, traffic_rules: &TrafficRules) -> bool {
     let Some(subscription) = subscription else {
         tokio::time::sleep(INTERVAL).await;
         return true;

@@ -19,8 +19,8 @@ use super::core::{BATCH, Daemon};
 use super::neighbours::{Actions, CIPHER_AES, FEATURE_CIPHER, Neighbour, NewConnection};
 
 impl Daemon {
-    /// Checks whether traffic on fast paths has stopped (`busy`) or started. BPF programs report the start of traffic
-    /// themselves; the check covers lost reports.
+    /// Checks whether traffic on fast paths has stopped (if `busy`) or started (otherwise). BPF programs report the
+    /// start of traffic themselves; the check covers lost reports.
     pub(super) fn check_traffic(&mut self, busy: bool) -> anyhow::Result<()> {
         let now = self.now();
         let (mesh, Ok(datapath)) = (&self.mesh, &mut self.overlays.fastdp) else {
@@ -115,7 +115,7 @@ impl Daemon {
                     data,
                 }),
                 Action::Established => {
-                    self.transport.connections.prove(conn);
+                    self.transport.connections.mark_proven(conn);
                     self.mesh_input(Input::Established { conn });
                     self.update_claim();
                 }
@@ -127,7 +127,7 @@ impl Daemon {
                     if let Some(path) = neighbour.switch.fastdp() {
                         tracing::info!("Peer IP address changed to {}", path.remote());
                     }
-                    // Looked up at the end of this turn.
+                    // Looked up at the end of this iteration.
                     self.deadlines.resolve = Now::ZERO;
                     self.forwarding.is_stale = true;
                 }
@@ -191,8 +191,8 @@ impl Daemon {
             };
             engine.add(link, state);
         }
-        let protected = self.start_esp(conn, session).await;
-        self.record_failure(protected);
+        let esp_result = self.start_esp(conn, session).await;
+        self.record_failure(esp_result);
         let with_fastdp = self.neighbours.get(conn).filter(|n| n.switch.fastdp().is_some());
         if let Some(port) = with_fastdp.map(|n| n.port)
             && let Err(error) = self.ensure_vxlan(port).await
@@ -230,7 +230,7 @@ impl Daemon {
         // Open vSwitch leaves it to sleeve's threads to enforce the MTU of a pair of hosts.
         let vxlan_mtu = |neighbour: &Neighbour| match self.overlays.open_vswitch() {
             Some(_) => neighbour.mtu(self.mtu.bytes),
-            None => neighbour.limit(self.mtu.bytes).0,
+            None => neighbour.vxlan_limit(self.mtu.bytes).0,
         };
         let hops: BTreeMap<PeerName, NextHop> = self
             .neighbours
@@ -275,10 +275,11 @@ impl Daemon {
         }
     }
 
+    /// Returns the snapshot of peers, routes and paths from which the forwarding tables are built.
     fn view(&self) -> View {
         let mesh = &self.mesh;
         let own = mesh.short_id_of(self.local.name).map_or(0, |id| id.get().into());
-        let owns = |name: PeerName| {
+        let owned_short_id = |name: PeerName| {
             mesh.short_id_of(name)
                 .filter(|id| mesh.short_id_owner(*id) == Some(name))
         };
@@ -289,16 +290,18 @@ impl Daemon {
         View {
             own_id: own,
             own_name: Some(self.local.name),
-            peers: peers.filter_map(|name| Some((name, owns(name)?))).collect(),
+            peers: peers
+                .filter_map(|name| Some((name, owned_short_id(name)?)))
+                .collect(),
             routes: mesh
                 .unicast_routes()
                 .filter_map(|(to, via)| Some((to, via?)))
                 .collect(),
-            fast_paths: self.neighbours.links(self.mtu.bytes, |port| {
+            fast_paths: self.neighbours.fast_paths(self.mtu.bytes, |port| {
                 self.overlays.fastdp.as_ref().ok()?.vxlans().get(&port).copied()
             }),
-            sleeve_paths: self.neighbours.sleeves(self.mtu.bytes),
-            overlays: self.neighbours.best(),
+            sleeve_paths: self.neighbours.sleeve_paths(self.mtu.bytes),
+            overlays: self.neighbours.active_overlays(),
             floods: self.forwarding.floods.clone(),
             orphans: self.orphans(),
         }

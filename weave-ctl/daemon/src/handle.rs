@@ -39,7 +39,7 @@ pub(crate) struct Handle {
     /// Exported, imported and routed ports.
     pub(super) services: ServiceManager,
     pub(super) attachments: Attachments,
-    /// Plugin of container runtimes.
+    /// State of the CNI and netavark plugin.
     pub(super) cni: Arc<Cni>,
     pub(super) dns: Option<Arc<NameService>>,
     /// Listen addresses of the Docker API proxy.
@@ -121,7 +121,7 @@ impl Handle {
         self.ask(|_, answer| send(answer, Ok(()))).await
     }
 
-    /// Runs a call in the loop. If the disk fails, all pending calls are refused, also those that need no disk. The
+    /// Runs a call in the loop. If the disk fails, all pending calls are refused, even those that need no disk. The
     /// call is therefore repeated after an attempt to recover the store.
     pub(super) async fn ask<T: Send + 'static>(
         &self,
@@ -130,6 +130,7 @@ impl Handle {
         self.ask_at(CallPhase::Started, call).await
     }
 
+    /// Same as [`Self::ask`], but `when` determines whether the call waits until the daemon has started.
     pub(super) async fn ask_at<T: Send + 'static>(
         &self,
         when: CallPhase,

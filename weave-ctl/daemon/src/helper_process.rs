@@ -24,23 +24,23 @@ pub struct HelperProcess {
 
 impl HelperProcess {
     /// Sets the name of the calling process.
-    pub fn begin(&self) {
+    pub fn set_process_name(&self) {
         // SAFETY: the name is a NUL-terminated constant.
         unsafe { libc::prctl(libc::PR_SET_NAME, self.process.as_ptr()) };
     }
 
     /// Writes the PID file.
-    pub fn note(&self, run_dir: &Path, pid: u32) -> io::Result<()> {
+    pub fn write_pid_file(&self, run_dir: &Path, pid: u32) -> io::Result<()> {
         fs::write(run_dir.join(self.pid_file), format!("{pid}\n"))
     }
 
     /// Returns the PID of the running process.
     pub fn pid(&self, run_dir: &Path) -> Option<i32> {
         let text = fs::read_to_string(run_dir.join(self.pid_file)).ok()?;
-        text.trim().parse().ok().filter(|pid| self.is_one(*pid))
+        text.trim().parse().ok().filter(|pid| self.has_process_name(*pid))
     }
 
-    fn is_one(&self, pid: i32) -> bool {
+    fn has_process_name(&self, pid: i32) -> bool {
         let name = fs::read(format!("/proc/{pid}/comm"));
         name.is_ok_and(|name| name.trim_ascii_end() == self.process.to_bytes())
     }
@@ -50,11 +50,11 @@ impl HelperProcess {
         if let Some(pid) = self.pid(run_dir) {
             for signal in [Signal::SIGTERM, Signal::SIGKILL] {
                 let until = Instant::now() + SIGNAL_TIMEOUT;
-                if self.is_one(pid) {
+                if self.has_process_name(pid) {
                     // The process may have ended since the check.
                     let _ = kill(Pid::from_raw(pid), signal);
                 }
-                while self.is_one(pid) && Instant::now() < until {
+                while self.has_process_name(pid) && Instant::now() < until {
                     // Reaps the process if it is a child of this one.
                     let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
                     std::thread::sleep(Duration::from_millis(5));
@@ -74,16 +74,16 @@ mod tests {
 
     #[test]
     fn a_process_with_another_name_is_not_terminated() {
-        let companion = HelperProcess {
+        let helper = HelperProcess {
             process: c"weave-test",
             pid_file: "weave-test.pid",
         };
         let dir = tempfile::tempdir().unwrap();
-        companion.end(dir.path());
+        helper.end(dir.path());
         let mut other = Command::new("sleep").arg("600").spawn().unwrap();
-        companion.note(dir.path(), other.id()).unwrap();
-        assert_eq!(companion.pid(dir.path()), None);
-        companion.end(dir.path());
+        helper.write_pid_file(dir.path(), other.id()).unwrap();
+        assert_eq!(helper.pid(dir.path()), None);
+        helper.end(dir.path());
         assert!(other.try_wait().unwrap().is_none());
         other.kill().unwrap();
         other.wait().unwrap();

@@ -25,13 +25,13 @@ use super::fast_path::receive_vxlan;
 use super::mtu::Mtu;
 use super::neighbours::FEATURE_MTU;
 
-/// Maximum number of changes that are handled in one turn of the main loop.
-const CHANGES_PER_TURN: usize = 64;
+/// Maximum number of changes that are handled in one iteration of the event loop.
+const CHANGES_PER_ITERATION: usize = 64;
 
 impl Daemon {
     /// Handles the changes that the kernel has already reported.
     pub(super) async fn on_waiting_changes(&mut self, watcher: &mut Watcher) -> Result<(), NetError> {
-        for _ in 0..CHANGES_PER_TURN {
+        for _ in 0..CHANGES_PER_ITERATION {
             let Some(change) = watcher.next().now_or_never() else {
                 break;
             };
@@ -368,6 +368,7 @@ impl Daemon {
         Ok(())
     }
 
+    /// Applies the current overlay MTU to the bridge and the containers, and announces it to the neighbours.
     pub(super) async fn change_mtu(&mut self) {
         let Mtu { bytes, reason, .. } = &self.mtu;
         tracing::info!("overlay MTU is now {bytes} ({reason})");

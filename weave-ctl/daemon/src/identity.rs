@@ -1,4 +1,5 @@
-//! Peer name of this host and its source (wire.md 10.1, 12.24).
+//! Determines the peer name of this host from the options, saved state, the bridge, or the machine's IDs (wire.md 10.1,
+//! 12.24).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -56,9 +57,10 @@ pub(crate) fn peer_name(sources: &Sources<'_>, rng: &mut impl Rng) -> Result<Pee
     Ok(hash(&data))
 }
 
-/// Returns the identity to save for `name`, based on the saved one if its name is the same. `now` in Unix seconds.
+/// Returns the identity to save for `name`, based on the saved one if its name is the same. `now` is in Unix
+/// seconds.
 #[must_use]
-pub(crate) fn settled(saved: Option<Identity>, name: PeerName, now: u64, rng: &mut impl Rng) -> Identity {
+pub(crate) fn for_name(saved: Option<Identity>, name: PeerName, now: u64, rng: &mut impl Rng) -> Identity {
     let mut identity = saved
         .filter(|saved| saved.name == name)
         .unwrap_or_else(|| Identity::new(name));
@@ -69,13 +71,14 @@ pub(crate) fn settled(saved: Option<Identity>, name: PeerName, now: u64, rng: &m
     identity
 }
 
-/// Returns a new identity with a random name, because another peer keeps the name `from`. `now` in Unix seconds.
+/// Returns a new identity with a random name, because another peer keeps the name `from`. `now` is in Unix
+/// seconds.
 #[must_use]
 pub(crate) fn renamed(from: PeerName, why: &str, now: u64, rng: &mut impl Rng) -> Identity {
-    let renamed = format!("renamed from {from}: {why}, as clones of one machine have");
+    let renamed = format!("renamed from {from}: {why}, which happens with clones of one machine");
     Identity {
         renamed: Some(renamed),
-        ..settled(None, name_of(rng.random()), now, rng)
+        ..for_name(None, name_of(rng.random()), now, rng)
     }
 }
 
@@ -206,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_id_is_named() {
+    fn the_error_names_an_unreadable_id_file() {
         let dir = root(&[("etc/machine-id/a-directory", "")]);
         let error = peer_name(&sources(dir.path()), &mut StdRng::seed_from_u64(1)).unwrap_err();
         assert!(error.to_string().contains("etc/machine-id: "), "{error}");
@@ -217,20 +220,20 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let before = root(&[("etc/machine-id", MACHINE)]);
         let name = peer_name(&sources(before.path()), &mut rng).unwrap();
-        let saved = settled(None, name, 1000, &mut rng);
+        let saved = for_name(None, name, 1000, &mut rng);
         assert_eq!((saved.name, saved.since, saved.short_id), (name, 1000, None));
         let after = root(&[("etc/machine-id", "another\n"), ("sys/hypervisor/uuid", UUID)]);
         let mut sources = sources(after.path());
         sources.persisted = Some(saved.name);
         let again = peer_name(&sources, &mut rng).unwrap();
-        assert_eq!(settled(Some(saved.clone()), again, 2000, &mut rng), saved);
+        assert_eq!(for_name(Some(saved.clone()), again, 2000, &mut rng), saved);
         // Saved by a release that stored only the name.
         let old = Identity::new(name);
-        let known = settled(Some(old), name, 2000, &mut rng);
+        let known = for_name(Some(old), name, 2000, &mut rng);
         assert_eq!((known.name, known.since), (name, 2000));
         assert_ne!((known.instance, saved.instance), (0, known.instance));
         let other = PeerName::from_u64(1).unwrap();
-        let chosen = settled(Some(saved.clone()), other, 3000, &mut rng);
+        let chosen = for_name(Some(saved.clone()), other, 3000, &mut rng);
         assert_eq!((chosen.name, chosen.since), (other, 3000));
         assert_ne!(chosen.instance, saved.instance);
     }

@@ -15,7 +15,7 @@ use super::core::Daemon;
 use super::event::Event;
 
 /// Delay between the end of the process and the release of its addresses.
-const GRACE: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Running and interrupted `weave attach` commands, by container ID and PID.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ struct Attempt {
 }
 
 impl AttachAttempts {
-    /// Records that a process is about to attach a container with these addresses.
+    /// Records that a process is about to attach a container. `before` are the container's existing addresses.
     pub(crate) fn announce(&mut self, id: String, pid: u32, before: impl Iterator<Item = Address>) {
         let attempt = self.0.entry((id, pid)).or_insert_with(|| Attempt {
             before: before.collect(),
@@ -45,10 +45,10 @@ impl AttachAttempts {
     /// Assigns an address request to the process that announced it. An unannounced request comes from an API client,
     /// whose addresses are kept.
     pub(crate) fn on_request(&mut self, id: &str) {
-        let mut attempts = self.0.iter_mut().filter(|((of, _), _)| of == id);
+        let mut attempts = self.0.iter_mut().filter(|((container, _), _)| container == id);
         match attempts.find(|(_, attempt)| attempt.announced) {
             Some((_, attempt)) => attempt.announced = false,
-            None => self.0.retain(|(of, _), _| of != id),
+            None => self.0.retain(|(container, _), _| container != id),
         }
     }
 
@@ -56,14 +56,14 @@ impl AttachAttempts {
     fn take_unused(
         &mut self,
         now: Now,
-        lives: impl Fn(u32) -> bool,
+        is_alive: impl Fn(u32) -> bool,
         owned: impl Fn(&str) -> Vec<Address>,
-        plugged: &HashSet<Address>,
+        attached: &HashSet<Address>,
     ) -> Vec<(String, Address)> {
         let busy: BTreeSet<String> = self
             .0
             .keys()
-            .filter(|(_, pid)| lives(*pid))
+            .filter(|(_, pid)| is_alive(*pid))
             .map(|(id, _)| id.clone())
             .collect();
         let mut unused = Vec::new();
@@ -72,10 +72,10 @@ impl AttachAttempts {
                 return true;
             }
             let new = owned(id).into_iter();
-            let new = new.filter(|addr| !attempt.before.contains(addr) && !plugged.contains(addr));
+            let new = new.filter(|addr| !attempt.before.contains(addr) && !attached.contains(addr));
             let new: Vec<Address> = new.collect();
             let ended = *attempt.ended.get_or_insert(now);
-            if now.saturating_sub(ended) < GRACE {
+            if now.saturating_sub(ended) < GRACE_PERIOD {
                 return !new.is_empty();
             }
             unused.extend(new.into_iter().map(|addr| (id.clone(), addr)));
@@ -98,13 +98,13 @@ impl Daemon {
     /// Looks for unused addresses, and checks the kernel's interfaces before they are released.
     pub(super) fn find_interrupted_attaches(&mut self) {
         let Some(ipam) = &self.channels.ipam else { return };
-        let lives = |pid: u32| Path::new("/proc").join(pid.to_string()).exists();
+        let is_alive = |pid: u32| Path::new("/proc").join(pid.to_string()).exists();
         let owned = |id: &str| ipam.addresses_of(id).iter().map(|cidr| cidr.addr).collect();
         let unused = self.containers.attaching.take_unused(
             self.started.elapsed(),
-            lives,
+            is_alive,
             owned,
-            &self.containers.vanished.plugged(),
+            &self.containers.vanished.attached_addresses(),
         );
         if unused.is_empty() {
             return;
@@ -112,8 +112,8 @@ impl Daemon {
         let (nl, events) = (self.host.nl.clone(), self.events.clone());
         tokio::spawn(async move {
             match ps::container_addresses(&nl).await {
-                Ok(plugged) => {
-                    let unused = unused.into_iter().filter(|(_, addr)| !plugged.contains(addr));
+                Ok(attached) => {
+                    let unused = unused.into_iter().filter(|(_, addr)| !attached.contains(addr));
                     events.send(Event::UnusedAddresses(unused.collect())).await;
                 }
                 Err(error) => {
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn only_unused_addresses_are_released() {
         let mut attaching = AttachAttempts::default();
-        let plugged: HashSet<Address> = [3].into();
+        let attached: HashSet<Address> = [3].into();
         let owned = |id: &str| match id {
             "done" => vec![3],
             _ => vec![1, 2],
@@ -162,7 +162,7 @@ mod tests {
         attaching.on_request("held");
         attaching.announce("again".to_owned(), 11, [1, 2].into_iter());
         attaching.on_request("again");
-        let mut unused = |at: u32| attaching.take_unused(SECOND * at, |pid| pid == 11, owned, &plugged);
+        let mut unused = |at: u32| attaching.take_unused(SECOND * at, |pid| pid == 11, owned, &attached);
         assert_eq!(unused(100), []);
         assert_eq!(unused(120), []);
         assert_eq!(unused(131), [("killed".to_owned(), 2)]);

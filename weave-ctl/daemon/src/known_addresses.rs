@@ -23,25 +23,25 @@ struct AddressTable {
 impl KnownAddresses {
     /// Adds or confirms addresses.
     pub(crate) fn remember(&self, addresses: impl IntoIterator<Item = IpAddr>) {
-        let mut memory = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        memory.calls += 1;
-        let now = memory.calls;
+        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        table.calls += 1;
+        let now = table.calls;
         let addresses = addresses
             .into_iter()
             .map(|address| (admission::source_of(address), now));
-        memory.confirmed.extend(addresses);
-        if memory.confirmed.len() > MAX_ADDRESSES {
-            let mut calls: Vec<u64> = memory.confirmed.values().copied().collect();
+        table.confirmed.extend(addresses);
+        if table.confirmed.len() > MAX_ADDRESSES {
+            let mut calls: Vec<u64> = table.confirmed.values().copied().collect();
             let (_, oldest_to_keep, _) = calls.select_nth_unstable_by(MAX_ADDRESSES / 2, |a, b| b.cmp(a));
             let oldest_to_keep = *oldest_to_keep;
-            memory.confirmed.retain(|_, call| *call >= oldest_to_keep);
+            table.confirmed.retain(|_, call| *call >= oldest_to_keep);
         }
     }
 
     /// Returns whether a known peer has this address.
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        let memory = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        memory.confirmed.contains_key(&admission::source_of(address))
+        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        table.confirmed.contains_key(&admission::source_of(address))
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
             known
                 .0
                 .lock()
-                .is_ok_and(|memory| memory.confirmed.len() <= MAX_ADDRESSES)
+                .is_ok_and(|table| table.confirmed.len() <= MAX_ADDRESSES)
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Tasks of the daemon on a Kubernetes node (control.md 5.6).
+//! Tasks of the daemon on a Kubernetes node: sets up the bridge, and watches nodes and network policies
+//! (control.md 5.6).
 
 use std::time::Duration;
 
@@ -16,23 +17,23 @@ use weave_net::firewall::weave_net_rules;
 use super::handle::Handle;
 
 /// Delay before a failed step is repeated.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs until the daemon stops.
 pub(super) async fn run(settings: Settings, handle: Handle, nl: Netlink) {
     if handle.started().await.is_err() {
         return;
     }
-    let api = repeat("create a client of the API server", Api::new).await;
+    let api = retry("create a Kubernetes API client", Api::new).await;
     let (set_ready, ready) = oneshot::channel();
     let host = async {
-        repeat("give the bridge an address", || expose(&settings, &handle)).await;
+        retry("give the bridge an address", || expose(&settings, &handle)).await;
         let _ = set_ready.send(());
         // The old rules stay until the new ones apply.
         if settings.policies && handle.policy_enforced().await.is_err() {
             return;
         }
-        repeat("remove the rules of Weave Net", || async {
+        retry("remove the rules of Weave Net", || async {
             Ok(weave_net_rules::remove(nl.ns()).await?)
         })
         .await;
@@ -74,12 +75,12 @@ async fn expose(settings: &Settings, handle: &Handle) -> Result<()> {
 }
 
 /// Repeats a step until it succeeds.
-async fn repeat<T, F: Future<Output = Result<T>>>(action: &str, step: impl Fn() -> F) -> T {
+async fn retry<T, F: Future<Output = Result<T>>>(action: &str, step: impl Fn() -> F) -> T {
     loop {
         match step().await {
             Ok(value) => return value,
             Err(error) => tracing::warn!("cannot {action}, trying again: {error:#}"),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -35,7 +35,7 @@ pub enum LockError {
     File { path: PathBuf, source: io::Error },
 }
 
-/// Borrows the lock file. The lock is held until all duplicates of the descriptor are closed, also in other processes.
+/// Borrows the lock file. The lock is held until all duplicates of the descriptor are closed, even in other processes.
 impl AsFd for Lock {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
@@ -76,8 +76,8 @@ impl Lock {
             // Overwriting the old PID needs no free space on a full disk.
             let number = format!("{}\n", std::process::id());
             let written = file.write_all(number.as_bytes());
-            let cut = written.and_then(|()| file.set_len(number.len() as u64));
-            cut.map_err(failed)?;
+            let truncated = written.and_then(|()| file.set_len(number.len() as u64));
+            truncated.map_err(failed)?;
             fcntl(&file, FcntlArg::F_OFD_SETLK(&byte(PID_VALID))).map_err(|e| failed(e.into()))?;
             return Ok(Self { file });
         }

@@ -16,8 +16,8 @@ impl LogLimiter {
     /// Number of times that a line is always logged.
     pub(crate) const ALWAYS_LOGGED: u64 = 3;
 
-    /// Counts a line. Returns the count if the line is to be logged: beyond [`LogLimiter::ALWAYS_LOGGED`] that is the 4th,
-    /// 8th, 16th time and so on. `now` is a monotonic time.
+    /// Counts a line. Returns the count if the line is to be logged: beyond [`LogLimiter::ALWAYS_LOGGED`] that is the
+    /// 4th, 8th, 16th time and so on. `now` is a monotonic time.
     pub(crate) fn count(&mut self, now: Duration, line: &str) -> Option<u64> {
         let (count, latest) = self.0.get(line).copied().unwrap_or_default();
         let is_old = now.saturating_sub(latest) >= FORGET_AFTER;

@@ -16,12 +16,12 @@ use weave_types::calendar;
 use super::log_limit::LogLimiter;
 
 /// Formatter that suppresses frequently repeated lines, so that they do not fill the disk.
-struct Lines {
+struct LineFormatter {
     limiter: Mutex<LogLimiter>,
     started: Instant,
 }
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for LineFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -43,15 +43,18 @@ where
             others: String::new(),
         };
         event.record(&mut fields);
-        // Keeps each event on one line, also if a peer sent a text with line breaks.
+        // Keeps each event on one line, even if a peer sent a text with line breaks.
         let line = format!(" {}{}", fields.message, fields.others).replace(['\n', '\r'], " | ");
-        let all = *event.metadata().level() > tracing::Level::INFO;
+        let is_debug = *event.metadata().level() > tracing::Level::INFO;
         let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(times) = limiter.count(self.started.elapsed(), &line).or(all.then_some(1)) else {
+        let Some(times) = limiter
+            .count(self.started.elapsed(), &line)
+            .or(is_debug.then_some(1))
+        else {
             return Ok(());
         };
         let again = if times > LogLimiter::ALWAYS_LOGGED {
-            format!(" ({times} times by now)")
+            format!(" ({times} times so far)")
         } else {
             String::new()
         };
@@ -80,7 +83,7 @@ pub(crate) fn init(level: LevelFilter) {
     let subscriber = tracing_subscriber::fmt()
         // Internal errors would go to standard error too, and panic when the log's disk is full.
         .log_internal_errors(false)
-        .event_format(Lines {
+        .event_format(LineFormatter {
             limiter: Mutex::default(),
             started: Instant::now(),
         })

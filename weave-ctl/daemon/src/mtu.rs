@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use weave_net::bridge::ORIGINAL_MTU;
+use weave_net::bridge::WEAVE_NET_MTU;
 use weave_net::{NetError, Netlink, underlay};
 use weave_overlay::sleeve::packet::Headers;
 use weave_types::Now;
@@ -26,7 +26,7 @@ pub(crate) struct Mtu {
     sealed: bool,
     /// MTU without restrictions by neighbours, in bytes, with its reason.
     unrestricted: (u32, String),
-    /// Time since when no neighbour has needed the current value.
+    /// Time since which no neighbour has needed the current value.
     unneeded_since: Option<Now>,
 }
 
@@ -93,10 +93,14 @@ impl Mtu {
             return false;
         }
         let sealed = self.sealed;
-        let original = neighbours
+        let weave_net_mtu = neighbours
             .find_weave_net()
-            .map(|peer| (ORIGINAL_MTU, format!("{peer} runs Weave Net 2")));
-        let needed = neighbours.narrowest(sealed).into_iter().chain(original).min();
+            .map(|peer| (WEAVE_NET_MTU, format!("{peer} runs Weave Net 2")));
+        let needed = neighbours
+            .narrowest(sealed)
+            .into_iter()
+            .chain(weave_net_mtu)
+            .min();
         self.apply(now, needed)
     }
 
@@ -127,18 +131,18 @@ mod tests {
     fn the_mtu_is_raised_after_a_delay() {
         let mut mtu = Mtu::new(1416, "auto: underlay 1500 on eth0".to_owned(), true, false);
         let second = Duration::from_secs;
-        let original = || Some((ORIGINAL_MTU, "a peer runs Weave Net 2".to_owned()));
+        let weave_net_mtu = || Some((WEAVE_NET_MTU, "a peer runs Weave Net 2".to_owned()));
         assert!(!mtu.apply(second(0), None));
-        assert!(mtu.apply(second(1), original()));
-        assert_eq!(mtu.bytes, ORIGINAL_MTU);
+        assert!(mtu.apply(second(1), weave_net_mtu()));
+        assert_eq!(mtu.bytes, WEAVE_NET_MTU);
         assert!(mtu.apply(second(2), Some((0, "nonsense".to_owned()))));
         assert_eq!(mtu.bytes, MIN_MTU);
         // The MTU is raised after a delay.
         assert!(!mtu.apply(second(10), None));
         assert!(!mtu.apply(second(30), Some((0, "nonsense".to_owned()))));
-        assert!(!mtu.apply(second(50), original()));
-        assert!(mtu.apply(second(80), original()));
-        assert_eq!(mtu.bytes, ORIGINAL_MTU);
+        assert!(!mtu.apply(second(50), weave_net_mtu()));
+        assert!(mtu.apply(second(80), weave_net_mtu()));
+        assert_eq!(mtu.bytes, WEAVE_NET_MTU);
         assert!(!mtu.apply(second(100), None));
         assert!(mtu.apply(second(130), None));
         assert_eq!(

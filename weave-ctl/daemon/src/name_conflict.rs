@@ -29,13 +29,14 @@ impl Daemon {
         }
     }
 
+    /// Returns what this host would lose with its name.
     fn stake(&self) -> Stake {
-        let space = |ipam: &Allocator| ipam.ring().owns(self.local.name);
+        let owns_space = |ipam: &Allocator| ipam.ring().owns(self.local.name);
         if self.options.name.is_some() {
             Stake::Chosen
         } else if !self.host.ports.is_empty() {
             Stake::Containers
-        } else if self.channels.ipam.as_ref().is_some_and(space) {
+        } else if self.channels.ipam.as_ref().is_some_and(owns_space) {
             Stake::Space
         } else {
             Stake::Nothing

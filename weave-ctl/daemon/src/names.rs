@@ -44,7 +44,7 @@ impl Daemon {
         added.map_err(|error| BackendError::BadRequest(error.to_string()))
     }
 
-    /// Updates the names of a container after its start or end.
+    /// Removes the names of containers that have exited.
     pub(super) fn update_container_names(&mut self, event: &ContainerEvent) {
         match event {
             ContainerEvent::Died(id) => {
@@ -57,7 +57,7 @@ impl Daemon {
             }
             // Names registered by this daemon are newer than the first list of running containers.
             ContainerEvent::Running { ids, first: true } => {
-                for id in self.ended_meanwhile(ids) {
+                for id in self.take_ended_containers(ids) {
                     self.with_names(|names, out| names.remove_container(out, &id));
                 }
                 self.forget_removed(|container| !ids.iter().any(|id| id == container));

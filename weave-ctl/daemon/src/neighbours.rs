@@ -25,7 +25,7 @@ use super::esp::{ESP_LANES, FEATURE_ESP, cannot_encrypt};
 
 /// Feature key: overlay MTU in bytes.
 pub(crate) const FEATURE_MTU: &str = "MTU";
-/// Feature that contains the prefix of the IPv6 addresses of the peer's containers.
+/// Feature key: prefix of the IPv6 addresses of the peer's containers.
 pub(crate) const FEATURE_IPV6: &str = "IPv6Prefix";
 /// Feature key: heartbeat rate. If both ends send `quick`, a failed path in use is detected within two seconds, and
 /// both ends report whether they receive heartbeats and use the path.
@@ -40,7 +40,7 @@ pub(crate) const CIPHER_AES: &str = "aes-gcm";
 /// Minimum MTU accepted from a neighbour, in bytes (RFC 791).
 const MIN_MTU: u32 = 576;
 /// Maximum overhead of ESP for a packet that needs no padding, in bytes (wire.md 8.10).
-const ESP: u32 = 34;
+const ESP_OVERHEAD: u32 = 34;
 
 /// Underlay route to a neighbour.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,30 +91,32 @@ impl Neighbour {
     /// Explains why the fast path is not in use; `None` while it is.
     #[must_use]
     pub(crate) fn reason(&self) -> Option<String> {
-        let silent = self.switch.reason()?;
+        let reason = self.switch.reason()?;
         if self.switch.fastdp().is_none() {
-            return Some(silent);
+            return Some(reason);
         }
         if self.problem.is_some() {
             return self.problem.clone();
         }
         if self.switch.sleeve().is_some_and(Forwarder::is_searching) {
-            return Some(format!("{silent}; the path's MTU is being measured"));
+            return Some(format!("{reason}; the path's MTU is being measured"));
         }
         let path = self.switch.path_mtu().map(u32::from);
         Some(
             match path.filter(|mtu| self.route.as_ref().is_some_and(|route| *mtu < route.mtu)) {
-                Some(mtu) if self.is_weave_net && mtu < weave_net::bridge::ORIGINAL_MTU + self.overhead() => {
-                    format!("{silent}; the path's MTU of {mtu} is less than Weave Net 2 needs")
+                Some(mtu)
+                    if self.is_weave_net && mtu < weave_net::bridge::WEAVE_NET_MTU + self.overhead() =>
+                {
+                    format!("{reason}; the path's MTU of {mtu} is less than Weave Net 2 needs")
                 }
                 // The neighbour may still be measuring.
-                Some(mtu) => format!("{silent}; the path carries packets of {mtu} bytes only"),
-                None => silent,
+                Some(mtu) => format!("{reason}; the path carries packets of {mtu} bytes only"),
+                None => reason,
             },
         )
     }
 
-    /// Returns the kind of the headers on sleeve.
+    /// Returns the address family and encryption that determine the length of sleeve's headers.
     fn headers(&self, sealed: bool) -> Headers {
         let ipv6 = self.addrs.1.is_ipv6();
         Headers { ipv6, sealed }
@@ -132,7 +134,7 @@ impl Neighbour {
 
     /// Returns the length of the headers that VXLAN and ESP add to a packet, in bytes.
     fn overhead(&self) -> u32 {
-        let esp = if self.is_encrypted() { ESP } else { 0 };
+        let esp = if self.is_encrypted() { ESP_OVERHEAD } else { 0 };
         match self.addrs.1 {
             IpAddr::V4(_) => OVERHEAD + esp,
             IpAddr::V6(_) => OVERHEAD_IPV6 + esp,
@@ -163,9 +165,9 @@ impl Neighbour {
     }
 
     /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel knows that limit.
-    /// Fails if not, the kernel must not fragment longer packets.
+    /// If it does not, the kernel must not fragment longer packets.
     #[must_use]
-    pub(crate) fn limit(&self, local_mtu: u32) -> (u32, bool) {
+    pub(crate) fn vxlan_limit(&self, local_mtu: u32) -> (u32, bool) {
         let (mtu, known) = (self.mtu(local_mtu), self.known_mtu().unwrap_or(local_mtu));
         if mtu < local_mtu.min(known) {
             (mtu, false)
@@ -176,7 +178,7 @@ impl Neighbour {
 
     /// Explains why the fast path carries less than `local_mtu`, this host's overlay MTU.
     #[must_use]
-    pub(crate) fn narrow_because(&self, local_mtu: u32) -> Option<String> {
+    pub(crate) fn mtu_limit_reason(&self, local_mtu: u32) -> Option<String> {
         let mtu = self.mtu(local_mtu);
         if mtu >= local_mtu {
             None
@@ -249,7 +251,7 @@ pub(crate) struct Neighbours {
 /// Requested actions, with the connection of each.
 pub(crate) type Actions = Vec<(ConnId, Action)>;
 
-fn of(conn: ConnId, actions: Vec<Action>) -> Actions {
+fn with_conn(conn: ConnId, actions: Vec<Action>) -> Actions {
     actions.into_iter().map(|action| (conn, action)).collect()
 }
 
@@ -272,7 +274,7 @@ impl Neighbours {
                 .is_some_and(|esp| esp == ESP_LANES);
         let refused = |why: Option<&str>| why.map_or(Ok(()), |why| Err(why.to_owned()));
         let fastdp = refused(new.no_fastdp).and_then(|()| match new.sealed {
-            Some(true) if !knows_esp => Err(cannot_encrypt("the version of the peer has no ESP")),
+            Some(true) if !knows_esp => Err(cannot_encrypt("the peer's version does not support ESP")),
             _ => Ok(remote.ip()),
         });
         // The accepting side learns the address from the first heartbeat (wire.md 6.5).
@@ -359,7 +361,7 @@ impl Neighbours {
         let mut actions = Vec::new();
         for (conn, neighbour) in &mut self.by_conn {
             if neighbour.switch.next_deadline() <= now {
-                actions.extend(of(*conn, neighbour.switch.tick(now)));
+                actions.extend(with_conn(*conn, neighbour.switch.tick(now)));
             }
         }
         actions
@@ -375,7 +377,7 @@ impl Neighbours {
         let Some((conn, neighbour)) = self.by_conn.iter_mut().find(|(_, n)| n.remote == remote) else {
             return Vec::new();
         };
-        of(*conn, neighbour.switch.on_heartbeat(now, received))
+        with_conn(*conn, neighbour.switch.on_heartbeat(now, received))
     }
 
     /// Handles the first frame to a neighbour on the fast path after an idle time.
@@ -383,11 +385,11 @@ impl Neighbours {
         let Some((conn, neighbour)) = self.by_conn.iter_mut().find(|(_, n)| n.remote == remote) else {
             return Vec::new();
         };
-        of(*conn, neighbour.switch.on_traffic(now, true))
+        with_conn(*conn, neighbour.switch.on_traffic(now, true))
     }
 
-    /// Checks whether traffic on the fast path has stopped (`busy`) or started. `used` returns whether a peer was sent
-    /// frames since its last call.
+    /// Checks whether traffic on the fast path has stopped (if `busy`) or started (otherwise). `used` returns whether
+    /// a peer was sent frames since its last call.
     pub(crate) fn check_traffic<E>(
         &mut self,
         now: Now,
@@ -396,9 +398,9 @@ impl Neighbours {
     ) -> Result<Actions, E> {
         let mut actions = Vec::new();
         for (conn, neighbour) in &mut self.by_conn {
-            let had = neighbour.switch.fastdp().and_then(heartbeat::Path::has_traffic);
-            if had == Some(busy) && used(neighbour.remote)? != busy {
-                actions.extend(of(*conn, neighbour.switch.on_traffic(now, !busy)));
+            let had_traffic = neighbour.switch.fastdp().and_then(heartbeat::Path::has_traffic);
+            if had_traffic == Some(busy) && used(neighbour.remote)? != busy {
+                actions.extend(with_conn(*conn, neighbour.switch.on_traffic(now, !busy)));
             }
         }
         Ok(actions)
@@ -417,7 +419,7 @@ impl Neighbours {
     ) -> Actions {
         let neighbour = self.by_conn.get_mut(&conn);
         neighbour
-            .map(|n| of(conn, event(&mut n.switch)))
+            .map(|n| with_conn(conn, event(&mut n.switch)))
             .unwrap_or_default()
     }
 
@@ -430,7 +432,7 @@ impl Neighbours {
             neighbour.remote_mtu = Some(u32::from_be_bytes(*bytes)).filter(|mtu| *mtu >= MIN_MTU);
             return vec![(conn, Action::SleeveChanged)];
         }
-        of(conn, neighbour.switch.on_control(now, index, tag, data))
+        with_conn(conn, neighbour.switch.on_control(now, index, tag, data))
     }
 
     /// Returns the messages that announce this host's overlay MTU, in bytes, to one neighbour (`Some`) or to all.
@@ -447,14 +449,14 @@ impl Neighbours {
         let Some(neighbour) = self.by_conn.get_mut(&conn) else {
             return;
         };
-        let best = neighbour.switch.overlay();
-        if best == neighbour.logged {
+        let active = neighbour.switch.overlay();
+        if active == neighbour.logged {
             return;
         }
         neighbour.since = now;
-        let (before, remote) = (std::mem::replace(&mut neighbour.logged, best), neighbour.remote);
+        let (before, remote) = (std::mem::replace(&mut neighbour.logged, active), neighbour.remote);
         let reason = neighbour.reason().unwrap_or_default();
-        match (before, best) {
+        match (before, active) {
             (_, None) => {}
             (_, Some(Overlay::Fastdp)) => tracing::info!("fastdp to {remote} is in use"),
             (Some(Overlay::Fastdp), Some(Overlay::Sleeve)) => {
@@ -541,7 +543,7 @@ impl Neighbours {
 
     /// Returns the fast paths with a known route, for the forwarding tables. `local_mtu` is this host's overlay MTU in
     /// bytes.
-    pub(crate) fn links(
+    pub(crate) fn fast_paths(
         &self,
         local_mtu: u32,
         vxlan: impl Fn(u16) -> Option<u32>,
@@ -558,7 +560,8 @@ impl Neighbours {
                     vxlan_ifindex: vxlan(n.port)?,
                     mtu: n.mtu(local_mtu),
                     // The VXLAN device does not fragment IPv6 packets.
-                    narrow: n.switch.sleeve().is_some() && (path.remote().is_ipv6() || !n.limit(local_mtu).1),
+                    narrow: n.switch.sleeve().is_some()
+                        && (path.remote().is_ipv6() || !n.vxlan_limit(local_mtu).1),
                     encrypted: n.is_encrypted(),
                     macs: route.dst_mac.zip(route.src_mac),
                     // The switch may keep a path that has been silent for a moment.
@@ -571,7 +574,7 @@ impl Neighbours {
 
     /// Returns the sleeve paths for the forwarding tables. `local_mtu` is this host's overlay MTU in bytes.
     #[must_use]
-    pub(crate) fn sleeves(&self, local_mtu: u32) -> BTreeMap<PeerName, SleevePath> {
+    pub(crate) fn sleeve_paths(&self, local_mtu: u32) -> BTreeMap<PeerName, SleevePath> {
         self.by_conn
             .values()
             .filter_map(|n| {
@@ -587,7 +590,7 @@ impl Neighbours {
 
     /// Returns the overlay in use for each neighbour that has a working one.
     #[must_use]
-    pub(crate) fn best(&self) -> BTreeMap<PeerName, Overlay> {
+    pub(crate) fn active_overlays(&self) -> BTreeMap<PeerName, Overlay> {
         self.by_conn
             .values()
             .filter_map(|n| Some((n.remote, n.switch.overlay()?)))
@@ -642,7 +645,7 @@ pub(crate) fn overlay_mtu(underlay: u32, headers: Headers) -> u32 {
     let overhead = if headers.sealed {
         headers.mtu_overhead().into()
     } else {
-        OVERHEAD + ESP
+        OVERHEAD + ESP_OVERHEAD
     };
     underlay.saturating_sub(overhead) & !3
 }
@@ -650,10 +653,10 @@ pub(crate) fn overlay_mtu(underlay: u32, headers: Headers) -> u32 {
 /// Describes the interface that determines the overlay MTU.
 #[must_use]
 pub(crate) fn underlay_text(mtu: u32, device: &str, headers: Headers) -> String {
-    let matters = headers.sealed && headers.ipv6;
+    let ipv6_matters = headers.sealed && headers.ipv6;
     format!(
         "underlay {mtu} on {device}{}",
-        if matters { " with IPv6" } else { "" }
+        if ipv6_matters { " with IPv6" } else { "" }
     )
 }
 
@@ -685,10 +688,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_for_the_outer_headers() {
+    fn the_overlay_mtu_leaves_room_for_the_outer_headers() {
         let mtu = |underlay, ipv6, sealed| overlay_mtu(underlay, Headers { ipv6, sealed });
         assert_eq!(mtu(1500, false, false), 1416);
-        assert_eq!(mtu(1460, false, false), 1376, "the original's default");
+        assert_eq!(mtu(1460, false, false), 1376, "Weave Net's default");
         assert_eq!(mtu(9000, false, false), 8916);
         assert_eq!(mtu(0, false, false), 0);
         assert!(mtu(1500, false, true) <= 1414, "wire.md 6.3");

@@ -38,7 +38,7 @@ pub fn absent_resolv_conf(options: &LaunchOptions) -> Option<String> {
     let path = options.dns.as_ref()?.absent_resolv_conf.as_ref()?;
     Some(format!(
         "this host has no file {} (--resolv-conf): WeaveDNS asks the servers in /etc/resolv.conf for other names. \
-         If the option comes from the container of a Weave Net 2, leave it out",
+         If the option comes from a Weave Net 2 container, leave it out",
         path.display()
     ))
 }

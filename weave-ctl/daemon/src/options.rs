@@ -37,7 +37,7 @@ pub struct LaunchOptions {
     pub resume: bool,
     /// Whether a supervisor restarts the daemon with the same options.
     pub managed: bool,
-    /// Number of the `weave launch` command, passed again at each restart.
+    /// Identifier of the `weave launch` invocation, passed again at each restart.
     pub launch: Option<String>,
     /// Whether a standby process answers Docker's plugin calls while the daemon is not running.
     pub standby: bool,
@@ -56,7 +56,7 @@ pub struct LaunchOptions {
     pub no_fastdp: bool,
     /// Drop frames that containers send from addresses not assigned to them.
     pub spoof_check: bool,
-    /// Give new containers veth pairs, also if the kernel has netkit.
+    /// Give new containers veth pairs, even if the kernel has netkit.
     pub no_netkit: bool,
     /// Network policy.
     pub policy: PolicyOptions,
@@ -71,7 +71,7 @@ pub struct LaunchOptions {
     pub password: Option<Password>,
     /// Networks in which only the control connection is encrypted.
     pub trusted_subnets: TrustedSubnets,
-    /// Addresses of peers behind this host that may use the mesh ports.
+    /// Networks behind this host (containers, virtual machines) in which peers run that may use the mesh ports.
     pub peers_behind: TrustedSubnets,
     /// Address allocation; `None` if disabled.
     pub ipam: Option<IpamOptions>,
@@ -144,7 +144,7 @@ pub struct IpamOptions {
     pub default_subnet: Cidr,
     /// Method by which the first address ring is created.
     pub init: InitMode,
-    /// Absence after which a majority reclaims a peer's addresses; `None` for never.
+    /// Time after which a majority of peers reclaims the addresses of an unreachable peer; `None` for never.
     pub reclaim_after: Option<Duration>,
 }
 
@@ -166,6 +166,7 @@ pub enum Mtu {
     Bytes(u16),
 }
 
+/// The value of `--mtu` is invalid. The message lists the expected values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("auto, or a number of bytes from 576 to 65535")]
 pub struct InvalidMtu;
@@ -204,7 +205,7 @@ pub struct DnsOptions {
 /// Options of the Docker network plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PluginOptions {
-    /// Whether the user has requested the plugin; it is enabled by default otherwise.
+    /// Whether the user has requested the plugin explicitly, in which case a failure to start it ends the daemon.
     pub asked: bool,
     /// Socket of the driver `weave`, or of the managed plugin.
     pub socket: Option<PathBuf>,

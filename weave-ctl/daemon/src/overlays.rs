@@ -1,5 +1,5 @@
-//! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. Availability is determined by
-//! trying.
+//! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. An overlay is available
+//! if it can be started.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl Overlays {
     /// Creates the bridge and its overlay ports.
     ///
     /// # Errors
-    /// Fails if no overlay is available, or not the fast path that `--datapath` names.
+    /// Fails if no overlay is available, or if the back end that `--datapath` names does not work.
     pub(crate) async fn make(
         options: &LaunchOptions,
         nl: &Netlink,
@@ -69,12 +69,12 @@ impl Overlays {
             short_id,
         };
         let mut fastdp = start.run().await?;
-        let sleeve = userspace(options, nl, &bridge, &mut fastdp, events, name)
+        let sleeve = start_sleeve(options, nl, &bridge, &mut fastdp, events, name)
             .await
             .map_err(|e| one_line(&e));
         match (&fastdp, &sleeve) {
             (Err(fastdp), Err(sleeve)) => bail!(
-                "this host can carry no frames. Fast path: {fastdp}. Sleeve: {sleeve}. Launch as root, or in a \
+                "no overlay works on this host. Fast path: {fastdp}. Sleeve: {sleeve}. Launch as root, or in a \
                  container with --privileged --net=host"
             ),
             (Ok(_), Err(why)) => {
@@ -160,7 +160,7 @@ pub(super) fn one_line(error: &anyhow::Error) -> String {
     first
 }
 
-async fn userspace(
+async fn start_sleeve(
     options: &LaunchOptions,
     nl: &Netlink,
     bridge: &Link,

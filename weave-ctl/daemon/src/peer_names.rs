@@ -13,7 +13,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for the first resolution; the C library queries unresponsive servers one after the other.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time after which the next address of a name is tried, while the attempt before is still running (RFC 8305 section 8).
+/// Time after which the next address of a name is tried, while the previous attempt still runs (RFC 8305 section 8).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Peers given by the user, by kind.
@@ -30,28 +30,28 @@ pub(crate) struct ParsedPeers {
 impl ParsedPeers {
     /// Classifies peers without DNS queries.
     pub(crate) fn new(peers: &[String], our_port: u16) -> Self {
-        let mut given = Self::default();
+        let mut parsed = Self::default();
         for text in peers {
-            let sorted = split(text).and_then(|(host, port)| match address(host) {
+            let classified = split(text).and_then(|(host, port)| match parse_ip(host) {
                 None => Ok(None),
                 Some(ip) if is_link_local(ip) => Err(format!(
                     "cannot connect to peer \"{text}\": a link-local address needs its interface, as in {ip}%eth0"
                 )),
                 Some(ip) => Ok(Some(resolved(text, ip, port, our_port))),
             });
-            match sorted {
-                Ok(Some(peer)) => given.known.push(peer),
-                Ok(None) => given.names.push(text.clone()),
-                Err(error) => given.errors.push(error),
+            match classified {
+                Ok(Some(peer)) => parsed.known.push(peer),
+                Ok(None) => parsed.names.push(text.clone()),
+                Err(error) => parsed.errors.push(error),
             }
         }
-        given
+        parsed
     }
 }
 
 /// Splits a link-local address from the name or index of its interface: `fe80::1%eth0` (RFC 4007 section 11). Such a
 /// peer is resolved like a host name, because the interface may appear later.
-fn with_zone(host: &str) -> Option<(Ipv6Addr, &str)> {
+fn split_zone(host: &str) -> Option<(Ipv6Addr, &str)> {
     let (ip, interface) = host.split_once('%')?;
     Some((
         ip.parse().ok().filter(Ipv6Addr::is_unicast_link_local)?,
@@ -59,7 +59,7 @@ fn with_zone(host: &str) -> Option<(Ipv6Addr, &str)> {
     ))
 }
 
-fn address(host: &str) -> Option<IpAddr> {
+fn parse_ip(host: &str) -> Option<IpAddr> {
     host.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
 }
 
@@ -78,7 +78,7 @@ fn resolved(text: &str, ip: IpAddr, port: Option<u16>, our_port: u16) -> Resolve
 pub(crate) async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<ResolvedPeer, String> {
     let (host, port) = split(text)?;
     let failed = |why: String| format!("cannot resolve peer \"{host}\": {why}");
-    if let Some((ip, interface)) = with_zone(host) {
+    if let Some((ip, interface)) = split_zone(host) {
         let zone = interface
             .parse()
             .or_else(|_| nix::net::if_::if_nametoindex(interface));
@@ -94,7 +94,7 @@ pub(crate) async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> 
     let first = found
         .first()
         .ok_or_else(|| failed("no address found".to_owned()))?;
-    let ip = answering(&found, port.unwrap_or(our_port), from)
+    let ip = first_to_answer(&found, port.unwrap_or(our_port), from)
         .await
         .unwrap_or(*first);
     Ok(resolved(text, ip, port, our_port))
@@ -102,17 +102,17 @@ pub(crate) async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> 
 
 /// Resolves a host name again and returns the new address if the name no longer leads to `known` (wire.md 12.6), or if
 /// another of its addresses answers sooner. Returns `None` if the name cannot be resolved.
-pub(crate) async fn moved(
+pub(crate) async fn resolve_again(
     text: &str,
     known: SocketAddr,
     our_port: u16,
     from: Option<IpAddr>,
 ) -> Option<ResolvedPeer> {
     let (host, port) = split(text).ok()?;
-    if address(host).is_some() {
+    if parse_ip(host).is_some() {
         return None;
     }
-    if with_zone(host).is_some() {
+    if split_zone(host).is_some() {
         // An interface that is created again has another index.
         return resolve(text, our_port, from)
             .await
@@ -123,7 +123,7 @@ pub(crate) async fn moved(
         .await
         .ok()?
         .ok()?;
-    let ip = match answering(&found, known.port(), from).await {
+    let ip = match first_to_answer(&found, known.port(), from).await {
         Some(ip) => ip,
         None if found.contains(&known.ip()) => return None,
         None => *found.first()?,
@@ -134,10 +134,14 @@ pub(crate) async fn moved(
 /// Returns the addresses of a name that can be dialled from the address `from`, in the order in which the C library
 /// recommends them (RFC 6724).
 async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>> {
-    let fits = |ip: &IpAddr| !is_link_local(*ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
+    let is_dialable =
+        |ip: &IpAddr| !is_link_local(*ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
     let found = tokio::net::lookup_host((host, 0)).await?;
     let mut addresses: Vec<IpAddr> = Vec::new();
-    for ip in found.map(|address| address.ip().to_canonical()).filter(fits) {
+    for ip in found
+        .map(|address| address.ip().to_canonical())
+        .filter(is_dialable)
+    {
         if !addresses.contains(&ip) {
             addresses.push(ip);
         }
@@ -148,9 +152,9 @@ async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>
 /// Returns the address that answers first, if the name has both IPv4 and IPv6 addresses: one attempt after the other
 /// starts, IPv6 first, until one succeeds (RFC 8305). Returns `None` if none answers, or for names with one family, whose
 /// order is left to the name server.
-async fn answering(found: &[IpAddr], port: u16, from: Option<IpAddr>) -> Option<IpAddr> {
-    let of = |ipv6: bool| found.iter().find(|ip| ip.is_ipv6() == ipv6).copied();
-    let (ipv6, ipv4) = of(true).zip(of(false))?;
+async fn first_to_answer(found: &[IpAddr], port: u16, from: Option<IpAddr>) -> Option<IpAddr> {
+    let first_in_family = |ipv6: bool| found.iter().find(|ip| ip.is_ipv6() == ipv6).copied();
+    let (ipv6, ipv4) = first_in_family(true).zip(first_in_family(false))?;
     let mut attempts = JoinSet::new();
     for ip in [ipv6, ipv4] {
         attempts.spawn(async move {
@@ -162,14 +166,15 @@ async fn answering(found: &[IpAddr], port: u16, from: Option<IpAddr>) -> Option<
             return Some(ip);
         }
     }
-    while let Some(ended) = attempts.join_next().await {
-        if let Ok(Some(ip)) = ended {
+    while let Some(attempt) = attempts.join_next().await {
+        if let Ok(Some(ip)) = attempt {
             return Some(ip);
         }
     }
     None
 }
 
+/// Splits `host[:port]`. Port 0 counts as no port.
 fn split(text: &str) -> Result<(&str, Option<u16>), String> {
     let invalid = || format!("invalid peer name \"{text}\", should be host[:port]");
     let (host, port) = match text.strip_prefix('[') {
@@ -177,7 +182,7 @@ fn split(text: &str) -> Result<(&str, Option<u16>), String> {
             let (host, rest) = rest.split_once(']').ok_or_else(invalid)?;
             (host, rest.strip_prefix(':'))
         }
-        None if address(text).is_some() || with_zone(text).is_some() => (text, None),
+        None if parse_ip(text).is_some() || split_zone(text).is_some() => (text, None),
         None if text.matches(':').count() > 1 => {
             return Err(format!("address {text}:0: too many colons in address"));
         }
@@ -212,22 +217,29 @@ mod tests {
         let both = [v4, v6];
         let listener = transport::listen(Some(v4), 0).unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert_eq!(answering(&both, port, None).await, Some(v4), "IPv6 refuses");
+        assert_eq!(first_to_answer(&both, port, None).await, Some(v4), "IPv6 refuses");
         if let Ok(_ipv6) = transport::listen(Some(v6), port) {
-            assert_eq!(answering(&both, port, None).await, Some(v6), "IPv6 comes first");
+            assert_eq!(
+                first_to_answer(&both, port, None).await,
+                Some(v6),
+                "IPv6 comes first"
+            );
         }
         drop(listener);
-        assert_eq!(answering(&[v4], port, None).await, None, "one family");
+        assert_eq!(first_to_answer(&[v4], port, None).await, None, "one family");
     }
 
     #[tokio::test]
     async fn a_changed_address_is_detected() {
         let here = SocketAddr::from(([127, 0, 0, 1], 6783));
         let gone = SocketAddr::from(([127, 0, 0, 99], 6783));
-        assert_eq!(moved("localhost", here, 6783, LOCAL).await, None);
-        assert_eq!(moved("127.0.0.99", gone, 6783, LOCAL).await, None);
-        assert_eq!(moved("no.such.host.invalid", gone, 6783, LOCAL).await, None);
-        let peer = moved("localhost:7000", gone, 6783, LOCAL).await;
+        assert_eq!(resolve_again("localhost", here, 6783, LOCAL).await, None);
+        assert_eq!(resolve_again("127.0.0.99", gone, 6783, LOCAL).await, None);
+        assert_eq!(
+            resolve_again("no.such.host.invalid", gone, 6783, LOCAL).await,
+            None
+        );
+        let peer = resolve_again("localhost:7000", gone, 6783, LOCAL).await;
         let at = SocketAddr::from(([127, 0, 0, 1], 7000));
         assert_eq!(
             peer.map(|p| (p.text, p.addr)),
@@ -238,8 +250,8 @@ mod tests {
     #[tokio::test]
     async fn an_unknown_host_name_is_an_error() {
         let error = resolve("no.such.host.invalid:7000", 6783, None).await;
-        let told = |e: &String| e.starts_with("cannot resolve peer \"no.such.host.invalid\": ");
-        assert!(error.as_ref().is_err_and(told), "{error:?}");
+        let is_expected = |e: &String| e.starts_with("cannot resolve peer \"no.such.host.invalid\": ");
+        assert!(error.as_ref().is_err_and(is_expected), "{error:?}");
         assert!(
             resolve("localhost", 6783, None)
                 .await
@@ -254,10 +266,10 @@ mod tests {
         assert_eq!(split("[fd00::1]:7783"), Ok(("fd00::1", Some(7783))));
         assert_eq!(split("fe80::1%eth0"), Ok(("fe80::1%eth0", None)));
         assert_eq!(split("[fe80::1%eth0]:7783"), Ok(("fe80::1%eth0", Some(7783))));
-        for errors in ["", ":6783", "host:port", "host:70000", "a b", "[fd00::1"] {
+        for invalid in ["", ":6783", "host:port", "host:70000", "a b", "[fd00::1"] {
             assert!(
-                split(errors).is_err_and(|e| e.contains("should be host[:port]")),
-                "{errors}"
+                split(invalid).is_err_and(|e| e.contains("should be host[:port]")),
+                "{invalid}"
             );
         }
         let colons = "address a:b:c:0: too many colons in address";
@@ -275,17 +287,18 @@ mod tests {
             "fe80::1",
             "a b",
         ];
-        let given = ParsedPeers::new(&texts.map(str::to_owned), 6783);
-        let known: Vec<String> = given.known.iter().map(|peer| peer.addr.to_string()).collect();
-        let wanted = [
+        let parsed = ParsedPeers::new(&texts.map(str::to_owned), 6783);
+        let known: Vec<String> = parsed.known.iter().map(|peer| peer.addr.to_string()).collect();
+        let expected = [
             "10.0.0.1:6783",
             "[fd00::1]:6783",
             "[fd00::2]:7000",
             "10.0.0.3:6783",
         ];
-        assert_eq!(known, wanted);
-        assert_eq!(given.names, ["two.test:7000"]);
-        let told = |at: usize, part: &str| given.errors.get(at).is_some_and(|line| line.contains(part));
-        assert!(told(0, "link-local") && told(1, "host[:port]"));
+        assert_eq!(known, expected);
+        assert_eq!(parsed.names, ["two.test:7000"]);
+        let error_contains =
+            |at: usize, part: &str| parsed.errors.get(at).is_some_and(|line| line.contains(part));
+        assert!(error_contains(0, "link-local") && error_contains(1, "host[:port]"));
     }
 }

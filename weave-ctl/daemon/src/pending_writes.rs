@@ -1,4 +1,5 @@
-//! Background writes of names and of other peers' addresses to the store. The loop does not wait for them.
+//! Background writes of names, other peers' addresses and network policy to the store. The event loop does not wait for
+//! them.
 
 use std::time::Duration;
 
@@ -33,9 +34,9 @@ pub(super) struct PendingWrites {
 
 /// Fails if the disk does not accept writes; updates are then kept in memory only.
 pub(super) fn check_disk(store: &Store) -> Result<(), BackendError> {
-    match store.trouble() {
+    match store.write_failure() {
         None => Ok(()),
-        Some(trouble) => Err(BackendError::NotSaved(trouble.why)),
+        Some(failure) => Err(BackendError::NotSaved(failure.why)),
     }
 }
 
@@ -91,9 +92,10 @@ impl Daemon {
         }
     }
 
+    /// Queues the addresses of other peers for saving. Returns whether they had changed.
     fn queue_peers(&mut self) -> bool {
         let peers = self.mesh.take_known_peers();
-        let known = peers.map(|peers| (store::REMEMBERED.to_owned(), Some(json!(peers))));
+        let known = peers.map(|peers| (store::KEY_REMEMBERED.to_owned(), Some(json!(peers))));
         let is_new = known.is_some();
         self.storage.pending.updates.extend(known);
         is_new

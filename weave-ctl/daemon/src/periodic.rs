@@ -101,7 +101,7 @@ impl Daemon {
         }
         if self.deadlines.ipam <= now {
             self.deadlines.ipam = now + IPAM_TICK;
-            self.update_plugged();
+            self.update_attached_addresses();
             self.with_ipam(|ipam, out| ipam.tick(out));
             self.with_names(|names, out| names.tick(out));
             self.update_claim();
@@ -129,8 +129,8 @@ impl Daemon {
         if self.deadlines.sweep <= now {
             self.deadlines.sweep = now + SWEEP;
             if let Some(datapath) = self.datapath() {
-                let forgotten = datapath.expire_macs()?;
-                tracing::debug!("deleted {forgotten} expired MAC addresses");
+                let expired = datapath.expire_macs()?;
+                tracing::debug!("deleted {expired} expired MAC addresses");
             }
         }
         if self.deadlines.reconcile <= now {

@@ -104,8 +104,11 @@ pub(super) struct RunningPlugin {
     files: Vec<PathBuf>,
 }
 
-/// Takes the plugin's sockets from those of the service manager.
-pub(super) fn passed(options: &LaunchOptions, inherited: &mut inherited::Sockets) -> inherited::Sockets {
+/// Takes the plugin's sockets out of those that the service manager has passed.
+pub(super) fn take_inherited(
+    options: &LaunchOptions,
+    inherited: &mut inherited::Sockets,
+) -> inherited::Sockets {
     let plugin = options.plugin.iter();
     let paths = plugin.flat_map(|plugin| [plugin.socket.as_deref(), plugin.mesh_socket.as_deref()]);
     inherited.split_off(&paths.flatten().collect::<Vec<_>>())
@@ -165,7 +168,7 @@ fn bind(options: &PluginOptions, inherited: &mut inherited::Sockets) -> anyhow::
         let name = driver_name(Some(path));
         let (listener, file) = match inherited.take_at(path) {
             Some(socket) => (socket.into(), None),
-            None => (make(path)?, Some(path.clone())),
+            None => (create_socket(path)?, Some(path.clone())),
         };
         sockets.0.push(Socket {
             listener,
@@ -177,12 +180,12 @@ fn bind(options: &PluginOptions, inherited: &mut inherited::Sockets) -> anyhow::
 }
 
 /// Creates a Unix socket and replaces a stale one.
-fn make(path: &Path) -> anyhow::Result<UnixListener> {
+fn create_socket(path: &Path) -> anyhow::Result<UnixListener> {
     if UnixStream::connect(path).is_ok() {
         bail!("another plugin listens on {}", path.display());
     }
     let folder = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let access = Access {
         user: None,
         group: None,
@@ -202,17 +205,17 @@ impl Service {
         handle: &Handle,
         dns: Option<weave_dns::server::Handle>,
     ) -> Option<Self> {
-        let wanted = options.plugin.as_ref()?;
-        let is_v2 = wanted.v2_multicast.is_some();
-        let mesh = driver_name(wanted.mesh_socket.as_deref());
+        let plugin_options = options.plugin.as_ref()?;
+        let is_v2 = plugin_options.v2_multicast.is_some();
+        let mesh = driver_name(plugin_options.mesh_socket.as_deref());
         let plugin = Plugin::new(Context {
             backend: handle.clone(),
             nl: nl.clone(),
             bridge: options.bridge.clone(),
             docker: options.docker_api.clone(),
-            drivers: vec![driver_name(wanted.socket.as_deref()), mesh.clone()],
+            drivers: vec![driver_name(plugin_options.socket.as_deref()), mesh.clone()],
             networks: Networks::load(options.paths.data_dir.join(FILE_NAME)),
-            v2_multicast: wanted.v2_multicast,
+            v2_multicast: plugin_options.v2_multicast,
             // As a managed plugin, the daemon leaves DNS to Docker.
             container_dns: ContainerDns::new(dns.filter(|_| !is_v2)),
         });
@@ -273,13 +276,13 @@ impl Service {
         }
         let standby = Arc::new(Mutex::new(None));
         // A managed plugin cannot leave a process behind.
-        let stands_by = self.standby && self.watcher.is_some() && !copies.is_empty();
-        let starting = tokio::spawn(stand_by(
+        let needs_standby = self.standby && self.watcher.is_some() && !copies.is_empty();
+        let starting = tokio::spawn(start_standby(
             self.clone(),
             handle.clone(),
             copies,
             files.is_empty(),
-            stands_by,
+            needs_standby,
             standby.clone(),
         ));
         let time_limit = if inherited::is_awaited() {
@@ -308,21 +311,21 @@ impl Service {
 }
 
 /// Starts the standby process as soon as Docker has a network of this plugin.
-async fn stand_by(
+async fn start_standby(
     service: Service,
     handle: Handle,
     sockets: Vec<(OwnedFd, Driver)>,
-    passed: bool,
-    wanted: bool,
+    systemd_owns_sockets: bool,
+    is_needed: bool,
     started: Arc<Mutex<Option<Child>>>,
 ) {
-    if !wanted {
+    if !is_needed {
         return;
     }
     service.plugin.networks().wait_for_one().await;
     match standby::start(
         &sockets,
-        passed,
+        systemd_owns_sockets,
         handle.default_subnet(),
         &service.run_dir,
         &service.data_dir,

@@ -33,17 +33,17 @@ impl AddressBackend for Handle {
 
     async fn claim(&self, cidr: Cidr) -> Result<(), String> {
         let claimed = AddressCalls::claim(self, ANONYMOUS.to_owned(), cidr, false, false).await;
-        claimed.map_err(|e| over_http("Unable to claim: ", &e))
+        claimed.map_err(|e| http_error_text("Unable to claim: ", &e))
     }
 
     async fn allocate(&self, range: Cidr) -> Result<Cidr, String> {
         let allocated = AddressCalls::allocate(self, ANONYMOUS.to_owned(), Some(range), false).await;
-        allocated.map_err(|e| over_http("", &e))
+        allocated.map_err(|e| http_error_text("", &e))
     }
 
     async fn release(&self, addr: Address) -> Result<(), String> {
         let freed = self.free_all(Ipv4Addr::from(addr).to_string()).await;
-        freed.map_err(|e| over_http("", &e))
+        freed.map_err(|e| http_error_text("", &e))
     }
 }
 
@@ -69,9 +69,9 @@ impl NameBackend for Handle {
 }
 
 /// Formats an error like Weave Net's plugin, which calls its daemon over HTTP.
-fn over_http(before: &str, error: &BackendError) -> String {
+fn http_error_text(prefix: &str, error: &BackendError) -> String {
     match error {
-        BackendError::BadRequest(text) => format!("400 Bad Request: {before}{text}\n"),
+        BackendError::BadRequest(text) => format!("400 Bad Request: {prefix}{text}\n"),
         other => other.to_string(),
     }
 }
@@ -81,14 +81,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_worded_as_over_http() {
+    fn errors_are_worded_like_http_responses() {
         let refused = BackendError::BadRequest("taken".to_owned());
         assert_eq!(
-            over_http("Unable to claim: ", &refused),
+            http_error_text("Unable to claim: ", &refused),
             "400 Bad Request: Unable to claim: taken\n"
         );
         assert_eq!(
-            over_http("Unable to claim: ", &BackendError::Cancelled),
+            http_error_text("Unable to claim: ", &BackendError::Cancelled),
             "cancelled"
         );
     }

@@ -48,7 +48,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// Interval at which old records are removed, and this host's are renewed if necessary.
 const SWEEP: Duration = Duration::from_secs(3600);
 /// Maximum wait at the start for a neighbour's documents. Weave Net peers send none.
-const HEARING: Duration = Duration::from_secs(2);
+const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failure to enforce the policy.
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -61,20 +61,22 @@ pub(crate) struct PolicyState {
     /// Number of the latest change.
     revision: u64,
     /// Latest attempt to enforce the policy.
-    done: Attempt,
+    last_attempt: Attempt,
     is_enforcing: bool,
     /// Time from which the documents count as known; `None` while the daemon starts.
     known_from: Option<Now>,
     waiters: Vec<Waiter>,
     /// Changes that are saved with the next tick, so that they do not slow down attaching while no policy exists.
     unsaved: store::Updates,
-    /// Mistakes in the policy folder; `None` until it has been read.
+    /// Errors in the policy folder; `None` until it has been read.
     folder_problems: Option<Vec<String>>,
+    /// Number of errors since the start, for the report.
     errors: u64,
     next_tick: Now,
     next_sweep: Now,
 }
 
+/// Attempt to enforce one revision of the policy.
 #[derive(Default)]
 struct Attempt {
     revision: u64,
@@ -85,7 +87,7 @@ struct Attempt {
 
 /// Returns the gossip channel with the records that an earlier daemon saved.
 pub(crate) fn restore_channel(own: PeerName, store: &Store) -> Result<PolicyChannel, StoreError> {
-    let saved: BTreeMap<String, String> = store.by_name(RECORD_PREFIX)?;
+    let saved: BTreeMap<String, String> = store.load_prefixed(RECORD_PREFIX)?;
     Ok(PolicyChannel::new(Records::restore(
         own,
         saved.values().map(String::as_str),
@@ -101,18 +103,18 @@ fn unix_ms() -> u64 {
 
 impl PolicyState {
     pub(crate) fn restore(options: &LaunchOptions, store: &Store) -> Result<Self, StoreError> {
-        let objects: BTreeMap<String, Value> = store.by_name(OBJECT_PREFIX)?;
+        let objects: BTreeMap<String, Value> = store.load_prefixed(OBJECT_PREFIX)?;
         let outcome = Outcome {
             is_enabled: pins::is_enabled(&options.paths.bpf_dir),
             ..Outcome::default()
         };
         Ok(Self {
-            ports: Ports::restore(store.by_name(PORT_PREFIX)?, options.policy.kubernetes),
+            ports: Ports::restore(store.load_prefixed(PORT_PREFIX)?, options.policy.kubernetes),
             cluster: Cluster::restore(objects.values().filter(|_| options.policy.kubernetes)),
             kernel: Kernel::new(options),
             discovery: Discovery::default(),
             revision: 1,
-            done: Attempt {
+            last_attempt: Attempt {
                 outcome,
                 ..Attempt::default()
             },
@@ -138,14 +140,14 @@ impl PolicyState {
 }
 
 impl Daemon {
-    /// Takes the stored state as the one in force, so that a restart alone resets no connection.
+    /// Treats the stored state as the one in force, so that a restart alone resets no connection.
     pub(super) async fn adopt_policy(&mut self) {
-        if self.policy.done.outcome.is_enabled {
+        if self.policy.last_attempt.outcome.is_enabled {
             self.policy.kernel.clone().adopt(self.world()).await;
         }
     }
 
-    /// Passes all changes of this turn on: to other hosts, the disk and the kernel.
+    /// Propagates the changes of this iteration of the event loop to other hosts, the disk and the kernel.
     pub(super) fn update_policy(&mut self) {
         let now = self.now();
         let is_tick = self.policy.next_tick <= now;
@@ -159,7 +161,7 @@ impl Daemon {
         if self.channels.policy.has_unsent() {
             self.with_policy(PolicyChannel::send_changes);
         }
-        if self.policy.done.revision != self.policy.revision
+        if self.policy.last_attempt.revision != self.policy.revision
             && !self.policy.is_enforcing
             && self.knows_documents(now)
             && !self.awaits_discovery()
@@ -178,7 +180,7 @@ impl Daemon {
             self.with_policy(|channel, out| channel.expire(out));
             self.publish_containers();
         }
-        let Attempt { outcome, at, .. } = &self.policy.done;
+        let Attempt { outcome, at, .. } = &self.policy.last_attempt;
         if outcome.is_enabled {
             tokio::spawn(
                 self.policy
@@ -187,7 +189,7 @@ impl Daemon {
                     .maintain(self.host.nl.clone(), self.events.clone()),
             );
         }
-        if outcome.trouble().is_some() && *at + RETRY <= now {
+        if outcome.first_error().is_some() && *at + RETRY <= now {
             self.policy.touch();
         }
     }
@@ -195,7 +197,7 @@ impl Daemon {
     /// Takes the changes of ports, records and Kubernetes objects, and starts a new revision if there are any.
     fn collect_changes(&mut self) {
         let ports = self.policy.ports.take_changes();
-        // Other hosts may return records of an earlier life of this host.
+        // Other hosts may send back outdated records from an earlier run of this host.
         if !ports.is_empty() | self.channels.policy.take_contradicted() {
             self.publish_containers();
         }
@@ -281,7 +283,7 @@ impl Daemon {
         let known_from = self
             .policy
             .known_from
-            .get_or_insert_with(|| if is_alone() { now } else { now + HEARING });
+            .get_or_insert_with(|| if is_alone() { now } else { now + DOCUMENTS_TIMEOUT });
         self.channels.policy.has_received || *known_from <= now
     }
 
@@ -322,7 +324,7 @@ impl Daemon {
         world.finish()
     }
 
-    /// Starts to bring the kernel up to the current revision.
+    /// Starts a background task that writes the current revision to the kernel.
     fn enforce(&mut self) {
         let mut attempt = Attempt {
             revision: self.policy.revision,
@@ -330,7 +332,7 @@ impl Daemon {
             ..Attempt::default()
         };
         let receipts = self.channels.policy.take_receipts();
-        if !self.policy.done.outcome.is_enabled {
+        if !self.policy.last_attempt.outcome.is_enabled {
             if !self.has_policies() {
                 return self.on_enforced(attempt, receipts);
             }
@@ -356,16 +358,16 @@ impl Daemon {
     }
 
     fn on_enforced(&mut self, attempt: Attempt, receipts: Receipts) {
-        let trouble = attempt.outcome.trouble();
+        let first_error = attempt.outcome.first_error();
         if !receipts.is_empty() {
-            self.with_policy(|_, out| receipts.send(out, trouble.is_none()));
+            self.with_policy(|_, out| receipts.send(out, first_error.is_none()));
         }
-        if let Some(why) = trouble {
+        if let Some(why) = first_error {
             self.policy.errors += 1;
-            if self.policy.done.outcome.trouble() != trouble {
+            if self.policy.last_attempt.outcome.first_error() != first_error {
                 tracing::error!("cannot enforce network policy: {why}");
             }
         }
-        (self.policy.done, self.policy.is_enforcing) = (attempt, false);
+        (self.policy.last_attempt, self.policy.is_enforcing) = (attempt, false);
     }
 }

@@ -27,7 +27,7 @@ struct Installed {
     /// Script from which the rules were made; `None` if they could not be installed.
     script: Option<String>,
     /// Rules as the kernel listed them after installation.
-    shown: Option<String>,
+    listed: Option<String>,
     /// Whether the failure to install the rules has been logged.
     failure_logged: bool,
 }
@@ -97,7 +97,7 @@ impl PortRules {
         let Some(script) = installed.script.clone() else {
             return;
         };
-        if mesh_ports::list(self.nl.ns(), false).await != installed.shown {
+        if mesh_ports::list(self.nl.ns(), false).await != installed.listed {
             let what = "the firewall rules that protect the mesh ports had been changed".to_owned();
             repairs.add("rules", what, self.reinstall(&mut installed, script).await);
         }
@@ -106,7 +106,7 @@ impl PortRules {
     async fn reinstall(&self, installed: &mut Installed, script: String) -> Result<(), NetError> {
         installed.script = None;
         mesh_ports::apply(self.nl.ns(), script.clone()).await?;
-        installed.shown = mesh_ports::list(self.nl.ns(), false).await;
+        installed.listed = mesh_ports::list(self.nl.ns(), false).await;
         installed.script = Some(script);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Docker API proxy: start, and its access to the host (control.md 4.2).
+//! Starts the Docker API proxy, and gives it access to DNS settings and container addresses (control.md 4.2).
 
 use std::io;
 use std::net::IpAddr;
@@ -75,7 +75,7 @@ pub(super) async fn prepare(
     }
     // Prepared even without a proxy, for containers of an earlier run.
     let folders = WaitFolders::prepare(&options.paths.data_dir, options.proxy.multicast_route);
-    let asked = match options.proxy.run {
+    let is_requested = match options.proxy.run {
         Run::Off => {
             if let Err(error) = folders {
                 tracing::warn!("cannot prepare the wait program for containers: {error}");
@@ -87,8 +87,8 @@ pub(super) async fn prepare(
     };
     let tls = options.proxy.tls.as_ref().map(acceptor).transpose()?;
     let Some(endpoint) = Endpoint::parse(&options.docker_api) else {
-        let why = format!("{} is no unix:// or tcp:// address", options.docker_api);
-        if asked {
+        let why = format!("{} is not a unix:// or tcp:// address", options.docker_api);
+        if is_requested {
             bail!("Could not start proxy: {why}");
         }
         tracing::warn!("the Docker API proxy is disabled: {why}");
@@ -96,7 +96,7 @@ pub(super) async fn prepare(
     };
     let folders = match folders {
         Ok(folders) => folders,
-        Err(error) if asked => {
+        Err(error) if is_requested => {
             bail!("Could not start proxy: Could not find the weavewait volume: {error}")
         }
         Err(error) => {
@@ -104,20 +104,20 @@ pub(super) async fn prepare(
             return Ok(None);
         }
     };
-    let time_limit = if is_awaited() && !asked {
+    let time_limit = if is_awaited() && !is_requested {
         SHORT_DOCKER_TIMEOUT
     } else {
         DOCKER_TIMEOUT
     };
     // A service manager may start the daemon before Docker; the proxy then starts later.
-    let may_come = !asked || options.managed;
-    let listening = match is_there(&endpoint, time_limit).await {
+    let may_start_later = !is_requested || options.managed;
+    let listening = match check_docker(&endpoint, time_limit).await {
         Ok(()) => match listen(options, &endpoint, &inherited).await {
             Ok(listening) => Some(listening),
-            Err(error) if asked => return Err(error),
+            Err(error) if is_requested => return Err(error),
             Err(_) => None,
         },
-        Err(why) if !may_come => bail!(
+        Err(why) if !may_start_later => bail!(
             "Could not start proxy: no Docker at {}: {why}",
             options.docker_api
         ),
@@ -132,7 +132,7 @@ pub(super) async fn prepare(
     }))
 }
 
-async fn is_there(endpoint: &Endpoint, time_limit: Duration) -> Result<(), String> {
+async fn check_docker(endpoint: &Endpoint, time_limit: Duration) -> Result<(), String> {
     match tokio::time::timeout(time_limit, endpoint.check()).await {
         Ok(answered) => answered,
         Err(_) => Err("no answer".to_owned()),
@@ -179,7 +179,7 @@ impl Prepared {
                 Some(listening) => listening,
                 None => tokio::select! {
                     () = &mut stop => return,
-                    listening = wait(&options, &endpoint, &inherited) => listening,
+                    listening = wait_for_docker(&options, &endpoint, &inherited) => listening,
                 },
             };
             addresses.set(Some(listening.addresses.clone()));
@@ -190,10 +190,14 @@ impl Prepared {
 }
 
 /// Waits until Docker is available and the listeners are open.
-async fn wait(options: &LaunchOptions, endpoint: &Endpoint, inherited: &[InheritedSocket]) -> ProxyListeners {
+async fn wait_for_docker(
+    options: &LaunchOptions,
+    endpoint: &Endpoint,
+    inherited: &[InheritedSocket],
+) -> ProxyListeners {
     let (mut delay, mut logged) = (FIRST_DELAY, None);
     loop {
-        let why = match is_there(endpoint, DOCKER_TIMEOUT).await {
+        let why = match check_docker(endpoint, DOCKER_TIMEOUT).await {
             Ok(()) => match listen(options, endpoint, inherited).await {
                 Ok(listening) => return listening,
                 Err(error) => anyhow!("{error:#}"),
@@ -216,21 +220,21 @@ fn proxy(
     folders: WaitFolders,
     context: ProxyContext,
 ) -> anyhow::Result<Proxy> {
-    let (given, nl, weave) = (&options.proxy, context.nl, options.bridge.clone());
+    let (proxy_options, nl, weave) = (&options.proxy, context.nl, options.bridge.clone());
     let handle = context.handle;
-    let dns = handle.dns().filter(|_| given.dns);
+    let dns = handle.dns().filter(|_| proxy_options.dns);
     let settings = Settings {
-        default_ipalloc: given.default_ipalloc,
-        multicast: given.multicast_route,
+        default_ipalloc: proxy_options.default_ipalloc,
+        multicast: proxy_options.multicast_route,
         dns: dns.map(|facts| DnsSettings {
             address: None,
             domain: facts.domain,
         }),
-        hostname: given.hostname_rules()?,
+        hostname: proxy_options.hostname_rules()?,
         folders,
-        rewrite_inspect: given.rewrite_inspect,
+        rewrite_inspect: proxy_options.rewrite_inspect,
     };
-    let anywhere = options.dns.as_ref().is_some_and(|dns| dns.listen.is_some());
+    let has_listen_address = options.dns.as_ref().is_some_and(|dns| dns.listen.is_some());
     let docker_bridge = options.docker_bridge.clone();
     let (names_nl, names_bridge) = (nl.clone(), weave.clone());
     Ok(Proxy {
@@ -238,13 +242,13 @@ fn proxy(
         settings,
         tracker: context.tracker,
         nameserver: Box::new(move || {
-            let bridge = if anywhere {
+            let bridge = if has_listen_address {
                 docker_bridge.clone()
             } else {
                 names_bridge.clone()
             };
             let server = handle.dns().and_then(|facts| facts.address);
-            Box::pin(reachable(
+            Box::pin(nameserver_address(
                 names_nl.clone(),
                 bridge,
                 server.map(|address| address.ip()),
@@ -258,7 +262,7 @@ fn proxy(
 
 /// Returns the address at which containers can reach WeaveDNS. If the server listens on all addresses, that of `bridge`
 /// is used.
-async fn reachable(nl: Netlink, bridge: String, server: Option<IpAddr>) -> Option<IpAddr> {
+async fn nameserver_address(nl: Netlink, bridge: String, server: Option<IpAddr>) -> Option<IpAddr> {
     let server = server.filter(|server| !server.is_loopback())?;
     if !server.is_unspecified() {
         return Some(server);

@@ -29,9 +29,9 @@ struct Interface {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Waiting,
-    Tried,
+    Reattaching,
     /// The new interface was deleted during the attempt.
-    TriedAndLost,
+    DeletedAgain,
 }
 
 impl LostInterfaces {
@@ -41,7 +41,7 @@ impl LostInterfaces {
         // `weave detach` leaves an alias without addresses.
         let identity = identity.filter(|identity| identity.addrs.as_ref().is_none_or(|a| !a.is_empty()));
         match (self.0.get_mut(&host_end), identity) {
-            (Some(known), _) if known.state != State::Waiting => known.state = State::TriedAndLost,
+            (Some(known), _) if known.state != State::Waiting => known.state = State::DeletedAgain,
             (_, Some(identity)) => {
                 let state = State::Waiting;
                 self.0.insert(
@@ -57,11 +57,11 @@ impl LostInterfaces {
         }
     }
 
-    /// Returns the interfaces to restore now.
+    /// Returns the interfaces to restore now, and marks them as in progress.
     fn take(&mut self) -> Vec<(String, Identity, Limits)> {
         let waiting = self.0.iter_mut().filter(|(_, lost)| lost.state == State::Waiting);
         let begin = |(host_end, lost): (&String, &mut Interface)| {
-            lost.state = State::Tried;
+            lost.state = State::Reattaching;
             (host_end.clone(), lost.identity.clone(), lost.bandwidth)
         };
         waiting.map(begin).collect()
@@ -70,7 +70,7 @@ impl LostInterfaces {
     /// Records the result of an attempt; `settled`: no further attempt is needed.
     pub(crate) fn finish_attempt(&mut self, host_end: &str, settled: bool) {
         match self.0.get_mut(host_end) {
-            Some(lost) if !settled || lost.state == State::TriedAndLost => lost.state = State::Waiting,
+            Some(lost) if !settled || lost.state == State::DeletedAgain => lost.state = State::Waiting,
             _ => drop(self.0.remove(host_end)),
         }
     }
@@ -122,7 +122,7 @@ async fn find(host_end: String) -> Option<Container> {
 async fn addresses(
     events: &Events,
     container: &Container,
-    had: &Identity,
+    identity: &Identity,
     recorded: Option<&Attachment>,
 ) -> Vec<IpNetwork> {
     let Ok(owned) = events.ask(CallPhase::Started, Daemon::owned).await else {
@@ -134,7 +134,7 @@ async fn addresses(
     let given = recorded.into_iter().flat_map(|recorded| &recorded.addresses);
     let given = given.map(|given| given.cidr).filter(IpNetwork::is_ipv6);
     own.chain(given)
-        .filter(|address| had.allows(address.ip()))
+        .filter(|address| identity.allows(address.ip()))
         .collect()
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_ipam::allocator::Allocator;
 use weave_net::bridge::TAP;
 use weave_net::bridge::{self, BridgeConfig, HOST_END, PortFlags, is_port};
-use weave_net::bridge_check::{self, UNPLUGGED};
+use weave_net::bridge_check::{self, NOT_IN_BRIDGE};
 use weave_net::link::Link;
 use weave_net::openvswitch::devices;
 use weave_net::{NetError, bandwidth, pair};
@@ -22,10 +22,10 @@ use super::host::set_guest_mtu;
 use super::overlays::{add_tap_port, tap_flags};
 use super::repairs::{REPAIR_LIMIT, Repairs};
 
-/// Interval without notifications. The kernel does not report detached programs.
+/// Interval between reconciliations if no notification arrives. The kernel does not report detached programs.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the bridge's kernel settings are written again.
-const SETTINGS: Duration = Duration::from_secs(60);
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay after a notification, as changes usually come in groups.
 const DELAY: Duration = Duration::from_millis(200);
 /// Time that a port may take to come up while its container is being attached.
@@ -131,16 +131,16 @@ impl Daemon {
         }
         let fault = bridge_check::bridge_fault(&config, found.as_ref());
         if let Some(fault) = fault {
-            let made = bridge::ensure(&self.host.nl, &config).await;
-            found = made.as_ref().ok().cloned().or(found);
+            let result = bridge::ensure(&self.host.nl, &config).await;
+            found = result.as_ref().ok().cloned().or(found);
             repairs.add(
                 "bridge",
                 format!("the bridge {} {fault}", config.name),
-                made.map(drop),
+                result.map(drop),
             );
         } else if self.deadlines.kernel_settings <= self.now() {
             // The kernel does not report changed settings.
-            self.deadlines.kernel_settings = self.now() + SETTINGS;
+            self.deadlines.kernel_settings = self.now() + SETTINGS_INTERVAL;
             bridge::apply_sysctls(&self.host.nl, &config.name).await?;
         }
         let bridge = found.ok_or(NetError::NoBridge(config.name))?;
@@ -161,7 +161,7 @@ impl Daemon {
             let Some(fault) = port_fault(Some(datapath.as_ref()), found, (bridge, flags), links) else {
                 continue;
             };
-            let made = async {
+            let result = async {
                 match found {
                     Some(link) if datapath.open_vswitch().is_some() => {
                         devices::prepare_port(&self.host.nl, link).await?
@@ -173,7 +173,7 @@ impl Daemon {
                 }
                 receive_vxlan(datapath.as_mut(), &self.host.nl, bridge, &self.options, port).await
             };
-            repairs.add("overlay", format!("{} {fault}", vxlan_name(port)), made.await);
+            repairs.add("overlay", format!("{} {fault}", vxlan_name(port)), result.await);
             self.forwarding.is_stale = true;
         }
     }
@@ -202,17 +202,17 @@ impl Daemon {
             true => engine.restart().map_err(anyhow::Error::from),
             false => Ok(()),
         };
-        let made = match renewed {
+        let result = match renewed {
             Ok(()) => add_tap_port(engine, &mut self.overlays.fastdp, &self.host.nl, bridge).await,
             failed => failed,
         };
-        repairs.add("overlay", format!("{TAP} {fault}"), made);
+        repairs.add("overlay", format!("{TAP} {fault}"), result);
     }
 
     /// Restores the host's interfaces of containers in the bridge. Interfaces that were never seen in a bridge are
     /// recognised by name.
     async fn reconcile_containers(&mut self, now: Now, bridge: &Link, links: &[Link], repairs: &mut Repairs) {
-        let mut plugged = false;
+        let mut any_restored = false;
         let mut misconfigured = std::mem::take(&mut self.host.misconfigured);
         for link in links {
             let known = self.host.ports.get(&link.index).copied();
@@ -224,24 +224,24 @@ impl Daemon {
                 continue;
             };
             let since = misconfigured.remove(&link.index).unwrap_or(now);
-            if fault != UNPLUGGED && now.saturating_sub(since) < GRACE {
+            if fault != NOT_IN_BRIDGE && now.saturating_sub(since) < GRACE {
                 self.host.misconfigured.insert(link.index, since);
                 self.deadlines.reconcile = self.deadlines.reconcile.min(since + GRACE);
                 continue;
             }
             let hairpin = known.unwrap_or_else(|| link.name.starts_with(HOST_END));
-            let made = bridge::reset_container_port(&self.host.nl, link, bridge, hairpin).await;
-            if made
+            let result = bridge::reset_container_port(&self.host.nl, link, bridge, hairpin).await;
+            if result
                 .as_ref()
                 .is_err_and(|error| error.errno() == Some(libc::ENODEV))
             {
                 // The container has ended meanwhile.
                 continue;
             }
-            plugged |= made.is_ok();
-            repairs.add("container", format!("{} {fault}", link.name), made);
+            any_restored |= result.is_ok();
+            repairs.add("container", format!("{} {fault}", link.name), result);
         }
-        if plugged {
+        if any_restored {
             // The MTU may have changed while the port was unplugged.
             set_guest_mtu(&self.host.nl, &self.options.bridge, self.mtu.bytes);
         }
@@ -261,7 +261,7 @@ impl Daemon {
         }
         let mode = datapath.mode();
         for (hook, name, index) in datapath.hooks() {
-            let there = match mode {
+            let is_attached = match mode {
                 Mode::Clsact if hook != Hook::Netkit => self
                     .host
                     .nl
@@ -270,7 +270,7 @@ impl Daemon {
                     .ok(),
                 _ => attach::is_attached(hook, &name),
             };
-            if there == Some(false) {
+            if is_attached == Some(false) {
                 let what = format!("{} was not attached to {name}", hook.program());
                 repairs.add("program", what, datapath.reattach(hook, &name, index));
             }

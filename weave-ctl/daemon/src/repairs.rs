@@ -48,8 +48,9 @@ impl Repairs {
         self.0.is_empty()
     }
 
-    fn text(&self, of: impl Fn(&Repair) -> Option<String>) -> Option<String> {
-        let all: Vec<String> = self.0.iter().filter_map(of).collect();
+    /// Joins the descriptions of the first [`MAX_ITEMS`] items; `None` if there are none.
+    fn text(&self, describe: impl Fn(&Repair) -> Option<String>) -> Option<String> {
+        let all: Vec<String> = self.0.iter().filter_map(describe).collect();
         let named = all.iter().take(MAX_ITEMS).cloned().collect::<Vec<_>>().join("; ");
         match all.len().saturating_sub(MAX_ITEMS) {
             _ if all.is_empty() => None,
@@ -66,7 +67,8 @@ pub(crate) struct RepairLog {
     unlogged: usize,
     counts: BTreeMap<&'static str, u64>,
     latest: Option<(Now, String)>,
-    trouble: BTreeMap<String, Now>,
+    /// Failed repairs, with the time of the latest attempt.
+    failures: BTreeMap<String, Now>,
 }
 
 impl RepairLog {
@@ -78,7 +80,7 @@ impl RepairLog {
             unlogged: 0,
             counts: BTreeMap::new(),
             latest: None,
-            trouble: BTreeMap::new(),
+            failures: BTreeMap::new(),
         }
     }
 
@@ -91,7 +93,7 @@ impl RepairLog {
 
     /// Counts and logs the results of a check.
     pub(crate) fn record(&mut self, now: Now, repairs: &Repairs) {
-        self.trouble
+        self.failures
             .retain(|_, since| now.saturating_sub(*since) < FORGET_AFTER);
         if repairs.is_empty() {
             return;
@@ -110,7 +112,7 @@ impl RepairLog {
                 .map(|text| format!("Cannot repair what another program has changed: {text}")),
         ];
         self.latest = done.map(|text| (now, text)).or(self.latest.take());
-        self.trouble.extend(failed.map(|text| (text, now)));
+        self.failures.extend(failed.map(|text| (text, now)));
         if !self.log.take(now, LOG_LIMIT) {
             self.unlogged += 1;
             texts.iter().flatten().for_each(|text| tracing::debug!("{text}"));
@@ -118,7 +120,7 @@ impl RepairLog {
         }
         let more = match std::mem::take(&mut self.unlogged) {
             0 => String::new(),
-            count => format!(" (and {count} times before, which were not logged)"),
+            count => format!(" ({count} earlier repairs were not logged)"),
         };
         texts
             .iter()
@@ -130,7 +132,7 @@ impl RepairLog {
     #[must_use]
     pub(crate) fn report(&self, now: Now) -> Option<weave_report::Repairs> {
         let trouble = self
-            .trouble
+            .failures
             .iter()
             .filter(|(_, since)| now.saturating_sub(**since) < FORGET_AFTER);
         let report = weave_report::Repairs {

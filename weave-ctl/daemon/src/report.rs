@@ -225,7 +225,7 @@ impl Daemon {
         if let Some((attrs, password)) = attrs.as_mut().zip(password) {
             attrs.insert("password".to_owned(), json!(password));
         }
-        // Weave Net closes the connection because of a conflict, and reports it here.
+        // Weave Net closes a connection after an address allocation conflict, so users look for the conflict here.
         let conflict = remote.as_ref().and_then(|(peer, _)| {
             let mut conflicts = self.channels.ipam.as_ref()?.conflicts();
             conflicts.find(|conflict| conflict.peer == *peer)
@@ -341,7 +341,7 @@ impl Daemon {
             uptime_seconds: self.started.elapsed().as_secs(),
             restarts: self.restarts,
             data_dir: self.options.paths.data_dir.display().to_string(),
-            unsaved: self.storage.store.trouble().map(|trouble| trouble.why),
+            unsaved: self.storage.store.write_failure().map(|failure| failure.why),
             open_files: open as u64,
             open_files_limit: limit,
             connection_limit: self.options.conn_limit as u64,
@@ -363,7 +363,7 @@ impl Daemon {
         };
         attrs.insert("mtu".to_owned(), json!(mtu));
         if let Some(why) = neighbour
-            .narrow_because(self.mtu.bytes)
+            .mtu_limit_reason(self.mtu.bytes)
             .filter(|_| overlay == FASTDP)
         {
             attrs.insert("narrow".to_owned(), json!(why));

@@ -1,5 +1,5 @@
-//! Saves WeaveDNS names across restarts of the daemon: `weave dns-add` holds until `weave dns-remove`, or until the
-//! container ends.
+//! Saves WeaveDNS names across restarts of the daemon: a name from `weave dns-add` lasts until `weave dns-remove`, or
+//! until the container ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -59,7 +59,7 @@ impl Daemon {
             }
         }
         if let Some(range) = self.options.ipv6() {
-            // A new table has room for it.
+            // Cannot fail: the table is new, so it is not full.
             let _ = self.with_names(|names, out| names.register_range(out, range));
         }
         // These changes are already saved.
@@ -84,12 +84,12 @@ impl Daemon {
         let gone = self.with_names(|names, _| names.take_changes());
         for (id, _) in gone.unwrap_or_default() {
             let name = encode(id.container(), id.ip(), id.hostname());
-            let stays = is_docker_id(id.container()).then_some(Value::Bool(false));
+            let tombstone = is_docker_id(id.container()).then_some(Value::Bool(false));
             self.storage
                 .pending
                 .updates
-                .insert(store::name_key(&name), stays.clone());
-            if stays.is_some() {
+                .insert(store::name_key(&name), tombstone.clone());
+            if tombstone.is_some() {
                 self.dns.saved_names.removed.insert(name);
             }
         }
@@ -105,7 +105,7 @@ impl Daemon {
     }
 
     /// Returns the Docker containers with names from an earlier run that are no longer running.
-    pub(super) fn ended_meanwhile(&mut self, running: &[String]) -> Vec<String> {
+    pub(super) fn take_ended_containers(&mut self, running: &[String]) -> Vec<String> {
         let restored = std::mem::take(&mut self.dns.saved_names.restored);
         restored.into_iter().filter(|id| !running.contains(id)).collect()
     }

@@ -40,12 +40,12 @@ impl Saver {
     }
 
     fn start(save: impl Fn(&Changes) -> Result<(), StoreError> + Send + 'static) -> anyhow::Result<Self> {
-        let (jobs, to_do) = mpsc::channel::<Changes>();
+        let (jobs, job_queue) = mpsc::channel::<Changes>();
         let (done, results) = async_mpsc::channel(1);
         let thread = std::thread::Builder::new()
             .name("saver".to_owned())
             .spawn(move || {
-                while let Ok(changes) = to_do.recv() {
+                while let Ok(changes) = job_queue.recv() {
                     if done.blocking_send(save(&changes)).is_err() {
                         return;
                     }
@@ -68,7 +68,7 @@ impl Saver {
     /// Starts to save changes; `pending` is returned by [`Saver::saved`].
     ///
     /// # Errors
-    /// Fails if the thread has ended; also in the following methods.
+    /// Fails if the thread has ended.
     pub(crate) fn save(&mut self, changes: Changes, pending: PendingOutput) -> anyhow::Result<()> {
         self.pending = Some(pending);
         self.jobs
@@ -76,8 +76,11 @@ impl Saver {
             .context("the thread that saves changes has ended")
     }
 
-    /// Waits for the current save; forever if there is none. Cancel-safe. If the result is an error, none of the
+    /// Waits for the current save; forever if there is none. Cancel-safe. If the inner result is an error, none of the
     /// changes may become visible to other peers.
+    ///
+    /// # Errors
+    /// Fails if the thread has ended.
     pub(crate) async fn saved(&mut self) -> anyhow::Result<(PendingOutput, Result<(), StoreError>)> {
         if self.pending.is_none() {
             std::future::pending::<()>().await;

@@ -1,6 +1,6 @@
-//! Memory quota for outgoing gossip to peers that have not proven themselves yet. Each new connection receives the
-//! whole topology, so many connections that do not read would use much memory. When the quota is used up, further
-//! messages wait, and connections that have stopped reading are closed.
+//! Memory quota for outgoing gossip to unproven peers: those to which no overlay carries frames yet. Each new
+//! connection receives the whole topology, so a large number of connections that do not read could exhaust memory.
+//! When the quota is used up, further messages wait, and connections that have stopped reading are closed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

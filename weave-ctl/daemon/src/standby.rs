@@ -28,26 +28,26 @@ const STANDBY: HelperProcess = HelperProcess {
     pid_file: "weave-standby.pid",
 };
 
-/// Starts the standby process with copies of the sockets. `passed`: systemd owns the sockets. The process becomes
-/// active when its standard input is closed, and ends when [`end`] is called.
+/// Starts the standby process with copies of the sockets. The process becomes active when its standard input is closed,
+/// and ends when [`end`] is called.
 pub(crate) fn start(
     sockets: &[(OwnedFd, Driver)],
-    passed: bool,
+    systemd_owns_sockets: bool,
     subnet: Option<Cidr>,
     run_dir: &Path,
     data_dir: &Path,
 ) -> std::io::Result<Child> {
     let mut command = Command::new(std::env::current_exe()?);
     let subnet = subnet.map(|subnet| subnet.to_string()).unwrap_or_default();
-    let owner = if passed { SYSTEMD } else { "weave" };
+    let owner = if systemd_owns_sockets { SYSTEMD } else { "weave" };
     command.arg(COMMAND).arg(owner).arg(subnet).arg(data_dir);
     let mut inherited: Vec<RawFd> = Vec::new();
     for (socket, driver) in sockets {
         let fd = socket.as_raw_fd();
-        let stored = driver.scope == Scope::GlobalIfClusterStore;
+        let if_cluster_store = driver.scope == Scope::GlobalIfClusterStore;
         command.arg(format!(
             "{fd}:{}:{}:{}",
-            u8::from(stored),
+            u8::from(if_cluster_store),
             u8::from(driver.ipam),
             driver.name
         ));
@@ -66,12 +66,12 @@ pub(crate) fn start(
         });
     }
     let child = command.stdin(Stdio::piped()).spawn()?;
-    STANDBY.note(run_dir, child.id())?;
+    STANDBY.write_pid_file(run_dir, child.id())?;
     Ok(child)
 }
 
 /// Returns whether a standby process is running.
-pub fn is_there(run_dir: &Path) -> bool {
+pub fn is_running(run_dir: &Path) -> bool {
     STANDBY.pid(run_dir).is_some()
 }
 
@@ -87,11 +87,11 @@ pub fn end(run_dir: &Path) {
 /// Fails if the arguments are not those of [`start`], or if the runtime or a socket fails.
 pub fn run(args: &[String], systemd_listens: fn() -> bool) -> anyhow::Result<()> {
     let failed = |what: &str| anyhow::anyhow!("{COMMAND}: {what}; the daemon starts this by itself");
-    STANDBY.begin();
+    STANDBY.set_process_name();
     let [_, owner, subnet, data_dir, sockets @ ..] = args else {
         return Err(failed("too few arguments"));
     };
-    let sockets: Option<Vec<(RawFd, Driver)>> = sockets.iter().map(|text| socket(text)).collect();
+    let sockets: Option<Vec<(RawFd, Driver)>> = sockets.iter().map(|text| parse_socket(text)).collect();
     let sockets = sockets.ok_or_else(|| failed("invalid arguments"))?;
     // Blocks until the daemon has ended, for whatever reason.
     let _ = std::io::stdin().read_to_end(&mut Vec::new());
@@ -129,12 +129,12 @@ pub fn run(args: &[String], systemd_listens: fn() -> bool) -> anyhow::Result<()>
     })
 }
 
-/// Parses `FD:STORED:IPAM:NAME`.
-fn socket(text: &str) -> Option<(RawFd, Driver)> {
+/// Parses `FD:SCOPE:IPAM:NAME`. `SCOPE` is 1 for [`Scope::GlobalIfClusterStore`]; `IPAM` is 1 for an IPAM driver.
+fn parse_socket(text: &str) -> Option<(RawFd, Driver)> {
     let mut parts = text.splitn(4, ':');
     let mut next = || parts.next();
-    let (fd, stored, ipam, name) = (next()?.parse().ok()?, next()?, next()?, next()?);
-    let scope = if stored == "1" {
+    let (fd, if_cluster_store, ipam, name) = (next()?.parse().ok()?, next()?, next()?, next()?);
+    let scope = if if_cluster_store == "1" {
         Scope::GlobalIfClusterStore
     } else {
         Scope::Local
@@ -153,11 +153,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_as_arguments() {
-        let (fd, driver) = socket("7:0:1:weavemesh").unwrap();
+    fn socket_arguments_are_parsed() {
+        let (fd, driver) = parse_socket("7:0:1:weavemesh").unwrap();
         assert_eq!((fd, driver.scope, driver.ipam), (7, Scope::Local, true));
         assert_eq!(driver.name, "weavemesh");
-        assert_eq!(socket("7:1:0:a:b").unwrap().1.name, "a:b");
-        assert!(socket("7:1:0").is_none() && socket("x:1:0:a").is_none());
+        assert_eq!(parse_socket("7:1:0:a:b").unwrap().1.name, "a:b");
+        assert!(parse_socket("7:1:0").is_none() && parse_socket("x:1:0:a").is_none());
     }
 }

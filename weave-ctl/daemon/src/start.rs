@@ -48,7 +48,7 @@ use crate::plugin::write_restart_sentinel;
 use crate::store::{self, Store};
 
 /// Limit of open files for this process.
-const DESCRIPTORS: u64 = 65_536;
+const MAX_OPEN_FILES: u64 = 65_536;
 
 /// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
 /// forwarding all traffic.
@@ -83,8 +83,9 @@ pub fn run(options: LaunchOptions) -> anyhow::Result<()> {
 
 /// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections.
 fn raise_file_limit() {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(soft, hard)| setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(DESCRIPTORS)), hard));
+    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
+        setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard)
+    });
     if let Err(error) = raised {
         tracing::warn!("cannot raise the limit on open files: {error}");
     }
@@ -96,7 +97,7 @@ struct Signals {
     interrupt: Signal,
     terminate: Signal,
     /// Meaning of SIGTERM. Kubernetes sends it for every update, during which the pods keep running.
-    terminated: ExitReason,
+    sigterm_reason: ExitReason,
 }
 
 impl Signals {
@@ -105,7 +106,7 @@ impl Signals {
             hand_over: signal(SignalKind::user_defined1())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
-            terminated: match options.kubernetes {
+            sigterm_reason: match options.kubernetes {
                 Some(_) => ExitReason::HandOver,
                 None => ExitReason::Stop,
             },
@@ -115,7 +116,7 @@ impl Signals {
     async fn next(&mut self) -> ExitReason {
         tokio::select! {
             _ = self.interrupt.recv() => ExitReason::Stop,
-            _ = self.terminate.recv() => self.terminated,
+            _ = self.terminate.recv() => self.sigterm_reason,
             _ = self.hand_over.recv() => ExitReason::HandOver,
         }
     }
@@ -260,17 +261,17 @@ async fn run_until_stopped(
 ) -> anyhow::Result<ExitReason> {
     let ended = tokio::select! {
         ended = &mut running => Err(ended),
-        ending = signals.next() => Ok(ending),
+        reason = signals.next() => Ok(reason),
     };
     let result = match ended {
         Err(ended) => {
             services.begin_stop(ExitReason::Stop);
             ended
         }
-        Ok(ending) => {
+        Ok(reason) => {
             tracing::info!("=== received SIGINT/SIGTERM ===");
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-            services.begin_stop(ending);
+            services.begin_stop(reason);
             running.await
         }
     };

@@ -19,9 +19,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Default)]
 pub(crate) struct Starting {
     /// Time at which the initial peers were set.
-    peers: Option<Now>,
+    peers_set_at: Option<Now>,
     /// Whether the host has been searched for attached containers.
-    containers: bool,
+    containers_found: bool,
     delayed: Vec<Call>,
 }
 
@@ -43,7 +43,7 @@ impl Daemon {
     pub(super) fn on_peers_set(&mut self) {
         let now = self.now();
         if let Some(starting) = &mut self.calls.starting {
-            starting.peers = Some(now);
+            starting.peers_set_at = Some(now);
         }
         self.finish_start();
     }
@@ -51,7 +51,7 @@ impl Daemon {
     /// Records that attached containers have been found and their addresses claimed.
     pub(super) fn on_containers_found(&mut self) {
         if let Some(starting) = &mut self.calls.starting {
-            starting.containers = true;
+            starting.containers_found = true;
         }
         self.finish_start();
     }
@@ -59,18 +59,21 @@ impl Daemon {
     /// Returns the time at which [`Self::finish_start`] has to be called again.
     pub(super) fn start_deadline(&self) -> Option<Now> {
         let starting = self.calls.starting.as_ref()?;
-        (starting.peers.is_some() && starting.containers).then(|| self.now() + CHECK_INTERVAL)
+        (starting.peers_set_at.is_some() && starting.containers_found).then(|| self.now() + CHECK_INTERVAL)
     }
 
     /// Runs the delayed calls if the start is complete.
     pub(super) fn finish_start(&mut self) {
         let now = self.now();
-        let late = |since: Now| now.saturating_sub(since) >= MAX_CONNECT_TIME;
+        let has_timed_out = |since: Now| now.saturating_sub(since) >= MAX_CONNECT_TIME;
         let Some(starting) = &self.calls.starting else {
             return;
         };
-        let reached = || !self.mesh.membership(now).connecting;
-        let complete = starting.containers && starting.peers.is_some_and(|since| late(since) || reached());
+        let attempts_finished = || !self.mesh.membership(now).connecting;
+        let complete = starting.containers_found
+            && starting
+                .peers_set_at
+                .is_some_and(|since| has_timed_out(since) || attempts_finished());
         if let Some(starting) = self.calls.starting.take_if(|_| complete) {
             for call in starting.delayed {
                 call(self);

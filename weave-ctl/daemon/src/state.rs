@@ -75,9 +75,9 @@ pub(crate) struct Host {
     pub(crate) bridge: Option<u32>,
     /// Container interfaces in the bridge, by index; the value is the hairpin setting.
     pub(crate) ports: BTreeMap<u32, bool>,
-    /// Whether the kernel has netkit, once it was asked.
+    /// Whether the kernel has netkit; `None` until probed.
     pub(crate) has_netkit: Option<bool>,
-    /// Container interfaces that are misconfigured, with the time since when.
+    /// Container interfaces that are misconfigured, with the time at which that was first seen.
     pub(crate) misconfigured: BTreeMap<u32, Now>,
     /// Container interfaces that another program has deleted.
     pub(crate) lost: LostInterfaces,
@@ -176,7 +176,7 @@ pub(crate) struct Storage {
     /// Thread that saves the allocator's changes.
     pub(crate) saver: Saver,
     pub(crate) failure: DiskFailure,
-    /// Updates of names and peers.
+    /// Updates of names, peers and network policy.
     pub(crate) pending: PendingWrites,
     /// Whether the file of [`write_member_file`](super::core::Daemon::write_member_file) is known to be up to date.
     pub(crate) member_file_written: bool,
@@ -217,7 +217,7 @@ pub(crate) struct ForwardingState {
     pub(crate) tables: Forwarding,
     /// Spanning trees for broadcast, by origin.
     pub(crate) floods: BTreeMap<PeerName, Tree>,
-    /// Whether the tables have to be computed again at the end of this turn.
+    /// Whether the tables have to be computed again at the end of this iteration of the event loop.
     pub(crate) is_stale: bool,
 }
 

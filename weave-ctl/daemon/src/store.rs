@@ -53,7 +53,7 @@ const IPAM_OWNER_PREFIX: &str = "ipam:owner:";
 const IPAM_PREFIX: &str = "ipam:";
 const KEY_DIRECT_PEERS: &str = "direct-peers";
 /// Key of [`Stored::remembered`].
-pub(crate) const REMEMBERED: &str = "remembered-peers";
+pub(crate) const KEY_REMEMBERED: &str = "remembered-peers";
 /// Prefix of DNS names, followed by address, hostname and container.
 const NAME_PREFIX: &str = "name:";
 const KEY_EXPOSED: &str = "exposed";
@@ -89,13 +89,13 @@ struct Memory {
     all: Content,
     /// Keys of changes that could not be saved.
     delayed: BTreeSet<String>,
-    trouble: Option<WriteFailure>,
+    write_failure: Option<WriteFailure>,
 }
 
 /// Reason why nothing can be saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WriteFailure {
-    /// Error message with a solution.
+    /// Error message, including the remedy.
     pub why: String,
     /// Time of the first failure.
     pub since: Instant,
@@ -119,6 +119,7 @@ pub struct Stored {
     pub services: Vec<Service>,
     /// Containers attached with `weave attach`, by ID.
     pub attached: BTreeMap<String, Attachment>,
+    /// Small named values, such as the details of the last launch.
     pub flags: BTreeMap<String, String>,
 }
 
@@ -179,10 +180,10 @@ pub enum StoreError {
 
 impl Store {
     /// Opens or creates the file (mode 0600, directory 0700). A file that can be read but not written is accepted; see
-    /// [`Store::trouble`].
+    /// [`Store::write_failure`].
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let path = path.as_ref().to_owned();
-        let (disk, all, trouble) = match Disk::open(&path) {
+        let (disk, all, write_failure) = match Disk::open(&path) {
             Ok((disk, all)) => (disk, all, None),
             Err(error @ StoreError::Io(..)) => match Disk::read(&path) {
                 Ok((disk, all)) => (disk, all, Some(error)),
@@ -199,7 +200,7 @@ impl Store {
             }),
             strict: AtomicBool::new(false),
         };
-        if let Some(error) = trouble {
+        if let Some(error) = write_failure {
             store.memory().set_write_failure(&error);
         }
         store.check_version()?;
@@ -211,22 +212,22 @@ impl Store {
         self.strict.store(strict, Ordering::Release);
     }
 
-    /// Returns the reason why nothing can be saved, if so.
-    pub(crate) fn trouble(&self) -> Option<WriteFailure> {
-        self.memory().trouble.clone()
+    /// Returns the reason why nothing can be saved; `None` while the disk works.
+    pub(crate) fn write_failure(&self) -> Option<WriteFailure> {
+        self.memory().write_failure.clone()
     }
 
     /// Tries to save delayed changes after a disk failure. Blocks for as long as the disk takes.
     pub(crate) fn recover(&self) -> Result<(), WriteFailure> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut disk = self.lock();
         // Another thread has tried while this one waited for the lock.
-        let tried = disk.tried.is_some_and(|tried| tried > asked);
-        if self.trouble().is_some() && !tried {
+        let tried = disk.tried.is_some_and(|tried| tried > requested_at);
+        if self.write_failure().is_some() && !tried {
             let result = disk.reopen(|| self.memory().take_all());
             self.memory().record(&result);
         }
-        self.trouble().map_or(Ok(()), Err)
+        self.write_failure().map_or(Ok(()), Err)
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
@@ -286,12 +287,12 @@ impl Store {
             identity: self.get(KEY_IDENTITY)?,
             ipam: self.ipam()?,
             direct_peers: self.get(KEY_DIRECT_PEERS)?,
-            remembered: self.get(REMEMBERED)?.unwrap_or_default(),
-            names: self.by_name(NAME_PREFIX)?,
+            remembered: self.get(KEY_REMEMBERED)?.unwrap_or_default(),
+            names: self.load_prefixed(NAME_PREFIX)?,
             exposed: self.get(KEY_EXPOSED)?.unwrap_or_default(),
             services: self.get(KEY_SERVICES)?.unwrap_or_default(),
-            attached: self.by_name(ATTACHED_PREFIX)?,
-            flags: self.by_name(FLAG_PREFIX)?,
+            attached: self.load_prefixed(ATTACHED_PREFIX)?,
+            flags: self.load_prefixed(FLAG_PREFIX)?,
         })
     }
 
@@ -354,13 +355,13 @@ impl Store {
         self.put(KEY_DIRECT_PEERS, peers)
     }
 
-    /// Saves updates of [`REMEMBERED`] and of [`name_key`] atomically.
-    pub(crate) fn save_updates(&self, notes: &Updates) -> Result<(), StoreError> {
+    /// Saves updates of any keys atomically, delayed if the disk fails.
+    pub(crate) fn save_updates(&self, updates: &Updates) -> Result<(), StoreError> {
         let write = |(key, value): (&String, &Option<Value>)| {
             let value = value.as_ref().map(|value| self.json(value)).transpose()?;
             Ok((key.clone(), value))
         };
-        let writes: Vec<Write> = notes.iter().map(write).collect::<Result<_, StoreError>>()?;
+        let writes: Vec<Write> = updates.iter().map(write).collect::<Result<_, StoreError>>()?;
         self.commit_or_delay(writes);
         Ok(())
     }
@@ -392,11 +393,16 @@ impl Store {
         Ok(())
     }
 
+    /// Saves an entry of [`Stored::flags`].
+    ///
+    /// # Errors
+    /// Fails if the disk fails while the store is in strict mode.
     pub fn set_flag(&self, name: &str, value: &str) -> Result<(), StoreError> {
         self.put(&format!("{FLAG_PREFIX}{name}"), value)
     }
 
-    pub(crate) fn by_name<T: DeserializeOwned>(
+    /// Returns the values of all keys with the prefix, by the rest of the key.
+    pub(crate) fn load_prefixed<T: DeserializeOwned>(
         &self,
         prefix: &str,
     ) -> Result<BTreeMap<String, T>, StoreError> {
@@ -429,8 +435,8 @@ impl Store {
     }
 
     fn json<T: Serialize + ?Sized>(&self, value: &T) -> Result<Vec<u8>, StoreError> {
-        let unfit = |error: serde_json::Error| StoreError::Io(self.path.clone(), error.to_string());
-        serde_json::to_vec(value).map_err(unfit)
+        let to_store_error = |error: serde_json::Error| StoreError::Io(self.path.clone(), error.to_string());
+        serde_json::to_vec(value).map_err(to_store_error)
     }
 
     fn put<T: Serialize + ?Sized>(&self, key: &str, value: &T) -> Result<(), StoreError> {
@@ -447,7 +453,7 @@ impl Store {
     }
 
     fn commit_or_delay(&self, writes: Vec<Write>) {
-        if self.trouble().is_some() || self.commit_now(writes.clone()).is_err() {
+        if self.write_failure().is_some() || self.commit_now(writes.clone()).is_err() {
             self.memory().delay(writes);
         }
     }
@@ -507,18 +513,18 @@ impl Memory {
 
     fn record(&mut self, result: &Result<(), StoreError>) {
         match result {
-            Ok(()) => self.trouble = None,
+            Ok(()) => self.write_failure = None,
             Err(error) => self.set_write_failure(error),
         }
     }
 
     fn set_write_failure(&mut self, error: &StoreError) {
         let since = self
-            .trouble
+            .write_failure
             .take()
             .map_or_else(Instant::now, |before| before.since);
         let why = error.to_string();
-        self.trouble = Some(WriteFailure { why, since });
+        self.write_failure = Some(WriteFailure { why, since });
     }
 }
 

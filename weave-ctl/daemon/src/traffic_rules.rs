@@ -62,8 +62,8 @@ impl TrafficRules {
         let before = state.traffic.dns_bridges.clone();
         state.traffic.set_dns_bridges(links, &self.docker);
         if state.traffic.dns_bridges != before {
-            let made = state.update(&self.nl, false).await;
-            state.log_failure(made.err());
+            let result = state.update(&self.nl, false).await;
+            state.log_failure(result.err());
         }
     }
 
@@ -85,15 +85,15 @@ impl TrafficRules {
         let mut state = self.state.lock().await;
         if state.traffic.services != services {
             state.traffic.services = services;
-            let made = state.update(&self.nl, false).await;
-            state.log_failure(made.err());
+            let result = state.update(&self.nl, false).await;
+            state.log_failure(result.err());
         }
     }
 
-    /// Reinstalls missing rules. `by_clock`: checks only legacy iptables, which reports no changes.
-    pub(crate) async fn repair(&self, by_clock: bool, repairs: &mut Repairs) {
+    /// Reinstalls missing rules. `legacy_only`: checks only legacy iptables, which reports no changes.
+    pub(crate) async fn repair(&self, legacy_only: bool, repairs: &mut Repairs) {
         let mut state = self.state.lock().await;
-        match state.update(&self.nl, by_clock).await {
+        match state.update(&self.nl, legacy_only).await {
             Ok(false) => state.failure_logged = false,
             Ok(true) => repairs.add("rules", REPAIRED.to_owned(), Ok::<_, NetError>(())),
             Err(error) => state.log_failure(Some(error)),
@@ -111,9 +111,9 @@ const REPAIRED: &str = "the firewall rules that admit container traffic had been
 
 impl State {
     /// Installs missing rules. Returns whether another program had changed existing ones.
-    async fn update(&mut self, nl: &Netlink, by_clock: bool) -> Result<bool, NetError> {
-        let chains = self.chains.reconcile(nl.ns(), &self.traffic, by_clock).await;
-        let zone = match by_clock {
+    async fn update(&mut self, nl: &Netlink, legacy_only: bool) -> Result<bool, NetError> {
+        let chains = self.chains.reconcile(nl.ns(), &self.traffic, legacy_only).await;
+        let zone = match legacy_only {
             true => Ok(false),
             false => firewalld::add_bridge(nl.ns(), &self.traffic.bridge).await,
         };

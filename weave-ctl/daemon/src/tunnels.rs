@@ -156,7 +156,7 @@ impl Tunnels {
         is_unused && self.tunnels.remove(&remote).is_some()
     }
 
-    /// Deletes all tunnels. Nothing may send VXLAN any more.
+    /// Deletes all tunnels. The caller must have stopped all VXLAN traffic, which would otherwise leave unencrypted.
     pub(crate) fn clear(self) -> Result<(), NetError> {
         self.xfrm.clear()
     }

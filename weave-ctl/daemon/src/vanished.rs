@@ -46,9 +46,10 @@ struct ContainerWithoutInterface {
 #[derive(Debug, Default)]
 pub(super) struct Vanished {
     ports: BTreeMap<u32, Port>,
-    unplugged: BTreeMap<String, ContainerWithoutInterface>,
+    /// Containers without an interface, by ID.
+    missing: BTreeMap<String, ContainerWithoutInterface>,
     /// Whether Docker has reported its running containers.
-    pub(crate) docker_tells: bool,
+    pub(crate) docker_has_reported: bool,
 }
 
 impl Vanished {
@@ -69,37 +70,37 @@ impl Vanished {
     }
 
     /// Returns the addresses of all container interfaces.
-    pub(crate) fn plugged(&self) -> HashSet<Address> {
+    pub(crate) fn attached_addresses(&self) -> HashSet<Address> {
         let addrs = self.ports.values().flat_map(|port| &port.addrs);
         addrs.copied().collect()
     }
 
-    fn is_plugged(&self, addr: Address) -> bool {
+    fn is_on_interface(&self, addr: Address) -> bool {
         self.ports.values().any(|port| port.addrs.contains(&addr))
     }
 
     /// Cancels the release, as the container is being attached again.
     pub(crate) fn cancel_release(&mut self, id: &str) {
-        self.unplugged.remove(id);
+        self.missing.remove(id);
     }
 
     /// Returns the container that had the interface of this process (`pid:N`).
-    pub(crate) fn of_process(&self, pid: &str) -> Option<&str> {
+    pub(crate) fn container_of_process(&self, pid: &str) -> Option<&str> {
         let port = format!("{HOST_END}{pid}");
         let found = self
-            .unplugged
+            .missing
             .iter()
-            .find(|(_, unplugged)| unplugged.port.as_ref() == Some(&port));
+            .find(|(_, missing)| missing.port.as_ref() == Some(&port));
         found.map(|(id, _)| id.as_str())
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Now> {
-        self.unplugged.values().map(|unplugged| unplugged.due).min()
+        self.missing.values().map(|missing| missing.due).min()
     }
 }
 
 /// Returns whether the ID belongs to an owner that gets its addresses by `attach`.
-fn is_attached(id: &str, is_container: bool) -> bool {
+fn is_attachable(id: &str, is_container: bool) -> bool {
     id.starts_with("netns:") || id.starts_with("netns-") || is_container && is_docker_id(id)
 }
 
@@ -113,11 +114,11 @@ fn has_namespace(id: &str) -> bool {
 }
 
 impl Daemon {
-    /// Updates the addresses on interfaces in the allocator, which does not reuse them: a process may keep the
-    /// namespace of an ended container.
-    pub(super) fn update_plugged(&mut self) {
+    /// Tells the allocator which addresses are still on interfaces, so that it does not reuse them: a process may keep
+    /// the namespace of an ended container.
+    pub(super) fn update_attached_addresses(&mut self) {
         if let Some(ipam) = &mut self.channels.ipam {
-            ipam.set_attached_addresses(self.containers.vanished.plugged());
+            ipam.set_attached_addresses(self.containers.vanished.attached_addresses());
         }
     }
 
@@ -132,7 +133,7 @@ impl Daemon {
         let named = names.filter(|id| id.origin() == self.local.name);
         let owner = owner.map(|record| (record.id.as_str(), record.is_container));
         let all = owner.into_iter().chain(named.map(|id| (id.container(), true)));
-        let containers = all.filter(|(id, is_container)| is_attached(id, *is_container));
+        let containers = all.filter(|(id, is_container)| is_attachable(id, *is_container));
         containers.map(|(id, _)| id.to_owned()).collect()
     }
 
@@ -163,11 +164,11 @@ impl Daemon {
         let ids: BTreeSet<String> = addrs.iter().flat_map(|addr| self.containers_at(*addr)).collect();
         for id in ids {
             let mut owned = self.channels.ipam.iter().flat_map(|ipam| ipam.addresses_of(&id));
-            if !owned.any(|cidr| self.containers.vanished.is_plugged(cidr.addr)) {
+            if !owned.any(|cidr| self.containers.vanished.is_on_interface(cidr.addr)) {
                 let port = Some(port.clone());
                 self.containers
                     .vanished
-                    .unplugged
+                    .missing
                     .insert(id, ContainerWithoutInterface { due, port });
             }
         }
@@ -188,16 +189,16 @@ impl Daemon {
     pub(super) fn find_vanished(&mut self, at_start: bool) {
         let due = self.now() + GRACE;
         let Some(ipam) = &self.channels.ipam else { return };
-        let containers = ipam.owners().filter(|r| is_attached(&r.id, r.is_container));
+        let containers = ipam.owners().filter(|r| is_attachable(&r.id, r.is_container));
         let containers = containers.filter(|r| at_start || !is_docker_id(&r.id));
-        let plugged = self.containers.vanished.plugged();
-        let unplugged = containers.filter(|record| {
+        let attached = self.containers.vanished.attached_addresses();
+        let missing = containers.filter(|record| {
             let mut addrs = record.cidrs.iter().map(|cidr| cidr.addr);
-            !addrs.any(|addr| plugged.contains(&addr)) && !has_namespace(&record.id)
+            !addrs.any(|addr| attached.contains(&addr)) && !has_namespace(&record.id)
         });
-        let unplugged: Vec<String> = unplugged.map(|record| record.id.clone()).collect();
-        for id in unplugged {
-            let entry = self.containers.vanished.unplugged.entry(id);
+        let missing: Vec<String> = missing.map(|record| record.id.clone()).collect();
+        for id in missing {
+            let entry = self.containers.vanished.missing.entry(id);
             entry.or_insert(ContainerWithoutInterface { due, port: None });
         }
     }
@@ -211,11 +212,11 @@ impl Daemon {
         }
         let mut ids = BTreeSet::new();
         let due = vanished
-            .unplugged
+            .missing
             .iter_mut()
-            .filter(|(_, unplugged)| unplugged.due <= now);
-        for (id, unplugged) in due {
-            unplugged.due = now + CHECK_INTERVAL;
+            .filter(|(_, missing)| missing.due <= now);
+        for (id, missing) in due {
+            missing.due = now + CHECK_INTERVAL;
             ids.insert(id.clone());
         }
         let (nl, events) = (self.host.nl.clone(), self.events.clone());
@@ -227,7 +228,7 @@ impl Daemon {
                 ))
             };
             match found.await {
-                Ok((plugged, alive)) => events.send(Event::VanishedChecked { ids, plugged, alive }).await,
+                Ok((attached, alive)) => events.send(Event::VanishedChecked { ids, attached, alive }).await,
                 Err(error) => {
                     tracing::warn!("cannot check for containers that ended without being detached: {error}")
                 }
@@ -235,34 +236,36 @@ impl Daemon {
         });
     }
 
-    /// Releases containers that were checked. `plugged` are the addresses of all container interfaces, `alive` the
+    /// Releases containers that were checked. `attached` are the addresses of all container interfaces, `alive` the
     /// containers that still have a process.
     pub(super) fn release_vanished(
         &mut self,
         ids: &BTreeSet<String>,
-        plugged: &BTreeSet<Address>,
+        attached: &BTreeSet<Address>,
         alive: &BTreeSet<String>,
     ) {
         for id in ids {
-            let unplugged = self.containers.vanished.unplugged.get(id);
+            let missing = self.containers.vanished.missing.get(id);
             // A container that was not attached at start may be about to be attached.
-            let docker_knows = unplugged.is_some_and(|unplugged| unplugged.port.is_none())
+            let docker_knows = missing.is_some_and(|missing| missing.port.is_none())
                 && is_docker_id(id)
-                && self.containers.vanished.docker_tells;
-            let holds = self.addresses_held_by(id);
+                && self.containers.vanished.docker_has_reported;
+            let held = self.addresses_held_by(id);
             // A container that lost its interface and has no other has vanished, even if a process is left.
-            let lives = alive.contains(id) && unplugged.is_some_and(|unplugged| unplugged.port.is_none());
-            if docker_knows || lives || holds.is_empty() || holds.iter().any(|addr| plugged.contains(addr)) {
-                self.containers.vanished.unplugged.remove(id);
+            let is_alive = alive.contains(id) && missing.is_some_and(|missing| missing.port.is_none());
+            if docker_knows || is_alive || held.is_empty() || held.iter().any(|addr| attached.contains(addr))
+            {
+                self.containers.vanished.missing.remove(id);
                 continue;
             }
             // A container that cannot be released now stays recorded and is tried again.
-            if self.containers.vanished.unplugged.contains_key(id) && self.release_all(id) {
+            if self.containers.vanished.missing.contains_key(id) && self.release_all(id) {
                 tracing::info!("{id} ended without being detached; released its addresses and names");
             }
         }
     }
 
+    /// Releases the addresses and names of a container. Returns `false` if the disk does not accept the change.
     fn release_all(&mut self, id: &str) -> bool {
         let freed = self.with_ipam(|ipam, _| ipam.free_all(id));
         if freed == Some(Err(IpamError::NotSaved)) {
@@ -291,13 +294,13 @@ mod tests {
         vanished.seen(8, "vethwepl13", Some("weave 0a:1b:2c:3d:4e:60 10.32.0.2"));
         // An administrator has disabled source validation; the addresses stay known.
         vanished.seen(7, "vethwepl12", Some(""));
-        assert!(vanished.is_plugged(one) && vanished.is_plugged(two));
+        assert!(vanished.is_on_interface(one) && vanished.is_on_interface(two));
         assert_eq!(
             vanished.remove_port(7),
             Some((vec![one, two], "vethwepl12".to_owned()))
         );
         assert_eq!(vanished.remove_port(7), None);
-        assert!(!vanished.is_plugged(one) && vanished.is_plugged(two));
+        assert!(!vanished.is_on_interface(one) && vanished.is_on_interface(two));
         assert_eq!(
             vanished.remove_port(8),
             Some((vec![two], "vethwepl13".to_owned()))
@@ -310,14 +313,14 @@ mod tests {
         let port = Some("vethwepl4711".to_owned());
         let due = Duration::from_secs(30);
         vanished
-            .unplugged
+            .missing
             .insert("netns-1".to_owned(), ContainerWithoutInterface { due, port });
-        assert_eq!(vanished.of_process("4711"), Some("netns-1"));
-        assert_eq!(vanished.of_process("471"), None);
+        assert_eq!(vanished.container_of_process("4711"), Some("netns-1"));
+        assert_eq!(vanished.container_of_process("471"), None);
         assert_eq!(vanished.next_deadline(), Some(due));
         vanished.cancel_release("netns-1");
         assert_eq!(
-            (vanished.of_process("4711"), vanished.next_deadline()),
+            (vanished.container_of_process("4711"), vanished.next_deadline()),
             (None, None)
         );
     }

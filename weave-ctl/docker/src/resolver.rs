@@ -48,7 +48,7 @@ pub async fn add(
         ));
     }
     match resolv_conf::add(path, server, dns.domain.trim()) {
-        Ok(resolv_conf::Outcome::Ours) => None,
+        Ok(resolv_conf::Outcome::Added) => None,
         Ok(resolv_conf::Outcome::Embedded) => Some(format!(
             "{name} keeps Docker's own nameserver, for the names of its Docker networks; start it with \
              'docker run $(weave dns-args)' for those of WeaveDNS as well"

@@ -4,7 +4,7 @@ use super::{Finding, View, list};
 
 /// Difference that causes a warning, in seconds.
 const WARNING_SKEW: u64 = 60;
-/// Difference beyond which original peers with WeaveDNS close connections (control.md 2.2), in seconds.
+/// Difference beyond which Weave Net peers with WeaveDNS close connections (control.md 2.2), in seconds.
 const MAX_SKEW: u64 = 900;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
@@ -19,16 +19,16 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     // With an even count, the median closer to this host's clock is used: of two hosts, the other one is reported.
     let middle = |at: usize| all.get(at).copied().unwrap_or_default();
     let (low, high) = (middle((all.len() - 1) / 2), middle(all.len() / 2));
-    let right = if low.unsigned_abs() <= high.unsigned_abs() {
+    let median = if low.unsigned_abs() <= high.unsigned_abs() {
         low
     } else {
         high
     };
-    let ours = (right.unsigned_abs(), "this host's clock".to_owned(), -right);
+    let ours = (median.unsigned_abs(), "this host's clock".to_owned(), -median);
     let theirs = ipam.clock_skew.iter().map(|skew| {
-        let off = skew.seconds.saturating_sub(right);
+        let off = skew.seconds.saturating_sub(median);
         let name = match skew.nickname.as_str() {
-            "" => view.names.of(&skew.peer),
+            "" => view.names.display(&skew.peer),
             nick => nick.to_owned(),
         };
         (off.unsigned_abs(), format!("the clock of {name}"), off)
@@ -47,37 +47,37 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             format!("{whose} is {by} s {direction}")
         })
         .collect();
-    let against = match others {
-        0 | 1 => " of this host's".to_owned(),
-        _ => format!(" of most of the {} that were compared", others + 1),
+    let reference = match others {
+        0 | 1 => " (compared with this host's clock)".to_owned(),
+        _ => format!(" (compared with the median of {} clocks)", others + 1),
     };
-    let what = format!("{}{against}", list(&text));
+    let what = format!("{}{reference}", list(&text));
     let finding = match worst > MAX_SKEW {
         true => Finding::problem("clock-skew", what),
         false => Finding::warning("clock-skew", what),
     };
     found.push(
         finding
-            .why("original peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s")
+            .why("Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s")
             .run("timedatectl set-ntp true (or chronyc makestep), on the hosts named above"),
     );
     found
 }
 
-/// Connections that original peers closed because of the clocks.
+/// Connections that Weave Net peers closed because of the clocks.
 fn refused(view: &View<'_>) -> Vec<Finding> {
     let attempts = view.report.router.connections.iter();
     let skewed = attempts.filter_map(|c| {
         let error = &c.attempt.as_ref()?.error;
         let finding = Finding::problem("clock-skew", format!("{}: {error}", c.address))
-            .why("original peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s")
+            .why("Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s")
             .run("timedatectl set-ntp true (or chronyc makestep), on both hosts");
         is_skew(error).then_some(finding)
     });
     skewed.collect()
 }
 
-/// Returns whether the error is that of an original peer about clocks.
+/// Returns whether the error is a Weave Net peer's complaint about clock skew.
 pub(super) fn is_skew(error: &str) -> bool {
     error.contains("clock skew")
 }

@@ -7,15 +7,15 @@ use weave_report::{Attempt, Connection, State};
 
 use super::{Finding, Fix, View, clocks, list, ring, seconds};
 
-/// Time in seconds after which a handshake counts as stuck.
-const PENDING: u64 = 10;
+/// Time in seconds after which a connection without a working overlay is reported.
+const MAX_PENDING: u64 = 10;
 
 impl View<'_> {
     /// Target that resolves to `address`, as it was given; `None` for a peer that was discovered.
     pub(super) fn target(&self, address: &str) -> Option<String> {
         let router = &self.report.router;
         let dialled: SocketAddr = address.parse().ok()?;
-        let leads = |target: &&String| {
+        let resolves_to_address = |target: &&String| {
             let (host, port) = match target.parse::<SocketAddr>() {
                 Ok(both) => return both == dialled,
                 Err(_) => match target.rsplit_once(':') {
@@ -27,7 +27,7 @@ impl View<'_> {
             let ips = host.parse::<IpAddr>().map(|ip| vec![ip]).ok().or(found);
             port == Some(dialled.port()) && ips.is_some_and(|ips| ips.contains(&dialled.ip()))
         };
-        router.targets.iter().find(leads).cloned()
+        router.targets.iter().find(resolves_to_address).cloned()
     }
 }
 
@@ -51,7 +51,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             }
         }
         if let (State::Pending, Some(remote)) = (connection.state, &connection.remote)
-            && remote.overlay_seconds >= PENDING
+            && remote.overlay_seconds >= MAX_PENDING
         {
             let reason = remote
                 .fallback
@@ -61,14 +61,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 Finding::problem(
                     "connection-pending",
                     format!(
-                        "no overlay works between this host and {} ({}) for {}: {reason}",
-                        view.names.of(&remote.name),
+                        "no overlay has worked between this host and {} ({}) for {}: {reason}",
+                        view.names.display(&remote.name),
                         connection.address,
                         seconds(remote.overlay_seconds)
                     ),
                 )
-                .why("the hosts are connected over TCP, but traffic of containers does not get through")
-                .run(udp(router.port)),
+                .why("the hosts are connected over TCP, but container traffic does not get through")
+                .run(allow_udp(router.port)),
             );
         }
     }
@@ -83,15 +83,15 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(
             Finding::warning("target-unresolved", why.clone())
                 .why("this host cannot connect to a peer that was given by name; it looks the name up again from time to time")
-                .run("put the name into DNS or /etc/hosts, or give an IPv4 address: weave connect ADDR")
+                .run("add the name to DNS or /etc/hosts, or give an IPv4 address: weave connect ADDR")
                 .run(format!("weave forget {target}, if this peer is not needed any more")),
         );
     }
     let lost = router.connections.iter().filter_map(|connection| {
         let attempt = connection.attempt.as_ref()?;
-        let untold =
+        let is_unreported =
             refused(view, connection, attempt).is_none() && view.target(&connection.address).is_none();
-        untold.then(|| format!("{}: {}", connection.address, attempt.error))
+        is_unreported.then(|| format!("{}: {}", connection.address, attempt.error))
     });
     let lost: Vec<String> = lost.collect();
     if view.remotes().next().is_none() && !lost.is_empty() {
@@ -119,7 +119,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 /// Step that opens the UDP ports in the firewalls.
-pub(super) fn udp(port: u16) -> String {
+pub(super) fn allow_udp(port: u16) -> String {
     format!(
         "allow UDP {port} and {} in the firewalls between the hosts, in both directions",
         port.wrapping_add(1)
@@ -145,7 +145,7 @@ fn refused(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
             "target-is-ourselves",
             format!("the target {target} is this host itself"),
         )
-        .why("this is harmless, and not tried again")
+        .why("this is harmless; the daemon does not retry")
         .run(format!("weave forget {target}"))
         .fix(Fix::Forget { target })
     } else if error.contains("peer requested an unencrypted") {

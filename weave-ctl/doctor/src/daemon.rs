@@ -7,20 +7,20 @@ use super::{Finding, Fix, HostFacts, list};
 
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = match report {
-        Some(report) => answered(report, facts),
-        None => unanswered(facts),
+        Some(report) => check_with_report(report, facts),
+        None => check_without_report(facts),
     };
     if let Data::Bad(why) = &facts.data {
         found.push(
             Finding::problem("data-damaged", why.clone())
-                .why("the file contains the name of this host, its part of the address range, and the addresses in use")
+                .why("the data file holds the peer name of this host, its part of the address range, and the addresses in use")
                 .run("weave reset --force && weave launch ... (or restore the file from a backup)"),
         );
     }
     found
 }
 
-fn answered(report: &Report, facts: &HostFacts) -> Vec<Finding> {
+fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
     let version = &report.version;
     match &report.process {
@@ -28,7 +28,7 @@ fn answered(report: &Report, facts: &HostFacts) -> Vec<Finding> {
             Finding::warning(
                 "other-daemon",
                 format!(
-                    "the daemon at {} is Weave Net {version}, not this program's daemon",
+                    "the daemon at {} is Weave Net {version}, not weave-ctl",
                     facts.address
                 ),
             )
@@ -44,7 +44,7 @@ fn answered(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 Finding::problem(
                     "two-daemons",
                     format!(
-                        "process {} answers at {}, but process {holder} holds the lock of this host's daemon",
+                        "process {} answers at {}, but process {holder} holds the daemon's lock file",
                         process.pid, facts.address
                     ),
                 )
@@ -56,19 +56,19 @@ fn answered(report: &Report, facts: &HostFacts) -> Vec<Finding> {
             Finding::note(
                 "other-run-dir",
                 format!(
-                    "the daemon (process {}) was launched with another WEAVE_RUN_DIR",
+                    "the daemon (process {}) was launched with a different WEAVE_RUN_DIR",
                     process.pid
                 ),
             )
-            .why("'weave stop' does not find it"),
+            .why("'weave stop' cannot find this daemon"),
         ),
         Some(_) => {}
     }
     if let Some(why) = report.process.as_ref().and_then(|p| p.unsaved.as_ref()) {
         found.push(
             Finding::problem("not-saved", format!("nothing can be saved: {why}"))
-                .why("until then no address can be allocated, released or exposed, and no peer added; everything else works")
-                .run("solve the problem that is named; the daemon then continues without a restart"),
+                .why("addresses cannot be allocated, released or exposed, and peers cannot be added; everything else works")
+                .run("fix the error above; the daemon then continues without a restart"),
         );
     }
     if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
@@ -83,7 +83,7 @@ fn answered(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         found.push(
             Finding::warning(
                 "version-differs",
-                format!("the daemon has version {version}, this command {}", facts.version),
+                format!("the daemon is version {version}, but this command is version {}", facts.version),
             )
             .why("the daemon was not restarted after an update")
             .run("weave stop --keep-traffic && weave launch --resume ... (with the options of the last launch)"),
@@ -92,9 +92,9 @@ fn answered(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     for trouble in report.process.iter().flat_map(|process| &process.trouble) {
         found.push(
             Finding::warning("host-trouble", trouble.clone())
-                .why("the daemon works without it, and tries again from time to time")
+                .why("the daemon runs without this feature, and retries from time to time")
                 .run("weave status, to see whether the problem persists")
-                .run("solve the problem on this host, or launch with other options"),
+                .run("fix the error above, or launch with other options"),
         );
     }
     if !report.ready {
@@ -108,7 +108,7 @@ fn answered(report: &Report, facts: &HostFacts) -> Vec<Finding> {
     found
 }
 
-fn unanswered(facts: &HostFacts) -> Vec<Finding> {
+fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
     let address = &facts.address;
     let mut found = Vec::new();
     match (&facts.answer, facts.lock_holder) {
@@ -121,7 +121,7 @@ fn unanswered(facts: &HostFacts) -> Vec<Finding> {
                     last_error(facts)
                 ),
             )
-            .why("without a daemon no addresses are allocated, and changes of the cluster have no effect on this host")
+            .why("without a daemon no addresses are allocated, and changes in the cluster have no effect on this host")
             .run("read its log: journalctl -u weave, or weave.log in /run/weave")
             .run("weave stop, to end the restarts"),
         ),
@@ -129,18 +129,18 @@ fn unanswered(facts: &HostFacts) -> Vec<Finding> {
         (Answer::NoConnection(why), Some(pid)) => found.push(
             Finding::problem(
                 "daemon-not-answering",
-                format!("the daemon runs (process {pid}), but does not answer: {why}"),
+                format!("the daemon is running (process {pid}), but does not answer: {why}"),
             )
             .why("commands do not work; traffic between containers continues")
-            .run("set WEAVE_HTTP_ADDR, if the daemon was launched with another control address")
+            .run("set WEAVE_HTTP_ADDR, if the daemon was launched with a different --http-addr")
             .run("otherwise: weave stop && weave launch --resume ..."),
         ),
         (Answer::Timeout, _) => found.push(
             Finding::problem(
                 "daemon-not-answering",
-                format!("the daemon at {address} accepts connections, but gives no answer"),
+                format!("the daemon at {address} accepts connections, but does not respond"),
             )
-            .why("the daemon hangs: changes of the cluster have no effect on this host, but traffic continues")
+            .why("the daemon is stuck: changes in the cluster have no effect on this host, but traffic continues")
             .run("weave stop && weave launch --resume ... (save the log first, and report the problem)"),
         ),
         (Answer::Other(why), _) => found.push(
@@ -149,7 +149,7 @@ fn unanswered(facts: &HostFacts) -> Vec<Finding> {
                 format!("the program that answers at {address} is not a weave daemon: {why}"),
             )
             .why("commands reach another program, and a weave daemon cannot use this address")
-            .run("weave launch --http-addr 127.0.0.1:OTHER ..., and WEAVE_HTTP_ADDR for all commands"),
+            .run("weave launch --http-addr 127.0.0.1:OTHER ..., and set WEAVE_HTTP_ADDR to that address for all commands"),
         ),
     }
     for user in &facts.port_users {
@@ -157,14 +157,14 @@ fn unanswered(facts: &HostFacts) -> Vec<Finding> {
         found.push(
             Finding::problem("port-taken", format!("{} is in use by {who}", user.port))
                 .why("the daemon cannot start while another program uses its port")
-                .run("end that process, or launch with another --port, --http-addr or --status-addr"),
+                .run("stop that process, or launch with a different --port, --http-addr or --status-addr"),
         );
     }
     if !facts.stale_pins.is_empty() {
         let mut finding = Finding::note(
             "leftovers",
             format!(
-                "a daemon that has ended left these files behind: {}",
+                "a previous daemon left these files behind: {}",
                 list(&facts.stale_pins)
             ),
         )
@@ -183,10 +183,10 @@ fn last_error(facts: &HostFacts) -> String {
 }
 
 fn not_running(facts: &HostFacts) -> Finding {
-    let mut what = "no weave daemon runs on this host".to_owned();
-    let first = matches!(facts.data, Data::Absent) && facts.bridge.is_none();
-    if first {
-        what.push_str(", and none has been here");
+    let mut what = "no weave daemon is running on this host".to_owned();
+    let never_launched = matches!(facts.data, Data::Absent) && facts.bridge.is_none();
+    if never_launched {
+        what.push_str(", and none has run here before");
     } else if let Some(bridge) = &facts.bridge {
         what.push_str(&format!(
             "; the bridge {} has {} ports",
@@ -195,12 +195,12 @@ fn not_running(facts: &HostFacts) -> Finding {
         ));
     }
     what.push_str(&last_error(facts));
-    let launch = if first {
+    let launch = if never_launched {
         "weave launch PEER ..."
     } else {
         "weave launch --resume ... (with the options of the last launch)"
     };
     Finding::problem("daemon-not-running", what)
-        .why("without a daemon no addresses are allocated, and changes of the cluster have no effect on this host")
+        .why("without a daemon no addresses are allocated, and changes in the cluster have no effect on this host")
         .run(launch)
 }

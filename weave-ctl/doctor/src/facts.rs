@@ -1,4 +1,4 @@
-//! State of the host, as collected by the command.
+//! State of the host, which `weave-ctl doctor` collects for the checks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +28,7 @@ pub struct HostFacts {
     pub port_users: Vec<PortUser>,
     /// Version of the kernel: major and minor.
     pub kernel: Option<(u32, u32)>,
-    /// Directory for BPF pins, if it cannot be in a BPF file system.
+    /// Directory for BPF pins, if no BPF file system is available for it.
     pub no_bpffs: Option<String>,
     /// Whether `/dev/net/tun` is missing.
     pub no_tun: bool,
@@ -41,8 +41,8 @@ pub struct HostFacts {
     /// State of the bridge, if it exists.
     pub bridge: Option<Bridge>,
     /// Host ends of containers' interfaces that are not attached to the bridge.
-    pub unplugged: Vec<String>,
-    /// Network namespaces that own addresses but have no interface: their names, and the addresses.
+    pub off_bridge: Vec<String>,
+    /// Named network namespaces that own addresses but have no interface: their names and addresses.
     pub detached: Vec<(String, Vec<String>)>,
     /// Firewall rules that protect the daemon's ports from containers and users.
     pub port_rules: PortRules,
@@ -61,6 +61,7 @@ pub struct HostFacts {
 /// Response from the control address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Answer {
+    /// The daemon sent its report.
     #[default]
     Report,
     /// No connection, with the reason.
@@ -98,9 +99,9 @@ pub enum Data {
 /// Program that uses a port of the daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortUser {
-    /// `TCP port 6783`.
+    /// Protocol and port, such as `TCP port 6783`.
     pub port: String,
-    /// `process 12 (nginx)`, if known.
+    /// Process, such as `process 12 (nginx)`, if known.
     pub who: Option<String>,
 }
 
@@ -112,7 +113,7 @@ pub struct Bridge {
     /// Interfaces attached to the bridge.
     pub ports: Vec<String>,
     /// Attached interfaces that lack a BPF program.
-    pub bare: Vec<String>,
+    pub without_program: Vec<String>,
 }
 
 /// Disk space in bytes.

@@ -22,9 +22,9 @@ pub enum Fix {
     Adopt { peer: String },
     /// Forget a target, as it was given to `launch` or `connect`.
     Forget { target: String },
-    /// Retry a target that was given up, as it was given to `launch` or `connect`.
+    /// Retry a target that the daemon has given up on, as it was given to `launch` or `connect`.
     Reconnect { target: String },
-    /// Remove an interface from the bridge and add it again, on which the daemon attaches its program.
+    /// Remove an interface from the bridge and add it again, which makes the daemon attach its BPF program.
     Replug { port: String },
     /// Remove a file that a daemon has left behind.
     Remove { path: String },
@@ -35,7 +35,6 @@ pub enum Fix {
 pub struct Finding {
     /// Identifier for scripts, which never changes.
     pub id: &'static str,
-    /// Severity of a finding.
     pub(crate) severity: Severity,
     /// Description with names and numbers.
     pub(crate) what: String,

@@ -9,9 +9,10 @@ use super::{Finding, Fix, HostFacts, list, seconds};
 
 /// Oldest supported kernel for the fast path.
 const OLDEST_KERNEL: (u32, u32) = (5, 10);
-/// Free disk space that causes a warning, and that counts as full, in bytes.
+/// Free disk space below which a warning is reported, in bytes.
 const LOW_DISK: u64 = 64 << 20;
-const NO_DISK: u64 = 4 << 20;
+/// Free disk space below which the disk counts as full, in bytes.
+const FULL_DISK: u64 = 4 << 20;
 
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -27,7 +28,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     kernel(report, facts, &mut found);
     bridge(report, facts, &mut found);
     found.extend(port_rules(&facts.port_rules));
-    found.extend(facts.blocking_chains.iter().map(obstacle));
+    found.extend(facts.blocking_chains.iter().map(firewall_drops));
     if let Some(repairs) = report.and_then(|report| report.repairs.as_ref()) {
         check_repairs(repairs, &mut found);
     }
@@ -53,25 +54,25 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
             Finding::warning("route-overlap", overlap.clone())
                 .why("containers may have the same addresses as hosts outside the network")
                 .run(format!(
-                    "remove the route, or choose another {option} on all hosts"
+                    "remove the route, or choose a different {option} on all hosts"
                 )),
         );
     }
     if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {
         let what = format!(
-            "{} MB of {} MB are free on the disk with {}",
+            "{} MB of {} MB are free on the disk that holds {}",
             disk.free >> 20,
             disk.total >> 20,
             disk.path
         );
-        let finding = match disk.free < NO_DISK {
+        let finding = match disk.free < FULL_DISK {
             true => Finding::problem("disk-full", what),
             false => Finding::warning("disk-full", what),
         };
         found.push(
             finding
                 .why("addresses can be allocated only if they can be saved")
-                .run("free some disk space, or move the data and launch with another --data-dir"),
+                .run("free some disk space, or move the data and launch with a different --data-dir"),
         );
     }
     if let Some(process) = report.and_then(|report| report.process.as_ref())
@@ -102,14 +103,14 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
                 "no-fence",
                 "no firewall rules protect the ports of weave from containers and users of this host",
             )
-            .why("they can impersonate this host, and send any traffic to containers of other hosts")
-            .run("install nftables (Debian: apt-get install nftables); the daemon's log names any other reason")
+            .why("containers and users can impersonate this host, and send any traffic to containers of other hosts")
+            .run("install nftables (Debian: apt-get install nftables); if it is installed, see the daemon's log for the reason")
             .temporary(),
         ),
         PortRules::Dropped(packets) => Some(
             Finding::note(
                 "fenced-off",
-                format!("{packets} packets from containers, users or networks behind this host to the ports of weave were dropped"),
+                format!("weave dropped {packets} packets sent to its ports by containers, users or networks behind this host"),
             )
             .why("only root and other hosts may use these ports")
             .run("if a peer sent the packets: launch with --peers-behind and the peer's address"),
@@ -118,20 +119,20 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
 }
 
 /// Finding about a firewall that drops traffic of containers.
-fn obstacle(obstacle: &BlockingChain) -> Finding {
+fn firewall_drops(blocking: &BlockingChain) -> Finding {
     let what = format!(
         "the firewall's chain '{}' drops {}",
-        obstacle.chain, obstacle.traffic
+        blocking.chain, blocking.traffic
     );
     let why =
         "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
-    let found = match obstacle.routed {
+    let found = match blocking.routed {
         true => Finding::warning("firewall-drops", what)
-            .why("weave cannot accept packets that another firewall table drops; no change is needed if other machines are to be kept out"),
+            .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out"),
         false => Finding::problem("firewall-drops", what).why(why),
     };
-    let found = found.run(&obstacle.remedy);
-    match obstacle.remedy.starts_with("nft ") {
+    let found = found.run(&blocking.remedy);
+    match blocking.remedy.starts_with("nft ") {
         true => {
             found.run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
         }
@@ -146,7 +147,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     }
     if let Some((major, minor)) = facts.kernel.filter(|kernel| *kernel < OLDEST_KERNEL) {
         found.push(
-            Finding::warning("old-kernel", format!("this is Linux {major}.{minor}"))
+            Finding::warning("old-kernel", format!("this host runs Linux {major}.{minor}"))
                 .why("the fast path needs Linux 5.10 or later; without it traffic goes through userspace, which is slower")
                 .run("update the kernel"),
         );
@@ -161,7 +162,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     if facts.no_tun {
         found.push(
             Finding::warning("no-tun", "there is no /dev/net/tun")
-                .why("without it the fallback overlay, sleeve, does not work: peers that the fast path does not reach are disconnected")
+                .why("without it the fallback overlay, sleeve, does not work: peers that the fast path cannot reach are disconnected")
                 .run("modprobe tun"),
         );
     }
@@ -185,7 +186,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
                 format!("the daemon cannot repair the network of this host: {}", repairs.trouble.join("; ")),
             )
             .why("another program has changed or deleted parts of the network; containers may be disconnected until they are restored")
-            .run("remove the cause that is named; the daemon keeps trying")
+            .run("fix the error above; the daemon keeps trying")
             .temporary(),
         );
     }
@@ -194,14 +195,14 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
             Finding::note(
                 "changed-by-others",
                 format!(
-                    "another program has changed or deleted parts of the network, and the daemon has repaired them ({} times in all); last {} ago: {}",
+                    "another program has changed or deleted parts of the network, and the daemon has repaired them ({} times in total); most recently {} ago: {}",
                     repairs.counts.values().sum::<u64>(),
                     seconds(repairs.seconds_ago),
                     repairs.latest
                 ),
             )
             .why("containers are disconnected for a moment each time; the cause is often a network manager")
-            .run("configure it to ignore the interfaces weave*, vethw* and vxlan-*: see docs/repair.md"),
+            .run("configure that program to ignore the interfaces weave*, vethw* and vxlan-*: see docs/repair.md"),
         );
     }
 }
@@ -214,11 +215,11 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             found.push(
                 Finding::problem(
                     "bridge-missing",
-                    format!("the daemon runs, but there is no bridge {name}"),
+                    format!("the daemon is running, but there is no bridge {name}"),
                 )
                 .why("containers of this host are disconnected from the network")
                 .run(relaunch)
-                .run("or set WEAVE_BRIDGE, if weave was launched with another --weave-bridge")
+                .run("or set WEAVE_BRIDGE, if weave was launched with a different --weave-bridge")
                 .temporary(),
             );
             return;
@@ -259,16 +260,16 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             );
         }
     }
-    if !facts.unplugged.is_empty() {
+    if !facts.off_bridge.is_empty() {
         let mut finding = Finding::problem(
             "container-unplugged",
             format!(
                 "interfaces of containers are not attached to the bridge {name}: {}",
-                list(&facts.unplugged)
+                list(&facts.off_bridge)
             ),
         )
         .why("these containers are disconnected from the network");
-        for port in &facts.unplugged {
+        for port in &facts.off_bridge {
             finding = finding
                 .run(format!("ip link set {port} master {name}"))
                 .fix(Fix::Replug { port: port.clone() });
@@ -282,7 +283,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     let Some(bridge) = facts
         .bridge
         .as_ref()
-        .filter(|bridge| report.is_some() && !bridge.bare.is_empty())
+        .filter(|bridge| report.is_some() && !bridge.without_program.is_empty())
     else {
         return;
     };
@@ -290,11 +291,11 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         "program-detached",
         format!(
             "weave's BPF program is no longer attached to {}",
-            list(&bridge.bare)
+            list(&bridge.without_program)
         ),
     )
-    .why("traffic of these interfaces does not use the fast path; a VXLAN interface receives nothing at all");
-    for port in &bridge.bare {
+    .why("traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all");
+    for port in &bridge.without_program {
         finding = match is_container(port) {
             true => finding
                 .run(format!(

@@ -15,12 +15,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             others
                 .entry(theirs)
                 .or_default()
-                .push(view.names.of(&remote.name));
+                .push(view.names.display(&remote.name));
         }
     }
     let finding = |(theirs, names): (&str, Vec<String>)| {
         let text = format!(
-            "containers here have IPv6 addresses in {ours}, and in {theirs} on {}",
+            "containers have IPv6 addresses in {ours} on this host, but in {theirs} on {}",
             list(&names)
         );
         Finding::warning("ipv6-prefix-differs", text)

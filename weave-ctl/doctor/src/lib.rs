@@ -1,4 +1,4 @@
-//! Checks that find problems of a host and its cluster, and suggest what to do.
+//! Checks behind `weave-ctl doctor`: they find problems on a host and in its cluster, and suggest what to do.
 //!
 //! Each check is a pure function from the daemon's report and the state of the host to a list of findings; there is
 //! one file for each kind of check.
@@ -73,7 +73,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     found
 }
 
-/// Joins the items, of which only the first are shown: `a, b and 3 more`.
+/// Joins the first five items and counts the rest: `a, b, c, d, e and 3 more`.
 fn list(items: &[String]) -> String {
     const SHOWN: usize = 5;
     match items.len().checked_sub(SHOWN) {

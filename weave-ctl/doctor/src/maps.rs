@@ -34,7 +34,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     )
     .why("traffic may be lost until an entry is repaired, which takes up to a second")
     .run(
-        "find the program that writes to /sys/fs/bpf/weave: another weave daemon, a script with bpftool, a clean-up job",
+        "find the program that writes to /sys/fs/bpf/weave: another weave daemon, a script that runs bpftool, a clean-up job",
     );
     vec![finding]
 }

@@ -1,8 +1,8 @@
-//! Checks of the MTU.
+//! Checks that the overlay's MTU fits the path to each neighbour and is the same on all hosts.
 
 use std::collections::BTreeMap;
 
-use weave_net::bridge::ORIGINAL_MTU as ORIGINAL;
+use weave_net::bridge::WEAVE_NET_MTU;
 
 use super::{Finding, View, list};
 
@@ -12,8 +12,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         return found;
     };
     let ours = fast.mtu.bytes;
-    let mut differ: BTreeMap<u32, Vec<String>> = BTreeMap::new();
-    let mut narrow: BTreeMap<(u32, u32), Vec<String>> = BTreeMap::new();
+    let mut different: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+    let mut path_too_small: BTreeMap<(u32, u32), Vec<String>> = BTreeMap::new();
     for connection in &view.report.router.connections {
         let Some(remote) = &connection.remote else {
             continue;
@@ -24,26 +24,26 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         } else {
             weave_common::OVERHEAD
         };
-        let name = view.names.of(&remote.name);
-        // Peers that run Weave Net 2 cause this MTU, which disappears with them.
-        let is_passing = |mtu: u32| ours.min(mtu) == ORIGINAL;
-        if let Some(mtu) = remote.mtu.filter(|mtu| *mtu != ours && !is_passing(*mtu)) {
-            differ.entry(mtu).or_default().push(name.clone());
+        let name = view.names.display(&remote.name);
+        // Weave Net peers force this MTU. It is not reported, as it ends when they are upgraded.
+        let is_weave_net_mtu = |mtu: u32| ours.min(mtu) == WEAVE_NET_MTU;
+        if let Some(mtu) = remote.mtu.filter(|mtu| *mtu != ours && !is_weave_net_mtu(*mtu)) {
+            different.entry(mtu).or_default().push(name.clone());
         }
         // Sleeve splits frames to fit the path.
         if let Some(mtu) = remote
             .path_mtu
             .filter(|mtu| remote.overlay != "sleeve" && ours + overhead > *mtu)
         {
-            narrow.entry((mtu, overhead)).or_default().push(name);
+            path_too_small.entry((mtu, overhead)).or_default().push(name);
         }
     }
-    for ((mtu, overhead), names) in narrow {
+    for ((mtu, overhead), names) in path_too_small {
         found.push(
             Finding::warning(
                 "mtu-too-large",
                 format!(
-                    "the overlay's MTU is {ours} ({}); with {overhead} bytes of headers that does not fit the path MTU of \
+                    "the overlay's MTU is {ours} ({}); with {overhead} bytes of headers, it exceeds the path MTU of \
                      {mtu} to {}",
                     fast.mtu.reason,
                     list(&names)
@@ -57,7 +57,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             )),
         );
     }
-    for (mtu, names) in differ {
+    for (mtu, names) in different {
         found.push(
             Finding::note(
                 "mtu-differs",
@@ -67,7 +67,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                     list(&names)
                 ),
             )
-            .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and sent again in smaller ones")
+            .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
             .run(format!("to use the same MTU everywhere: weave launch --mtu {} on all hosts", ours.min(mtu))),
         );
     }

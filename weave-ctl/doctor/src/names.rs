@@ -8,7 +8,9 @@ use super::{Finding, Fix, View, list, seconds};
 
 /// Nicknames of all peers that the report mentions.
 pub(super) struct Names {
+    /// Nickname by peer name.
     nick: BTreeMap<String, String>,
+    /// Peer names by nickname, for nicknames that several peers use.
     shared: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -31,8 +33,8 @@ impl Names {
         Self { nick, shared }
     }
 
-    /// Name for people: the nickname, with the internal name if several peers have that nickname.
-    pub(super) fn of(&self, name: &str) -> String {
+    /// Returns the name to show: the nickname, with the peer name if several peers have that nickname.
+    pub(super) fn display(&self, name: &str) -> String {
         match self.nick.get(name) {
             Some(nick) if self.shared.contains_key(nick) => format!("{nick} ({name})"),
             Some(nick) => nick.clone(),
@@ -75,7 +77,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(match collision.outcome.contains("by itself") {
             true => Finding::note("name-collision", what)
                 .why("the hosts are clones of each other; nothing needs to be done"),
-            false => collided(what),
+            false => name_collision(what),
         });
     }
     for connection in &router.connections {
@@ -85,7 +87,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         if !attempt.error.contains("peer names collision") || !router.collisions.is_empty() {
             continue;
         }
-        let mut finding = collided(format!("{}: {}", connection.address, attempt.error));
+        let mut finding = name_collision(format!("{}: {}", connection.address, attempt.error));
         if attempt.retry_seconds.is_none()
             && let Some(target) = view.target(&connection.address)
         {
@@ -105,7 +107,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 ),
             )
             .why("a command that is given this nickname may affect the wrong peer")
-            .run("give 'weave rmpeer' the internal name")
+            .run("give 'weave rmpeer' the internal name, as listed above, instead of the nickname")
             .run("weave launch --nickname OTHER ... on all of these hosts but one"),
         );
     }
@@ -114,7 +116,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for peer in router.peers.iter().filter(|peer| peer.short_id != 0) {
         ids.entry(peer.short_id)
             .or_default()
-            .push(view.names.of(&peer.name));
+            .push(view.names.display(&peer.name));
     }
     for (id, peers) in ids.into_iter().filter(|(_, peers)| peers.len() > 1) {
         found.push(
@@ -123,14 +125,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 format!("{} have the same short ID {id}", list(&peers)),
             )
             .why("traffic on the fast path may reach the wrong host")
-            .run("wait some seconds until one of them chooses another ID; if the conflict persists, restart one of them")
+            .run("wait a few seconds until one of them chooses another ID; if the conflict persists, restart one of them")
             .temporary(),
         );
     }
     found
 }
 
-fn collided(what: String) -> Finding {
+fn name_collision(what: String) -> Finding {
     Finding::problem("name-collision", what)
         .why("two peers with the same name cannot connect to each other")
         .run("on one of the two hosts, which may be a clone of the other: weave reset --force && weave launch --name NEW_NAME ...")

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use weave_report::Remote;
 use weave_report::fastdp::{FastDatapath, UNCHECKED};
 
-use super::connections::udp;
+use super::connections::allow_udp;
 use super::{Finding, View, list, seconds};
 
 /// Time in seconds during which a new connection may still change its overlay.
 const MIN_AGE: u64 = 5;
 /// Time in seconds after which both peers have measured the path MTU.
-const MEASURED: u64 = 60;
-/// Reason that the daemon reports if the user has disabled the fast path (see `Overlays::no_fastdp`).
-const UNWANTED: &str = "--no-fastdp";
+const MTU_PROBE_TIME: u64 = 60;
+/// Reason that the daemon reports if the user has disabled the fast path (see the daemon's `fast_path.rs`).
+const DISABLED_REASON: &str = "--no-fastdp";
 
 fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -23,7 +23,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     if !fast.program.loaded {
         found.push(
             Finding::warning("ovs-without-bpf", UNCHECKED)
-.why("Open vSwitch only forwards; these checks need BPF, and weave status shows why it is missing")
+                .why("Open vSwitch only forwards; source validation and policy need BPF, and 'weave status' shows why it is missing")
                 .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/ovs.md"),
         );
     }
@@ -55,14 +55,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found.extend(report.fast_datapath.iter().flat_map(open_vswitch));
     let missing = report.fast_datapath.as_ref().filter(|fast| !fast.is_available());
     match missing.map(|fast| fast.program.version.as_str()) {
-        Some(UNWANTED) => found.push(
+        Some(DISABLED_REASON) => found.push(
             Finding::note("fast-path-off", "this host was launched with --no-fastdp")
                 .why("its traffic goes through userspace, which is slower"),
         ),
         Some(why) => found.push(
             Finding::warning("no-fast-path", format!("this host has no fast path: {why}"))
                 .why("all its traffic goes through userspace, which is much slower")
-                .run("solve this problem, then: weave stop && weave launch --resume ..."),
+                .run("fix the error above, then: weave stop && weave launch --resume ..."),
         ),
         None => {}
     }
@@ -72,11 +72,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 "no-sleeve",
                 format!("this host cannot use the fallback overlay, sleeve: {why}"),
             )
-            .why("peers that the fast path does not reach are disconnected")
-            .run("solve this problem, then: weave stop && weave launch --resume ..."),
+            .why("peers that the fast path cannot reach are disconnected")
+            .run("fix the error above, then: weave stop && weave launch --resume ..."),
         );
     }
-    // Without a fast path on this host, single peers need no finding.
+    // Without a fast path on this host, individual peers need no finding.
     if missing.is_some() {
         return found;
     }
@@ -98,11 +98,11 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
         .iter()
         .map(|remote| {
             let time = seconds(remote.overlay_seconds);
-            format!("{} (for {time})", view.names.of(&remote.name))
+            format!("{} (for {time})", view.names.display(&remote.name))
         })
         .collect();
     let what = format!(
-        "traffic uses the slower overlay, sleeve, to {}: {reason}",
+        "traffic to {} uses the slower overlay, sleeve: {reason}",
         list(&names)
     );
     let expected = reason.contains("cannot encrypt") || reason.contains("does not offer fastdp");
@@ -111,19 +111,21 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
             .why("the options or kernels of the two hosts allow no fast path between them");
     }
     let finding = Finding::warning("stuck-on-sleeve", what)
-        .why("traffic to them goes through userspace, which is much slower");
-    let recent = remotes.iter().any(|remote| remote.overlay_seconds < MEASURED);
+        .why("traffic to these peers goes through userspace, which is much slower");
+    let recent = remotes
+        .iter()
+        .any(|remote| remote.overlay_seconds < MTU_PROBE_TIME);
     if reason.contains("being measured") || recent && reason.contains("the path carries") {
         return finding
             .run("weave doctor, in half a minute, when the MTU of the path has been measured")
             .temporary();
     }
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
-        true => finding.run("weave launch --mtu auto on all hosts, or a larger MTU on the path"),
+        true => finding.run("weave launch --mtu auto on all hosts, or raise the MTU of the path"),
         false if reason.contains("ESP") => finding
             .run("allow ESP (IP protocol 50) between the hosts, in both directions; behind NAT: weave launch --no-esp")
-            .run(udp(view.report.router.port)),
-        false => finding.run(udp(view.report.router.port)),
+            .run(allow_udp(view.report.router.port)),
+        false => finding.run(allow_udp(view.report.router.port)),
     };
     finding.run("weave then returns to the fast path without a restart")
 }

@@ -9,7 +9,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let failing = policy.trouble.iter().map(|why| {
         Finding::problem("policy-failing", format!("this host cannot enforce network policy: {why}"))
             .why("running containers keep their earlier rules, or none; new containers that a policy selects are refused")
-            .run("remove the cause, or run these containers on other hosts; weave tries again every 10 s")
+            .run("fix the error above, or run these containers on other hosts; weave tries again every 10 s")
     });
     let incomplete = policy.problems.iter().map(|problem| {
         Finding::warning("policy-incomplete", format!("network policy: {problem}"))
@@ -18,8 +18,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     });
     let (flows, capacity) = (policy.usage.flows, policy.usage.flow_capacity as usize);
     let full = (flows * 10 > capacity * 9).then(|| {
-        Finding::note("policy-flows", format!("the table of flows without a socket has {flows} of {capacity} entries"))
-            .why("late replies of UDP, ICMP and SCTP may be dropped; TCP connections of containers do not need the table")
+        Finding::note("policy-flows", format!("the connection tracking table of network policy is almost full: {flows} of {capacity} entries"))
+            .why("late UDP, ICMP and SCTP replies may be dropped; TCP connections of containers do not need the table")
             .run(format!("launch with WEAVE_POLICY_FLOWS={}", capacity * 4))
     });
     failing.chain(incomplete).chain(full).collect()

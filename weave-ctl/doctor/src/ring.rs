@@ -1,4 +1,4 @@
-//! Checks of the address ring: conflicts, unreachable owners, and votes without a result.
+//! Checks of the address ring: conflicts, unreachable owners, and a first division of the range that is still pending.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use weave_report::{Ipam, IpamConflict};
 
 use super::{Finding, Fix, View, list, seconds};
 
-/// Errors with which original peers close a connection because of the ring (control.md 1.7, 1.8).
+/// Errors with which Weave Net peers close a connection because of the ring (control.md 1.7, 1.8).
 const CONFLICT_TEXTS: [&str; 6] = [
     "IP allocation was seeded by different peers",
     "Incompatible IP allocation ranges",
@@ -27,15 +27,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
         conflicts(view, ipam, &mut found);
-        lost(ipam, &mut found);
-        owners(view, ipam, &mut found);
-        vote(ipam, &mut found);
+        lost_addresses(ipam, &mut found);
+        unreachable_owners(view, ipam, &mut found);
+        consensus(ipam, &mut found);
     }
     found
 }
 
-/// Returns whether the conflict is about the range, which cannot be adopted: the hosts were launched with different
-/// ones.
+/// Returns whether the hosts were launched with different allocation ranges. Adopting a ring cannot resolve that.
 fn is_about_range(conflict: &IpamConflict) -> bool {
     conflict.text.contains("IP allocation ranges")
 }
@@ -44,7 +43,7 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let adopt = ring_to_adopt(view, ipam);
     for conflict in &ipam.conflicts {
         let nick = match conflict.nickname.as_str() {
-            "" => view.names.of(&conflict.peer),
+            "" => view.names.display(&conflict.peer),
             nick => nick.to_owned(),
         };
         let finding = Finding::problem(
@@ -66,12 +65,12 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             }
             // One repair solves all conflicts of a host.
             Some(_) => finding,
-            None if view.is_original(&conflict.peer) => finding
+            None if view.is_weave_net(&conflict.peer) => finding
                 .run(format!(
                     "on {nick}, which runs Weave Net 2: weave reset, then launch it again"
                 ))
                 .run(format!(
-                    "or, on each host of this side, to give up its ring and keep the addresses in use: \
+                    "or, on each host of this side, to adopt the other ring and keep the addresses in use: \
                     curl -X POST '127.0.0.1:6784/ipam/adopt?peer={}'",
                     conflict.peer
                 )),
@@ -101,7 +100,7 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 }
 
 /// Reports addresses that another peer took over while this host was away.
-fn lost(ipam: &Ipam, found: &mut Vec<Finding>) {
+fn lost_addresses(ipam: &Ipam, found: &mut Vec<Finding>) {
     for lost in &ipam.lost {
         let (ident, address) = (&lost.ident, &lost.address);
         let owner = format!("{}({})", lost.peer, lost.nickname);
@@ -109,9 +108,9 @@ fn lost(ipam: &Ipam, found: &mut Vec<Finding>) {
             "" => format!("{address} of {ident} belongs to {owner} now, and is in use there"),
             theirs => format!("{address} is in use twice: by {ident} here, and by {theirs} on {owner}"),
         };
-        let mut finding = Finding::problem("address-lost", what).why("two containers have one address");
+        let mut finding = Finding::problem("address-lost", what).why("two containers have the same address");
         if !ipam.conflicts.is_empty() {
-            finding = finding.run("first solve the finding 'ring-conflict'");
+            finding = finding.run("fix the finding 'ring-conflict' first");
         }
         found.push(finding.run(match ident.as_str() {
             EXPOSE => "weave hide && weave expose".to_owned(),
@@ -121,32 +120,32 @@ fn lost(ipam: &Ipam, found: &mut Vec<Finding>) {
 }
 
 impl View<'_> {
-    /// Returns whether this neighbour runs the original program.
-    fn is_original(&self, peer: &str) -> bool {
+    /// Returns whether this neighbour is a Weave Net peer.
+    fn is_weave_net(&self, peer: &str) -> bool {
         self.remotes()
             .any(|remote| remote.name == peer && remote.implementation.is_none())
     }
 }
 
-/// Peer whose ring this host should adopt. The side with fewer peers gives way. If both have the same number, the
-/// side that supports it does, as originals have no command for it, or else the peer with the higher name.
+/// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the other ring. In a
+/// tie, this host adopts if the other peer runs Weave Net, which has no command for it, or has the lower name.
 fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
     let rings = ipam.conflicts.iter().filter(|conflict| !is_about_range(conflict));
-    let against: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();
-    let first = *against.first()?;
+    let conflicting: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();
+    let first = *conflicting.first()?;
     let ours = 1 + view
         .remotes()
-        .filter(|remote| !against.contains(remote.name.as_str()))
+        .filter(|remote| !conflicting.contains(remote.name.as_str()))
         .count();
-    let this_side_yields = match against.len().cmp(&ours) {
+    let this_side_yields = match conflicting.len().cmp(&ours) {
         Ordering::Less => false,
         Ordering::Greater => true,
-        Ordering::Equal => view.is_original(first) || view.report.router.name.as_str() > first,
+        Ordering::Equal => view.is_weave_net(first) || view.report.router.name.as_str() > first,
     };
     this_side_yields.then_some(first)
 }
 
-fn owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
+fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let mut unreachable: BTreeMap<&str, (u64, Option<u64>)> = BTreeMap::new();
     for entry in ipam.entries.iter().filter(|entry| !entry.is_known_peer) {
         let (size, since) = unreachable.entry(&entry.peer).or_default();
@@ -158,8 +157,8 @@ fn owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     }
     let remove = |name: &str| format!("weave rmpeer {}", view.names.argument(name));
     let total = ipam.range_num_ips.max(1);
-    if unreachable.len() == owners_in_all(ipam) {
-        let names: Vec<String> = unreachable.keys().map(|name| view.names.of(name)).collect();
+    if unreachable.len() == owner_count(ipam) {
+        let names: Vec<String> = unreachable.keys().map(|name| view.names.display(name)).collect();
         let mut finding = Finding::problem(
             "all-owners-unreachable",
             format!(
@@ -184,8 +183,8 @@ fn owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             Finding::warning(
                 "owner-unreachable",
                 format!(
-                    "{} has not been reachable{since}, and owns {size} addresses ({:.1}% of the range)",
-                    view.names.of(name),
+                    "{} has been unreachable{since}, and owns {size} addresses ({:.1}% of the range)",
+                    view.names.display(name),
                     size as f64 * 100.0 / total as f64
                 ),
             )
@@ -199,18 +198,18 @@ fn owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     }
 }
 
-fn owners_in_all(ipam: &Ipam) -> usize {
+fn owner_count(ipam: &Ipam) -> usize {
     let owners: BTreeSet<&str> = ipam.entries.iter().map(|entry| entry.peer.as_str()).collect();
     owners.len()
 }
 
-fn vote(ipam: &Ipam, found: &mut Vec<Finding>) {
+fn consensus(ipam: &Ipam, found: &mut Vec<Finding>) {
     let Some(paxos) = &ipam.paxos else { return };
     if !paxos.elector {
         found.push(
             Finding::warning(
                 "no-ring",
-                "the address range is not divided yet, and this host is an observer, which cannot do so",
+                "the address range is not divided yet, and this host cannot divide it because it is an observer",
             )
             .why("no addresses can be allocated on any host")
             .run("connect this host to one that was launched without --ipalloc-init observer")
@@ -227,7 +226,7 @@ fn vote(ipam: &Ipam, found: &mut Vec<Finding>) {
                     paxos.quorum, paxos.known_nodes
                 ),
             )
-            .why("no addresses can be allocated until then")
+            .why("no addresses can be allocated until enough peers are connected")
             .run("launch or connect the missing peers (weave status connections shows why a connection fails)")
             .run(
                 "or, if the cluster is smaller: weave stop, then launch with --ipalloc-init consensus=COUNT and the real number of hosts",

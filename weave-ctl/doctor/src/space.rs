@@ -12,15 +12,15 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
         pending(ipam, &mut found);
-        room(ipam, &mut found);
+        free_space(ipam, &mut found);
     }
     found
 }
 
 fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
     let waiting = ipam.pending_allocates.len() + ipam.pending_claims.len();
-    let young = ipam.pending_seconds.is_some_and(|age| age < MAX_WAIT);
-    if waiting == 0 || young || ipam.paxos.is_some() {
+    let is_recent = ipam.pending_seconds.is_some_and(|age| age < MAX_WAIT);
+    if waiting == 0 || is_recent || ipam.paxos.is_some() {
         return;
     }
     let claims = ipam.pending_claims.iter().map(|claim| {
@@ -41,16 +41,16 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
             ),
         )
         .why("the containers start without an address, or not at all")
-        .run("solve the other findings: unreachable owners, conflicts, or a full range")
-        .run("if a given address is requested, its owner must be reachable: see 'weave status ipam'")
+        .run("fix the other findings first: unreachable owners, conflicts, or a full range")
+        .run("if a specific address is requested, its owner must be reachable: see 'weave status ipam'")
         .temporary(),
     );
 }
 
 /// Number of free addresses of all reachable owners; `None` if an entry lacks the number.
 fn reachable_free(ipam: &Ipam) -> Option<u64> {
-    let within = ipam.entries.iter().filter(|entry| entry.is_known_peer);
-    within.map(|entry| Some(entry.free?.min(entry.size))).sum()
+    let reachable = ipam.entries.iter().filter(|entry| entry.is_known_peer);
+    reachable.map(|entry| Some(entry.free?.min(entry.size))).sum()
 }
 
 /// Free and total number of addresses in the default subnet, without its first and last address, which are never
@@ -60,21 +60,21 @@ fn default_subnet(ipam: &Ipam) -> Option<(u64, u64)> {
     Some((ipam.default_subnet_free?, subnet.host_range().size().into()))
 }
 
-fn room(ipam: &Ipam, found: &mut Vec<Finding>) {
+fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
     let whole = reachable_free(ipam).filter(|_| !ipam.entries.is_empty());
     let whole = whole.map(|free| (free, ipam.range_num_ips));
-    let is_short = |(free, total): &(u64, u64)| free.saturating_mul(10) < *total;
-    let subnet = default_subnet(ipam).filter(is_short);
-    let Some((free, total)) = subnet.or(whole.filter(is_short)) else {
+    let is_low = |(free, total): &(u64, u64)| free.saturating_mul(10) < *total;
+    let subnet = default_subnet(ipam).filter(is_low);
+    let Some((free, total)) = subnet.or(whole.filter(is_low)) else {
         return;
     };
-    let of = match subnet {
+    let scope = match subnet {
         Some(_) if ipam.default_subnet != ipam.range => {
             format!(" of the default subnet {}", ipam.default_subnet)
         }
         _ => String::new(),
     };
-    let what = format!("{free} of {total} addresses{of} are free on reachable hosts");
+    let what = format!("{free} of {total} addresses{scope} are free on reachable hosts");
     let finding = match free {
         0 => Finding::problem("space-exhausted", what),
         _ => Finding::warning("space-nearly-exhausted", what),

@@ -75,7 +75,7 @@ fn host() -> HostFacts {
             ports: ["vxlan-6784", "vethwe-sleeve", "vethwepl12"]
                 .map(str::to_owned)
                 .into(),
-            bare: Vec::new(),
+            without_program: Vec::new(),
         }),
         disk: Some(Disk {
             path: "/var/lib/weave".to_owned(),
@@ -107,12 +107,12 @@ fn ids(findings: &[Finding]) -> Vec<&str> {
 }
 
 /// Returns the only finding, after checking its ID, its severity and words of its text.
-fn only(findings: &[Finding], id: &str, severity: Severity, says: &[&str]) -> Finding {
+fn only(findings: &[Finding], id: &str, severity: Severity, expected_texts: &[&str]) -> Finding {
     assert_eq!(ids(findings), [id], "{findings:#?}");
     let finding = findings.first().unwrap();
     assert_eq!(finding.severity, severity, "{finding:#?}");
     let whole = format!("{} | {}", finding.what, finding.run.join(" | "));
-    for word in says {
+    for word in expected_texts {
         assert!(whole.contains(word), "no {word:?} in {whole}");
     }
     finding.clone()
@@ -214,12 +214,12 @@ fn cases() -> Vec<Case> {
          &["clone at 172.30.0.9:6783", "5 min ago"]),
         ("name-collision", Problem, failing("local \"a(h1)\" and remote \"a(x)\" peer names collision"), &["172.30.0.2"]),
         ("short-id-conflict", Warning, vec![("/Router/Peers/2/ShortID", json!(12))], &["h2, h3", "12"]),
-        ("clock-skew", Warning, skew(100, 1), &["the clock of h2 is", "s ahead of most of the 3"]),
+        ("clock-skew", Warning, skew(100, 1), &["the clock of h2 is", "s ahead (compared with the median of 3"]),
         ("clock-skew", Problem, skew(-2000, -1), &["the clock of h2 is 1999 s behind", "timedatectl"]),
-        ("clock-skew", Problem, skew(2000, 2001), &["this host's clock is 2000 s behind of most"]),
+        ("clock-skew", Problem, skew(2000, 2001), &["this host's clock is 2000 s behind (compared with the median"]),
         ("clock-skew", Problem, failing("host clock skew of -1000s exceeds 900s limit"), &["172.30.0.2"]),
-        ("original-peers", Note, vec![(remote("Implementation"), Value::Null)], &["h2 run Weave Net 2"]),
-        ("version-mix", Note, vec![(remote("Implementation"), json!("weave-ctl 9.9"))], &["h2 run weave-ctl 9.9"]),
+        ("original-peers", Note, vec![(remote("Implementation"), Value::Null)], &["run Weave Net 2: h2"]),
+        ("version-mix", Note, vec![(remote("Implementation"), json!("weave-ctl 9.9"))], &["run weave-ctl 9.9: h2"]),
         ("maps-changed", Warning,
          vec![("/FastDatapath/Repairs", json!([{"Name": "PEERS", "Entries": 12, "Times": 4, "SecondsAgo": 5},
                                                {"Name": "MACS", "Entries": 0, "Times": 0}]))],
@@ -230,7 +230,7 @@ fn cases() -> Vec<Case> {
          &["in fd00:7::/64", "fd77:6561:7665::/64 on h2", "--ipalloc-range6 fd00:7::/64"]),
         ("mtu-too-large", Warning, vec![(remote("PathMTU"), json!(1400))], &["1416", "path MTU of 1400 to h2", "--mtu 1350"]),
         ("stuck-on-sleeve", Warning, on_sleeve("no heartbeat received"),
-         &["h2 (for 100 s): no heartbeat received", "UDP 6783 and 6784"]),
+         &["h2 (for 100 s) uses the slower overlay, sleeve: no heartbeat received", "UDP 6783 and 6784"]),
         ("stuck-on-sleeve", Warning, on_sleeve("the path to 172.30.0.2 is too narrow for an overlay MTU of 1416"),
          &["--mtu auto"]),
         ("stuck-on-sleeve", Warning, on_sleeve("heartbeats have ceased; the path's MTU is being measured"),
@@ -261,9 +261,9 @@ fn cases() -> Vec<Case> {
         ("ring-conflict", Problem, failing("IP allocation was seeded by different peers (received: [a], ours: [b])"),
          &["172.30.0.2", "seeded by different peers", "docs/repair.md"]),
         ("one-sided-connection", Warning, vec![("/Router/Peers/1/Connections/1", json!(
-            {"Name": ONE, "NickName": "h1", "Address": "", "Outbound": true, "Established": true}))], &["h3 reports one to h2"]),
+            {"Name": ONE, "NickName": "h1", "Address": "", "Outbound": true, "Established": true}))], &["h3 reports a connection to h2"]),
         ("half-established", Warning, vec![("/Router/Peers/1/Connections/1/Established", json!(false))],
-         &["at h3, not yet at h2"]),
+         &["on h3, but not yet on h2"]),
         ("no-route", Problem, vec![("/Router/UnicastRoutes/2/Dest", json!(TWO))], &["h3"]),
         ("file-limit", Warning, vec![("/Process/OpenFiles", json!(900))], &["900 of at most 1024"]),
         ("not-saved", Problem, vec![("/Process/Unsaved", json!("No space left on device"))], &["No space left"]),
@@ -279,7 +279,7 @@ fn cases() -> Vec<Case> {
 fn a_healthy_cluster_has_no_findings() {
     let found = with(&[], &host());
     assert_eq!(found, []);
-    assert!(text::sound(&found));
+    assert!(text::is_healthy(&found));
     assert_eq!(text::for_people(&found, Colour(true)), "nothing to repair\n");
 }
 
@@ -298,8 +298,8 @@ fn an_mtu_caused_by_weave_net_2_is_not_reported() {
 
 #[test]
 fn each_fault_in_the_report_gives_its_finding() {
-    for (id, severity, changes, says) in cases() {
-        only(&with(&changes, &host()), id, severity, says);
+    for (id, severity, changes, expected_texts) in cases() {
+        only(&with(&changes, &host()), id, severity, expected_texts);
     }
 }
 
@@ -318,8 +318,8 @@ fn each_fault_of_the_host_gives_its_finding() {
          &["ip link set vxlan-6784 master weave"]),
         ("port-missing", Problem, |f| f.bridge.as_mut().unwrap().ports.retain(|p| p != "vethwe-sleeve"),
          &["vethwe-sleeve"]),
-        ("container-unplugged", Problem, |f| f.unplugged.push("vethwepl34".to_owned()), &["vethwepl34"]),
-        ("program-detached", Warning, |f| f.bridge.as_mut().unwrap().bare.push("vethwepl12".to_owned()),
+        ("container-unplugged", Problem, |f| f.off_bridge.push("vethwepl34".to_owned()), &["vethwepl34"]),
+        ("program-detached", Warning, |f| f.bridge.as_mut().unwrap().without_program.push("vethwepl12".to_owned()),
          &["vethwepl12"]),
         ("container-detached", Note, |f| f.detached.push(("netns:a".to_owned(), vec!["10.32.0.1/12".to_owned()])),
          &["weave attach 10.32.0.1/12 netns:a"]),
@@ -329,10 +329,10 @@ fn each_fault_of_the_host_gives_its_finding() {
         ("fenced-off", Note, |f| f.port_rules = PortRules::Dropped(7), &["7 packets", "--peers-behind"]),
         ("disk-full", Problem, |f| f.disk.as_mut().unwrap().free = 1 << 20, &["/var/lib/weave"]),
     ];
-    for (id, severity, change, says) in cases {
+    for (id, severity, change, expected_texts) in cases {
         let mut facts = host();
         change(&mut facts);
-        only(&with(&[], &facts), id, severity, says);
+        only(&with(&[], &facts), id, severity, expected_texts);
     }
 }
 
@@ -360,7 +360,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         &findings(None, &fresh),
         "daemon-not-running",
         Severity::Problem,
-        &["none has been here", "weave launch PEER"],
+        &["none has run here before", "weave launch PEER"],
     );
     let all = HostFacts {
         last_error: Some("FATA: it hurts".to_owned()),
@@ -397,7 +397,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         &findings(None, &silent),
         "daemon-not-answering",
         Severity::Problem,
-        &["gives no answer"],
+        &["does not respond"],
     );
     let foreign = HostFacts {
         answer: Answer::Other("no report".to_owned()),
@@ -428,7 +428,7 @@ fn unreachable_owners_are_reported_together() {
 }
 
 #[test]
-fn commands_use_no_ambiguous_nicknames() {
+fn commands_avoid_ambiguous_nicknames() {
     let found = with(
         &[
             ("/Router/Peers/2/NickName", json!("h2")),
@@ -449,7 +449,7 @@ fn commands_use_no_ambiguous_nicknames() {
 }
 
 #[test]
-fn the_smaller_side_of_a_ring_conflict_gives_way() {
+fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
     let conflict = |peers: &[(&str, &str)]| {
         let all: Vec<Value> = peers
             .iter()
@@ -493,11 +493,11 @@ fn the_smaller_side_of_a_ring_conflict_gives_way() {
     };
     assert_eq!(adopts(&tie(ONE)), []);
     assert_eq!(adopts(&tie(THREE)), adopt(TWO));
-    // The original has no command to adopt a ring.
-    let original = healthy_original();
+    // Weave Net has no command to adopt a ring.
+    let weave_net = weave_net_connection();
     let tie = with(
         &[
-            ("/Router/Connections", json!([original])),
+            ("/Router/Connections", json!([weave_net])),
             conflict(&[(TWO, "h2")]),
         ],
         &host(),
@@ -514,7 +514,7 @@ fn the_smaller_side_of_a_ring_conflict_gives_way() {
     assert_eq!(found[0].run, ["launch it with the same range"]);
 }
 
-fn healthy_original() -> Value {
+fn weave_net_connection() -> Value {
     let mut connection = healthy()["Router"]["Connections"][0].clone();
     connection["Remote"]["Implementation"] = Value::Null;
     connection
@@ -549,7 +549,11 @@ fn relayed_peers_are_reported_with_the_reason() {
         .into_iter()
         .chain([("/Router/PeerDiscovery", json!(false))])
         .collect();
-    assert_eq!(with(&quiet, &host()), [], "without discovery it is meant so");
+    assert_eq!(
+        with(&quiet, &host()),
+        [],
+        "without discovery, a partial mesh is intended"
+    );
 }
 
 #[test]
@@ -567,7 +571,7 @@ fn lost_peers_are_reported_with_their_addresses() {
     assert_eq!(
         with(&[("/Router/Connections", connections)], &host()),
         [],
-        "others are here"
+        "other peers are still connected"
     );
 }
 
@@ -604,7 +608,7 @@ fn output_as_text_and_json() {
             (remote("Implementation"), Value::Null),
         ],
         &HostFacts {
-            unplugged: vec!["vethwepl34".to_owned()],
+            off_bridge: vec!["vethwepl34".to_owned()],
             ..host()
         },
     );
@@ -653,7 +657,7 @@ fn long_lists_and_times_are_shortened() {
 }
 
 #[test]
-fn reports_of_the_original_are_accepted() {
+fn weave_net_reports_are_accepted() {
     for scenario in weave_testkit::golden::SCENARIOS {
         let text = weave_testkit::golden::text(&format!("{scenario}.report.json"));
         let report: Report = serde_json::from_str(&text).unwrap();

@@ -4,12 +4,12 @@ use serde::Serialize;
 
 use super::{Finding, Severity};
 
-/// Escape sequences for colours, or nothing if the output is not a terminal.
+/// Whether the text is coloured with escape sequences, which suits terminals only.
 #[derive(Debug, Clone, Copy)]
 pub struct Colour(pub bool);
 
 impl Colour {
-    fn of(self, severity: Severity) -> &'static str {
+    fn start(self, severity: Severity) -> &'static str {
         match severity {
             _ if !self.0 => "",
             Severity::Problem => "\x1b[1;31m",
@@ -33,7 +33,7 @@ fn count(findings: &[Finding], severity: Severity) -> usize {
 
 /// Returns whether nothing needs to be repaired.
 #[must_use]
-pub fn sound(findings: &[Finding]) -> bool {
+pub fn is_healthy(findings: &[Finding]) -> bool {
     findings.iter().all(|finding| finding.severity == Severity::Note)
 }
 
@@ -51,7 +51,7 @@ pub fn for_people(findings: &[Finding], colour: Colour) -> String {
             Severity::Warning => "WARNINGS",
             Severity::Note => "NOTES",
         };
-        text.push_str(&format!("{}{title}{}\n", colour.of(severity), colour.end()));
+        text.push_str(&format!("{}{title}{}\n", colour.start(severity), colour.end()));
         for finding in group {
             text.push_str(&format!("  {}: {}\n", finding.id, finding.what));
             if !finding.why.is_empty() {
@@ -69,10 +69,10 @@ pub fn for_people(findings: &[Finding], colour: Colour) -> String {
 }
 
 fn summary(findings: &[Finding]) -> String {
-    if sound(findings) {
+    if is_healthy(findings) {
         return "nothing to repair".to_owned();
     }
-    let several = |count: usize, what: &str| match count {
+    let with_plural = |count: usize, what: &str| match count {
         1 => format!("1 {what}"),
         _ => format!("{count} {what}s"),
     };
@@ -82,8 +82,8 @@ fn summary(findings: &[Finding]) -> String {
         .count();
     let mut text = format!(
         "{}, {}",
-        several(count(findings, Severity::Problem), "problem"),
-        several(count(findings, Severity::Warning), "warning")
+        with_plural(count(findings, Severity::Problem), "problem"),
+        with_plural(count(findings, Severity::Warning), "warning")
     );
     if fixable > 0 {
         text.push_str(&format!(
@@ -95,7 +95,8 @@ fn summary(findings: &[Finding]) -> String {
 
 /// Formats the findings as a JSON object for scripts. Existing keys never change; new ones may be added.
 ///
-/// # Errors None in practice, as the object has only strings and numbers.
+/// # Errors
+/// None in practice, as the object has only strings and numbers.
 pub fn for_scripts(findings: &[Finding], fixed: Option<&[String]>) -> Result<String, serde_json::Error> {
     #[derive(Serialize)]
     struct JsonOutput<'a> {
@@ -106,12 +107,12 @@ pub fn for_scripts(findings: &[Finding], fixed: Option<&[String]>) -> Result<Str
         #[serde(skip_serializing_if = "Option::is_none")]
         fixed: Option<&'a [String]>,
     }
-    let whole = JsonOutput {
+    let output = JsonOutput {
         problems: count(findings, Severity::Problem),
         warnings: count(findings, Severity::Warning),
         notes: count(findings, Severity::Note),
         findings,
         fixed,
     };
-    serde_json::to_string_pretty(&whole).map(|text| text + "\n")
+    serde_json::to_string_pretty(&output).map(|text| text + "\n")
 }

@@ -23,41 +23,44 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
             .find(|c| c.name == to)
             .map(|c| c.established)
     };
-    let mut one_ended = Vec::new();
-    let mut half = Vec::new();
+    let mut unconfirmed = Vec::new();
+    let mut half_established = Vec::new();
     let by_name: BTreeMap<&str, &Peer> = peers.iter().map(|peer| (peer.name.as_str(), peer)).collect();
     for peer in peers {
         for connection in &peer.connections {
             let Some(other) = by_name.get(connection.name.as_str()) else {
                 continue;
             };
-            let (from, to) = (view.names.of(&peer.name), view.names.of(&other.name));
+            let (from, to) = (view.names.display(&peer.name), view.names.display(&other.name));
             match (connection.established, link(other, &peer.name)) {
-                (_, None) => one_ended.push(format!("{from} reports one to {to}")),
-                (true, Some(false)) => half.push(format!("at {from}, not yet at {to}")),
+                (_, None) => unconfirmed.push(format!("{from} reports a connection to {to}")),
+                (true, Some(false)) => half_established.push(format!("on {from}, but not yet on {to}")),
                 _ => {}
             }
         }
     }
-    if !one_ended.is_empty() {
+    if !unconfirmed.is_empty() {
         found.push(
             Finding::warning(
                 "one-sided-connection",
-                format!("only one of two peers reports a connection: {}", list(&one_ended)),
+                format!("connections are known on one side only: {}", list(&unconfirmed)),
             )
             .why("such a connection carries no traffic; it has ended, or the other peer's report is late")
             .run("if the finding persists: weave status connections, on both hosts")
             .temporary(),
         );
     }
-    if !half.is_empty() {
+    if !half_established.is_empty() {
         found.push(
             Finding::warning(
                 "half-established",
-                format!("connections are established on one side only: {}", list(&half)),
+                format!(
+                    "connections are established on one side only: {}",
+                    list(&half_established)
+                ),
             )
             .why("packets arrive in one direction only, so the connection carries no traffic")
-            .run(super::connections::udp(view.report.router.port))
+            .run(super::connections::allow_udp(view.report.router.port))
             .temporary(),
         );
     }
@@ -75,9 +78,12 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
         found.push(
             Finding::warning(
                 "connection-limit",
-                format!("{count} connections of at most {}", process.connection_limit),
+                format!(
+                    "this host has {count} connections of at most {}",
+                    process.connection_limit
+                ),
             )
-            .why("no further peer can connect; traffic to other peers is relayed")
+            .why("no more peers can connect; traffic to other peers is relayed")
             .run("weave launch --conn-limit COUNT (0 for no limit)"),
         );
     }
@@ -95,16 +101,16 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     let (mut relayed, mut cut_off) = (Vec::new(), Vec::new());
     for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
         if !via.contains_key(peer.name.as_str()) {
-            cut_off.push(view.names.of(&peer.name));
+            cut_off.push(view.names.display(&peer.name));
         } else if !neighbours.contains(peer.name.as_str()) {
-            let over = via
+            let next_hop = via
                 .get(peer.name.as_str())
-                .map(|via| view.names.of(via))
+                .map(|via| view.names.display(via))
                 .unwrap_or_default();
             let error = error_to(view, &peer.name).map(|error| format!(": {error}"));
             relayed.push(format!(
-                "{} (through {over}){}",
-                view.names.of(&peer.name),
+                "{} (through {next_hop}){}",
+                view.names.display(&peer.name),
                 error.unwrap_or_default()
             ));
         }
@@ -112,7 +118,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     if !cut_off.is_empty() {
         found.push(
             Finding::problem("no-route", format!("no route to {}", list(&cut_off)))
-                .why("containers of this host cannot reach containers there")
+                .why("containers of this host cannot reach containers on those hosts")
                 .run("weave status connections, on both sides, shows why a connection is not established")
                 .temporary(),
         );

@@ -6,31 +6,37 @@ use super::{Finding, View, list};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
-    let mut originals = Vec::new();
+    let mut weave_net_peers = Vec::new();
     let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     if view.report.process.is_none() {
         return found;
     }
     let ours = format!("weave-ctl {}", view.report.version);
     for remote in view.remotes() {
-        let name = view.names.of(&remote.name);
+        let name = view.names.display(&remote.name);
         match remote.implementation.as_deref() {
-            None => originals.push(name),
+            None => weave_net_peers.push(name),
             Some(theirs) if theirs != ours => others.entry(theirs).or_default().push(name),
             Some(_) => {}
         }
     }
-    if !originals.is_empty() {
+    if !weave_net_peers.is_empty() {
         found.push(
-            Finding::note("original-peers", format!("{} run Weave Net 2", list(&originals)))
-                .why("with such peers a broken path is noticed only after a minute, and the MTU is 1376"),
+            Finding::note(
+                "original-peers",
+                format!("these peers run Weave Net 2: {}", list(&weave_net_peers)),
+            )
+            .why("with such peers a broken path is noticed only after a minute, and the MTU is 1376"),
         );
     }
     for (version, names) in others {
         found.push(
             Finding::note(
                 "version-mix",
-                format!("{} run {version}, this host {ours}", list(&names)),
+                format!(
+                    "this host runs {ours}, but these peers run {version}: {}",
+                    list(&names)
+                ),
             )
             .why("this is fine while hosts are updated one by one; finish the update"),
         );

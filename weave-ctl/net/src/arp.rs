@@ -14,7 +14,7 @@ const BROADCAST: Mac = [0xff; 6];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 /// Length of a neighbour advertisement with the option for the Ethernet address, in bytes.
-const ADVERTISEMENT: u8 = 32;
+const ADVERTISEMENT_LEN: u8 = 32;
 const ICMPV6: u8 = 58;
 
 /// Returns an Ethernet frame with an ARP request from `mac` for its own address.
@@ -56,14 +56,14 @@ pub(crate) fn advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
         parts.concat()
     };
     let to = ALL_NODES.octets();
-    let pseudo_header = [&ip[..], &to, &[0, 0, 0, ADVERTISEMENT, 0, 0, 0, ICMPV6]].concat();
+    let pseudo_header = [&ip[..], &to, &[0, 0, 0, ADVERTISEMENT_LEN, 0, 0, 0, ICMPV6]].concat();
     let checksum = checksum(&[pseudo_header, message(0)].concat());
     let header: [&[u8]; 7] = [
         &ALL_NODES_MAC,
         &mac,
         &[0x86, 0xdd],
         // Version 6, length, next header, hop limit.
-        &[0x60, 0, 0, 0, 0, ADVERTISEMENT, ICMPV6, 255],
+        &[0x60, 0, 0, 0, 0, ADVERTISEMENT_LEN, ICMPV6, 255],
         &ip,
         &to,
         &message(checksum),

@@ -50,7 +50,7 @@ pub struct AttachRequest {
     pub hairpin: bool,
     /// Bandwidth limits; `None` keeps those of an existing interface.
     pub bandwidth: Option<Limits>,
-    /// Requirements of CNI; `None` for other containers.
+    /// Additional settings of an interface that CNI requests; `None` for other containers.
     pub pod: Option<PodInterface>,
 }
 
@@ -61,8 +61,8 @@ pub struct PodInterface {
     pub mac: Option<Mac>,
     /// Routes through the interface.
     pub routes: Vec<Route>,
-    /// Whether to accept multicast only from the subnets of the addresses, as in all other containers. This takes
-    /// longer than everything else.
+    /// Whether to accept multicast only from the subnets of the addresses, as in all other containers. Installing the
+    /// filter is the slowest step of attaching.
     pub multicast_filter: bool,
 }
 
@@ -104,7 +104,7 @@ pub struct Attached {
     pub(crate) added: Vec<IpNetwork>,
 }
 
-/// Attaches a container without asking anybody.
+/// Attaches a container without an admission check.
 #[cfg(test)]
 pub(crate) async fn attach(nl: &Netlink, request: &AttachRequest) -> Result<Attached, NetError> {
     attach_admitted(nl, request, |_| std::future::ready(Ok(()))).await
@@ -150,7 +150,7 @@ pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
                 guest: guest.link(&request.ifname).await?,
             },
         };
-        let range = ipv6::range_of(&bridge).filter(|_| ipv6::fits(request.mtu));
+        let range = ipv6::range_of(&bridge).filter(|_| ipv6::is_mtu_sufficient(request.mtu));
         let addrs = ipv6::complete(range, &request.addrs);
         configure(nl, &guest, request, &addrs, &pair, created, admit).await
     };
@@ -231,6 +231,7 @@ async fn create_pair(
         })
 }
 
+/// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether the pair is new.
 async fn configure<F: Future<Output = Result<(), String>>>(
     nl: &Netlink,
     guest: &Netlink,
@@ -242,13 +243,13 @@ async fn configure<F: Future<Output = Result<(), String>>>(
 ) -> Result<Attached, NetError> {
     if created {
         // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
-        let off = |(name, value)| (format!("net/ipv6/conf/{}/{name}", host.name), value);
+        let path = |(name, value)| (format!("net/ipv6/conf/{}/{name}", host.name), value);
         nl.ns()
-            .sysctl([("accept_ra", "0"), ("disable_ipv6", "1")].map(off).into())
+            .sysctl([("accept_ra", "0"), ("disable_ipv6", "1")].map(path).into())
             .await?;
         let mut settings = [bridge::sysctls(&link.name), ipv6::settings(&link.name)].concat();
         if addrs.iter().any(IpNetwork::is_ipv6) {
-            settings.push(ipv6::enabling(&link.name));
+            settings.push(ipv6::enable_setting(&link.name));
         }
         guest.ns().sysctl(settings).await?;
         let gso = LinkUnspec::new_with_index(link.index)
@@ -282,11 +283,12 @@ async fn configure<F: Future<Output = Result<(), String>>>(
         None => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip)),
     };
     current.retain(|address| identity.allows(address.ip()));
-    let is_open = known.is_none() && !created && added.is_empty();
-    if !is_open && known.as_ref() != Some(&identity) {
+    // An interface without a stored identity, as Weave Net leaves it, gets one only together with a new address.
+    let is_unrestricted = known.is_none() && !created && added.is_empty();
+    if !is_unrestricted && known.as_ref() != Some(&identity) {
         identity.write(nl, host.index).await?;
     }
-    let alias = (!is_open).then(|| identity.to_alias());
+    let alias = (!is_unrestricted).then(|| identity.to_alias());
     admit(Link {
         alias,
         ..host.clone()

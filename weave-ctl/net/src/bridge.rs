@@ -9,10 +9,11 @@ use super::link::{Link, check_name};
 use super::openvswitch::devices;
 use super::{Mac, NetError, Netlink, bandwidth, endpoint, ipv6};
 
-/// TAP device of sleeve, a port of the bridge. The prefix makes `weave reset` of Weave Net remove the device.
+/// Name of the TAP device of sleeve (the userspace overlay), a port of the bridge. The prefix makes `weave reset` of
+/// Weave Net remove the device.
 pub const TAP: &str = "vethwe-sleeve";
 /// Overlay MTU of Weave Net, in bytes, independent of the underlay (wire.md 8.10).
-pub const ORIGINAL_MTU: u32 = 1376;
+pub const WEAVE_NET_MTU: u32 = 1376;
 /// Name prefix of the host ends of container interfaces.
 pub const HOST_END: &str = "vethwepl";
 /// Name prefix of all veth devices created by weave.
@@ -378,15 +379,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bridge_is_made_kept_and_repaired() {
+    async fn a_bridge_is_created_reused_and_repaired() {
         let Some(nl) = new_host().await else { return };
-        let made = ensure(&nl, &config(1376)).await.unwrap();
+        let created = ensure(&nl, &config(1376)).await.unwrap();
         ip(nl.ns(), "addr add 10.32.0.1/12 dev weave").await;
         ip(nl.ns(), "link add vethwepl1 mtu 900 type veth peer name x").await;
         ip(nl.ns(), "link set vethwepl1 master weave").await;
         ip(nl.ns(), "link set weave down address 02:00:00:00:00:01").await;
         let kept = ensure(&nl, &config(65535)).await.unwrap();
-        assert_eq!(kept.index, made.index);
+        assert_eq!(kept.index, created.index);
 
         let seen = ip_link(nl.ns(), "weave").await;
         assert_eq!(seen["address"], "7a:9f:31:c2:4d:18");
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_kind_of_that_name_is_refused() {
+    async fn a_device_of_another_kind_with_the_bridge_name_is_refused() {
         let Some(nl) = new_host().await else { return };
         ip(nl.ns(), "link add weave type veth peer name x").await;
         let error = ensure(&nl, &config(1376)).await.unwrap_err().to_string();
@@ -454,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taken_port_is_named_and_nothing_is_left_behind() {
+    async fn a_udp_port_in_use_is_reported_and_no_device_remains() {
         let Some(nl) = new_host().await else { return };
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         let _holder = nl
@@ -496,7 +497,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn removal_takes_ours_and_leaves_others() {
+    async fn delete_all_keeps_the_devices_of_other_programs() {
         let Some(nl) = new_host().await else { return };
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, true)

@@ -8,7 +8,7 @@ use super::link::Link;
 /// Fault: the device does not exist.
 pub(crate) const MISSING: &str = "was gone";
 /// Fault: the port is in no bridge, or in another one.
-pub const UNPLUGGED: &str = "was not in the bridge";
+pub const NOT_IN_BRIDGE: &str = "was not in the bridge";
 
 /// Returns the description of the first fault whose condition is true.
 pub(crate) fn first_fault(faults: &[(bool, &'static str)]) -> Option<&'static str> {
@@ -46,7 +46,7 @@ pub fn port_fault(found: Option<&Link>, bridge: &Link, flags: Option<PortFlags>)
         port.isolated != flags.isolated || !port.learning || port.floods.iter().any(|on| *on != flags.flood)
     };
     first_fault(&[
-        (found.master != Some(bridge.index), UNPLUGGED),
+        (found.master != Some(bridge.index), NOT_IN_BRIDGE),
         (!found.up, "was down"),
         (found.mtu < min_mtu, "had the wrong MTU"),
         (found.running && !port.forwarding, "was blocked"),
@@ -100,7 +100,7 @@ mod tests {
         };
         for (change, container, overlay) in [
             ("link show", None, None),
-            ("link set a0 nomaster", Some(UNPLUGGED), Some(UNPLUGGED)),
+            ("link set a0 nomaster", Some(NOT_IN_BRIDGE), Some(NOT_IN_BRIDGE)),
             ("link set a0 down", Some("was down"), Some("was down")),
             (
                 "link set a0 mtu 1000",

@@ -1,4 +1,4 @@
-//! Lists and ends the TCP and UDP connections of containers, through `sock_diag(7)`.
+//! Lists and aborts the TCP and UDP connections of containers, through `sock_diag(7)`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,7 +19,7 @@ const TCP_SYN_SENT: u8 = 2;
 const TCP_TIME_WAIT: u8 = 6;
 const TCP_CLOSE_WAIT: u8 = 8;
 /// Size of `struct nlmsghdr`, in bytes.
-const HEADER: usize = 16;
+const HEADER_LEN: usize = 16;
 
 /// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
 type SocketId = [u8; 48];
@@ -31,8 +31,8 @@ pub struct Connection {
     pub protocol: u8,
     pub local: SocketAddr,
     pub remote: SocketAddr,
-    /// Whether the other end began the connection. Where the counters of TCP do not tell, this is assumed if the local port
-    /// has a listener, or if only the remote port is one that clients get.
+    /// Whether the remote end opened the connection. If the TCP counters are inconclusive, this is assumed if the local
+    /// port has a listener, or if only the remote port is ephemeral.
     pub is_accepted: bool,
 }
 
@@ -45,8 +45,8 @@ pub async fn namespaces_by_id(nl: &Netlink) -> Result<BTreeMap<i32, Netns>, NetE
         .collect())
 }
 
-/// Ends the unwanted connections in the namespace of the calling thread, and returns their number. Their processes get
-/// `ECONNABORTED`, and the other ends of TCP a reset.
+/// Aborts the unwanted connections in the namespace of the calling thread, and returns their number. Their processes
+/// get `ECONNABORTED`, and the remote ends of TCP connections get a reset.
 ///
 /// # Errors
 /// `EOPNOTSUPP` if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
@@ -60,7 +60,7 @@ pub fn abort(is_unwanted: impl Fn(&Connection) -> bool) -> io::Result<usize> {
     for protocol in [TCP, UDP] {
         let mut sockets = Vec::new();
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
-            let ids = ask(
+            let ids = exchange(
                 &socket,
                 (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP),
                 [family, protocol],
@@ -83,7 +83,7 @@ pub fn abort(is_unwanted: impl Fn(&Connection) -> bool) -> io::Result<usize> {
                 remote,
                 is_accepted,
             }) {
-                ask(&socket, (SOCK_DESTROY, NLM_F_ACK), [family, protocol], &id)?;
+                exchange(&socket, (SOCK_DESTROY, NLM_F_ACK), [family, protocol], &id)?;
                 count += 1;
             }
         }
@@ -106,8 +106,9 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
-/// Reads from a `struct inet_diag_msg` whether the other end began a TCP connection. The kernel has no flag for this, but
-/// only the end that connected counts its SYN among the acknowledged bytes. `None` if the numbers do not add up.
+/// Reads from a `struct inet_diag_msg` whether the remote end opened a TCP connection. The kernel has no flag for this,
+/// but only the end that connected counts its SYN among the acknowledged bytes. `None` if the counters are
+/// inconclusive.
 fn is_accepted(message: &[u8]) -> Option<bool> {
     let mut attributes = message.get(72..)?;
     while field(attributes, 2).map(u16::from_ne_bytes)? != INET_DIAG_INFO {
@@ -132,7 +133,7 @@ fn is_accepted(message: &[u8]) -> Option<bool> {
 }
 
 /// Sends a `struct inet_diag_req_v2`, and returns the sockets in the response, each with [`is_accepted`].
-fn ask(
+fn exchange(
     socket: &netlink_sys::Socket,
     (kind, flags): (u16, u16),
     [family, protocol]: [u8; 2],
@@ -144,7 +145,7 @@ fn ask(
         id,
     ]
     .concat();
-    let len = (HEADER + body.len()) as u32;
+    let len = (HEADER_LEN + body.len()) as u32;
     let request = [
         &len.to_ne_bytes()[..],
         &kind.to_ne_bytes(),
@@ -157,7 +158,7 @@ fn ask(
     loop {
         let (datagram, _) = socket.recv_from_full()?;
         let mut rest = datagram.as_slice();
-        while let Some(([a, b, c, d, kind_0, kind_1, ..], body)) = rest.split_first_chunk::<HEADER>() {
+        while let Some(([a, b, c, d, kind_0, kind_1, ..], body)) = rest.split_first_chunk::<HEADER_LEN>() {
             if matches!(u16::from_ne_bytes([*kind_0, *kind_1]), NLMSG_DONE | NLMSG_ERROR) {
                 return match body.first_chunk().map_or(0, |code| -i32::from_ne_bytes(*code)) {
                     // The socket was closed meanwhile, or the kernel lacks the address family.
@@ -166,11 +167,11 @@ fn ask(
                 };
             }
             let len = u32::from_ne_bytes([*a, *b, *c, *d]) as usize;
-            let message = rest.get(HEADER..len).unwrap_or_default();
-            // A `struct inet_diag_msg` has the socket's ID behind four bytes.
+            let message = rest.get(HEADER_LEN..len).unwrap_or_default();
+            // A `struct inet_diag_msg` has the socket's ID at offset 4.
             ids.extend(field(message, 4).map(|id| (id, is_accepted(message))));
             rest = rest
-                .get(len.max(HEADER).next_multiple_of(4)..)
+                .get(len.max(HEADER_LEN).next_multiple_of(4)..)
                 .unwrap_or_default();
         }
     }

@@ -33,7 +33,7 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
     text.strip_prefix("pid:").map(|pid| from_pid(text, pid))
 }
 
-/// Creates the container `id` of an engine from the process ID of its main process.
+/// Resolves the container `id` of a container engine by the process ID of its main process.
 ///
 /// # Errors
 /// If the process has ended, or if that process ID belongs to another process on this host.

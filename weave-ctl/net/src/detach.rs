@@ -43,8 +43,9 @@ impl DetachRequest {
         }
     }
 
-    fn takes(&self, addr: IpAddr) -> bool {
-        self.addrs.iter().any(|taken| taken.ip() == addr)
+    /// Returns whether the request removes this address.
+    fn removes(&self, addr: IpAddr) -> bool {
+        self.addrs.iter().any(|requested| requested.ip() == addr)
     }
 
     fn is_owned(&self, addr: IpAddr) -> bool {
@@ -54,7 +55,7 @@ impl DetachRequest {
 
     /// Returns whether `port` is the host end of an interface of this container. `nsid`: ID of the container's
     /// namespace.
-    fn concerns(&self, port: &Link, identity: Option<&Identity>, nsid: Option<i32>) -> bool {
+    fn applies_to(&self, port: &Link, identity: Option<&Identity>, nsid: Option<i32>) -> bool {
         if !port.is_pair() || !port.name.starts_with(HOST_END) {
             return false;
         }
@@ -68,7 +69,7 @@ impl DetachRequest {
         stored
             .into_iter()
             .flatten()
-            .any(|addr| self.is_owned(*addr) || named && self.takes(*addr))
+            .any(|addr| self.is_owned(*addr) || named && self.removes(*addr))
     }
 }
 
@@ -99,22 +100,22 @@ pub async fn detach(nl: &Netlink, request: &DetachRequest) -> Result<Detached, N
     let mut detached: Option<Detached> = None;
     for port in links {
         let identity = port.alias.as_deref().and_then(Identity::from_alias);
-        if request.concerns(&port, identity.as_ref(), nsid) {
+        if request.applies_to(&port, identity.as_ref(), nsid) {
             let detached = detached.get_or_insert_default();
-            let is_there = nsid.is_some() && port.peer_nsid == nsid;
-            unplug(nl, request, &port, is_there, identity, detached).await?;
+            let is_in_container = nsid.is_some() && port.peer_nsid == nsid;
+            detach_interface(nl, request, &port, is_in_container, identity, detached).await?;
         }
     }
     detached.ok_or(NetError::NotAttached)
 }
 
-/// Removes the requested addresses from one interface. `is_there`: whether the container end is still in the
+/// Removes the requested addresses from one interface. `is_in_container`: whether the container end is still in the
 /// container's namespace.
-async fn unplug(
+async fn detach_interface(
     nl: &Netlink,
     request: &DetachRequest,
     port: &Link,
-    is_there: bool,
+    is_in_container: bool,
     identity: Option<Identity>,
     detached: &mut Detached,
 ) -> Result<(), NetError> {
@@ -131,7 +132,10 @@ async fn unplug(
     };
     let removed = request.addrs.iter().copied();
     let removed: Vec<IpNetwork> = removed.filter(|addr| current.contains(&addr.ip())).collect();
-    let remaining_addrs: Vec<IpAddr> = current.into_iter().filter(|addr| !request.takes(*addr)).collect();
+    let remaining_addrs: Vec<IpAddr> = current
+        .into_iter()
+        .filter(|addr| !request.removes(*addr))
+        .collect();
     let is_last = remaining_addrs.is_empty();
     detached.is_attached |= !is_last;
     if removed.is_empty() && !is_last {
@@ -149,7 +153,7 @@ async fn unplug(
         nl.delete(port).await?;
     }
     // An interface that was moved to another namespace cannot be changed from here.
-    let Some(inside) = inside.filter(|_| is_there) else {
+    let Some(inside) = inside.filter(|_| is_in_container) else {
         return Ok(());
     };
     if is_last {
@@ -157,9 +161,9 @@ async fn unplug(
         return Ok(());
     }
     let guest = Netlink::open(&request.ns).await?;
-    let (taken, remaining): (Vec<IpNetwork>, Vec<IpNetwork>) =
-        present.into_iter().partition(|addr| request.takes(addr.ip()));
-    for addr in taken {
+    let (requested, remaining): (Vec<IpNetwork>, Vec<IpNetwork>) =
+        present.into_iter().partition(|addr| request.removes(addr.ip()));
+    for addr in requested {
         guest.remove_address(&inside, addr).await?;
     }
     multicast::accept_only_from(&request.ns, &inside.name, &remaining).await;

@@ -35,13 +35,13 @@ pub fn driver(interface: &str) -> Option<String> {
 
 /// Disables checksum offload, so that the kernel completes checksums and segments GSO packets before it passes frames
 /// to the interface. A program that captures frames at the other end of a veth pair needs this.
-pub(super) fn complete_checksums(interface: &str) -> io::Result<()> {
+pub(super) fn disable_checksum_offload(interface: &str) -> io::Result<()> {
     let mut setting = Setting {
         cmd: ETHTOOL_STXCSUM,
         data: 0,
     };
     // SAFETY: `Setting` is the structure of this command.
-    unsafe { ask(interface, &mut setting) }
+    unsafe { ethtool(interface, &mut setting) }
 }
 
 fn query(interface: &str) -> io::Result<DriverInfo> {
@@ -51,7 +51,7 @@ fn query(interface: &str) -> io::Result<DriverInfo> {
         rest: [0; 160],
     };
     // SAFETY: `DriverInfo` is the structure of this command.
-    unsafe { ask(interface, &mut info) }?;
+    unsafe { ethtool(interface, &mut info) }?;
     Ok(info)
 }
 
@@ -59,7 +59,7 @@ fn query(interface: &str) -> io::Result<DriverInfo> {
 ///
 /// # Safety
 /// `data` must be the structure that belongs to the command in its first field.
-unsafe fn ask<T>(interface: &str, data: &mut T) -> io::Result<()> {
+unsafe fn ethtool<T>(interface: &str, data: &mut T) -> io::Result<()> {
     // SAFETY: all-zero is a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     if interface.len() >= request.ifr_name.len() {
@@ -91,19 +91,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checksums_are_completed() {
+    async fn checksum_offload_is_disabled() {
         let Some(nl) = new_host().await else { return };
         ip(nl.ns(), "link add pair0 type veth peer name pair1").await;
-        let asked = || {
+        let tx_offload = || {
             let mut setting = Setting { cmd: 0x16, data: 7 };
             // SAFETY: `Setting` is the structure of this command, `ETHTOOL_GTXCSUM`.
-            unsafe { ask("pair0", &mut setting) }.unwrap();
+            unsafe { ethtool("pair0", &mut setting) }.unwrap();
             setting.data
         };
-        assert_eq!(nl.ns().run(asked).await.unwrap(), 1);
-        let set = nl.ns().run(|| complete_checksums("pair0")).await.unwrap();
+        assert_eq!(nl.ns().run(tx_offload).await.unwrap(), 1);
+        let set = nl.ns().run(|| disable_checksum_offload("pair0")).await.unwrap();
         assert!(set.is_ok(), "{set:?}");
-        assert_eq!(nl.ns().run(asked).await.unwrap(), 0);
+        assert_eq!(nl.ns().run(tx_offload).await.unwrap(), 0);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces; Docker moves one end into the
-//! container, renames it to `ethwe0`, `ethwe1`, … and sets its address.
+//! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces; Docker moves one end
+//! into the container, renames it to `ethwe0`, `ethwe1`, … and sets its address.
 
 use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
@@ -18,8 +18,8 @@ pub(crate) const HOST_END: &str = "vethwl";
 /// Name prefix of the container ends before Docker renames them.
 const GUEST_END: &str = "vethwg";
 /// Name prefix of the interfaces in containers; Docker appends a number.
-pub const INSIDE: &str = "ethwe";
-/// Number of characters of the endpoint ID in interface names: current, and before release 1.0.
+pub const GUEST_PREFIX: &str = "ethwe";
+/// Number of characters of the endpoint ID in interface names: in this release, and in releases before 1.0.
 const ID_LENGTHS: [usize; 2] = [9, 5];
 
 /// Returns the names of the host end and of the container end for an endpoint ID.
@@ -30,8 +30,8 @@ pub fn names(endpoint: &str) -> (String, String) {
 }
 
 /// Creates the pair of an endpoint and adds the host end to the bridge. Returns the Ethernet address of the
-/// container end, which is `mac` if given. `addrs`: addresses that Docker will set; the container may use only these and
-/// the IPv6 addresses that they imply.
+/// container end, which is `mac` if given. `addrs`: addresses that Docker will set; the container may use only these
+/// and the IPv6 addresses that they imply.
 ///
 /// # Errors
 /// If the bridge is missing, the names are in use, or the kernel refuses. The pair is then removed again.
@@ -136,7 +136,7 @@ pub async fn exists(nl: &Netlink, endpoint: &str) -> Result<bool, NetError> {
 pub async fn set_up(ns: &Netns, range: Option<Ipv6Range>) -> Result<(), NetError> {
     let guest = Netlink::open(ns).await?;
     for link in guest.links().await? {
-        if !link.name.starts_with(INSIDE) {
+        if !link.name.starts_with(GUEST_PREFIX) {
             continue;
         }
         bridge::apply_sysctls(&guest, &link.name).await?;

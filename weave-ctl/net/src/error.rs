@@ -1,4 +1,4 @@
-//! Error type of this crate. Messages name the device and the remedy.
+//! Error type of this crate. Messages name the device and, where possible, the remedy.
 
 use std::io;
 

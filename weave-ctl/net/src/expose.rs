@@ -1,8 +1,8 @@
 //! Exposed subnets: addresses of the bridge and the NAT rules through which hosts and containers reach each other
 //! (control.md 7.3, 7.4).
 //!
-//! The rules are in the nftables tables `ip weave` and `ip6 weave`, each of which is replaced in one transaction at each
-//! change. These tables cannot accept packets that another firewall table drops: see [`super::firewall`].
+//! The rules are in the nftables tables `ip weave` and `ip6 weave`, each of which is replaced in one transaction at
+//! each change. These tables cannot accept packets that another firewall table drops: see [`super::firewall`].
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -92,11 +92,11 @@ pub async fn restore_route(nl: &Netlink, bridge: &Link, cidr: IpNetwork) -> Resu
     {
         // The route exists; a policy rule or a more specific route takes precedence.
         Err(error) if error.errno() == Some(libc::EEXIST) => Ok(false),
-        made => made.map(|_| true),
+        added => added.map(|_| true),
     }
 }
 
-/// Returns the route to the subnet of an IPv4 address, unless packets already take this way.
+/// Returns the route to the subnet of an IPv4 address, unless packets already take this route.
 async fn missing_route(nl: &Netlink, bridge: &Link, cidr: Cidr) -> Option<RouteMessage> {
     let net = cidr.network();
     if cidr.prefix_len > 30 {
@@ -225,8 +225,8 @@ fn script(
         "table {family} {TABLE} {{\nchain forward {{\ntype filter hook forward priority -1; policy accept;\n"
     );
     if nft::is_safe_name(&bridges.weave) {
-        // Connection tracking misses the packets on the fast path, so it may take the others for invalid, which
-        // kube-proxy's rules would drop.
+        // Connection tracking misses the packets on the fast path, so it may mark the other packets as invalid,
+        // and kube-proxy's rules would then drop them.
         let _ = writeln!(
             text,
             "iifname \"{0}\" oifname \"{0}\" ct state invalid notrack",
@@ -259,9 +259,9 @@ fn script(
     Ok(text)
 }
 
-/// Returns the exposed addresses at the start of the daemon: all saved ones, also if the bridge has lost them, and
-/// those that Weave Net or an administrator has added to the bridge. Addresses that the range of an earlier daemon
-/// implied are not among them.
+/// Returns the exposed addresses at the start of the daemon: all saved ones, even if the bridge has lost them, and
+/// those that Weave Net or an administrator has added to the bridge. IPv6 addresses derived from `earlier`, the
+/// range of the previous daemon, are omitted.
 #[must_use]
 pub fn merge_exposed(saved: &[Exposed], on_bridge: &[IpNetwork], earlier: Option<Ipv6Range>) -> Vec<Exposed> {
     let is_implied = |cidr: &IpNetwork| ipv6::is_implied(earlier, cidr.ip());

@@ -1,4 +1,4 @@
-//! Source addresses that a container may use, stored as the alias of the host end of its veth pair. The alias outlives
+//! Source addresses that a container may use, stored as the alias of the host end of its interface. The alias outlives
 //! all weave processes, `ip link` shows it, and the kernel notifies the daemon of each change.
 //!
 //! ```text
@@ -19,13 +19,13 @@ use weave_types::address::Address;
 use super::{Mac, NetError, Netlink, mac_text, parse_mac};
 
 /// Prefix of aliases written by weave. Other aliases are ignored.
-const MARK: &str = "weave ";
+const PREFIX: &str = "weave ";
 /// Placeholder for all addresses.
 const ANY: &str = "*";
 /// Maximum length of an alias in bytes (`IFALIASZ`, with the terminating zero).
 const MAX_LEN: usize = 255;
 /// Bits of an IPv6 address that identify its interface.
-const INTERFACE: u128 = u64::MAX as u128;
+const INTERFACE_ID_MASK: u128 = u64::MAX as u128;
 
 /// Source addresses that a container may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Identity {
     #[must_use]
     pub fn new(mac: Mac, addrs: impl IntoIterator<Item = IpAddr>) -> Self {
         let addrs: Vec<IpAddr> = addrs.into_iter().collect();
-        let fits = has_room(&addrs) && alias(mac, Some(&addrs)).len() <= MAX_LEN;
+        let fits = fits_bpf_limit(&addrs) && alias(mac, Some(&addrs)).len() <= MAX_LEN;
         Self {
             mac,
             addrs: fits.then_some(addrs),
@@ -89,7 +89,7 @@ impl Identity {
     /// Parses an alias; `None` if weave has not written it.
     #[must_use]
     pub fn from_alias(alias: &str) -> Option<Self> {
-        let mut words = alias.strip_prefix(MARK)?.split(' ');
+        let mut words = alias.strip_prefix(PREFIX)?.split(' ');
         let mac = parse_mac(words.next()?)?;
         let words: Vec<&str> = words.collect();
         if words == [ANY] {
@@ -97,7 +97,7 @@ impl Identity {
         }
         let mut network = 0;
         let addrs: Option<Vec<IpAddr>> = words.iter().map(|word| parse(word, &mut network)).collect();
-        let addrs = addrs.filter(|addrs| has_room(addrs))?;
+        let addrs = addrs.filter(|addrs| fits_bpf_limit(addrs))?;
         Some(Self {
             mac,
             addrs: Some(addrs),
@@ -115,13 +115,13 @@ impl Identity {
 }
 
 /// Returns whether the BPF programs can compare a source address with all of these.
-fn has_room(addrs: &[IpAddr]) -> bool {
+fn fits_bpf_limit(addrs: &[IpAddr]) -> bool {
     let ipv6 = addrs.iter().filter(|addr| addr.is_ipv6()).count();
     ipv6 <= MAX_SOURCE_IPS && addrs.len() - ipv6 <= MAX_SOURCE_IPS
 }
 
 fn alias(mac: Mac, addrs: Option<&[IpAddr]>) -> String {
-    let mut text = format!("{MARK}{}", mac_text(mac));
+    let mut text = format!("{PREFIX}{}", mac_text(mac));
     let Some(addrs) = addrs else {
         return format!("{text} {ANY}");
     };
@@ -130,10 +130,10 @@ fn alias(mac: Mac, addrs: Option<&[IpAddr]>) -> String {
         let mut shown = *addr;
         if let IpAddr::V6(ip) = addr {
             let bits = ip.to_bits();
-            if network != 0 && network == bits & !INTERFACE {
-                shown = Ipv6Addr::from_bits(bits & INTERFACE).into();
+            if network != 0 && network == bits & !INTERFACE_ID_MASK {
+                shown = Ipv6Addr::from_bits(bits & INTERFACE_ID_MASK).into();
             }
-            network = bits & !INTERFACE;
+            network = bits & !INTERFACE_ID_MASK;
         }
         text += &format!(" {shown}");
     }
@@ -145,10 +145,10 @@ fn parse(word: &str, network: &mut u128) -> Option<IpAddr> {
     let mut addr: IpAddr = word.parse().ok()?;
     if let IpAddr::V6(ip) = &mut addr {
         let bits = ip.to_bits();
-        if bits & !INTERFACE != 0 {
-            *network = bits & !INTERFACE;
+        if bits & !INTERFACE_ID_MASK != 0 {
+            *network = bits & !INTERFACE_ID_MASK;
         }
-        *ip = Ipv6Addr::from_bits(*network | bits & INTERFACE);
+        *ip = Ipv6Addr::from_bits(*network | bits & INTERFACE_ID_MASK);
     }
     Some(addr)
 }

@@ -41,8 +41,8 @@ pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<(), NetEr
         });
     }
     // A second pair would create a loop.
-    let is_there = |(_, far): &(Link, Link)| far.master == Some(other.index);
-    if !connected_pairs(nl, &ours).await?.iter().any(is_there) {
+    let leads_to_other = |(_, far): &(Link, Link)| far.master == Some(other.index);
+    if !connected_pairs(nl, &ours).await?.iter().any(leads_to_other) {
         create_pair(nl, &ours, &other).await?;
     }
     let joined = connected_pairs(nl, &ours).await?;
@@ -69,8 +69,8 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
         .controller(ours.index)
         .set_info_data(InfoData::Veth(InfoVeth::Peer(far)))
         .build();
-    let made = nl.create_link("create it", message).await;
-    made.map_err(|e| NetError::VethPair {
+    let created = nl.create_link("create it", message).await;
+    created.map_err(|e| NetError::VethPair {
         host: our_end,
         guest: other_end.clone(),
         source: Box::new(e),

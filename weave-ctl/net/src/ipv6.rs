@@ -1,7 +1,7 @@
-//! IPv6 addresses of containers and of the bridge, which their IPv4 addresses imply ([`Ipv6Range`]).
+//! IPv6 addresses of containers and of the bridge, derived from ("implied by") their IPv4 addresses ([`Ipv6Range`]).
 //!
 //! The range is stored as the alias of the weave bridge, so that commands, the daemon and Docker's plugin attach
-//! containers alike, also while the daemon is not running:
+//! containers in the same way, even while the daemon is not running:
 //!
 //! ```text
 //! weave ipv6 10.32.0.0/12 fd77:6561:7665::/64
@@ -19,21 +19,22 @@ use super::link::Link;
 use super::{NetError, Netlink, Netns};
 
 /// Start of the bridge's alias.
-const MARK: &str = "weave ipv6 ";
+const ALIAS_PREFIX: &str = "weave ipv6 ";
 
-/// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel refuses addresses below it.
+/// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel refuses addresses below
+/// it.
 pub const MIN_MTU: u32 = 1280;
 
 /// Returns whether a requested MTU, in bytes, allows IPv6. 0 stands for the MTU of the bridge.
 #[must_use]
-pub fn fits(mtu: u32) -> bool {
+pub fn is_mtu_sufficient(mtu: u32) -> bool {
     mtu == 0 || mtu >= MIN_MTU
 }
 
-/// Returns the range that is stored at the bridge.
+/// Returns the range that is stored in the alias of the bridge.
 #[must_use]
 pub fn stored_range(bridge: &Link) -> Option<Ipv6Range> {
-    bridge.alias.as_deref()?.strip_prefix(MARK)?.parse().ok()
+    bridge.alias.as_deref()?.strip_prefix(ALIAS_PREFIX)?.parse().ok()
 }
 
 /// Returns the range from which containers get IPv6 addresses. They get none while the MTU of the bridge, which they
@@ -68,8 +69,8 @@ pub(crate) fn is_implied(range: Option<Ipv6Range>, address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if range.is_some_and(|range| range.implied_by(address).is_some()))
 }
 
-/// Stores the range at the bridge; `None` removes it. An alias that other programs have set is kept if there is no
-/// range.
+/// Stores the range in the alias of the bridge; `None` removes it. An alias that other programs have set is kept if
+/// there is no range.
 ///
 /// # Errors
 /// If the kernel refuses.
@@ -81,7 +82,7 @@ pub(crate) async fn store_range(
     if stored_range(bridge) == range {
         return Ok(());
     }
-    let alias = range.map_or_else(String::new, |range| format!("{MARK}{range}"));
+    let alias = range.map_or_else(String::new, |range| format!("{ALIAS_PREFIX}{range}"));
     let change = LinkUnspec::new_with_index(bridge.index)
         .append_extra_attribute(LinkAttribute::IfAlias(alias))
         .build();
@@ -107,7 +108,7 @@ pub(crate) fn settings(ifname: &str) -> Vec<(String, &'static str)> {
     ]
 }
 
-/// Adds addresses to a container's interface, which must have IPv6 turned on for those of that family.
+/// Adds addresses to a container's interface, and first enables IPv6 on it if any of them is an IPv6 address.
 pub(crate) async fn add(guest: &Netlink, link: &Link, addresses: &[IpNetwork]) -> Result<(), NetError> {
     if addresses.iter().any(IpNetwork::is_ipv6) {
         enable(guest, link).await?;
@@ -118,16 +119,16 @@ pub(crate) async fn add(guest: &Netlink, link: &Link, addresses: &[IpNetwork]) -
     Ok(())
 }
 
-/// Returns the setting that turns IPv6 on at a container's interface: Docker turns it off in containers whose Docker
+/// Returns the setting that enables IPv6 on a container's interface: Docker turns it off in containers whose Docker
 /// networks have none.
-pub(crate) fn enabling(ifname: &str) -> (String, &'static str) {
+pub(crate) fn enable_setting(ifname: &str) -> (String, &'static str) {
     (format!("net/ipv6/conf/{ifname}/disable_ipv6"), "0")
 }
 
-/// Turns IPv6 on at an existing interface, without a link-local address.
+/// Enables IPv6 on an existing interface, without a link-local address.
 async fn enable(guest: &Netlink, link: &Link) -> Result<(), NetError> {
     let mut settings = settings(&link.name);
-    settings.push(enabling(&link.name));
+    settings.push(enable_setting(&link.name));
     guest.ns().sysctl(settings).await?;
     for address in guest.link_local_addresses(link.index).await? {
         guest.remove_address(link, IpNetwork::V6(address)).await?;

@@ -48,28 +48,28 @@ pub struct Link {
     /// Bridges only: whether the spanning tree protocol or multicast snooping is enabled.
     pub restricts_flooding: bool,
     /// Bridges only: whether new containers get netkit pairs; see [`pair`].
-    pub wants_netkit: bool,
+    pub uses_netkit: bool,
     /// Whether an XDP program is attached.
     pub xdp: bool,
     /// Bandwidth limits, if the device is the host end of a container's interface.
     pub bandwidth: Limits,
 }
 
-/// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge named
-/// `docker`.
+/// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge whose name
+/// is given in `docker`.
 pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterator<Item = &'a Link> {
-    let is_inside = |port: &Link| {
+    let is_internal = |port: &Link| {
         matches!(
             port.kind.as_deref(),
             Some("veth" | "netkit" | "tun" | "dummy" | "ifb")
         )
     };
-    let leads_out = move |bridge: &Link| {
+    let has_external_port = move |bridge: &Link| {
         let mut ports = links.iter().filter(|link| link.master == Some(bridge.index));
-        ports.any(|port| !is_inside(port))
+        ports.any(|port| !is_internal(port))
     };
     let bridges = links.iter().filter(|link| link.is(&InfoKind::Bridge));
-    bridges.filter(move |bridge| bridge.name == docker || !leads_out(bridge))
+    bridges.filter(move |bridge| bridge.name == docker || !has_external_port(bridge))
 }
 
 /// State and options of a bridge port.
@@ -108,12 +108,12 @@ impl Link {
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(*nsid),
                 LinkAttribute::PropList(names) => {
                     link.bandwidth = bandwidth::stored(names);
-                    link.wants_netkit = pair::is_marked(names);
+                    link.uses_netkit = pair::is_marked(names);
                 }
-                LinkAttribute::Xdp(told) => {
+                LinkAttribute::Xdp(xdp) => {
                     let attached =
                         |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);
-                    link.xdp = told.iter().any(attached);
+                    link.xdp = xdp.iter().any(attached);
                 }
                 LinkAttribute::LinkInfo(infos) => infos.iter().for_each(|info| link.read_info(info)),
                 _ => {}
@@ -430,8 +430,8 @@ fn links(answers: Vec<Message>) -> impl Iterator<Item = Link> {
     })
 }
 
-/// Returns the message that adds or removes an address. An IPv6 address is usable at once: the allocator has ensured that
-/// no other container has it.
+/// Returns the message that adds or removes an address. An IPv6 address is usable at once: the allocator has ensured
+/// that no other container has it.
 fn address_message(link: &Link, address: IpNetwork) -> AddressMessage {
     match address {
         IpNetwork::V4(address) => AddressMessageBuilder::<Ipv4Addr>::new()
@@ -496,7 +496,7 @@ mod tests {
         nl.delete(&b).await.unwrap();
         assert!(
             nl.find_link("a0").await.unwrap().is_none(),
-            "a pair goes together"
+            "both ends of a pair are deleted"
         );
         let error = nl.link("a0").await.unwrap_err().to_string();
         assert_eq!(error, "network device \"a0\" not found");

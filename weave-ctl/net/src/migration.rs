@@ -19,7 +19,7 @@ const DATAPATH: &str = "datapath";
 /// addresses that the bridge has learnt on this port are lost.
 const CAPTURE: &str = "vethwe-bridge";
 /// Far end of that pair if Weave Net captures the frames itself.
-const READER: &str = "vethwe-pcap";
+const PCAP_END: &str = "vethwe-pcap";
 /// Far end of that pair if it is a port of the datapath.
 const DATAPATH_PORT: &str = "vethwe-datapath";
 /// Maximum time to wait until the UDP port of a deleted datapath is free.
@@ -58,8 +58,8 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
     Ok(removed)
 }
 
-/// Removes the IPsec settings that Weave Net 2 has left, which would block the encrypted fast path. Its datapath must be
-/// gone, or that would go on sending without encryption.
+/// Removes the IPsec settings that Weave Net 2 has left, which would block the encrypted fast path. Its datapath must
+/// be deleted first, because it would otherwise continue to send, without encryption.
 async fn remove_ipsec(nl: &Netlink) -> Result<(), NetError> {
     let mut programs = vec!["iptables-nft"];
     // The legacy program would create its tables.
@@ -121,15 +121,15 @@ pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result
     // Weave Net captures frames at this pair and requires complete checksums. Weave Net disables checksum offload in
     // each container; weave does not, so offload is disabled at the pair.
     if nl.find_link(CAPTURE).await?.is_none() {
-        let pair = LinkMessageBuilder::<LinkVeth>::new(CAPTURE, READER).build();
+        let pair = LinkMessageBuilder::<LinkVeth>::new(CAPTURE, PCAP_END).build();
         nl.create_link(&format!("create {CAPTURE}"), pair).await?;
     }
     let capture = nl.link(CAPTURE).await?;
-    for end in [&capture, &nl.link(READER).await?] {
+    for end in [&capture, &nl.link(PCAP_END).await?] {
         nl.set_mtu(end, bridge::MAX_MTU).await?;
     }
-    let checked = nl.ns().run(|| driver::complete_checksums(CAPTURE)).await?;
-    checked.map_err(|e| NetError::kernel(format!("set up {CAPTURE}"), e))?;
+    let disabled = nl.ns().run(|| driver::disable_checksum_offload(CAPTURE)).await?;
+    disabled.map_err(|e| NetError::kernel(format!("set up {CAPTURE}"), e))?;
     Ok(WeaveNetMode::SleeveOnly)
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn clear(ns: &Netns, ifname: &str) {
     }
 }
 
-/// Returns the script that deletes the table, also that of releases which filtered only IPv4.
+/// Returns the script that deletes the table, and the IPv4-only table of earlier releases.
 fn deletion(table: &str) -> String {
     nft::delete_table("ip", table) + &nft::delete_table("inet", table)
 }

@@ -116,7 +116,7 @@ pub(super) fn runtime_id(pid: &str) -> Option<String> {
 /// Returns whether a process belongs to the container with this full ID. A process ID from another PID namespace or
 /// another host belongs to a different process here.
 pub(super) fn belongs_to(pid: u32, id: &str) -> bool {
-    runtime_id(&pid.to_string()).is_some_and(|of| of == id)
+    runtime_id(&pid.to_string()).is_some_and(|found| found == id)
 }
 
 /// Returns the last container ID in the first line of `/proc/PID/cgroup` that has one: `/docker/ID`,

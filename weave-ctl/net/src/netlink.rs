@@ -42,7 +42,7 @@ pub(crate) enum RequestKind {
 pub struct Netlink {
     handle: Handle,
     ns: Netns,
-    /// Serializes dumps: the kernel allows one at a time per socket and refuses others with `EBUSY`.
+    /// Serialises dumps: the kernel allows one at a time per socket and refuses others with `EBUSY`.
     dumping: Arc<Mutex<()>>,
 }
 
@@ -86,18 +86,18 @@ impl Netlink {
     pub(crate) async fn request(
         &self,
         action: &str,
-        ask: RequestKind,
+        kind: RequestKind,
         message: RouteNetlinkMessage,
     ) -> Result<Vec<RouteNetlinkMessage>, NetError> {
         let flags = NLM_F_REQUEST
-            | match ask {
+            | match kind {
                 RequestKind::Get => 0,
                 RequestKind::Dump => NLM_F_DUMP,
                 RequestKind::Create => NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL,
                 RequestKind::Replace => NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE,
                 RequestKind::Change => NLM_F_ACK,
             };
-        let _turn = match ask {
+        let _dump_lock = match kind {
             RequestKind::Dump => Some(self.dumping.lock().await),
             _ => None,
         };
@@ -172,7 +172,7 @@ mod tests {
         for n in 0..60 {
             ip(nl.ns(), &format!("link add b{n} type bridge")).await;
         }
-        let asking = (0..8).map(|_| {
+        let tasks = (0..8).map(|_| {
             let nl = nl.clone();
             tokio::spawn(async move {
                 for _ in 0..20 {
@@ -180,8 +180,8 @@ mod tests {
                 }
             })
         });
-        for asked in join_all(asking.collect::<Vec<_>>()).await {
-            asked.unwrap();
+        for result in join_all(tasks.collect::<Vec<_>>()).await {
+            result.unwrap();
         }
     }
 }

@@ -62,7 +62,7 @@ impl Netns {
 
     /// Opens a namespace file by its path in another process, whose root directory is `root` (`/proc/PID/root`).
     pub fn open_below(root: &Path, path: &str) -> Result<Self, NetError> {
-        // Absolute links, such as /var/run, must lead to that root as well.
+        // Absolute symbolic links, such as /var/run, must also resolve within that root.
         let how = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT);
@@ -74,7 +74,7 @@ impl Netns {
             // `openat2` refuses the links in /proc/PID/ns.
             None => root.join(path.trim_start_matches('/')),
         };
-        // Without access to the process, the path can still be the same here.
+        // Without access to the process, the same path in this mount namespace may still work.
         Self::open(&inside).or_else(|_| Self::open(Path::new(path)))
     }
 

@@ -33,7 +33,8 @@ async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<V
 
 fn destination(route: &RouteMessage, ignored: &[u32]) -> Option<IpNetwork> {
     let through_ours = |a: &RouteAttribute| matches!(a, RouteAttribute::Oif(oif) if ignored.contains(oif));
-    // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3), which hides no host.
+    // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3), which cannot
+    // conflict.
     let leads_nowhere =
         route.header.address_family == AddressFamily::Inet6 && route.header.kind != RouteType::Unicast;
     if leads_nowhere || route.attributes.iter().any(through_ours) {

@@ -1,5 +1,5 @@
-//! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program send frames to other
-//! hosts without a queue in between (docs/kernels.md).
+//! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program send frames to
+//! other hosts without a queue in between (docs/kernels.md).
 //!
 //! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and Docker's plugin create
 //! the same kind.
@@ -16,17 +16,17 @@ use super::netlink::RequestKind;
 use super::{NetError, Netlink};
 
 /// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as names must be unique.
-const MARK: &str = "weave-with-netkit-ports-";
+const ALT_NAME_PREFIX: &str = "weave-with-netkit-ports-";
 
-/// Returns whether the alternative names of a bridge ask for netkit.
+/// Returns whether the alternative names of a bridge select netkit.
 pub(crate) fn is_marked(names: &[Prop]) -> bool {
     names
         .iter()
-        .any(|name| matches!(name, Prop::AltIfName(name) if name.starts_with(MARK)))
+        .any(|name| matches!(name, Prop::AltIfName(name) if name.starts_with(ALT_NAME_PREFIX)))
 }
 
-/// Returns whether the kernel has netkit devices that can be bridge ports. Those of Linux 6.7 to 6.9 refuse MAC addresses
-/// (commit d6fe532b7499), and mistake the type of frames (commit 3998d184267d, of the same series).
+/// Returns whether the kernel has netkit devices that can be bridge ports. Those of Linux 6.7 to 6.9 refuse MAC
+/// addresses (commit d6fe532b7499), and misclassify the packet type (commit 3998d184267d, of the same series).
 pub async fn has_netkit(nl: &Netlink) -> bool {
     // Nothing is created: the kernel finds the invalid mode after it has accepted the kind and the address.
     let probe = LinkNetkit::new("weaveprobe0", "weaveprobe1", NetkitMode::Other(u32::MAX));
@@ -41,12 +41,12 @@ pub async fn has_netkit(nl: &Netlink) -> bool {
 /// # Errors
 /// If the kernel refuses.
 pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), NetError> {
-    if bridge.wants_netkit == netkit {
+    if bridge.uses_netkit == netkit {
         return Ok(());
     }
     let name = LinkUnspec::new_with_index(bridge.index)
         .append_extra_attribute(LinkAttribute::PropList(vec![Prop::AltIfName(format!(
-            "{MARK}{}",
+            "{ALT_NAME_PREFIX}{}",
             bridge.index
         ))]))
         .build();
@@ -78,7 +78,7 @@ pub(crate) async fn create(
     guest: LinkMessageBuilder<LinkUnspec>,
 ) -> Result<(), NetError> {
     let guest = with_one_queue(guest);
-    let (kind, data) = if bridge.wants_netkit {
+    let (kind, data) = if bridge.uses_netkit {
         // The host end is the primary device: only through it can programs be attached or detached.
         let data = vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(guest)];
         (InfoKind::Netkit, InfoData::Netkit(data))
@@ -93,7 +93,8 @@ pub(crate) async fn create(
     nl.create_link("create it", with_one_queue(host)).await
 }
 
-/// Without a number of queues, veth creates one for each CPU, and waits for an RCU grace period when it removes all but one.
+/// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and waits for an RCU
+/// grace period when it removes all but one.
 fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
     end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
         .append_extra_attribute(LinkAttribute::NumRxQueues(1))

@@ -1,5 +1,5 @@
-//! Interfaces of CNI after they were created: state and removal. They are found by the name of their host end, because
-//! the container's namespace may no longer exist.
+//! Looks up and deletes the interfaces that the CNI plugin has created. They are found by the name of their host end,
+//! because the container's namespace may no longer exist.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ pub async fn exists(nl: &Netlink, host_end: &str) -> Result<bool, NetError> {
 pub struct Deleter {
     nl: Netlink,
     /// Held during a deletion.
-    turn: Mutex<()>,
+    deletion_lock: Mutex<()>,
 }
 
 impl Deleter {
@@ -64,7 +64,7 @@ impl Deleter {
     pub fn new(nl: Netlink) -> Self {
         Self {
             nl,
-            turn: Mutex::default(),
+            deletion_lock: Mutex::default(),
         }
     }
 
@@ -79,8 +79,8 @@ impl Deleter {
         }
     }
 
-    /// Deletes the interface `ifname` of a container if its other end is a port of weave: Weave Net 2 chose another name
-    /// for the host end.
+    /// Deletes the interface `ifname` of a container if its other end is a port of weave: Weave Net 2 chose another
+    /// name for the host end.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -93,8 +93,11 @@ impl Deleter {
         let host = self.nl.link_by_index(index).await?;
         let is_ours = |host: &Link| {
             // A port with an identity belongs to another attachment.
-            let is_old = host.alias.as_deref().and_then(Identity::from_alias).is_none();
-            is_old && host.peer == Some(inside) && host.name.starts_with(HOST_END) && host.is(&InfoKind::Veth)
+            let is_weave_net = host.alias.as_deref().and_then(Identity::from_alias).is_none();
+            is_weave_net
+                && host.peer == Some(inside)
+                && host.name.starts_with(HOST_END)
+                && host.is(&InfoKind::Veth)
         };
         match host.filter(is_ours) {
             Some(host) => self.delete_link(&host).await,
@@ -111,7 +114,7 @@ impl Deleter {
             .build();
         let action = format!("delete {}", host.name);
         ignore_errno(self.nl.change_link(&action, mark).await, libc::ENODEV)?;
-        let _turn = self.turn.lock().await;
+        let _guard = self.deletion_lock.lock().await;
         if self.nl.link_by_index(host.index).await?.is_none() {
             // Deleted together with others.
             return Ok(());
@@ -119,7 +122,7 @@ impl Deleter {
         let mut group = LinkMessage::default();
         group.attributes.push(LinkAttribute::Group(GROUP));
         // The kernel removes the interfaces at once, but answers only when it has freed their memory, about 20 ms later
-        // (`rcu_barrier`). That blocks a thread and a socket, so the request has its own, and nobody waits for its end.
+        // (`rcu_barrier`). That blocks a thread and a socket, so the request gets its own and is not awaited further.
         let deletion = self.nl.ns().run_future(async move || {
             let nl = Netlink::current().await?;
             nl.request(&action, RequestKind::Change, Message::DelLink(group))

@@ -27,11 +27,11 @@ impl AttachedInterface {
     /// Returns all addresses, IPv4 first.
     #[must_use]
     pub fn addresses(&self) -> Vec<IpNetwork> {
-        both(&self.cidrs, &self.ipv6)
+        all_addresses(&self.cidrs, &self.ipv6)
     }
 }
 
-fn both(cidrs: &[Cidr], ipv6: &[Ipv6Network]) -> Vec<IpNetwork> {
+fn all_addresses(cidrs: &[Cidr], ipv6: &[Ipv6Network]) -> Vec<IpNetwork> {
     let cidrs = cidrs.iter().copied().map(IpNetwork::from);
     cidrs.chain(ipv6.iter().copied().map(IpNetwork::V6)).collect()
 }
@@ -60,7 +60,7 @@ impl AttachedContainer {
     /// Returns all addresses, IPv4 first.
     #[must_use]
     pub fn addresses(&self) -> Vec<IpNetwork> {
-        both(&self.cidrs, &self.ipv6)
+        all_addresses(&self.cidrs, &self.ipv6)
     }
 }
 
@@ -96,7 +96,7 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
     let mut all = Vec::new();
     for (nsid, peer, stored) in ports {
         let Some(owner) = known.get(&nsid) else { continue };
-        let Some((id, display)) = identity(owner) else {
+        let Some((id, display)) = id_and_display(owner) else {
             continue;
         };
         if let Some(interface) = interface(nl, nsid, peer, stored.as_ref()).await? {
@@ -211,7 +211,8 @@ pub(super) fn anonymous_id(id: NetnsId) -> String {
     format!("netns-{}", id.ino)
 }
 
-fn identity(found: &namespaces::Namespace) -> Option<(String, String)> {
+/// Returns the identifier in IPAM and the display name of the container in a namespace.
+fn id_and_display(found: &namespaces::Namespace) -> Option<(String, String)> {
     match (&found.runtime_id, &found.name, found.pid) {
         (Some(id), _, _) => Some((id.clone(), id.get(..12)?.to_owned())),
         (None, Some(name), _) => Some((format!("netns:{name}"), format!("netns:{name}"))),

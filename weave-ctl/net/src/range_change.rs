@@ -1,5 +1,5 @@
-//! Change of the range of IPv6 addresses (`--ipalloc-range6`), also by the first start of a release that has one: attached
-//! containers and the bridge get the addresses of the new range instead of those of the old one.
+//! Renumbers attached containers and the bridge when the IPv6 range (`--ipalloc-range6`) is set, changed or removed:
+//! addresses of the old range are replaced by those of the new one.
 
 use std::net::IpAddr;
 
@@ -19,7 +19,7 @@ pub struct RangeChange {
 }
 
 impl RangeChange {
-    /// Changes the addresses of the bridge and of all containers.
+    /// Renumbers all containers, and removes the old addresses from the bridge.
     ///
     /// # Errors
     /// If addresses cannot be changed. All others are changed nevertheless.

@@ -1,5 +1,5 @@
-//! Redirect of connections within a network namespace. The rules are in an nftables table with an owner (Linux 5.12):
-//! the kernel removes the table when the owning process ends, even after a crash.
+//! Redirects connections within a network namespace by destination NAT. The rules are in an nftables table with an
+//! owner (Linux 5.12): the kernel removes the table when the owning process ends, even after a crash.
 //!
 //! The netlink messages are built here because tables owned by the program `nft` would end with that program.
 
@@ -122,8 +122,12 @@ fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
 }
 
 /// Encodes an expression that ends the rule unless the comparison with register 1 is true.
-fn compare(how: u32, value: &[u8]) -> Vec<u8> {
-    let attributes = [number(1, 1), number(2, how), nested(3, &[attribute(1, value)])];
+fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
+    let attributes = [
+        number(1, 1),
+        number(2, operator),
+        nested(3, &[attribute(1, value)]),
+    ];
     expression("cmp", &attributes)
 }
 
@@ -143,7 +147,7 @@ mod tests {
     use crate::testing::{ip, new_netns};
 
     /// Sends a request from `source` to `to` and returns the reply, which is the name of the server.
-    fn ask(source: &str, to: SocketAddrV4) -> String {
+    fn query(source: &str, to: SocketAddrV4) -> String {
         let socket = UdpSocket::bind((source, 0)).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         socket.connect(to).unwrap();
@@ -153,12 +157,12 @@ mod tests {
         String::from_utf8_lossy(&answer[..length]).into_owned()
     }
 
-    fn answer_at(at: SocketAddrV4, name: &'static str) -> SocketAddrV4 {
+    fn spawn_server(at: SocketAddrV4, name: &'static str) -> SocketAddrV4 {
         let socket = UdpSocket::bind(at).unwrap();
         let address = SocketAddrV4::new(*at.ip(), socket.local_addr().unwrap().port());
         std::thread::spawn(move || {
-            let mut asked = [0; 16];
-            while let Ok((_, from)) = socket.recv_from(&mut asked) {
+            let mut request = [0; 16];
+            while let Ok((_, from)) = socket.recv_from(&mut request) {
                 socket.send_to(name.as_bytes(), from).unwrap();
             }
         });
@@ -170,19 +174,19 @@ mod tests {
         let Some(ns) = new_netns() else { return };
         ip(&ns, "link set lo up").await;
         ns.run(|| {
-            let theirs = answer_at("127.0.0.11:53".parse().unwrap(), "theirs");
-            let ours = answer_at("127.0.0.12:0".parse().unwrap(), "ours");
-            assert_eq!(ask("127.0.0.1", theirs), "theirs");
+            let theirs = spawn_server("127.0.0.11:53".parse().unwrap(), "theirs");
+            let ours = spawn_server("127.0.0.12:0".parse().unwrap(), "ours");
+            assert_eq!(query("127.0.0.1", theirs), "theirs");
             let redirect = match Redirect::begin(theirs, ours, *ours.ip()) {
                 Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return,
-                begun => begun.unwrap(),
+                result => result.unwrap(),
             };
-            assert_eq!(ask("127.0.0.1", theirs), "ours");
-            assert_eq!(ask("127.0.0.12", theirs), "theirs", "the exception");
+            assert_eq!(query("127.0.0.1", theirs), "ours");
+            assert_eq!(query("127.0.0.12", theirs), "theirs", "the exception");
             assert!(Redirect::begin(theirs, ours, *ours.ip()).is_err(), "twice");
-            assert_eq!(ask("127.0.0.1", theirs), "ours");
+            assert_eq!(query("127.0.0.1", theirs), "ours");
             drop(redirect);
-            assert_eq!(ask("127.0.0.1", theirs), "theirs");
+            assert_eq!(query("127.0.0.1", theirs), "theirs");
         })
         .await
         .unwrap();

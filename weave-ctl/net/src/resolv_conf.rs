@@ -22,7 +22,7 @@ const EMBEDDED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The file contains WeaveDNS.
-    Ours,
+    Added,
     /// The file is unchanged: it contains Docker's embedded DNS server, which is needed for names on Docker's networks.
     Embedded,
 }
@@ -33,12 +33,12 @@ pub enum Outcome {
 /// If the file is not a regular file, or cannot be read or written.
 pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<Outcome> {
     let text = container_file::read(path)?;
-    let before = without(&text);
+    let before = without_weave_dns(&text);
     if nameservers(&before).any(|server| server == EMBEDDED) {
         return Ok(Outcome::Embedded);
     }
-    change(path, &text, &with(&before, server, domain))?;
-    Ok(Outcome::Ours)
+    change(path, &text, &with_weave_dns(&before, server, domain))?;
+    Ok(Outcome::Added)
 }
 
 /// Restores the original contents of the file. Idempotent.
@@ -47,7 +47,7 @@ pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<Outcome> {
 /// If the file is not a regular file, or cannot be read or written.
 pub fn remove(path: &Path) -> io::Result<()> {
     let text = container_file::read(path)?;
-    change(path, &text, &without(&text))
+    change(path, &text, &without_weave_dns(&text))
 }
 
 fn change(path: &Path, from: &str, to: &str) -> io::Result<()> {
@@ -70,7 +70,7 @@ fn nameservers(text: &str) -> impl Iterator<Item = IpAddr> {
 
 /// Returns the text with WeaveDNS added. Resolvers use only the last `search` or `domain` line, so the existing lines
 /// are replaced by one that contains the domains of both.
-fn with(text: &str, server: Ipv4Addr, domain: &str) -> String {
+fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
     let same = |a: &str, b: &str| {
         a.trim_end_matches('.')
             .eq_ignore_ascii_case(b.trim_end_matches('.'))
@@ -93,7 +93,7 @@ fn with(text: &str, server: Ipv4Addr, domain: &str) -> String {
     new
 }
 
-fn without(text: &str) -> String {
+fn without_weave_dns(text: &str) -> String {
     let (mut old, mut ours) = (String::new(), false);
     for line in text.split_inclusive('\n') {
         match line.trim_end() {
@@ -122,7 +122,7 @@ mod tests {
         std::fs::write(&path, old).unwrap();
         // Twice with different domains, as after a restart of the daemon with other options.
         for domain in ["other.", "weave.local."] {
-            assert_eq!(add(&path, SERVER, domain).unwrap(), Outcome::Ours);
+            assert_eq!(add(&path, SERVER, domain).unwrap(), Outcome::Added);
         }
         let new = std::fs::read_to_string(&path).unwrap();
         let effective: Vec<&str> = new.lines().filter(|l| !l.starts_with('#')).collect();

@@ -1,5 +1,5 @@
-//! Protects the connections of a container that is restored from a checkpoint (`weave move`). Its interface exists before
-//! its sockets do, and the kernel would answer each packet in between with a reset.
+//! Protects the connections of a container that is restored from a checkpoint (`weave move`). Its interface exists
+//! before its sockets do, and the kernel would answer each packet in between with a reset.
 
 use super::firewall::nft;
 use super::{NetError, Netns};
@@ -13,7 +13,7 @@ pub fn owner(container: &str) -> String {
     format!("weave:move:{container}")
 }
 
-/// Drops incoming TCP and UDP in a container until [`unblock`], or for ten minutes if that never comes.
+/// Drops incoming TCP and UDP in a container until [`unblock`], but for at most ten minutes.
 ///
 /// # Errors
 /// If `nft` is missing or fails.
@@ -25,7 +25,7 @@ pub async fn block(ns: &Netns) -> Result<(), NetError> {
     nft::run_script(ns, script).await
 }
 
-/// Ends [`block`]. Idempotent.
+/// Removes the rules of [`block`]. Idempotent.
 ///
 /// # Errors
 /// If the kernel refuses.

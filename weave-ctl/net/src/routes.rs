@@ -1,4 +1,4 @@
-//! Routes of a container.
+//! Adds and checks routes in a container, including source-based routing for interfaces that share a subnet.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,7 @@ use super::link::{Link, ignore_errno};
 use super::netlink::RequestKind;
 use super::{NetError, Netlink, Netns, underlay};
 
-/// Number of an interface's own routing table, less the index of the interface.
+/// Base number of the per-interface routing tables, to which the index of the interface is added.
 const FIRST_TABLE: u32 = 0x7765_0000;
 /// Priority of the rules that select these tables: before the main table, which has 32766.
 const RULE_PRIORITY: u32 = 0x7765;
@@ -26,12 +26,12 @@ pub struct Route {
     pub gateway: Option<IpAddr>,
 }
 
-/// Adds a route through an interface. An existing route is no error.
+/// Adds a route through an interface. An existing route is not an error.
 pub(crate) async fn add(nl: &Netlink, link: &Link, route: Route) -> Result<(), NetError> {
     add_to_table(nl, link, route, RouteHeader::RT_TABLE_MAIN.into()).await
 }
 
-/// Makes packets from the addresses of `link` leave through it, where another interface is in the same subnet. The kernel
+/// Makes packets from the addresses of `link` leave through it if another interface is in the same subnet. The kernel
 /// would send them through the older interface, whose source validation drops them.
 pub(crate) async fn add_by_source(
     nl: &Netlink,

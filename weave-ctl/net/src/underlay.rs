@@ -209,7 +209,7 @@ fn request(oif: u32, address: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// Converts a kernel message.
+/// Converts a kernel message to a neighbour entry.
 pub(super) fn read(message: &NeighbourMessage) -> Neighbour {
     let mac = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::LinkLayerAddress(mac) => Mac::try_from(mac.as_slice()).ok(),
@@ -279,8 +279,8 @@ mod tests {
         assert_eq!(neighbour(&nl, direct.oif, unknown).await.unwrap(), None);
         for _ in 0..2 {
             solicit(&nl, direct.oif, unknown).await.unwrap();
-            let asked = neighbour(&nl, direct.oif, unknown).await.unwrap().unwrap();
-            assert!(!asked.usable);
+            let pending = neighbour(&nl, direct.oif, unknown).await.unwrap().unwrap();
+            assert!(!pending.usable);
         }
     }
 

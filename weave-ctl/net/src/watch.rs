@@ -116,7 +116,7 @@ impl Watcher {
             self.buffer.clear();
             match guard.try_io(|socket| socket.get_ref().recv_from(&mut self.buffer, 0)) {
                 Ok(Ok((_, from))) if from.port_number() == 0 => read(&self.buffer, &mut self.ready),
-                // Messages from other senders than the kernel are ignored.
+                // Messages from senders other than the kernel are ignored.
                 Ok(Ok(_)) | Err(_) => {}
                 Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOBUFS) => return Ok(Change::Lost),
                 Ok(Err(e)) if e.kind() == io::ErrorKind::Interrupted => {}
@@ -184,7 +184,7 @@ fn change(message: &Message) -> Option<Change> {
                 bandwidth: link.bandwidth,
             })
         }
-        // Each new interface gets a link-local address of IPv6, and routes for it.
+        // Each new interface gets a link-local IPv6 address, and routes for it.
         Message::NewAddress(address) | Message::DelAddress(address) => (!underlay::address(address)
             .is_some_and(weave_types::socket_address::is_link_local))
         .then_some(Change::Address),
@@ -200,7 +200,7 @@ fn change(message: &Message) -> Option<Change> {
     }
 }
 
-/// Returns whether a route leads to link-local or multicast addresses of IPv6.
+/// Returns whether a route leads to link-local or multicast IPv6 addresses.
 fn is_automatic(route: &RouteMessage) -> bool {
     route.attributes.iter().any(|attribute| match attribute {
         RouteAttribute::Destination(RouteAddress::Inet6(ip)) => {

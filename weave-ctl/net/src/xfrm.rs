@@ -22,7 +22,7 @@ pub const LANES: usize = 4;
 const REQUEST_ID: u32 = 0x7765_6176;
 /// AES-GCM for ESP (RFC 4106), by the kernel's name.
 const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
-/// Number of packets by which one may be overtaken. The sender does not need to know it.
+/// Size of the anti-replay window, in packets. The sender does not need to know it.
 const REPLAY_WINDOW: u32 = 1024;
 const ESP: u8 = libc::IPPROTO_ESP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
@@ -46,7 +46,7 @@ pub struct State {
     pub spi: u32,
 }
 
-/// Policy that demands ESP for VXLAN from or to a neighbour. Without a matching state, the kernel drops such packets.
+/// Policy that requires ESP for VXLAN from or to a neighbour. Without a matching state, the kernel drops such packets.
 ///
 /// A policy depends neither on a packet mark nor on the local address: other programs' firewall rules and routes can
 /// change both, and a packet that matches no policy is not encrypted.
@@ -159,7 +159,7 @@ impl Xfrm {
         self.change("delete an ESP state", XfrmMessage::DeleteSa(message))
     }
 
-    /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows each of weave's states.
+    /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows any of weave's states.
     pub fn set_policy(&self, policy: Policy, spi: u32) -> Result<(), NetError> {
         let template = UserTemplate {
             id: Id {
@@ -196,13 +196,13 @@ impl Xfrm {
 
     /// Returns weave's states, each with the number of packets that it has processed.
     pub fn states(&self) -> Result<Vec<(State, u64)>, NetError> {
-        // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with the same request ID and
-        // SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires by itself.
+        // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with the same request ID
+        // and SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires by itself.
         let ours = self
             .all_states()?
             .filter(|info| info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0);
         let state = |info: UserSaInfo| {
-            let (direction, remote) = selected(&info.selector);
+            let (direction, remote) = parse_selector(&info.selector);
             let local = if direction == Direction::In {
                 info.id.daddr
             } else {
@@ -227,7 +227,7 @@ impl Xfrm {
         let policy = |message: policy::ModifyMessage| {
             let template = template(&message).filter(|template| template.reqid == REQUEST_ID)?;
             let selector = &message.user_policy_info.selector;
-            let (direction, remote) = selected(selector);
+            let (direction, remote) = parse_selector(selector);
             let lane = (direction == Direction::Out).then_some(selector.sport);
             Some((Policy { remote, lane }, template.id.spi))
         };
@@ -376,7 +376,7 @@ fn selector(direction: Direction, remote: SocketAddr) -> Selector {
 }
 
 /// Returns the arguments from which [`selector`] has made a selector.
-fn selected(selector: &Selector) -> (Direction, SocketAddr) {
+fn parse_selector(selector: &Selector) -> (Direction, SocketAddr) {
     let (direction, address) = match selector.prefixlen_d {
         0 => (Direction::In, selector.saddr),
         _ => (Direction::Out, selector.daddr),

@@ -143,6 +143,6 @@ pub struct NextHop {
     pub via: String,
     /// Address to which VXLAN packets are sent, `ip:port`.
     pub address: String,
-    /// Interface of the host.
+    /// Interface of the host through which the packets are sent.
     pub interface: String,
 }

@@ -16,7 +16,7 @@ pub struct Process {
     pub pid: u32,
     /// Time since the start, in seconds.
     pub uptime_seconds: u64,
-    /// Number of consecutive unexpected ends of the daemon before this start.
+    /// Number of consecutive unexpected exits of the daemon before this start.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub restarts: u32,
     /// Directory of the persistent data.
@@ -175,6 +175,6 @@ pub struct ClockSkew {
     pub peer: String,
     /// Nickname of the neighbour.
     pub nickname: String,
-    /// Offset from this host's clock, in seconds.
+    /// Offset from this host's clock, in seconds; positive if the neighbour's clock is ahead.
     pub seconds: i64,
 }

@@ -213,10 +213,10 @@ pub struct Peer {
     pub name: String,
     /// Nickname of the peer.
     pub nick_name: String,
-    /// Random number of the peer's process.
+    /// Random ID that changes with each start of the peer.
     #[serde(rename = "UID")]
     pub uid: u64,
-    /// Number of the peer inside a VXLAN VNI.
+    /// Short ID that identifies the peer in a VXLAN VNI.
     #[serde(rename = "ShortID")]
     pub short_id: u16,
     /// Version of the peer's connection list.
@@ -280,7 +280,7 @@ pub struct Connection {
     /// Extension: properties of the neighbour, once connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<Remote>,
-    /// Extension: state of a repeated attempt.
+    /// Extension: last error and next retry, after a failed attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<Attempt>,
 }
@@ -290,12 +290,12 @@ impl Connection {
     /// password; `overlay` is `fastdp`, `sleeve` or `none`; `peer` is `NAME(NICK)`.
     #[must_use]
     pub fn peer_info(encrypted: Option<bool>, overlay: &str, peer: &str) -> String {
-        let seal = match encrypted {
+        let encryption = match encrypted {
             None => "",
             Some(true) => "encrypted   ",
             Some(false) => "unencrypted ",
         };
-        format!("{seal}{overlay:<6} {peer}")
+        format!("{encryption}{overlay:<6} {peer}")
     }
 
     /// Returns the name of the overlay in use.
@@ -317,7 +317,7 @@ impl Connection {
 #[serde(rename_all = "PascalCase")]
 pub struct Mac {
     pub mac: String,
-    /// Name of the peer behind which the address is.
+    /// Name of the peer that hosts the address.
     pub name: String,
     /// Nickname of that peer.
     pub nick_name: String,
@@ -329,7 +329,7 @@ pub struct Mac {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Ipam {
-    /// State of the vote on the first ring, while it is in progress.
+    /// State of the consensus on the first ring, while it is in progress.
     pub paxos: Option<Paxos>,
     /// Allocation range, as CIDR.
     pub range: String,
@@ -339,7 +339,7 @@ pub struct Ipam {
     /// Number of addresses in use on this host inside the allocation range.
     #[serde(rename = "ActiveIPs")]
     pub active_ips: u64,
-    /// Subnet of requests that name none, as CIDR.
+    /// Subnet for requests that do not specify one, as CIDR.
     pub default_subnet: String,
     /// Extension: prefix of the IPv6 addresses that the allocated addresses imply; absent for IPv4 only.
     #[serde(rename = "IPv6Prefix", default, skip_serializing_if = "Option::is_none")]
@@ -350,7 +350,7 @@ pub struct Ipam {
     /// Entries of the ring. A range that wraps around is split in two.
     #[serde(with = "nullable")]
     pub entries: Vec<RingEntry>,
-    /// Pending claims.
+    /// Pending requests for specific addresses.
     #[serde(with = "nullable")]
     pub pending_claims: Vec<PendingClaim>,
     /// Pending allocations, `ID SUBNET`.
@@ -362,7 +362,7 @@ pub struct Ipam {
     /// Extension: value of `--reclaim-after`, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaim_after_seconds: Option<u64>,
-    /// Extension: whether allocation is paused, because this peer has no contact to a majority of ring owners
+    /// Extension: whether allocation is paused, because this peer cannot reach a majority of ring owners
     /// and others may take over its space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
@@ -377,7 +377,7 @@ pub struct Ipam {
     pub clock_skew: Vec<ClockSkew>,
 }
 
-/// State of the vote on the first ring.
+/// State of the consensus on the first ring, which divides the allocation range among the peers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Paxos {
@@ -389,7 +389,7 @@ pub struct Paxos {
     pub quorum: u64,
 }
 
-/// Range of the ring.
+/// Entry of the address ring: a range of addresses and its owner.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RingEntry {
@@ -413,7 +413,7 @@ pub struct RingEntry {
     pub unreachable_seconds: Option<u64>,
 }
 
-/// Pending claim.
+/// Pending request for a specific address.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PendingClaim {

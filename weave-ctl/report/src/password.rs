@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn remaining_steps_of_a_password_change() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        for (begun, previous, different, told) in [
+        for (begun, previous, different, expected) in [
             (true, &[][..], &[][..], &["'weave password finish' on each"][..]),
             (true, &["a", "b"], &[], &["previous password: a, b."]),
             (
@@ -109,9 +109,12 @@ mod tests {
                 different: names(different),
             };
             let steps = change.steps();
-            assert_eq!(steps.len(), told.len(), "{steps:?}");
+            assert_eq!(steps.len(), expected.len(), "{steps:?}");
             assert!(
-                steps.iter().zip(told).all(|(step, told)| step.contains(told)),
+                steps
+                    .iter()
+                    .zip(expected)
+                    .all(|(step, expected)| step.contains(expected)),
                 "{steps:?}"
             );
         }

@@ -12,7 +12,7 @@ pub struct Policy {
     pub audited: usize,
     /// Reason why the kernel does not have the current rules.
     pub trouble: Option<String>,
-    /// Files and objects that cannot be read, and containers that are closed because their labels are unknown.
+    /// Files and objects that cannot be read, and containers whose traffic is denied because their labels are unknown.
     pub problems: Vec<String>,
     /// Number of failures since the start.
     pub errors: u64,

@@ -34,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of the log that is read, in bytes, and of a line that is shown, in characters.
 const LOG_TAIL: u64 = 64 * 1024;
-const LINE: usize = 200;
+const MAX_LINE_LENGTH: usize = 200;
 
 /// Input of the checks.
 pub(super) struct Observations {
@@ -46,17 +46,17 @@ pub(super) struct Observations {
 
 pub(super) async fn collect(context: &Context) -> Observations {
     let env = &context.env;
-    let (report, answer) = ask(&env.client()).await;
+    let (report, answer) = fetch_report(&env.client()).await;
     let lock_holder = Lock::holder(&env.paths.run_dir);
     let root = nix::unistd::geteuid().is_root();
-    let alone = lock_holder.is_none() && report.is_none();
+    let no_daemon = lock_holder.is_none() && report.is_none();
     let mut facts = HostFacts {
         version: weave_types::VERSION.to_owned(),
         root,
         address: env.http_addr.clone(),
         answer,
         lock_holder,
-        restarting: alone && restart::is_pending(&env.paths.run_dir),
+        restarting: no_daemon && restart::is_pending(&env.paths.run_dir),
         last_error: last_error(&env.paths.log()),
         kernel: kernel(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
@@ -67,7 +67,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
         resolved: resolve(report.as_ref()).await,
         ..HostFacts::default()
     };
-    if alone && root {
+    if no_daemon && root {
         facts.data = data(&env.paths.data_dir);
     }
     if let Ok(nl) = Netlink::current().await
@@ -77,7 +77,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
         if report.is_some() && root {
             facts.detached = detached(&env.client(), &nl, &env.bridge).await;
         }
-        // The original does not create these rules.
+        // Weave Net does not create these rules.
         if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
             facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
                 Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
@@ -97,7 +97,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
             traffic.set_dns_bridges(&links, &env.docker_bridge);
             facts.blocking_chains = blocking_chains::find(&nl, &traffic).await;
         }
-        if alone {
+        if no_daemon {
             facts.stale_pins = stale_pins(&env.paths.bpf_dir, &links);
             facts.port_users = port_users(context);
         }
@@ -113,9 +113,9 @@ pub(super) async fn collect(context: &Context) -> Observations {
     Observations { report, facts }
 }
 
-async fn ask(client: &Client) -> (Option<Report>, Answer) {
+async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
     let client = client.clone().without_waiting();
-    let asked = client.ask_accepting("GET", "/report", &[], Some("application/json"));
+    let asked = client.request_accepting("GET", "/report", &[], Some("application/json"));
     match tokio::time::timeout(TIMEOUT, asked).await {
         Err(_) => (None, Answer::Timeout),
         Ok(Err(RequestError::Connect { source, .. })) if source.kind() == std::io::ErrorKind::TimedOut => {
@@ -145,9 +145,15 @@ fn last_error(log: &Path) -> Option<String> {
     let mut bytes = Vec::new();
     file.take(LOG_TAIL).read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes);
-    let bad =
+    let is_error =
         |line: &&str| line.starts_with("FATA") || line.starts_with("ERRO") || line.contains("panicked at");
-    Some(text.lines().rfind(bad)?.chars().take(LINE).collect())
+    Some(
+        text.lines()
+            .rfind(is_error)?
+            .chars()
+            .take(MAX_LINE_LENGTH)
+            .collect(),
+    )
 }
 
 fn kernel() -> Option<(u32, u32)> {
@@ -157,13 +163,13 @@ fn kernel() -> Option<(u32, u32)> {
 }
 
 /// The directory, or its nearest parent that exists.
-fn existing(path: &Path) -> &Path {
+fn nearest_existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(path)
 }
 
 fn in_bpffs(dir: &Path) -> bool {
     let bpf = nix::sys::statfs::FsType(libc::BPF_FS_MAGIC as _);
-    nix::sys::statfs::statfs(existing(dir)).is_ok_and(|fs| fs.filesystem_type() == bpf)
+    nix::sys::statfs::statfs(nearest_existing(dir)).is_ok_and(|fs| fs.filesystem_type() == bpf)
 }
 
 fn disk(report: Option<&Report>, paths: &Paths) -> Option<Disk> {
@@ -172,7 +178,7 @@ fn disk(report: Option<&Report>, paths: &Paths) -> Option<Disk> {
         || paths.data_dir.clone(),
         |process| process.data_dir.clone().into(),
     );
-    let fs = nix::sys::statvfs::statvfs(existing(&dir)).ok()?;
+    let fs = nix::sys::statvfs::statvfs(nearest_existing(&dir)).ok()?;
     let unit = fs.fragment_size();
     Some(Disk {
         path: dir.display().to_string(),
@@ -226,7 +232,7 @@ async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
 
 fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     let bridge = links.iter().find(|link| link.name == facts.bridge_name);
-    facts.unplugged = links
+    facts.off_bridge = links
         .iter()
         .filter(|link| link.name.starts_with(HOST_END) && link.master.is_none())
         .map(|link| link.name.clone())
@@ -235,7 +241,7 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     let ports = links.iter().filter(|link| link.master == Some(bridge.index));
     let ports: Vec<String> = ports.map(|link| link.name.clone()).collect();
     let fast = report.and_then(|report| report.fast_datapath.as_ref());
-    let bare = fast
+    let without_program = fast
         // With clsact the filters of single interfaces are not checked.
         .filter(|fast| facts.root && fast.program.loaded && fast.attach == "tcx")
         .map(|fast| {
@@ -247,7 +253,7 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
         });
     facts.bridge = Some(Bridge {
         up: bridge.up,
-        bare: bare.unwrap_or_default(),
+        without_program: without_program.unwrap_or_default(),
         ports,
     });
 }
@@ -255,7 +261,7 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
 /// Named network namespaces that exist and own addresses, but have no interface on the network. Docker's containers
 /// are left out, because the daemon attaches them again.
 async fn detached(client: &Client, nl: &Netlink, bridge: &str) -> Vec<(String, Vec<String>)> {
-    let Ok(reply) = client.ask("GET", "/ip", &[]).await else {
+    let Ok(reply) = client.request("GET", "/ip", &[]).await else {
         return Vec::new();
     };
     let owners: Owners = serde_json::from_str(&reply.body).unwrap_or_default();
@@ -271,7 +277,7 @@ async fn detached(client: &Client, nl: &Netlink, bridge: &str) -> Vec<(String, V
         return Vec::new();
     };
     owning.retain(|id| attached.iter().all(|container| container.id != *id));
-    let addresses = |id| owners.of(id).iter().map(Cidr::to_string).collect();
+    let addresses = |id| owners.addresses_of(id).iter().map(Cidr::to_string).collect();
     owning
         .into_iter()
         .map(|id| (id.to_owned(), addresses(id)))
@@ -293,7 +299,7 @@ fn lacks_program(name: &str, underlay: bool) -> bool {
         .any(|hook| attach::is_attached(*hook, name) == Some(false))
 }
 
-/// Pins of BPF links whose interface does not exist any more.
+/// Pinned BPF links whose interface no longer exists.
 fn stale_pins(bpf_dir: &Path, links: &[Link]) -> Vec<String> {
     let entries = fs::read_dir(loader::links_dir(bpf_dir))
         .into_iter()
@@ -357,11 +363,11 @@ mod tests {
         assert_eq!(data(dir.path()), Data::Absent);
         assert!(
             !dir.path().join(store::FILE_NAME).exists(),
-            "looking makes nothing"
+            "the check must not create the file"
         );
         drop(Store::open(dir.path().join(store::FILE_NAME)).unwrap());
         assert_eq!(data(dir.path()), Data::Good);
-        fs::write(dir.path().join(store::FILE_NAME), "this is no database").unwrap();
+        fs::write(dir.path().join(store::FILE_NAME), "this is not a database").unwrap();
         assert!(matches!(data(dir.path()), Data::Bad(why) if why.contains("damaged")));
     }
 

@@ -21,7 +21,7 @@ pub(super) async fn apply(fix: &Fix, context: &Context) -> String {
             post(context, "/forget", target).await,
         ),
         Fix::Reconnect { target } => (
-            format!("try the target {target} again"),
+            format!("retry the target {target}"),
             post(context, "/connect", target).await,
         ),
         Fix::Replug { port } => (
@@ -38,7 +38,12 @@ pub(super) async fn apply(fix: &Fix, context: &Context) -> String {
 }
 
 async fn post(context: &Context, path: &str, peer: &str) -> Result<String, String> {
-    match context.env.client().ask("POST", path, &[("peer", peer)]).await {
+    match context
+        .env
+        .client()
+        .request("POST", path, &[("peer", peer)])
+        .await
+    {
         Ok(Reply {
             status: 200..=299,
             body,
@@ -51,7 +56,7 @@ async fn post(context: &Context, path: &str, peer: &str) -> Result<String, Strin
     }
 }
 
-/// Removes an interface from the bridge and adds it again, on which the daemon attaches its BPF program.
+/// Removes an interface from the bridge and adds it again, which makes the daemon attach its BPF program.
 async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let nl = Netlink::current().await?;
     let (link, bridge) = (nl.link(port).await?, nl.link(bridge).await?);

@@ -1,4 +1,4 @@
-//! `weave doctor`: finds problems of this host and of its cluster, suggests commands, and applies safe repairs.
+//! `weave doctor`: finds problems on this host and in its cluster, suggests commands, and applies safe repairs.
 
 mod collect;
 mod fix;
@@ -15,7 +15,7 @@ use weave_doctor::{Finding, Fix};
 use super::{Context, Failure, Outcome, out};
 use collect::Observations;
 
-/// Delay before the second look at findings that may be temporary.
+/// Delay before findings that may be temporary are checked again.
 const RECHECK_DELAY: Duration = Duration::from_secs(3);
 /// Interval and maximum number of checks whether repairs have taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ const MAX_CHECKS: usize = 10;
 /// Exit status if the state cannot be determined.
 const UNKNOWN: u8 = 2;
 
-/// Find problems of this host and its cluster, and suggest what to do
+/// Find problems on this host and in its cluster, and suggest what to do
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Exit status:\n  \
     0  nothing to repair (there may be notes)\n  \
@@ -49,7 +49,7 @@ pub(super) async fn doctor(args: &DoctorArgs, context: &Context) -> Outcome {
             ..failure
         })?;
     }
-    let (mut seen, mut findings) = checked_twice(context).await;
+    let (mut observations, mut findings) = checked_twice(context).await;
     let mut steps = Vec::new();
     if args.fix {
         let fixes: Vec<Fix> = findings.iter().flat_map(|f| f.safe_fix.clone()).collect();
@@ -61,7 +61,7 @@ pub(super) async fn doctor(args: &DoctorArgs, context: &Context) -> Outcome {
             steps.push(step);
         }
         if !fixes.is_empty() {
-            (seen, findings) = after_repairs(context).await;
+            (observations, findings) = after_repairs(context).await;
         }
     }
     let text = match args.json {
@@ -73,30 +73,30 @@ pub(super) async fn doctor(args: &DoctorArgs, context: &Context) -> Outcome {
         out("\n");
     }
     out(&text);
-    match seen.facts.answer {
+    match observations.facts.answer {
         Answer::Timeout | Answer::Other(_) => Err(Failure::silent(UNKNOWN)),
-        _ if text::sound(&findings) => Ok(()),
+        _ if text::is_healthy(&findings) => Ok(()),
         _ => Err(Failure::silent(1)),
     }
 }
 
 async fn check(context: &Context) -> (Observations, Vec<Finding>) {
-    let seen = collect::collect(context).await;
-    let findings = weave_doctor::findings(seen.report.as_ref(), &seen.facts);
-    (seen, findings)
+    let observations = collect::collect(context).await;
+    let findings = weave_doctor::findings(observations.report.as_ref(), &observations.facts);
+    (observations, findings)
 }
 
 /// Runs the checks. Findings that may be temporary are reported only if a second run finds them again.
 async fn checked_twice(context: &Context) -> (Observations, Vec<Finding>) {
-    let (seen, findings) = check(context).await;
+    let (observations, findings) = check(context).await;
     let temporary: BTreeSet<&str> = findings.iter().filter(|f| f.temporary).map(|f| f.id).collect();
     if temporary.is_empty() {
-        return (seen, findings);
+        return (observations, findings);
     }
     tokio::time::sleep(RECHECK_DELAY).await;
-    let (seen, mut again) = check(context).await;
+    let (observations, mut again) = check(context).await;
     again.retain(|finding| !finding.temporary || temporary.contains(finding.id));
-    (seen, again)
+    (observations, again)
 }
 
 /// Runs the checks until repairs have taken effect.

@@ -1,4 +1,4 @@
-//! Durations in Go's syntax, as the original daemon's flags had them: `5s`, `1m30s`, `1.5h`, `300ms`.
+//! Durations in Go's syntax, as in Weave Net's flags: `5s`, `1m30s`, `1.5h`, `300ms`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Command line of `weave launch`. Values have the syntax of the original daemon's flags (cli.md 5).
+//! Command line of `weave launch`. Values have the syntax of Weave Net's flags (cli.md 5).
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -25,11 +25,11 @@ pub struct LaunchArgs {
     /// File with the password; a final newline is ignored
     #[arg(long, value_name = "FILE")]
     pub(super) password_file: Option<std::path::PathBuf>,
-    /// Networks in which data are not encrypted, if the other peer trusts them as well
+    /// Subnets in which traffic between peers is not encrypted, if both peers list them
     #[arg(long, value_name = "CIDR,...")]
     pub(super) trusted_subnets: Option<String>,
-    /// Networks behind this host in which other peers run: its containers, its virtual machines, or networks that
-    /// share its address. All other addresses there cannot use the ports of weave
+    /// Subnets behind this host (containers, virtual machines, or networks behind its NAT) in which other peers run.
+    /// No other address behind this host may use weave's ports
     #[arg(long, value_name = "CIDR,...")]
     pub(super) peers_behind: Option<String>,
     /// Disable the fast path: all traffic goes through the slower userspace overlay, sleeve (WEAVE_NO_FASTDP)
@@ -38,10 +38,10 @@ pub struct LaunchArgs {
     /// Unique name of this peer, in the form of a MAC address [default: derived from the machine]
     #[arg(long, value_name = "MAC")]
     pub(super) name: Option<String>,
-    /// Name of this peer for people [default: the host name]
+    /// Human-readable name of this peer [default: the host name]
     #[arg(long)]
     pub(super) nickname: Option<String>,
-    /// TCP port for other peers; data use the same UDP port and the next one (WEAVE_PORT) [default: 6783]
+    /// TCP port for other peers; data traffic uses the same UDP port and the next one (WEAVE_PORT) [default: 6783]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=65534))]
     pub(super) port: Option<u16>,
     /// Address to listen on for other peers [default: all]
@@ -75,9 +75,9 @@ pub struct LaunchArgs {
     /// Method by which the first peers divide the range: consensus[=COUNT], seed=MAC,... or observer
     #[arg(long, value_name = "MODE")]
     pub(super) ipalloc_init: Option<String>,
-    /// Take over the addresses of a peer that has been unreachable for this time (1h, 30m; at least 1m), if more than
+    /// Take over the addresses of a peer that has been unreachable for this long (1h, 30m; at least 1m), if more than
     /// half of all peers with addresses agree; must be set on all peers [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = absence)]
+    #[arg(long, value_name = "DURATION", value_parser = reclaim_delay)]
     pub(super) reclaim_after: Option<Duration>,
     /// Disable WeaveDNS
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
@@ -89,10 +89,10 @@ pub struct LaunchArgs {
     /// bridge; without Docker, port 53 of the weave bridge's addresses and of 127.0.0.1]
     #[arg(long, value_name = "ENDPOINT")]
     pub(super) dns_listen_address: Option<String>,
-    /// Time in seconds for which clients may cache answers of WeaveDNS [default: 1]
+    /// Time in seconds for which clients may cache answers from WeaveDNS [default: 1]
     #[arg(long, value_name = "SECONDS", allow_hyphen_values = true, value_parser = clap::value_parser!(u32).range(..=i64::from(i32::MAX)))]
     pub(super) dns_ttl: Option<u32>,
-    /// Time limit for upstream DNS servers, which answer all other names [default: 5s]
+    /// Timeout for the upstream DNS servers, which resolve names outside the WeaveDNS domain [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(super) dns_fallback_timeout: Option<Duration>,
     /// File with the addresses of the upstream DNS servers; empty for none [default: /etc/resolv.conf]
@@ -101,8 +101,8 @@ pub struct LaunchArgs {
     /// Name of Docker's bridge (DOCKER_BRIDGE) [default: docker0]
     #[arg(long, value_name = "NAME")]
     pub(super) docker_bridge: Option<String>,
-    /// After 'weave expose': show containers of this host the real addresses of outside clients, not this host's
-    /// address. Their answers must be routed back through this host
+    /// After 'weave expose': let this host's containers see the real addresses of external clients instead of this
+    /// host's address. Their replies must be routed back through this host
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_masq_local: Option<bool>,
     /// With a password: encrypt in userspace (sleeve) only, not in the kernel with IPsec ESP
@@ -118,19 +118,19 @@ pub struct LaunchArgs {
     /// [default: auto]
     #[arg(long, value_name = "KIND")]
     pub(super) datapath: Option<String>,
-    /// Mode of XDP on the host's network cards: auto, native, generic or off [default: auto]
+    /// XDP mode on the host's network cards: auto, native, generic or off [default: auto]
     #[arg(long, value_name = "MODE")]
     pub(super) xdp: Option<weave_overlay::fastdp::xdp::XdpPolicy>,
-    /// Give new containers veth pairs, also if the kernel has the faster netkit (for Kata Containers, for example)
+    /// Give new containers veth pairs even if the kernel supports the faster netkit (for Kata Containers, for example)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_netkit: Option<bool>,
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_spoof_check: Option<bool>,
-    /// Folder with network policies, which this host publishes to all others [default: /etc/weave/policy]
+    /// Directory of network policies, which this host publishes to all others [default: /etc/weave/policy]
     #[arg(long, value_name = "DIR")]
     pub(super) policy_dir: Option<std::path::PathBuf>,
-    /// Let multicast pass network policies without a rule [default: true]
+    /// Allow multicast traffic even if no network policy rule allows it [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) allow_mcast: Option<bool>,
     /// Control interface: ADDRESS:PORT, the /path of a Unix socket, or a comma-separated list; empty for none
@@ -140,7 +140,7 @@ pub struct LaunchArgs {
     /// Read-only status interface; empty for none (WEAVE_STATUS_ADDR) [default: 127.0.0.1:6782]
     #[arg(long, value_name = "ENDPOINT")]
     pub(super) status_addr: Option<String>,
-    /// Address for Prometheus metrics only [default: none]
+    /// Address that serves only Prometheus metrics [default: none]
     #[arg(long, value_name = "ENDPOINT")]
     pub(super) metrics_addr: Option<String>,
     /// Log level: debug, info, warning or error [default: info]
@@ -152,7 +152,7 @@ pub struct LaunchArgs {
     /// Address of Docker's API; empty to work without Docker (DOCKER_HOST)
     #[arg(long, value_name = "ENDPOINT")]
     pub(super) docker_api: Option<String>,
-    /// Folder for data that survive a restart (WEAVE_DATA_DIR) [default: /var/lib/weave]
+    /// Directory for persistent data (WEAVE_DATA_DIR) [default: /var/lib/weave]
     #[arg(long, value_name = "PATH")]
     pub(super) data_dir: Option<std::path::PathBuf>,
     #[command(flatten)]
@@ -171,7 +171,7 @@ pub struct LaunchArgs {
     /// Address or name of a peer, with :PORT if it is not 6783
     #[arg(trailing_var_arg = true)]
     pub(super) peers: Vec<String>,
-    /// Flags of the original that have no counterpart here.
+    /// Weave Net flags that have no counterpart here.
     #[arg(skip)]
     pub(crate) other: super::other_flags::Found,
 }
@@ -198,11 +198,11 @@ pub(super) fn boolean(text: &str) -> Result<bool, Box<dyn std::error::Error + Se
 }
 
 /// Parses the duration for `--reclaim-after`, which is at least a minute.
-fn absence(text: &str) -> Result<Duration, String> {
+fn reclaim_delay(text: &str) -> Result<Duration, String> {
     let longest = Duration::from_secs(10 * 365 * 86_400);
     let parsed = duration(text).ok();
     let parsed = parsed.filter(|after| (weave_ipam::reclaim::MIN_RECLAIM_AFTER..=longest).contains(after));
-    parsed.ok_or_else(|| "a duration of at least a minute, like 1h or 30m".to_owned())
+    parsed.ok_or_else(|| "expected a duration of at least a minute, like 1h or 30m".to_owned())
 }
 
 fn address(text: &str) -> Result<std::net::IpAddr, std::net::AddrParseError> {
@@ -237,7 +237,7 @@ pub fn normalised(args: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// Error about a wrong flag, with the text of the original's daemon and the exit status of the original's command.
+/// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave` script.
 pub fn flag_error(error: &clap::Error) -> Failure {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),

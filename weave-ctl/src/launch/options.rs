@@ -147,14 +147,14 @@ fn from_env<T: FromStr>(
     variable: Option<&str>,
     name: &str,
     default: T,
-    good: impl Fn(&T) -> bool,
+    is_valid: impl Fn(&T) -> bool,
 ) -> Result<T, Failure> {
     match (given, variable) {
         (Some(value), _) => Ok(value),
         (None, None) => Ok(default),
         (None, Some(text)) => {
-            let value = text.parse().ok().filter(|v| good(v));
-            value.ok_or_else(|| Failure::new(1, format!("invalid value \"{text}\" of {name}")))
+            let value = text.parse().ok().filter(|v| is_valid(v));
+            value.ok_or_else(|| Failure::new(1, format!("invalid value \"{text}\" for {name}")))
         }
     }
 }

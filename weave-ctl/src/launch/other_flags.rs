@@ -1,4 +1,4 @@
-//! Flags of the original that have no counterpart here, but that existing scripts may pass.
+//! Weave Net flags that have no counterpart here, but that existing scripts may pass.
 //!
 //! Flags that ask for a missing feature are refused; flags that make no difference only cause a warning.
 
@@ -35,7 +35,11 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
         Boolean,
         Refuse("AWSVPC mode is not available in this version"),
     ),
-    ("bufsz", Value, Note("nothing is captured")),
+    (
+        "bufsz",
+        Value,
+        Note("weave does not use pcap, so there is no capture buffer"),
+    ),
     ("db-prefix", Value, Note("use --data-dir")),
     (
         "expect-npc",
@@ -46,7 +50,7 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
     (
         "no-bridged-fastdp",
         Boolean,
-        Note("the fast path always comes with a bridge"),
+        Note("the fast path always uses a bridge"),
     ),
     ("peer-discovery-url", Value, NO_DISCOVERY),
     (
@@ -64,7 +68,7 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
     (
         "token",
         Value,
-        Refuse("there is no discovery service any more; name the peers instead"),
+        Refuse("there is no discovery service any more; list the peers on the command line instead"),
     ),
     (
         "version",
@@ -84,9 +88,9 @@ pub struct Found {
 
 /// Adds the flags to the command, hidden from its help.
 pub fn with_other_flags(command: Command) -> Command {
-    let others = FLAGS.iter().map(|(name, takes, _)| {
+    let others = FLAGS.iter().map(|(name, kind, _)| {
         let arg = Arg::new(*name).long(*name).hide(true);
-        match takes {
+        match kind {
             Value => arg
                 .value_parser(clap::value_parser!(String))
                 .allow_hyphen_values(true),
@@ -103,12 +107,12 @@ pub fn with_other_flags(command: Command) -> Command {
 /// Finds the flags among the parsed arguments.
 pub fn find(matches: &clap::ArgMatches) -> Found {
     let mut found = Found::default();
-    for (name, takes, then) in FLAGS {
-        let asked = match takes {
+    for (name, kind, action) in FLAGS {
+        let is_set = match kind {
             Value => matches.get_one::<String>(name).map(|value| !value.is_empty()),
             Boolean => matches.get_one::<bool>(name).copied(),
         };
-        match (asked, then) {
+        match (is_set, action) {
             (Some(true), Refuse(why)) => found.refused = Some(format!("--{name}: {why}.")),
             (Some(true), Note(why)) => found
                 .notes

@@ -1,5 +1,5 @@
-//! Password of `weave launch`: its source, its checks, and its transfer to the daemon without being visible (cli.md
-//! 4.3).
+//! Password of `weave launch`: reads and validates it, and passes it to the daemon so that other users cannot see it
+//! (cli.md 4.3).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,12 +18,12 @@ use crate::{Env, Failure, note};
 /// File from which the daemon reads its password.
 pub(super) const STDIN: &str = "/dev/stdin";
 /// Maximum length of a password in bytes. With a newline it fits into every pipe before anything is read.
-const LONGEST: usize = 4095;
+const MAX_LENGTH: usize = 4095;
 
 /// Password from the option, the file or the variable, in this order; `None` if it is empty.
 pub(super) fn choose(args: &LaunchArgs, env: &Env) -> Result<Option<Password>, Failure> {
     // An option after a peer would be taken for a peer, looked up as a host name, and printed as unknown.
-    if args.peers.iter().any(|peer| holds_password(peer)) {
+    if args.peers.iter().any(|peer| is_password_option(peer)) {
         return Err(fatal(
             "--password and --password-file must come before the peers.",
         ));
@@ -48,11 +48,11 @@ pub(super) fn choose(args: &LaunchArgs, env: &Env) -> Result<Option<Password>, F
     Ok(Some(password).filter(|password| !password.is_empty()))
 }
 
-/// Refuses a password that is too long. Returns a warning about a weak one.
+/// Fails if the password is too long. Returns a warning if it is weak.
 pub(crate) fn check(password: &Password) -> Result<Option<&'static str>, Failure> {
-    if password.as_bytes().len() > LONGEST {
+    if password.as_bytes().len() > MAX_LENGTH {
         return Err(fatal(format!(
-            "the password is longer than {LONGEST} bytes: choose a shorter one."
+            "the password is longer than {MAX_LENGTH} bytes: choose a shorter one."
         )));
     }
     Ok(weakness(password))
@@ -70,9 +70,9 @@ pub(crate) fn read(path: &Path) -> Result<Password, Failure> {
         ));
     }
     // The buffer never has to grow, which would leave a copy of the password in memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(2 * LONGEST));
-    let most = LONGEST as u64 + 2;
-    file.take(most).read_to_end(&mut bytes).map_err(failed)?;
+    let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_LENGTH));
+    let limit = MAX_LENGTH as u64 + 2;
+    file.take(limit).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.last() == Some(&b'\n') {
         bytes.pop();
     }
@@ -85,15 +85,15 @@ pub(crate) fn read(path: &Path) -> Result<Password, Failure> {
 }
 
 /// Minimum length, and minimum number of different bytes, of a password that cannot be guessed.
-const ENOUGH_BYTES: usize = 16;
-const ENOUGH_DIFFERENT: usize = 8;
+const MIN_STRONG_LENGTH: usize = 16;
+const MIN_DISTINCT_BYTES: usize = 8;
 
 /// Warning about a password that can be guessed. An attacker between two hosts can try any number of passwords
 /// without being noticed (wire.md 12.7).
 pub(super) fn weakness(password: &Password) -> Option<&'static str> {
     let bytes = password.as_bytes();
     let different: BTreeSet<&u8> = bytes.iter().collect();
-    (bytes.len() < ENOUGH_BYTES || different.len() < ENOUGH_DIFFERENT).then_some(
+    (bytes.len() < MIN_STRONG_LENGTH || different.len() < MIN_DISTINCT_BYTES).then_some(
         "WARNING: the password is weak: an attacker who intercepts a connection between hosts may guess it. Create a better one with 'openssl rand -base64 24', and use it on all hosts.",
     )
 }
@@ -117,7 +117,7 @@ pub(super) fn without(words: &[String]) -> Vec<&String> {
     let mut kept = Vec::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
-        if !holds_password(word) {
+        if !is_password_option(word) {
             kept.push(word);
         } else if !word.contains('=') {
             words.next();
@@ -126,7 +126,7 @@ pub(super) fn without(words: &[String]) -> Vec<&String> {
     kept
 }
 
-fn holds_password(word: &str) -> bool {
+fn is_password_option(word: &str) -> bool {
     matches!(name(word), Some("password" | "password-file"))
 }
 
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn the_pipe_takes_the_longest_password() {
-        for bytes in [b"x\n".to_vec(), vec![0xff, 0], vec![b'y'; LONGEST]] {
+        for bytes in [b"x\n".to_vec(), vec![0xff, 0], vec![b'y'; MAX_LENGTH]] {
             let password = Password::new(bytes);
             let mut reader = pipe(&password).unwrap();
             let mut read = Vec::new();

@@ -25,7 +25,7 @@ pub struct PluginArgs {
     /// /run/docker/plugins/weavemesh.sock]
     #[arg(long, value_name = "PATH")]
     plugin_mesh_socket: Option<String>,
-    /// Run as a managed plugin of Docker, for swarm mode
+    /// Run as a Docker managed plugin, for swarm mode
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     plugin_v2: Option<bool>,
     /// With --plugin-v2: route multicast in all networks of the plugin

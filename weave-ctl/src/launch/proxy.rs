@@ -16,7 +16,7 @@ use crate::{Env, Failure};
 
 /// Name of the proxy's socket in the run directory.
 const SOCKET: &str = "weave.sock";
-const TCP: &str = "tcp://0.0.0.0:12375";
+const DEFAULT_TCP_ADDRESS: &str = "tcp://0.0.0.0:12375";
 /// Default configuration file of a Docker daemon.
 const CONFIGURATION: &str = "/etc/docker/daemon.json";
 
@@ -34,16 +34,16 @@ pub struct ProxyArgs {
     /// Use TLS at the proxy's TCP addresses
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     tls: Option<bool>,
-    /// Use TLS, and accept only clients with a certificate of the authority
+    /// Use TLS, and accept only clients whose certificate is signed by the CA in --tlscacert
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     tlsverify: Option<bool>,
-    /// Certificate of the authority for clients [default: ca.pem in DOCKER_CERT_PATH or ~/.docker]
+    /// CA certificate for verifying clients [default: ca.pem in DOCKER_CERT_PATH or ~/.docker]
     #[arg(long, value_name = "FILE")]
     tlscacert: Option<PathBuf>,
-    /// Certificate of the proxy [default: cert.pem in the same folder]
+    /// Certificate of the proxy [default: cert.pem in DOCKER_CERT_PATH or ~/.docker]
     #[arg(long, value_name = "FILE")]
     tlscert: Option<PathBuf>,
-    /// Private key of the proxy [default: key.pem in the same folder]
+    /// Private key of the proxy [default: key.pem in DOCKER_CERT_PATH or ~/.docker]
     #[arg(long, value_name = "FILE")]
     tlskey: Option<PathBuf>,
     /// Do not copy the TLS options of the local Docker daemon
@@ -52,7 +52,7 @@ pub struct ProxyArgs {
     /// Take the host names of containers from this label, if they have it, instead of the container's name
     #[arg(long, value_name = "LABEL")]
     hostname_from_label: Option<String>,
-    /// Part of the host name that is replaced, a regular expression [default: (.*)]
+    /// Regular expression for the part of the host name to replace [default: (.*)]
     #[arg(long, value_name = "REGEXP", allow_hyphen_values = true)]
     hostname_match: Option<String>,
     /// Replacement for the part that --hostname-match matches [default: $1]
@@ -61,7 +61,7 @@ pub struct ProxyArgs {
     /// Show addresses on the weave network in 'docker inspect'
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     rewrite_inspect: Option<bool>,
-    /// Attach only containers with WEAVE_CIDR
+    /// Attach only containers that set the environment variable WEAVE_CIDR
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     no_default_ipalloc: Option<bool>,
     /// Do not add names and addresses to the hosts files of containers
@@ -101,8 +101,8 @@ pub(super) fn checked(
         texts.push(match &*env.proxy_host() {
             _ if env.client_is_local() => unix(),
             // If Docker is reachable only from this host, the proxy must not open it to the network.
-            "127.0.0.1" | "localhost" | "[::1]" => TCP.replace("0.0.0.0", "127.0.0.1"),
-            _ => TCP.to_owned(),
+            "127.0.0.1" | "localhost" | "[::1]" => DEFAULT_TCP_ADDRESS.replace("0.0.0.0", "127.0.0.1"),
+            _ => DEFAULT_TCP_ADDRESS.to_owned(),
         });
     }
     let place = |text: String| match text.parse() {
@@ -154,7 +154,7 @@ pub(super) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
         tls::acceptor(tls).map_err(|error| {
             fatal(format!(
                 "{error}\nGive the proxy's certificate with --tlscert, its key with --tlskey and, for --tlsverify, \
-                 the clients' authority with --tlscacert; or launch with --tls=false."
+                 the clients' CA certificate with --tlscacert; or launch with --tls=false."
             ))
         })?;
     }
@@ -163,7 +163,7 @@ pub(super) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
     };
     tls::check_client(&address).map_err(|error| {
         fatal(format!(
-            "Unable to start docker client: {error}\nSet DOCKER_CERT_PATH to the folder with ca.pem, cert.pem and \
+            "Unable to start docker client: {error}\nSet DOCKER_CERT_PATH to the directory with ca.pem, cert.pem and \
              key.pem for {address}, or unset DOCKER_TLS_VERIFY."
         ))
     })
@@ -173,14 +173,14 @@ pub(super) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
 /// points at the proxy, and its previous value is used.
 pub(super) fn docker_address(args: &ProxyArgs, env: &Env) -> Option<String> {
     let host = env.docker_host.clone()?;
-    match is_ours(args, &host, &env.paths.run_dir) {
+    match is_proxy_address(args, &host, &env.paths.run_dir) {
         true => env.docker.original.clone().filter(|before| !before.is_empty()),
         false => Some(host),
     }
 }
 
 /// Returns whether an address belongs to the proxy.
-fn is_ours(args: &ProxyArgs, host: &str, run_dir: &Path) -> bool {
+fn is_proxy_address(args: &ProxyArgs, host: &str, run_dir: &Path) -> bool {
     let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
     let given: Vec<ListenAddress> = args
         .endpoints
@@ -191,10 +191,10 @@ fn is_ours(args: &ProxyArgs, host: &str, run_dir: &Path) -> bool {
         Ok(ListenAddress::Unix(path)) => {
             let real = |folder: &Path| folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
             let socket = path.file_name().is_some_and(|name| name == SOCKET);
-            let here = path.parent().is_some_and(|folder| real(folder) == real(run_dir));
-            socket && here || given.contains(&ListenAddress::Unix(path))
+            let in_run_dir = path.parent().is_some_and(|folder| real(folder) == real(run_dir));
+            socket && in_run_dir || given.contains(&ListenAddress::Unix(path))
         }
-        Ok(ListenAddress::Tcp(address)) if given.is_empty() => port(&address) == port(TCP),
+        Ok(ListenAddress::Tcp(address)) if given.is_empty() => port(&address) == port(DEFAULT_TCP_ADDRESS),
         Ok(ListenAddress::Tcp(address)) => given
             .iter()
             .any(|place| matches!(place, ListenAddress::Tcp(ours) if port(ours) == port(&address))),
@@ -217,8 +217,8 @@ fn tls_from_flags(args: &ProxyArgs, env: &DockerEnv) -> Option<TlsOptions> {
     })
 }
 
-/// TLS settings from the flags, or without any those of the local Docker daemon, so that the proxy does not open a
-/// Docker that is protected. Also returns warnings.
+/// Returns the TLS settings from the flags, and any warnings. Without TLS flags, the settings of the local Docker
+/// daemon are copied, so that the proxy does not give unprotected access to a protected Docker.
 fn tls(
     args: &ProxyArgs,
     env: &DockerEnv,
@@ -278,7 +278,7 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
         let old = || words.iter().any(|word| word == "daemon" || word == "-d");
         let is_daemon = program == "dockerd" || program == "docker" && old();
         is_daemon.then(|| {
-            words.extend(configured(&words, &process.path().join("root")));
+            words.extend(tls_options_from_config(&words, &process.path().join("root")));
             words
         })
     };
@@ -287,7 +287,7 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
 
 /// TLS options in the configuration file of a Docker daemon, as command-line options. `root` is the root of the
 /// daemon's file system. Docker allows each option in one place only.
-fn configured(words: &[String], root: &Path) -> Vec<String> {
+fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
     let mut after = words.iter().skip_while(|word| *word != "--config-file").skip(1);
     let given = words.iter().find_map(|word| word.strip_prefix("--config-file="));
     let path = given
@@ -413,7 +413,7 @@ mod tests {
         };
         assert_eq!(texts("", None), ["unix:///run/weave/weave.sock"]);
         assert_eq!(texts("", Some("unix:///y")), ["unix:///run/weave/weave.sock"]);
-        assert_eq!(texts("", Some("tcp://1.2.3.4:2375")), [TCP]);
+        assert_eq!(texts("", Some("tcp://1.2.3.4:2375")), [DEFAULT_TCP_ADDRESS]);
         for local in ["tcp://127.0.0.1:2375", "localhost:2375", "tcp://[::1]:2375"] {
             assert_eq!(texts("", Some(local)), ["tcp://127.0.0.1:12375"]);
         }
@@ -445,7 +445,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         };
-        let found = |line: &str| configured(&crate::tests::words(line), root.path());
+        let found = |line: &str| tls_options_from_config(&crate::tests::words(line), root.path());
         assert_eq!(found("dockerd"), [""; 0]);
         write(
             "etc/docker/daemon.json",

@@ -1,4 +1,4 @@
-//! Process of the daemon: started by `launch` itself, by the supervisor, or by systemd.
+//! Spawns the daemon process: directly, through the supervisor, or through systemd.
 
 use std::fs::{self, File};
 use std::io::{self, PipeWriter, Read as _, Seek as _, SeekFrom};
@@ -21,7 +21,7 @@ use crate::{Failure, Paths, note};
 const TAIL: u64 = 16 * 1024;
 const TAIL_LINES: usize = 20;
 
-/// Starting daemon.
+/// Daemon that has been spawned and may not be ready yet.
 pub(super) struct Starting {
     process: Child,
     parent: Parent,
@@ -90,8 +90,8 @@ pub(super) fn start(
 }
 
 impl Starting {
-    /// Result of the start: `Some` once the daemon is ready or has died.
-    pub(super) fn ended(&mut self, options: &LaunchOptions) -> Option<Result<(), Failure>> {
+    /// Returns the result of the start once the child process has exited. Only `systemctl start` exits on success.
+    pub(super) fn try_result(&mut self, options: &LaunchOptions) -> Option<Result<(), Failure>> {
         let status = self.process.try_wait().ok()??;
         Some(match self.parent {
             Parent::Systemd { .. } if status.success() => Ok(()),
@@ -118,7 +118,8 @@ impl Starting {
         }
     }
 
-    /// Process ID of this daemon once it holds the lock. With systemd the end of `systemctl start` tells instead.
+    /// Process ID of this daemon once it holds the lock. Always `None` with systemd, where the exit of
+    /// `systemctl start` signals readiness.
     pub(super) fn daemon(&self, run_dir: &Path) -> Option<i32> {
         let holder = Lock::holder(run_dir)?;
         let ours = match self.parent {
@@ -144,7 +145,7 @@ fn failed(what: &str, error: &io::Error) -> Failure {
 fn in_background(mut command: Command, paths: &Paths) -> Result<Child, Failure> {
     let log_path = paths.log();
     fs::create_dir_all(&paths.run_dir)
-        .map_err(|e| failed(&format!("make {}", paths.run_dir.display()), &e))?;
+        .map_err(|e| failed(&format!("create {}", paths.run_dir.display()), &e))?;
     // The previous log is kept, because it may explain a crash.
     let _ = fs::rename(&log_path, log_path.with_extension("log.old"));
     let open = || File::options().create(true).append(true).open(&log_path);
@@ -192,7 +193,7 @@ fn restartable_args(
     let mut all = vec!["launch".to_owned(), "--foreground".to_owned()];
     if let Some(password) = &options.password {
         let file = restart::save_password(folder, password);
-        let file = file.map_err(|e| failed(&format!("keep the password in {}", folder.display()), &e))?;
+        let file = file.map_err(|e| failed(&format!("save the password in {}", folder.display()), &e))?;
         all.extend(["--password-file".to_owned(), file.display().to_string()]);
     }
     all.extend(
@@ -203,9 +204,9 @@ fn restartable_args(
     Ok(all)
 }
 
-/// Error about a daemon that died, with the last lines of its log and the place of the whole log.
-fn start_error(code: Option<u8>, lines: &str, place: &str) -> Failure {
-    let text = format!("{lines}The weave daemon has died. Consult {place} for further details.");
+/// Error about a daemon that died, with the last lines of its log and the location of the full log.
+fn start_error(code: Option<u8>, lines: &str, location: &str) -> Failure {
+    let text = format!("{lines}The weave daemon has died. Consult {location} for further details.");
     // Status 3 means that another daemon was faster and holds the lock.
     Failure::new(code.filter(|code| *code == RUNNING).unwrap_or(1), text)
 }

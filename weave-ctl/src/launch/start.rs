@@ -29,7 +29,7 @@ pub(crate) const RUNNING: u8 = 3;
 /// Interval between checks whether the daemon is ready.
 const POLL: Duration = Duration::from_millis(50);
 /// Timeout for a killed daemon to exit.
-const AFTER_KILL: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a response at the control address, where another program may listen.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a progress message is printed to the terminal.
@@ -38,13 +38,13 @@ const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 /// Runs `weave launch`. `words` are the arguments, beginning with `launch`.
 pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome {
     // The `DETACHED` variable is checked as well, so that no combination of flags makes daemons start daemons.
-    let begun = std::env::var(DETACHED).ok();
-    let detached = begun.is_some();
+    let detached_value = std::env::var(DETACHED).ok();
+    let detached = detached_value.is_some();
     let once = args.no_restart.unwrap_or(false);
     let foreground = args.foreground.unwrap_or(context.env.foreground) || detached;
     let notes = args.other.notes.clone();
     let mut options = checked(args, &context.env)?;
-    options.launch = begun.filter(|begun| begun != ONCE);
+    options.launch = detached_value.filter(|value| value != ONCE);
     options.managed = foreground && (!detached || options.launch.is_some());
     need_root()?;
     if !options.managed {
@@ -61,9 +61,9 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
             .for_each(|line| note(line));
         options.password.as_ref().and_then(password::weakness).map(note);
     }
-    await_predecessor(&options.paths.run_dir);
+    wait_for_previous_daemon(&options.paths.run_dir);
     if foreground {
-        return run_here(options);
+        return run_in_foreground(options);
     }
     if Lock::holder(&options.paths.run_dir).is_some() {
         return Err(already_running());
@@ -74,7 +74,7 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
     }
     let client = Client::new(&options.http_addr, &options.paths.run_dir).without_waiting();
     block_on(async {
-        if !options.http_addr.is_empty() && answers(&client).await {
+        if !options.http_addr.is_empty() && daemon_responds(&client).await {
             return Err(Failure::new(1, "Weave Net is already running"));
         }
         check_bridge(&options).await?;
@@ -93,7 +93,7 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
     drop(starting);
     block_on(async {
         warn_no_fast_path(&options, &client).await;
-        warn_obstacles(&options).await;
+        warn_blocking_chains(&options).await;
         if !options.http_addr.is_empty() {
             warn_unresolved(&client, &options.peers).await;
         }
@@ -104,17 +104,17 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
 }
 
 /// Waits until a daemon that has just been killed has exited.
-fn await_predecessor(run_dir: &Path) {
-    let until = Instant::now() + AFTER_KILL;
+fn wait_for_previous_daemon(run_dir: &Path) {
+    let until = Instant::now() + KILL_TIMEOUT;
     while Instant::now() < until && Lock::exiting_holder(run_dir).is_some() {
         std::thread::sleep(POLL);
     }
 }
 
 /// Returns whether a daemon responds at the control address. Another program there may never respond.
-async fn answers(client: &Client) -> bool {
-    let asked = tokio::time::timeout(TIMEOUT, client.ask("GET", "/status", &[])).await;
-    asked.is_ok_and(|answer| answer.is_ok_and(|reply| reply.status / 100 == 2))
+async fn daemon_responds(client: &Client) -> bool {
+    let response = tokio::time::timeout(TIMEOUT, client.request("GET", "/status", &[])).await;
+    response.is_ok_and(|answer| answer.is_ok_and(|reply| reply.status / 100 == 2))
 }
 
 fn already_running() -> Failure {
@@ -125,7 +125,7 @@ fn already_running() -> Failure {
 }
 
 /// Runs the daemon in this process.
-fn run_here(options: LaunchOptions) -> Outcome {
+fn run_in_foreground(options: LaunchOptions) -> Outcome {
     let lock = Lock::acquire(&options.paths.run_dir).map_err(|e| match e {
         LockError::Held(_) => already_running(),
         LockError::File { .. } => Failure::new(1, e.to_string()),
@@ -134,12 +134,12 @@ fn run_here(options: LaunchOptions) -> Outcome {
         // All paths are absolute by now, and the daemon must not keep a file system busy.
         let _ = std::env::set_current_dir("/");
     }
-    let ended = weave_daemon::run(options);
+    let result = weave_daemon::run(options);
     drop(lock);
-    ended.map_err(|e| Failure::new(1, format!("FATA: {e:#}")))
+    result.map_err(|e| Failure::new(1, format!("FATA: {e:#}")))
 }
 
-/// Refuses another bridge while containers are attached to the bridge of the last launch.
+/// Refuses a different bridge name while the bridge of the last launch still exists.
 async fn check_bridge(options: &LaunchOptions) -> Outcome {
     let before = Launched::read(&options.paths.run_dir).map(|launched| launched.bridge);
     let Some(before) = before.filter(|before| *before != options.bridge) else {
@@ -211,8 +211,8 @@ async fn wait_until_ready(starting: &mut Starting, options: &LaunchOptions, clie
     let started = Instant::now();
     let mut printed = !io::stderr().is_terminal();
     loop {
-        if let Some(ended) = starting.ended(options) {
-            return ended;
+        if let Some(result) = starting.try_result(options) {
+            return result;
         }
         if is_ready(starting, options, client).await {
             return Ok(());
@@ -245,13 +245,13 @@ async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
 }
 
 /// Warns about firewall tables of other programs that block containers. Weave does not change them.
-async fn warn_obstacles(options: &LaunchOptions) {
+async fn warn_blocking_chains(options: &LaunchOptions) {
     let Ok(nl) = Netlink::current().await else { return };
     let links = nl.links().await.unwrap_or_default();
     let mut traffic = options.traffic();
     traffic.set_dns_bridges(&links, &options.docker_bridge);
-    for obstacle in blocking_chains::find(&nl, &traffic).await {
-        note(&format!("WARNING: {obstacle}"));
+    for chain in blocking_chains::find(&nl, &traffic).await {
+        note(&format!("WARNING: {chain}"));
     }
 }
 
@@ -268,6 +268,6 @@ async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client)
         return true;
     }
     // Another program may have the port and never respond.
-    let answer = tokio::time::timeout(TIMEOUT, client.ask("GET", "/status", &[])).await;
+    let answer = tokio::time::timeout(TIMEOUT, client.request("GET", "/status", &[])).await;
     matches!(answer, Ok(Ok(reply)) if reply.status / 100 == 2)
 }

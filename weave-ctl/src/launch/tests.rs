@@ -226,7 +226,7 @@ fn errors_before_the_start() {
             "--dns-domain a..b",
             "Unable to start dns server: invalid DNS domain \"a..b.\"",
         ),
-        // Only the first refused flag in the list is reported.
+        // Only the first error is reported.
         (
             "--name zz --log-level loud --ipalloc-init what",
             "invalid peer name format: \"zz\"",

@@ -14,27 +14,28 @@ use crate::{Context, Failure, Outcome, note, out};
 
 /// Reads a container from standard input.
 pub(super) async fn receive(context: &Context) -> Outcome {
-    let broken = |error: io::Error| Failure::new(1, format!("cannot receive the container: {error}"));
+    let receive_error = |error: io::Error| Failure::new(1, format!("cannot receive the container: {error}"));
     let (mut input, mut line, mut length) = (io::stdin(), String::new(), [0; 8]);
-    input.read_line(&mut line).map_err(broken)?;
-    let manifest: Manifest = serde_json::from_str(&line).map_err(|e| broken(e.into()))?;
+    input.read_line(&mut line).map_err(receive_error)?;
+    let manifest: Manifest = serde_json::from_str(&line).map_err(|e| receive_error(e.into()))?;
     check(&manifest, context).await?;
     let archive = Archive::create(context)?;
     out(&format!("{READY}\n"));
-    // The source has given up, and tells the user why.
+    // If this read fails, the source has aborted the move and reports the reason itself.
     input.read_exact(&mut length).map_err(|_| Failure::silent(1))?;
     let length = u64::from_be_bytes(length);
     let copy = async {
         let copied =
             File::create(&archive.0).and_then(|mut file| io::copy(&mut input.take(length), &mut file));
-        match copied.map_err(broken)? == length {
+        match copied.map_err(receive_error)? == length {
             true => Ok(()),
-            false => Err(broken(io::ErrorKind::UnexpectedEof.into())),
+            false => Err(receive_error(io::ErrorKind::UnexpectedEof.into())),
         }
     };
     let restored = restore(&manifest, &["--import", &archive.0], copy, context).await;
     if restored.is_err() {
-        // A half restored container would keep the addresses from the source. The first error is reported.
+        // A partly restored container would stop the source from claiming the addresses again.
+        // Only the first error is reported.
         let _ = podman(&["rm", "--force", "--time=0", &manifest.id]).await;
     }
     restored
@@ -68,7 +69,7 @@ async fn check(manifest: &Manifest, context: &Context) -> Outcome {
     }
     for name in [&manifest.name, &manifest.id] {
         if exists("container", name).await {
-            return refuse(&format!("has a container {name} already"));
+            return refuse(&format!("already has a container {name}"));
         }
     }
     Ok(())
@@ -111,7 +112,9 @@ pub(super) async fn restore(
     };
     // The container now talks to its clients, so no error may bring its older state back.
     for (_, address, name) in &manifest.names {
-        Names::of(context, &container).add(*address, name).await;
+        Names::for_container(context, &container)
+            .add(*address, name)
+            .await;
     }
     for port in ps::host_ends(&nl, &container.ns).await.unwrap_or_default() {
         if let Err(error) = bandwidth::set(&nl, &port, manifest.bandwidth).await {

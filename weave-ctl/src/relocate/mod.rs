@@ -116,7 +116,7 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
         return saved.map(drop);
     }
     for (owner, address, name) in &manifest.names {
-        Names::of_no_container(context, owner)
+        Names::for_owner(context, owner)
             .remove(*address, Some(name))
             .await;
     }
@@ -129,7 +129,7 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
         let state = match destination::restore(&manifest, &[&manifest.id], async { Ok(()) }, context).await {
             Ok(()) => "The container continues on this host.".to_owned(),
             Err(failure) => format!(
-                "{}\nUnless the container runs on {host}, continue it here: podman container restore {} {name}",
+                "{}\nUnless the container runs on {host}, resume it here: podman container restore {} {name}",
                 failure.text.trim_end(),
                 CRIU_OPTIONS.join(" ")
             ),
@@ -151,7 +151,7 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
 
 async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
     let refuse = |why: &str| {
-        let advice = "Only containers of 'podman run --network weave' can move while they run. To move the address of \
+        let advice = "Only containers started with 'podman run --network weave' can be moved while running. To move the address of \
             another container, run 'weave detach' here and 'weave attach ADDRESS/LENGTH' on the other host.";
         Failure::new(1, format!("{}\n{advice}", why.trim_end()))
     };
@@ -167,13 +167,13 @@ async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
         ));
     }
     let owners: Owners = serde_json::from_str(&client.call("GET", "/ip", &[]).await?).unwrap_or_default();
-    let of_runtime = owners.ids().filter(|id| id.contains(&format!(":{}:", found.id)));
-    let addresses: Vec<Cidr> = of_runtime.flat_map(|id| owners.of(id)).collect();
+    let owner_ids = owners.ids().filter(|id| id.contains(&format!(":{}:", found.id)));
+    let addresses: Vec<Cidr> = owner_ids.flat_map(|id| owners.addresses_of(id)).collect();
     let nl = Netlink::current().await?;
     let ports = ps::host_ends(&nl, &container.ns).await?;
     let ([port], false) = (&ports[..], addresses.is_empty()) else {
         return Err(refuse(&format!(
-            "{name} must have exactly one interface of weave, created by podman"
+            "{name} must have exactly one weave interface, created by podman"
         )));
     };
     let entries = report.dns.into_iter().flat_map(|dns| dns.entries);
@@ -224,7 +224,7 @@ async fn offer(args: &MoveArgs, host: &str, manifest: &Manifest) -> io::Result<C
         }
     }
     Err(io::Error::other(format!(
-        "the login or the check there failed ({})",
+        "the login or the checks on the destination failed ({})",
         session.wait().await?
     )))
 }

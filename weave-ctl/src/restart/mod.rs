@@ -12,7 +12,7 @@ use weave_mesh::crypto::Password;
 
 use super::Paths;
 
-/// Environment variable that tells the daemon how it was started: [`ONCE`], or the launch number if it will be
+/// Environment variable that tells the daemon how it was started: [`ONCE`], or a random launch ID if it will be
 /// restarted.
 pub(super) const DETACHED: &str = "WEAVE_DETACHED";
 pub(super) const ONCE: &str = "1";
@@ -57,12 +57,13 @@ pub(super) fn forget_password(paths: &Paths) {
     }
 }
 
-/// Prevents a restart of the stopped daemon, with `for_good` also at boot. Returns whether a restart was pending.
-pub(super) fn cancel(paths: &Paths, for_good: bool) -> bool {
+/// Prevents a restart of the stopped daemon; with `disable`, also its start at boot. Returns whether a restart was
+/// pending.
+pub(super) fn cancel(paths: &Paths, disable: bool) -> bool {
     forget_password(paths);
     let supervised = supervisor::is_running(&paths.run_dir);
     supervisor::end(&paths.run_dir);
-    systemd::stop(for_good) || supervised
+    systemd::stop(disable) || supervised
 }
 
 /// Returns whether a daemon that has ended is about to be restarted.
@@ -87,7 +88,10 @@ mod tests {
             bpf_dir,
         };
         let [old, new] = ["old\n", "new"].map(|text| Password::new(text.as_bytes().to_vec()));
-        assert!(!change_password(&paths, &new).unwrap(), "nobody starts it again");
+        assert!(
+            !change_password(&paths, &new).unwrap(),
+            "no password has been saved yet"
+        );
         let path = save_password(&run_dir, &old).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"old\n\n");
         assert!(change_password(&paths, &new).unwrap());

@@ -41,7 +41,7 @@ pub(crate) fn is_running(run_dir: &Path) -> bool {
     SUPERVISOR.pid(run_dir).is_some()
 }
 
-/// Prevents the supervisor from starting another daemon. The supervisor ends with its present daemon, if any.
+/// Prevents the supervisor from starting another daemon. The supervisor ends with its current daemon, if any.
 pub(crate) fn prevent_restart(run_dir: &Path) {
     if let Some(pid) = SUPERVISOR.pid(run_dir) {
         // The supervisor may have ended meanwhile.
@@ -57,19 +57,19 @@ pub(super) fn end(run_dir: &Path) {
 /// Runs the supervisor. `args` are the daemon's arguments after the command name; standard input stays open as long
 /// as `launch` waits.
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
-    SUPERVISOR.begin();
+    SUPERVISOR.set_process_name();
     let failed = |error: io::Error| Failure::new(1, format!("{COMMAND}: {error}"));
     // If two launches run at the same time, the other supervisor may exist already: this daemon will then find the
     // lock held.
     if !is_running(&paths.run_dir) {
-        let noted = SUPERVISOR.note(&paths.run_dir, std::process::id());
+        let noted = SUPERVISOR.write_pid_file(&paths.run_dir, std::process::id());
         noted.map_err(failed)?;
     }
     let launched = Arc::new(AtomicBool::new(false));
-    let seen = launched.clone();
+    let launched_flag = launched.clone();
     std::thread::spawn(move || {
         let _ = io::stdin().read_to_end(&mut Vec::new());
-        seen.store(true, Ordering::Release);
+        launched_flag.store(true, Ordering::Release);
     });
     // Paths in the arguments are relative to the folder of `launch`. The supervisor itself must not keep a file
     // system busy.
@@ -93,35 +93,35 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
     let mut terminated = signal(SignalKind::terminate())?;
     let mut failures = 0;
     loop {
-        let began = Instant::now();
-        let mut last = false;
+        let started = Instant::now();
+        let mut stopping = false;
         let ended = match start(words, folder, &paths.log()) {
             Ok(mut daemon) => loop {
                 tokio::select! {
                     status = daemon.wait() => break status,
-                    _ = terminated.recv() => last = true,
+                    _ = terminated.recv() => stopping = true,
                 }
             },
             Err(error) => Err(error),
         };
         let code = ended.as_ref().ok().and_then(ExitStatus::code);
         let code = code.and_then(|code| u8::try_from(code).ok());
-        if last || matches!(code, Some(0 | RUNNING)) {
+        if stopping || matches!(code, Some(0 | RUNNING)) {
             return Ok(code.unwrap_or(0));
         }
         if !launched.load(Ordering::Acquire) {
             return ended.map(|_| code.unwrap_or(1));
         }
-        failures = if began.elapsed() < STABLE_AFTER {
+        failures = if started.elapsed() < STABLE_AFTER {
             failures + 1
         } else {
             1
         };
-        let pause = pause(failures);
+        let backoff = backoff(failures);
         let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-        log_restart(&paths.log(), &why, pause);
+        log_restart(&paths.log(), &why, backoff);
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(backoff) => {}
             _ = terminated.recv() => return Ok(0),
         }
     }
@@ -142,7 +142,7 @@ fn start(words: &[String], folder: &Path, log_path: &Path) -> io::Result<Child> 
 }
 
 /// Delay before the next start after this number of consecutive failures.
-fn pause(failures: u32) -> Duration {
+fn backoff(failures: u32) -> Duration {
     let doubled = 2_u32.saturating_pow(failures.saturating_sub(1));
     FIRST_DELAY.saturating_mul(doubled).min(MAX_DELAY)
 }
@@ -155,9 +155,10 @@ fn log(path: &Path) -> io::Result<(File, File)> {
     Ok((log.try_clone()?, log))
 }
 
-fn log_restart(path: &Path, why: &str, pause: Duration) {
+fn log_restart(path: &Path, why: &str, backoff: Duration) {
     let time = log_time(SystemTime::now());
-    let text = format!("WARN: {time} the daemon has ended unexpectedly ({why}); it restarts in {pause:?}\n");
+    let text =
+        format!("WARN: {time} the daemon has ended unexpectedly ({why}); it restarts in {backoff:?}\n");
     // A full disk must not end the supervisor.
     let _ = log(path).and_then(|(mut log, _)| log.write_all(text.as_bytes()));
 }
@@ -168,7 +169,7 @@ mod tests {
 
     #[test]
     fn the_delay_doubles_up_to_a_maximum() {
-        let pauses = [1, 2, 3, 7, 40].map(|failures| pause(failures).as_secs());
-        assert_eq!(pauses, [1, 2, 4, 60, 60]);
+        let delays = [1, 2, 3, 7, 40].map(|failures| backoff(failures).as_secs());
+        assert_eq!(delays, [1, 2, 4, 60, 60]);
     }
 }

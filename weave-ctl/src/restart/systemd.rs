@@ -1,5 +1,5 @@
-//! Service of systemd: `weave launch` installs the daemon as a service that restarts after a crash and at boot, with
-//! the options of that launch; `weave stop` reverts this.
+//! Integration with systemd: `weave launch` installs the daemon as a service that restarts after a crash and at boot,
+//! with the options of that launch; `weave stop` reverts this.
 
 use std::fs;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -22,7 +22,7 @@ const TEMPLATE: &str = include_str!("../../../contrib/systemd/weave.service");
 const UNIT: &str = "/etc/systemd/system/weave.service";
 /// Drop-in with the options of the launch. `/etc/default/weave` belongs to the administrator.
 const OPTIONS: &str = "/etc/systemd/system/weave.service.d/weave-launch.conf";
-const HEAD: &str =
+const HEADER: &str =
     "# Written by 'weave launch', and removed by 'weave stop'. To change it, stop and launch again.\n";
 /// Environment variables that the daemon gets from `launch`, besides all that begin with `WEAVE_`.
 const VARIABLES: [&str; 11] = [
@@ -41,22 +41,22 @@ const VARIABLES: [&str; 11] = [
 /// Variables that the daemon does not get.
 const EXCLUDED_VARIABLES: [&str; 3] = [DETACHED, "WEAVE_FOREGROUND", "WEAVE_PASSWORD"];
 
-/// Returns whether this process can install the service. It cannot in another mount namespace than that of systemd, or
-/// within the service itself.
+/// Returns whether this process can install the service. That is impossible outside systemd's mount namespace, and
+/// from within the service itself.
 pub(crate) fn is_available() -> bool {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    runs_this_host() && shares("mnt") && !groups.contains(SERVICE)
+    is_init() && shares_namespace("mnt") && !groups.contains(SERVICE)
 }
 
-/// Returns whether systemd is the init process here, which is not so in containers and other network namespaces.
-fn runs_this_host() -> bool {
-    Path::new("/run/systemd/system").is_dir() && shares("net") && shares("pid")
+/// Returns whether systemd is the init process here, which is not the case in containers and other network namespaces.
+fn is_init() -> bool {
+    Path::new("/run/systemd/system").is_dir() && shares_namespace("net") && shares_namespace("pid")
 }
 
 /// Returns whether this process and the init process share this kind of namespace.
-fn shares(kind: &str) -> bool {
-    let of = |process: &str| fs::read_link(format!("/proc/{process}/ns/{kind}"));
-    matches!((of("1"), of("self")), (Ok(first), Ok(ours)) if first == ours)
+fn shares_namespace(kind: &str) -> bool {
+    let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/{kind}"));
+    matches!((namespace("1"), namespace("self")), (Ok(first), Ok(ours)) if first == ours)
 }
 
 fn systemctl(args: &[&str]) -> io::Result<Output> {
@@ -107,7 +107,7 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths) -> io::Result
         "not-found" => false,
         state => return Err(io::Error::other(format!("{SERVICE} is {state}"))),
     };
-    let made = (|| {
+    let started = (|| {
         if !installed {
             write(Path::new(UNIT), 0o644, &without_socket(TEMPLATE))?;
         }
@@ -121,10 +121,10 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths) -> io::Result
             .stderr(Stdio::null())
             .spawn()
     })();
-    if made.is_err() {
+    if started.is_err() {
         remove_files();
     }
-    made
+    started
 }
 
 fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
@@ -140,7 +140,7 @@ fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
 
 /// Service unit without a reference to the socket unit, which may not be installed.
 fn without_socket(template: &str) -> String {
-    let mut text = HEAD.to_owned();
+    let mut text = HEADER.to_owned();
     for line in template.lines().filter(|line| !line.starts_with("Also=")) {
         text.push_str(line);
         text.push('\n');
@@ -149,26 +149,26 @@ fn without_socket(template: &str) -> String {
 }
 
 fn variables(launch: &str) -> Vec<(String, String)> {
-    let kept = |name: &str| {
+    let is_passed = |name: &str| {
         !EXCLUDED_VARIABLES.contains(&name) && (name.starts_with("WEAVE_") || VARIABLES.contains(&name))
     };
     let mut variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .filter(|(name, _)| kept(name))
+        .filter(|(name, _)| is_passed(name))
         .collect();
     variables.push((DETACHED.to_owned(), launch.to_owned()));
     variables
 }
 
-/// Drop-in that replaces the options of the unit by those of `launch`. It also opens /home and /tmp, in which
-/// options may name files.
+/// Drop-in that replaces the options of the unit by those of `launch`. It also gives the service access to /home and
+/// /tmp, because options may name files there.
 fn options(
     words: impl Iterator<Item = String>,
     variables: Vec<(String, String)>,
     folder: &Path,
     paths: &Paths,
 ) -> String {
-    let mut text = format!("{HEAD}[Service]\nEnvironmentFile=\nEnvironment=\n");
+    let mut text = format!("{HEADER}[Service]\nEnvironmentFile=\nEnvironment=\n");
     for (name, value) in variables {
         let value = match name.as_str() {
             CERT_PATH_VARIABLE if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),
@@ -230,7 +230,7 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
 
 /// Returns whether the socket unit is still active, so that Docker's calls can start the daemon.
 pub(crate) fn socket_is_active() -> bool {
-    !runs_this_host() || systemctl_or_fail(&["is-active", SOCKET]).is_ok()
+    !is_init() || systemctl_or_fail(&["is-active", SOCKET]).is_ok()
 }
 
 /// Stops the socket unit, so that Docker's calls do not start the service while it is being stopped. The daemon keeps
@@ -268,14 +268,14 @@ fn stop_units() -> io::Result<()> {
     result.and_then(|()| Err(io::Error::other("systemd keeps starting it")))
 }
 
-/// Stops the service, also while it waits for a restart, and removes the options of `launch`. With `for_good` it does
+/// Stops the service, also while it waits for a restart, and removes the options of `launch`. With `disable` it does
 /// not start at boot either. Returns whether a restart was pending.
-pub(super) fn stop(for_good: bool) -> bool {
+pub(super) fn stop(disable: bool) -> bool {
     if !is_available() || property("LoadState") != "loaded" {
         return false;
     }
     let (restarting, enabled, ours) = (is_restarting(), is_enabled(), has_options());
-    let ended = stop_units().and_then(|()| match enabled && for_good {
+    let ended = stop_units().and_then(|()| match enabled && disable {
         true => systemctl_or_fail(&["disable", SERVICE]),
         false => Ok(()),
     });
@@ -283,8 +283,8 @@ pub(super) fn stop(for_good: bool) -> bool {
         note(&format!("WARNING: weave may be started again: {error}"));
     }
     remove_files();
-    if enabled && for_good && !ours && io::stderr().is_terminal() {
-        note("NOTE: weave does not start at boot any more. 'systemctl enable --now weave' changes that.");
+    if enabled && disable && !ours && io::stderr().is_terminal() {
+        note("NOTE: weave no longer starts at boot. To undo this, run 'systemctl enable --now weave'.");
     }
     restarting
 }
@@ -292,7 +292,7 @@ pub(super) fn stop(for_good: bool) -> bool {
 /// Removes the files that `launch` has written.
 fn remove_files() {
     let unit = PathBuf::from(UNIT);
-    let ours = fs::read_to_string(&unit).is_ok_and(|text| text.starts_with(HEAD));
+    let ours = fs::read_to_string(&unit).is_ok_and(|text| text.starts_with(HEADER));
     let had_options = fs::remove_file(OPTIONS).is_ok();
     // The folder is removed only if it is empty.
     let _ = Path::new(OPTIONS).parent().map(fs::remove_dir);

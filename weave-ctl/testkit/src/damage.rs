@@ -1,4 +1,4 @@
-//! Robustness test for parsers with randomly damaged inputs.
+//! Deterministic fuzzing: feeds randomly damaged inputs to a parser, which must not panic.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -15,7 +15,7 @@ pub const SCENARIOS: [&str; 11] = [
     "15-consensus-wait.h1",
 ];
 
-/// Returns the contents of one file.
+/// Returns the contents of a file in `fixtures/golden`.
 pub fn text(name: &str) -> String {
     let path = format!("{}/fixtures/golden/{name}", env!("CARGO_MANIFEST_DIR"));
     std::fs::read_to_string(path).expect("fixture")

@@ -18,8 +18,8 @@ pub trait AttachmentCalls {
     fn attached(&self, id: String, attachment: Attachment) -> impl Call<()>;
     /// `DELETE /attachment/{id}`: removes addresses from the record of a container.
     fn detached(&self, id: String, addrs: Vec<IpAddr>) -> impl Call<()>;
-    /// `GET /vanished/{name}`: returns the ID of a container whose network interface no longer exists. `name` is the
-    /// name that the user gave at the attachment.
+    /// `GET /vanished/{name}`: returns the ID of a container whose network interface no longer exists. `name` is
+    /// `pid:N`, as the user gave it to `weave attach`.
     fn vanished(&self, name: String) -> impl Call<Option<String>>;
 }
 

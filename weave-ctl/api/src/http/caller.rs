@@ -67,6 +67,7 @@ fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     found
 }
 
+/// Size of the netlink request, including its header, in bytes.
 const REQUEST: usize = 72;
 /// Size of `struct nlmsghdr`, in bytes.
 const HEADER: usize = 16;

@@ -1,4 +1,4 @@
-//! `/cni`: calls of the plugin for container runtimes (control.md 5).
+//! `/cni`: calls that the CNI plugin forwards to the daemon (control.md 5).
 
 use axum::Router;
 use axum::body::Bytes;
@@ -14,10 +14,10 @@ use crate::backend::Backend;
 /// Maximum size of a call, in bytes. It may list all containers of the host.
 const CALL_LIMIT: usize = 16 * 1024 * 1024;
 
-/// Calls to the daemon about container runtimes.
+/// Calls to the daemon from the CNI plugin.
 pub trait CniCalls {
-    /// `POST /cni`: executes a call of the plugin for container runtimes (control.md 5). Returns what the plugin prints:
-    /// the result, or the error. `process` is the process ID of the plugin, if known.
+    /// `POST /cni`: executes a call of the CNI plugin (control.md 5). Returns what the plugin prints: the result, or
+    /// the error. `process` is the process ID of the plugin, if known.
     fn run_plugin(
         &self,
         call: Vec<u8>,
@@ -37,10 +37,7 @@ async fn run<B: Backend>(
 ) -> Response {
     // The daemon opens the network namespace that the call names.
     if caller != Caller::Root {
-        return reply::error(
-            StatusCode::FORBIDDEN,
-            "only root may run the plugin of container runtimes",
-        );
+        return reply::error(StatusCode::FORBIDDEN, "only root may run the CNI plugin");
     }
     match backend
         .run_plugin(call.to_vec(), process.map(|process| process.0))

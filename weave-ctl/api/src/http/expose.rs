@@ -15,7 +15,7 @@ pub trait ExposeCalls {
     /// `POST /expose/{cidr}`: adds an address to the bridge. The route puts `unable to expose: ` before the text of an
     /// `Internal`.
     fn expose(&self, cidr: IpNetwork, masquerade: bool) -> impl Call<()>;
-    /// `DELETE /expose/{ip}/{len}`: removes an address from the bridge; a missing address is no error.
+    /// `DELETE /expose/{ip}/{len}`: removes an address from the bridge; a missing address is not an error.
     fn hide(&self, cidr: IpNetwork) -> impl Call<()>;
 }
 

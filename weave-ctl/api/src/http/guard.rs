@@ -33,25 +33,25 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// True if a connection comes from a container. `through` is the interface on which the connection arrived, if
+    /// True if a connection comes from a container. `ingress` is the interface on which the connection arrived, if
     /// known.
-    fn is_container(&self, from: IpAddr, through: Option<&str>) -> bool {
-        if from.is_loopback() || through == Some("lo") {
+    fn is_container(&self, from: IpAddr, ingress: Option<&str>) -> bool {
+        if from.is_loopback() || ingress == Some("lo") {
             return false;
         }
         let inside = self.ranges.iter().any(|range| range.contains(from));
         // Another host may have an address of the container range on a network that this host is connected to. Packets
         // to that address reach the host, not a container.
-        let neighbour = || through.is_some_and(|name| on_link(from, name));
-        through.is_some_and(|name| self.is_bridge(name)) || (inside && !neighbour())
+        let neighbour = || ingress.is_some_and(|name| on_link(from, name));
+        ingress.is_some_and(|name| self.is_bridge(name)) || (inside && !neighbour())
     }
 
     fn is_bridge(&self, name: &str) -> bool {
         // Docker names the bridges of user-defined networks `br-` and the first 12 digits of the network ID.
-        let of_network = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
+        let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
         name == self.bridge
             || CONTAINER_BRIDGES.contains(&name)
-            || name.strip_prefix("br-").is_some_and(of_network)
+            || name.strip_prefix("br-").is_some_and(is_network_id)
     }
 
     /// True for a connection from a container, and for a connection from another host to a loopback address.
@@ -69,9 +69,9 @@ impl Guard {
         if ours.is_ok_and(|ours| ours.is_loopback()) {
             return !is_own(remote.ip().to_canonical());
         }
-        let through = incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
-        let through = through.as_ref().and_then(|name| name.to_str().ok());
-        self.is_container(remote.ip().to_canonical(), through)
+        let ingress = incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
+        let ingress = ingress.as_ref().and_then(|name| name.to_str().ok());
+        self.is_container(remote.ip().to_canonical(), ingress)
     }
 }
 
@@ -151,7 +151,8 @@ fn parse_interface(mut control: &[u8]) -> Option<u32> {
 /// Returns the router for refused connections.
 pub(crate) fn refuse_all() -> Router {
     Router::new().fallback(|| async {
-        let text = "containers and other hosts may not use this interface: ask on the host itself";
+        let text =
+            "containers and other hosts may not use this interface: send the request from the host itself";
         reply::error(StatusCode::FORBIDDEN, text)
     })
 }
@@ -215,7 +216,7 @@ mod tests {
             bridge: "weave".to_owned(),
             ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd77::/64".parse().unwrap()],
         };
-        for (from, through, container) in [
+        for (from, ingress, container) in [
             ("127.0.0.1", Some("lo"), false),
             ("10.32.0.1", Some("lo"), false),
             ("192.0.2.7", Some("eth0"), false),
@@ -231,8 +232,8 @@ mod tests {
             ("fd77::5", Some("eth0"), true),
             ("fd78::5", Some("eth0"), false),
         ] {
-            let found = guard.is_container(from.parse().unwrap(), through);
-            assert_eq!(found, container, "{from} {through:?}");
+            let found = guard.is_container(from.parse().unwrap(), ingress);
+            assert_eq!(found, container, "{from} {ingress:?}");
         }
     }
 

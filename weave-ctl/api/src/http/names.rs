@@ -30,7 +30,7 @@ struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    fn of((id, state): &'a (Id, entry::State)) -> Self {
+    fn new((id, state): &'a (Id, entry::State)) -> Self {
         Self {
             container_id: id.container(),
             origin: id.origin().as_u64(),
@@ -132,7 +132,7 @@ async fn list<B: Backend>(State(backend): State<B>, headers: HeaderMap) -> Route
         return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
     }
     let names = backend.names().await?;
-    let entries: Vec<Entry<'_>> = names.iter().map(Entry::of).collect();
+    let entries: Vec<Entry<'_>> = names.iter().map(Entry::new).collect();
     let entries = (!entries.is_empty()).then_some(entries);
     Ok(match serde_json::to_string(&entries) {
         Ok(json) => reply::text(format!("{json}\n")),

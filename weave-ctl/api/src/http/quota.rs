@@ -1,4 +1,4 @@
-//! Quotas for connections per caller. A caller at its limit loses the connection that has been idle longest, so that
+//! Quotas for connections per caller. A caller at its limit loses its oldest idle connection, so that
 //! idle connections lock nobody out. Other callers never use up root's quota.
 
 use std::collections::BTreeMap;
@@ -38,12 +38,12 @@ impl ConnectionQuota {
     pub(crate) fn make_room(&mut self, caller: Caller) -> bool {
         let of_caller = |connection: &Connection| connection.caller == caller;
         let of_others = |connection: &Connection| connection.caller != Caller::Root;
-        let (count, most): (&dyn Fn(&Connection) -> bool, _) = match caller {
+        let (count, limit): (&dyn Fn(&Connection) -> bool, _) = match caller {
             Caller::Root => (&of_caller, MAX_ROOT),
             _ if self.count(of_caller) >= MAX_PER_CALLER => (&of_caller, MAX_PER_CALLER),
             _ => (&of_others, MAX_OTHERS),
         };
-        if self.count(count) < most {
+        if self.count(count) < limit {
             return true;
         }
         let idle = |connection: &Connection| count(connection) && !connection.busy.load(Ordering::Relaxed);
@@ -53,10 +53,10 @@ impl ConnectionQuota {
             *counts.entry(connection.caller).or_insert(0_usize) += 1;
         }
         let candidates = self.connections.iter().filter(|(_, connection)| idle(connection));
-        let ends = candidates
+        let victim = candidates
             .rev()
             .max_by_key(|(_, connection)| counts.get(&connection.caller));
-        match ends.map(|(number, _)| *number) {
+        match victim.map(|(number, _)| *number) {
             Some(number) => {
                 if let Some(connection) = self.connections.remove(&number) {
                     connection.task.abort();

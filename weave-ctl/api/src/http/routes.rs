@@ -51,7 +51,7 @@ pub fn metrics_router<B: Backend>(backend: B) -> Router {
 
 fn finish<B: Backend>(router: Router<B>, backend: B) -> Router {
     router
-        .route_layer(from_fn(not_head))
+        .route_layer(from_fn(refuse_head))
         .fallback(reply::not_found)
         .layer(DefaultBodyLimit::max(BODY_LIMIT))
         .with_state(backend)
@@ -59,7 +59,7 @@ fn finish<B: Backend>(router: Router<B>, backend: B) -> Router {
 
 /// Refuses HEAD, which axum would treat as GET (control.md 3.1): a blocking request would block without a body to
 /// return.
-async fn not_head(request: Request, next: Next) -> Response {
+async fn refuse_head(request: Request, next: Next) -> Response {
     if request.method() == Method::HEAD {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }

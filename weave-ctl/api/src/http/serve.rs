@@ -192,7 +192,7 @@ pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output 
             accepted = listener.accept() => match accepted {
                 Ok((stream, caller, process, rights)) => {
                     if !quota.make_room(caller) {
-                        tracing::debug!("too many HTTP connections of {caller:?}: one is closed");
+                        tracing::debug!("refusing an HTTP connection from {caller:?}: too many connections");
                         continue;
                     }
                     let router = match rights {

@@ -14,7 +14,7 @@ use crate::backend::{Backend, Call};
 /// Change of the services of this host (control.md 7.6).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceChange {
-    /// Adds a service; an identical one is no error.
+    /// Adds a service; adding an identical one again is not an error.
     Add(Service),
     /// Replaces the targets of a service.
     Bind(Listen, Vec<Target>),

@@ -47,7 +47,7 @@ pub(super) fn routes<B: Backend>() -> Router<B> {
     router
 }
 
-/// True if the client accepts exactly JSON. The original accepts no other form of the header either.
+/// True if an `Accept` header is exactly `application/json`. Weave Net recognises no other form either.
 fn wants_json(headers: &HeaderMap) -> bool {
     let mut accepted = headers.get_all(header::ACCEPT).iter();
     accepted.any(|v| v.as_bytes() == b"application/json")
@@ -84,7 +84,7 @@ async fn report<B: Backend>(State(backend): State<B>, headers: HeaderMap, params
     };
     let template = template::Template::parse(format).map_err(bad_request)?;
     let report = backend.report(Detail::All).await?;
-    // Templates may run for long, so they run outside the threads of the mesh.
+    // A template may take long to render, and must not block the threads that run the mesh.
     let rendered = tokio::task::spawn_blocking(move || template.render(&report)).await;
     Ok(match rendered {
         Ok(Ok(text)) => reply::text(text),

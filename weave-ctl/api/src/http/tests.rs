@@ -1,4 +1,4 @@
-//! Tests over real sockets, which compare responses with those of the original.
+//! Tests over real sockets, which compare responses with those of Weave Net.
 
 #![allow(clippy::unwrap_used)]
 
@@ -97,7 +97,7 @@ fn double() -> Double {
 }
 
 #[tokio::test]
-async fn responses_equal_those_of_the_original() {
+async fn responses_match_weave_net() {
     let server = server(control_router(double())).await;
     let text = golden::text("05-http-codes.txt").replace("\r\n", "\n");
     let mut asked = 0;
@@ -322,7 +322,7 @@ async fn routes_of_disabled_components_do_not_exist() {
 }
 
 #[tokio::test]
-async fn nothing_owned_is_null() {
+async fn an_empty_list_of_owners_is_null() {
     let server = server(control_router(Double::new(golden::report(
         "15-consensus-wait.h1",
     ))))

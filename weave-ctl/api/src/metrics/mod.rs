@@ -1,4 +1,4 @@
-//! Metrics in the text format of Prometheus (control.md 3.5), including those that the original does not have.
+//! Metrics in the text format of Prometheus (control.md 3.5), both Weave Net's and additional ones.
 
 mod page;
 mod policy;

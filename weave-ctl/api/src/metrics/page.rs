@@ -1,7 +1,7 @@
 //! Writer for the Prometheus text format (0.0.4).
 //!
-//! The common libraries write OpenMetrics, which names a counter's family without `_total`. The original's line `# TYPE
-//! weave_connection_terminations_total` could not be kept with them.
+//! The common libraries write OpenMetrics, which names a counter's family without `_total`. They could not reproduce
+//! Weave Net's line `# TYPE weave_connection_terminations_total`.
 
 use std::fmt::{Display, Write as _};
 

@@ -1,4 +1,4 @@
-//! Tests against the metrics of the original and against the rules of the text format.
+//! Tests against the metrics of Weave Net and against the rules of the text format.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -24,7 +24,7 @@ fn comparable(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn original_metrics_are_unchanged() {
+fn weave_net_metrics_are_unchanged() {
     for scenario in ["04-three-dns.h1", "06-connect-unreachable.h1", "08-h3-gone.h1"] {
         let ours = render(&golden::report(scenario));
         let theirs = golden::text(&format!("{scenario}_metrics.txt"));
@@ -185,18 +185,21 @@ fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
 /// metrics` rejects: samples without a family, repeated or split families, counters without `_total`, missing units.
 fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> {
     let mut families: BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> = BTreeMap::new();
-    let (mut current, mut helped) = (String::new(), String::new());
+    let (mut current, mut help_name) = (String::new(), String::new());
     assert!(text.ends_with('\n'));
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             let (name, help) = rest.split_once(' ').unwrap();
             assert!(is_name(name) && !help.is_empty(), "{line}");
-            helped = name.to_owned();
+            help_name = name.to_owned();
             continue;
         }
         if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').unwrap();
-            assert_eq!(helped, name, "no help, or for another");
+            assert_eq!(
+                help_name, name,
+                "the HELP line is missing or names another metric"
+            );
             assert!(["counter", "gauge"].contains(&kind), "{line}");
             // Weave Net gave this counter its name.
             let is_inherited = name == "weavenpc_policy_enforcement_errors";

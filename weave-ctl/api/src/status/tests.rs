@@ -1,4 +1,4 @@
-//! Tests of `status.rs`.
+//! Tests of the text of the status pages.
 
 use weave_report::{NextHop, Overlay, Paxos, Program, Remote, RingEntry, Traffic, Underlay, Xdp};
 use weave_testkit::golden;
@@ -13,7 +13,7 @@ fn sorted(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn texts_equal_those_of_the_original() {
+fn texts_match_weave_net() {
     for scenario in golden::SCENARIOS {
         let report: Report = golden::report(scenario);
         for (path, page) in Page::ALL.into_iter().filter(|(_, page)| *page != Page::Services) {
@@ -205,7 +205,7 @@ fn aligned_columns_are_as_wide_as_needed() {
         lines[1].ends_with("mtu=1438, rtt=0.35 ms, in=2.0 KiB, out=0 B"),
         "{text}"
     );
-    // The texts fit the original's columns, so both forms are equal.
+    // The texts fit Weave Net's columns, so both forms are equal.
     let report: Report = golden::report("08-h3-gone.h1");
     for page in [Page::Summary, Page::Targets, Page::Peers, Page::Dns, Page::Ipam] {
         assert_eq!(

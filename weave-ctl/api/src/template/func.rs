@@ -1,4 +1,4 @@
-//! Functions of templates.
+//! Built-in functions that templates can call, such as `printf`, `index` and `eq`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 use super::value::Value;
 use super::{ExecError, UNSUPPORTED};
 
-/// Function of templates.
+/// Built-in function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Function {
     /// First empty argument, or the last.

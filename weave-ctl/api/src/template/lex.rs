@@ -13,8 +13,8 @@ pub(crate) enum Part {
 /// Token of an action.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Token {
-    /// `.A.B`, or `.` without names. `glued` if no space precedes the token.
-    Fields { names: Vec<String>, glued: bool },
+    /// `.A.B`, or `.` without names. `adjacent` is true if no space separates it from the previous token.
+    Fields { names: Vec<String>, adjacent: bool },
     /// `$x`; empty for `$`.
     Variable(String),
     /// Function, keyword, `true`, `false` or `nil`.
@@ -118,13 +118,13 @@ impl<'a> Lexer<'a> {
             if inside.starts_with("}}") || (spaced && inside.starts_with("-}}")) {
                 return Ok(tokens);
             }
-            let glued = !spaced && !tokens.is_empty();
-            let token = self.token(glued)?;
+            let adjacent = !spaced && !tokens.is_empty();
+            let token = self.token(adjacent)?;
             tokens.push(token);
         }
     }
 
-    fn token(&mut self, glued: bool) -> Result<Token, ParseError> {
+    fn token(&mut self, adjacent: bool) -> Result<Token, ParseError> {
         for sign in ["(", ")", "|", ",", ":=", "="] {
             if let Some(rest) = self.rest.strip_prefix(sign) {
                 self.rest = rest;
@@ -147,7 +147,7 @@ impl<'a> Lexer<'a> {
                         names.push(name.to_owned());
                     }
                 }
-                Ok(Token::Fields { names, glued })
+                Ok(Token::Fields { names, adjacent })
             }
             Some('$') => {
                 self.rest = chars.as_str();

@@ -33,11 +33,11 @@ pub(crate) struct ParseError {
 #[error("{0}")]
 pub(crate) struct ExecError(String);
 
-/// End of the error texts for features that only the original supports.
+/// End of the error texts for features that only Weave Net supports.
 const UNSUPPORTED: &str = "is not supported in report formats";
 
 impl ExecError {
-    /// True if the template uses a feature that only the original supports.
+    /// True if the template uses a feature that only Weave Net supports.
     #[must_use]
     pub(crate) fn is_unsupported(&self) -> bool {
         self.0.ends_with(UNSUPPORTED)

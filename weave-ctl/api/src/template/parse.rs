@@ -114,7 +114,7 @@ impl Parser {
         }
     }
 
-    fn deeper(&mut self) -> Result<(), ParseError> {
+    fn enter_nesting(&mut self) -> Result<(), ParseError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(self.error("nested too deeply"));
@@ -176,7 +176,7 @@ impl Parser {
     }
 
     fn block(&mut self, kind: Kind, mut tokens: VecDeque<Token>) -> Result<Node, ParseError> {
-        self.deeper()?;
+        self.enter_nesting()?;
         let in_scope = self.variables.len();
         let opened = self.line;
         let pipe = self.pipe_to_end(&mut tokens, kind == Kind::Range)?;
@@ -312,7 +312,7 @@ impl Parser {
                 None => Base::Constant(Value::Bool(word == "true")),
             },
             Some(Token::Sign("(")) => {
-                self.deeper()?;
+                self.enter_nesting()?;
                 let pipe = self.pipe(tokens, false)?;
                 if tokens.pop_front() != Some(Token::Sign(")")) {
                     return Err(self.error("unclosed left paren"));
@@ -323,8 +323,13 @@ impl Parser {
             Some(token) => return Err(self.error(format!("unexpected {token:?} in operand"))),
             None => return Err(self.error("missing value for command")),
         };
-        if let (Base::Variable(_) | Base::Pipe(_), Some(Token::Fields { names, glued: true })) =
-            (&base, tokens.front())
+        if let (
+            Base::Variable(_) | Base::Pipe(_),
+            Some(Token::Fields {
+                names,
+                adjacent: true,
+            }),
+        ) = (&base, tokens.front())
         {
             fields = names.clone();
             tokens.pop_front();

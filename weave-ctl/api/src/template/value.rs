@@ -5,7 +5,7 @@ use std::fmt::{self, Write as _};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-/// Keys of the report whose value is a map: a missing key is no error, and `null` is an empty map.
+/// Keys of the report whose value is a map: a missing key is not an error, and `null` is an empty map.
 const MAPS: [&str; 4] = ["Attrs", "OverlayDiagnostics", "CaptureStats", "Counters"];
 /// Keys whose `null` is a missing object. Any other `null` is an empty list.
 const POINTERS: [&str; 2] = ["Paxos", "sleeve"];

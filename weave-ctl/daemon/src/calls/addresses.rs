@@ -15,7 +15,7 @@ use crate::core::Daemon;
 use crate::event::{Answer, Event};
 use crate::handle::Handle;
 
-/// Interval at which a container that waits for an address is checked to be alive.
+/// Interval between checks that a container which waits for an address is still running.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl AddressCalls for Handle {
@@ -38,14 +38,14 @@ impl AddressCalls for Handle {
         check_alive: bool,
     ) -> Result<Cidr, BackendError> {
         let owner = id.clone();
-        let asked = self.ask_cancellable(move |daemon, request, answer| {
+        let response = self.ask_cancellable(move |daemon, request, answer| {
             daemon.calls.pending.reply(request, answer, |reply| match reply {
                 Reply::Allocated(cidr) => Some(cidr),
                 _ => None,
             });
             daemon.request_address(request, &owner, subnet, check_alive);
         });
-        self.while_container_runs(&id, check_alive, asked).await
+        self.while_container_runs(&id, check_alive, response).await
     }
 
     async fn claim(
@@ -60,13 +60,13 @@ impl AddressCalls for Handle {
             is_container: check_alive,
             no_error_on_unknown,
         };
-        let asked = self.ask_cancellable(move |daemon, request, answer| {
+        let response = self.ask_cancellable(move |daemon, request, answer| {
             daemon.calls.pending.reply(request, answer, done);
             daemon.containers.vanished.cancel_release(&owner);
             daemon.containers.attaching.on_request(&owner);
             daemon.with_ipam(|ipam, out| ipam.claim(out, request, &owner, cidr, options));
         });
-        self.while_container_runs(&id, check_alive, asked).await
+        self.while_container_runs(&id, check_alive, response).await
     }
 
     async fn lookup(&self, id: String, subnet: Option<Cidr>) -> Result<Vec<Cidr>, BackendError> {
@@ -142,18 +142,18 @@ impl Handle {
         .await
     }
 
-    /// Waits for a request while its container is alive. The container's end may be reported before the request
+    /// Waits for a request while its container is alive. The container's exit may be reported before the request
     /// arrives, so the container is checked periodically.
     async fn while_container_runs<T>(
         &self,
         id: &str,
         check: bool,
-        asked: impl Future<Output = Result<T, BackendError>>,
+        response: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, BackendError> {
         self.ensure_alive(id, check).await?;
-        let mut asked = std::pin::pin!(asked);
+        let mut response = std::pin::pin!(response);
         loop {
-            if let Ok(answer) = tokio::time::timeout(LIVENESS_INTERVAL, &mut asked).await {
+            if let Ok(answer) = tokio::time::timeout(LIVENESS_INTERVAL, &mut response).await {
                 return answer;
             }
             self.ensure_alive(id, check).await?;
@@ -177,7 +177,7 @@ impl Daemon {
         self.calls.pending.answer(answer, owned.ok_or_else(disabled));
     }
 
-    /// Removes the names at released addresses, so that they do not lead to the next owner.
+    /// Removes the names at released addresses, so that they do not resolve to the next owner.
     fn remove_names_at(&mut self, id: &str, addrs: &[Address]) {
         for addr in addrs {
             let filter = Filter {

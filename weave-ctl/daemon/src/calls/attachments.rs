@@ -12,7 +12,7 @@ use crate::handle::Handle;
 impl AttachmentCalls for Handle {
     async fn attached(&self, id: String, attachment: Attachment) -> Result<(), BackendError> {
         if !is_docker_id(&id) || attachment.addresses.is_empty() {
-            let text = format!("not the full ID of a container of Docker, or no address: {id}");
+            let text = format!("expected the full ID of a Docker container and at least one address: {id}");
             return Err(BackendError::BadRequest(text));
         }
         self.attachments.remember(id, attachment).await
@@ -25,7 +25,7 @@ impl AttachmentCalls for Handle {
     async fn vanished(&self, name: String) -> Result<Option<String>, BackendError> {
         self.ask(move |daemon, answer| {
             let process = name.strip_prefix("pid:");
-            let id = process.and_then(|pid| daemon.containers.vanished.of_process(pid));
+            let id = process.and_then(|pid| daemon.containers.vanished.container_of_process(pid));
             send(answer, Ok(id.map(str::to_owned)));
         })
         .await

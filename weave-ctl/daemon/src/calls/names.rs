@@ -27,7 +27,7 @@ impl NameCalls for Handle {
         check_alive: bool,
     ) -> Result<(), BackendError> {
         self.register(&id, addr, &name, false).await?;
-        self.drop_name_of_dead(&id, addr, &name, check_alive).await
+        self.remove_name_if_exited(&id, addr, &name, check_alive).await
     }
 
     async fn remove_names(&self, filter: Filter) -> Result<(), BackendError> {
@@ -85,12 +85,12 @@ impl Handle {
         name: &str,
     ) -> Result<(), BackendError> {
         self.register(id, addr, name, true).await?;
-        self.drop_name_of_dead(id, addr, name, true).await
+        self.remove_name_if_exited(id, addr, name, true).await
     }
 
-    /// Removes a name just registered if its container has ended, as the end may have been reported before the
+    /// Removes a name just registered if its container has exited, as the exit may have been reported before the
     /// registration.
-    async fn drop_name_of_dead(
+    async fn remove_name_if_exited(
         &self,
         id: &str,
         addr: IpAddr,

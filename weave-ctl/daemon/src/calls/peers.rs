@@ -8,7 +8,7 @@ use weave_mesh::core::Input;
 use weave_mesh::crypto::Password;
 use weave_mesh::summary::PeerSummary;
 
-use super::{refused, send, unsaved};
+use super::{not_saved_error, refused, send};
 use crate::event::CallPhase;
 use crate::handle::Handle;
 use crate::peer_names::ParsedPeers;
@@ -21,8 +21,8 @@ impl PeerCalls for Handle {
         self.ask_at(CallPhase::AtOnce, move |daemon, answer| {
             let known = given.known.iter().map(|peer| &peer.text);
             let texts: Vec<String> = known.chain(&given.names).cloned().collect();
-            let new = |text: &&str| !replace && texts.iter().all(|new| new != text);
-            let remaining = daemon.mesh.targets().filter(new).map(str::to_owned);
+            let is_kept = |text: &&str| !replace && texts.iter().all(|new| new != text);
+            let remaining = daemon.mesh.targets().filter(is_kept).map(str::to_owned);
             let targets: Vec<String> = remaining.chain(texts.iter().cloned()).collect();
             let saved = daemon.storage.store.save_direct_peers(&targets);
             if saved.is_ok() {
@@ -31,7 +31,7 @@ impl PeerCalls for Handle {
                 daemon.mesh_input(Input::ConnectByName { names: given.names });
                 daemon.update_claim();
             }
-            send(answer, saved.map_err(|error| unsaved(&error)));
+            send(answer, saved.map_err(|error| not_saved_error(&error)));
         })
         .await?;
         if errors.is_empty() {
@@ -49,7 +49,7 @@ impl PeerCalls for Handle {
             if saved.is_ok() {
                 daemon.mesh_input(Input::Forget { peers });
             }
-            send(answer, saved.map_err(|error| unsaved(&error)));
+            send(answer, saved.map_err(|error| not_saved_error(&error)));
         })
         .await
     }

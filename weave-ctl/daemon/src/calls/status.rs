@@ -12,12 +12,12 @@ use crate::handle::Handle;
 
 impl StatusCalls for Handle {
     async fn report(&self, detail: Detail) -> Result<Report, BackendError> {
-        let asked = self.ask_at(CallPhase::AtOnce, move |daemon, answer| {
+        let response = self.ask_at(CallPhase::AtOnce, move |daemon, answer| {
             send(answer, Ok(daemon.report(detail)))
         });
         let proxy = self.proxy_addresses().map(|addresses| Proxy { addresses });
         let policy = self.policy_report().await?;
-        asked.await.map(|report| Report {
+        response.await.map(|report| Report {
             proxy,
             policy,
             services: self.services.status(),

@@ -1,4 +1,4 @@
-//! CHECK of CNI: compares a container with the result of its ADD (control.md 5.5).
+//! The CNI command CHECK: compares a container with the result of its ADD (control.md 5.5).
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use weave_cni::version::Version;
 use weave_net::{parse_mac, pod, routes};
 use weave_types::address::IpNetwork;
 
-use super::{failed, other};
+use super::{failed, other_error};
 use crate::handle::Handle;
 
 impl Handle {
@@ -35,7 +35,7 @@ impl Handle {
             .copied()
             .find(|network| !owned.iter().any(|cidr| IpNetwork::from(*cidr) == *network));
         if let Some(released) = released {
-            return Err(other(format!(
+            return Err(other_error(format!(
                 "{released} does not belong to container {container} any more"
             )));
         }
@@ -43,8 +43,11 @@ impl Handle {
             return Ok(());
         }
         let found = pod::find(&self.cni.nl, &pod::host_end(&request.attachment.port_id())).await;
-        let Some(found) = found.map_err(other)?.filter(|found| found.ifname == *ifname) else {
-            return Err(other(format!(
+        let Some(found) = found
+            .map_err(other_error)?
+            .filter(|found| found.ifname == *ifname)
+        else {
+            return Err(other_error(format!(
                 "container {container} has lost its interface {ifname}"
             )));
         };
@@ -53,7 +56,7 @@ impl Handle {
             .as_ref()
             .is_some_and(|mac| parse_mac(mac) != Some(found.mac))
         {
-            return Err(other(format!(
+            return Err(other_error(format!(
                 "{ifname} of container {container} has another MAC address"
             )));
         }
@@ -63,16 +66,16 @@ impl Handle {
             .iter()
             .find(|address| !present.contains(address));
         if let Some(lost) = lost {
-            return Err(other(format!(
+            return Err(other_error(format!(
                 "{ifname} of container {container} has lost its address {lost}"
             )));
         }
         let ns = self.open_namespace(root, &request.netns)?;
         match routes::first_missing(&ns, &expected.routes)
             .await
-            .map_err(other)?
+            .map_err(other_error)?
         {
-            Some(lost) => Err(other(format!(
+            Some(lost) => Err(other_error(format!(
                 "container {container} has lost its route to {lost}"
             ))),
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! Requests to detach containers that the plugin saved while the daemon could not execute them (control.md 5.2).
+//! Replays the detach requests that the plugin saved while the daemon could not execute them (control.md 5.2).
 
 use std::path::{Path, PathBuf};
 
@@ -7,16 +7,16 @@ use weave_cni::error::Code;
 
 use crate::handle::Handle;
 
-/// Extension of the requests that the plugin saved while the daemon was not running.
+/// File extension of the requests that the plugin saved while the daemon was not running.
 const PENDING_EXTENSION: &str = "detach";
 /// Number of saved requests that are executed at the same time, so that they share writes to the disk.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 
 impl Handle {
     /// Executes the saved requests. All other requests wait for them, as the same container may be attached again.
     pub(crate) async fn detach_pending(&self) {
-        let _catching_up = self.cni.catching_up.lock().await;
-        let entries = std::fs::read_dir(&self.cni.pending)
+        let _replaying = self.cni.replaying.lock().await;
+        let entries = std::fs::read_dir(&self.cni.saved_dir)
             .into_iter()
             .flatten()
             .flatten();
@@ -27,7 +27,7 @@ impl Handle {
         let files: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_request).collect();
         if !files.is_empty() && self.started().await.is_ok() {
             futures_util::stream::iter(files)
-                .for_each_concurrent(AT_ONCE, |file| self.execute_saved(file))
+                .for_each_concurrent(MAX_CONCURRENT, |file| self.execute_saved(file))
                 .await;
         }
     }

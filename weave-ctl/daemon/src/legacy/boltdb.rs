@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of items in a bucket; Weave Net uses less than ten.
+/// Maximum number of items in a bucket; Weave Net uses fewer than ten.
 const MAX_ITEMS: usize = 1 << 16;
 const PAGE_HEADER: usize = 16;
 const ELEMENT: usize = 16;
@@ -19,7 +19,7 @@ const IS_BUCKET: u32 = 1;
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 /// Number of bytes of the meta record that its checksum covers.
-const CHECKED: usize = 56;
+const CHECKSUMMED_LEN: usize = 56;
 /// Possible page sizes, in bytes.
 const PAGE_SIZES: [usize; 5] = [4096, 8192, 16384, 32768, 65536];
 
@@ -27,7 +27,7 @@ const PAGE_SIZES: [usize; 5] = [4096, 8192, 16384, 32768, 65536];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BoltError {
     /// Neither meta page is valid.
-    #[error("it is no BoltDB file")]
+    #[error("it is not a BoltDB file")]
     NotBolt,
     /// A page reference is out of range or circular, or the page has the wrong type.
     #[error("page {0} is damaged")]
@@ -107,17 +107,17 @@ impl<'a> Reader<'a> {
     fn page(&mut self, id: u64, page: &'a [u8]) -> Result<Vec<u64>, BoltError> {
         let damaged = BoltError::Page(id);
         let (flags, count) = u16_at(page, 8).zip(u16_at(page, 10)).ok_or(damaged)?;
-        let mut below = Vec::new();
+        let mut children = Vec::new();
         for index in 0..usize::from(count) {
             let element = page.get(PAGE_HEADER + index * ELEMENT..).ok_or(damaged)?;
             match flags {
-                BRANCH => below.push(u64_at(element, 8).ok_or(damaged)?),
+                BRANCH => children.push(u64_at(element, 8).ok_or(damaged)?),
                 LEAF if self.items.len() < MAX_ITEMS => self.items.push(item(element).ok_or(damaged)?),
                 LEAF => return Err(BoltError::TooMany),
                 _ => return Err(damaged),
             }
         }
-        Ok(below)
+        Ok(children)
     }
 }
 
@@ -145,12 +145,12 @@ fn newest_meta(file: &[u8]) -> Option<(usize, u64)> {
 /// Returns page size, root page and transaction number of a valid meta page.
 fn meta(page: &[u8], page_size: usize) -> Option<(usize, u64, u64)> {
     let record = page.get(PAGE_HEADER..)?;
-    let right = u16_at(page, 8)? == META
+    let is_valid = u16_at(page, 8)? == META
         && u32_at(record, 0)? == MAGIC
         && u32_at(record, 4)? == VERSION
         && usize::try_from(u32_at(record, 8)?).ok()? == page_size
-        && u64_at(record, CHECKED)? == fnv1a(record.get(..CHECKED)?);
-    right.then_some((page_size, u64_at(record, 16)?, u64_at(record, 48)?))
+        && u64_at(record, CHECKSUMMED_LEN)? == fnv1a(record.get(..CHECKSUMMED_LEN)?);
+    is_valid.then_some((page_size, u64_at(record, 16)?, u64_at(record, 48)?))
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn branches_large_pages_and_the_newer_meta() {
+    fn reads_branches_and_large_pages_from_the_newest_valid_meta() {
         let long = vec![7; 9000];
         let mut large = page(5, LEAF, &[(0, b"c", long.clone())]);
         large[12..16].copy_from_slice(&1u32.to_le_bytes());

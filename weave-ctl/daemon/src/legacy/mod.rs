@@ -25,7 +25,7 @@ const MAX_FILE: u64 = 64 << 20;
 const BUCKET: &[u8] = b"top";
 /// Supported major version of the format.
 const MAJOR: u8 = 1;
-const FLAG: &[u8] = b"flag:";
+const FLAG_PREFIX: &[u8] = b"flag:";
 
 /// Content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(crate) enum Reason {
     #[error(transparent)]
     Bolt(#[from] boltdb::BoltError),
     /// The format version is not supported.
-    #[error("its format has version {0}.{1}, known is {MAJOR}.x")]
+    #[error("its format has version {0}.{1}, but only {MAJOR}.x is supported")]
     Version(u8, u8),
     /// A value is not valid gob, or has an unexpected type.
     #[error(transparent)]
@@ -112,7 +112,7 @@ pub(crate) fn parse(file: &[u8]) -> Result<Legacy, Reason> {
         }
     }
     for (key, value) in items.iter().filter(|(_, value)| !value.is_empty()) {
-        if let Some(name) = key.strip_prefix(FLAG) {
+        if let Some(name) = key.strip_prefix(FLAG_PREFIX) {
             let value = Decoder::new(value).require("flag")?;
             let name = String::from_utf8_lossy(name).into_owned();
             legacy.flags.insert(name, value.as_str("flag")?.to_owned());
@@ -126,7 +126,7 @@ fn checked(ring: Ring) -> Result<Ring, Reason> {
     Ok(ring)
 }
 
-/// Numbers the records in file order, as the file does not contain their ages.
+/// Parses the owners of addresses. Numbers the records in file order, as the file does not contain their ages.
 fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, Reason> {
     let value = Decoder::new(value).require("ownedAddresses")?;
     let mut records = BTreeMap::new();
@@ -159,7 +159,7 @@ fn cidr(value: &Value<'_>) -> Result<Cidr, Reason> {
 pub(crate) fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>, LegacyError> {
     for name in FILE_NAMES {
         let path = data_dir.join(name);
-        match read(&path).and_then(|legacy| legacy.of(ours)) {
+        match read(&path).and_then(|legacy| legacy.check_owner(ours)) {
             Ok(legacy) => return Ok(Some((path, legacy))),
             Err(Reason::Io(error)) if error.kind() == ErrorKind::NotFound => {}
             Err(reason) => return Err(LegacyError { path, reason }),
@@ -168,7 +168,7 @@ pub(crate) fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, L
     Ok(None)
 }
 
-/// Returns the SHA-256 of the state file, or `none` without one.
+/// Returns the SHA-256 of the state file in hexadecimal, or the text `none` if there is no file.
 #[must_use]
 pub fn fingerprint(data_dir: &Path) -> String {
     let files = FILE_NAMES.iter().map(|name| bytes(&data_dir.join(name)));
@@ -207,7 +207,7 @@ fn bytes(path: &Path) -> Result<Vec<u8>, Reason> {
 }
 
 impl Legacy {
-    fn of(self, ours: PeerName) -> Result<Self, Reason> {
+    fn check_owner(self, ours: PeerName) -> Result<Self, Reason> {
         match self.ipam.as_ref().map(|ipam| ipam.peer) {
             Some(theirs) if theirs != ours => Err(Reason::OtherPeer { theirs, ours }),
             _ => Ok(self),

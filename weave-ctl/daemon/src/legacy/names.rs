@@ -40,7 +40,7 @@ struct Dns {
 /// Returns the live names of peer `ours` in the report, or `None` without a report.
 ///
 /// # Errors
-/// Fails if the file cannot be read or is no report.
+/// Fails if the file cannot be read or is not a report.
 pub(crate) fn find(data_dir: &Path, ours: PeerName) -> io::Result<Option<Vec<Registered>>> {
     let file = match File::open(data_dir.join(FILE_NAME)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -73,7 +73,7 @@ mod tests {
         let ours = "7a:00:00:00:00:01".parse().unwrap();
         assert_eq!(find(dir.path(), ours).unwrap(), None);
         let write = |text: &str| std::fs::write(dir.path().join(FILE_NAME), text).unwrap();
-        // Report of a Weave Net 2.8.1 that has removed one of its names.
+        // Report of a Weave Net 2.8.1 peer that has removed one of its names.
         write(include_str!(
             "../../../testkit/fixtures/golden/06-connect-unreachable.h1.report.json"
         ));

@@ -86,7 +86,7 @@ fn a_damaged_state_file_is_an_error() {
     std::fs::write(dir.path().join("weavedata.db"), b"half a fi").unwrap();
     let error = find(dir.path()).unwrap_err().to_string();
     assert!(
-        error.contains("weavedata.db") && error.contains("no BoltDB file"),
+        error.contains("weavedata.db") && error.contains("not a BoltDB file"),
         "{error}"
     );
 }

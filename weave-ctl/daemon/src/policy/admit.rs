@@ -15,7 +15,7 @@ use crate::core::Daemon;
 use crate::event::{CallPhase, Events};
 
 impl Description {
-    /// Describes a container by its labels; without any, it keeps those that it has.
+    /// Describes a container by its labels. With `None`, the container keeps the labels that it has.
     pub(crate) fn of_container(name: &str, labels: Option<Labels>) -> Result<Self, String> {
         let wrap = if labels.is_some() {
             Self::Known

@@ -22,9 +22,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct Discovery {
     is_running: bool,
-    /// Whether a container has just started, and may be closed until it is found.
+    /// Whether a container has just started, whose traffic may be blocked until its labels are found.
     is_urgent: bool,
-    /// Whether the first rules have had a search of their own.
+    /// Whether the search that must precede the first rules has been started.
     was_awaited: bool,
     /// Interface indices of the ports of the latest search.
     searched: BTreeSet<u32>,
@@ -78,9 +78,9 @@ impl Daemon {
         });
     }
 
-    /// Returns whether the first rules have to wait for a search. They would close running containers otherwise.
+    /// Returns whether the first rules have to wait for a search. They would block running containers otherwise.
     pub(super) fn awaits_discovery(&mut self) -> bool {
-        if self.policy.done.outcome.is_enabled || !self.has_policies() {
+        if self.policy.last_attempt.outcome.is_enabled || !self.has_policies() {
             self.policy.discovery.was_awaited = false;
             return false;
         }
@@ -127,7 +127,7 @@ impl Daemon {
     }
 }
 
-/// `ports`: interface index, name, and ID of the network namespace.
+/// Looks up the container behind each port. `ports`: interface index, name, and ID of the network namespace.
 async fn search(
     nl: &Netlink,
     bridge: &str,
@@ -155,17 +155,17 @@ async fn search(
 }
 
 async fn workload(docker: &str, port: &str, found: &AttachedContainer) -> Result<Workload, String> {
-    let is_of_plugin = !port.starts_with(bridge::HOST_END);
+    let is_plugin_port = !port.starts_with(bridge::HOST_END);
     // Ports of Docker's containers are named after their process, unlike those of CNI.
-    let is_of_docker =
-        is_of_plugin || container::from_host_end(port).is_some_and(|owner| is_docker_id(&owner.id));
-    if is_of_docker && !docker.is_empty() {
+    let is_docker_port =
+        is_plugin_port || container::from_host_end(port).is_some_and(|owner| is_docker_id(&owner.id));
+    if is_docker_port && !docker.is_empty() {
         match weave_docker::find_at(docker, &found.id)
             .await
             .map_err(|error| error.to_string())?
         {
             Some(container) => return Workload::of_container(&container.name, container.labels),
-            None if is_of_plugin => return Err("Docker does not know its container".to_owned()),
+            None if is_plugin_port => return Err("Docker does not know its container".to_owned()),
             None => {}
         }
     }

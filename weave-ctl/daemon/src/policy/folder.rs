@@ -16,9 +16,9 @@ use crate::event::{CallPhase, Event, Events};
 use crate::options::POLICY_DIR;
 
 /// Interval at which the folder is listed. Notifications would miss links, mounts, and a folder that appears later.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a changed folder must stay as it is, so that no half-written file is read.
-const QUIET: Duration = Duration::from_millis(200);
+const SETTLE_TIME: Duration = Duration::from_millis(200);
 const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 
 /// Inode, size and time of change of each file, by name; or the reason why the folder cannot be listed.
@@ -26,7 +26,7 @@ type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, String>;
 
 #[derive(Default)]
 struct Contents {
-    /// Documents by file, `None` for a file with a mistake. All is `None` if the folder cannot be listed.
+    /// Documents by file, `None` for an invalid file. The whole map is `None` if the folder cannot be listed.
     files: Option<BTreeMap<String, Option<Vec<Document>>>>,
     problems: Vec<String>,
 }
@@ -48,10 +48,11 @@ pub(crate) async fn watch(dir: PathBuf, events: Events) {
                 ))
                 .await;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Reads the folder if its listing differs from `before` and has stopped changing.
 fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Contents)> {
     let listing = list(dir);
     if before == Some(&listing) {
@@ -60,7 +61,7 @@ fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Contents)> 
     let contents = read(dir, &listing);
     // Attaching waits for the first reading.
     let is_stable = before.is_none() || {
-        std::thread::sleep(QUIET);
+        std::thread::sleep(SETTLE_TIME);
         list(dir) == listing
     };
     is_stable.then_some((listing, contents))

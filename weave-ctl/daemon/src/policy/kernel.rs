@@ -1,4 +1,4 @@
-//! Work on the kernel's side of network policy, outside the daemon's loop: writes the rules, ends connections that they
+//! Enforces network policy in the kernel, outside the daemon's loop: writes the rules, ends connections that they
 //! forbid, and repairs what other programs change.
 
 mod denials;
@@ -27,11 +27,11 @@ use crate::repairs::Repairs;
 use denials::RecentDenials;
 
 /// Minimum interval at which maps and filters are checked.
-const CHECK: Duration = Duration::from_secs(2);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a check, as a multiple of its duration. Large maps are checked less often.
-const CHECK_PAUSE: u32 = 100;
+const CHECK_PAUSE_FACTOR: u32 = 100;
 /// Maximum interval at which maps and filters are checked.
-const MAX_CHECK: Duration = Duration::from_secs(30);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Result of an attempt to enforce the policy.
 #[derive(Default)]
@@ -45,7 +45,8 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    pub(super) fn trouble(&self) -> Option<&String> {
+    /// Returns the general failure, or else that of the first port without filters.
+    pub(super) fn first_error(&self) -> Option<&String> {
         self.failure.as_ref().or(self.failed_ports.values().next())
     }
 }
@@ -80,12 +81,12 @@ impl Kernel {
         })))
     }
 
-    /// Sets the world that an earlier daemon has left in the kernel.
+    /// Records the policy snapshot whose rules an earlier daemon has left in the kernel.
     pub(super) async fn adopt(self, world: World) {
         self.0.lock().await.world = Arc::new(world);
     }
 
-    /// Makes the kernel enforce a world on these ports.
+    /// Makes the kernel enforce a policy snapshot on these ports.
     pub(super) async fn enforce(
         &self,
         nl: &Netlink,
@@ -140,7 +141,10 @@ impl Kernel {
                 }
             }
         }
-        state.next_check = Some(Instant::now() + (start.elapsed() * CHECK_PAUSE).clamp(CHECK, MAX_CHECK));
+        state.next_check = Some(
+            Instant::now()
+                + (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL),
+        );
         if was_changed {
             state.flags = None;
             let mut repairs = Repairs::default();
@@ -170,7 +174,7 @@ impl Kernel {
 }
 
 impl State {
-    /// Returns the ports that did not get their filters.
+    /// Compiles the rules and writes them to the kernel. Returns the ports that did not get their filters.
     fn write(
         &mut self,
         world: &World,

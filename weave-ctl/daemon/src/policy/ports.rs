@@ -20,12 +20,13 @@ const MAX_DELETED_PORTS: usize = 256;
 /// Knowledge about the container behind a port that is being attached.
 #[derive(Clone)]
 pub(crate) enum Description {
+    /// Replaces the labels that the port has.
     Known(Endpoint),
     /// Applies only if the port has no labels yet.
     Default(Endpoint),
     /// The port replaces a deleted one with the same name.
     AsBefore,
-    /// Docker does not tell its network plugin the container. The port is closed until it is discovered.
+    /// Docker does not tell its network plugin which container it attaches. The port is blocked until discovery.
     Unknown,
 }
 
@@ -166,7 +167,7 @@ impl Ports {
             .extend(endpoint.map(|endpoint| (name, (endpoint, now))));
     }
 
-    /// Removes all ports but those with these interface indices, which have all been seen.
+    /// Removes all ports except those in `alive`, each of which must have been passed to [`Self::seen`].
     pub(crate) fn retain(&mut self, alive: &BTreeSet<u32>, now: Now) {
         let gone: Vec<u32> = self
             .by_index
@@ -204,7 +205,7 @@ impl Ports {
         self.by_index.iter().map(|(ifindex, port)| (*ifindex, port))
     }
 
-    /// Returns the containers as other hosts learn them.
+    /// Returns the containers to publish to other hosts, with their interface indices.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = (u32, Endpoint)> {
         self.iter().filter_map(|(ifindex, port)| {
             Some((

@@ -52,7 +52,7 @@ impl PolicyCalls for Handle {
 }
 
 impl Handle {
-    /// Runs a function in the loop.
+    /// Runs a function in the event loop.
     pub(super) async fn with_daemon<T: Send + 'static>(
         &self,
         act: impl FnOnce(&mut Daemon) -> T + Send + 'static,
@@ -93,11 +93,11 @@ impl Handle {
                     .documents()
                     .map(|published| &published.document.id);
                 explain::find_document(published, name).map_err(|why| {
-                    let of_cluster = explain::find_document(
+                    let in_cluster = explain::find_document(
                         daemon.policy.cluster.documents().map(|document| &document.id),
                         name,
                     );
-                    of_cluster.map_or(why, |id| {
+                    in_cluster.map_or(why, |id| {
                         format!("{id} belongs to Kubernetes: delete it with kubectl")
                     })
                 })
@@ -205,7 +205,7 @@ impl Handle {
         })
     }
 
-    /// Calls [`admit`] for the port with a name.
+    /// Calls [`admit`] for the port with this name.
     pub(crate) async fn admit_port(
         &self,
         port: &str,
@@ -222,7 +222,7 @@ impl Handle {
         admit(&self.events, link, description).await
     }
 
-    /// Passes on an event of a watch of the API server.
+    /// Applies a watch event from the Kubernetes API server.
     pub(crate) async fn change_cluster(&self, kind: Kind, change: Change) {
         let update = block_in_place(|| Update::new(kind, &change));
         let changed = self.with_daemon(|daemon| {
@@ -280,7 +280,7 @@ impl Daemon {
     }
 }
 
-/// Reads the documents of all files, or of none.
+/// Parses the documents of all files. Fails if a file is invalid or empty, or if a document occurs twice.
 fn parse(files: &[File]) -> Result<BTreeMap<DocumentId, Document>, BackendError> {
     let mut all = BTreeMap::new();
     for File { name, text } in files {
@@ -289,10 +289,10 @@ fn parse(files: &[File]) -> Result<BTreeMap<DocumentId, Document>, BackendError>
             return Err(BadRequest(format!("{name} contains no document")));
         }
         for document in documents {
-            if let Some(twice) = all.insert(document.id.clone(), document) {
+            if let Some(duplicate) = all.insert(document.id.clone(), document) {
                 return Err(BadRequest(format!(
                     "{name}: {} is also in another file: rename or remove one",
-                    twice.id
+                    duplicate.id
                 )));
             }
         }

@@ -30,7 +30,7 @@ impl Daemon {
                 "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
             );
         }
-        if policy.done.world.enforced_on(None).is_some() {
+        if policy.last_attempt.world.enforced_on(None).is_some() {
             let closed = policy
                 .ports
                 .iter()
@@ -47,7 +47,7 @@ impl Daemon {
         let report = Policy {
             documents: self.policies().count(),
             audited: self.policies().filter(|document| document.is_audit).count(),
-            trouble: policy.done.outcome.trouble().cloned(),
+            trouble: policy.last_attempt.outcome.first_error().cloned(),
             problems,
             errors: policy.errors + self.channels.policy.refused,
             usage: PolicyUsage::default(),

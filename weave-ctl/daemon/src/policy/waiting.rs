@@ -11,12 +11,13 @@ use crate::core::Daemon;
 use crate::event::Answer;
 
 /// Maximum wait for other hosts to learn of a new container. After that, its first packets to them may be dropped.
-const CONTAINER_TIME: Duration = Duration::from_secs(3);
+const CONTAINER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for other hosts to enforce a changed document.
-const DOCUMENT_TIME: Duration = Duration::from_secs(15);
+const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for the API server of Kubernetes.
-const KUBERNETES_TIME: Duration = Duration::from_secs(20);
+const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Request that waits until a revision is enforced.
 pub(super) struct Waiter {
     revision: u64,
     since: Now,
@@ -73,24 +74,24 @@ impl Daemon {
         }
     }
 
-    /// Returns `None` while the request has to wait.
+    /// Returns the warnings or the error for a request; `None` while it has to wait.
     fn result(&self, waiter: &Waiter, waited: Duration) -> Option<Result<Vec<String>, String>> {
-        let done = &self.policy.done;
+        let last_attempt = &self.policy.last_attempt;
         let unreported = |what: &str| {
             let text = format!(
                 "network policy needs {what}, which the API server has not reported: see 'weave status'"
             );
-            (waited > KUBERNETES_TIME).then_some(Err(text))
+            (waited > KUBERNETES_TIMEOUT).then_some(Err(text))
         };
         if self.options.policy.kubernetes && !self.policy.cluster.is_known() {
             return unreported("the cluster's policies");
         }
-        if done.revision < waiter.revision {
+        if last_attempt.revision < waiter.revision {
             return None;
         }
         let mut warnings = Vec::new();
         if let Some(ifindex) = waiter.port {
-            let workload = done
+            let workload = last_attempt
                 .world
                 .ports
                 .get(&ifindex)
@@ -100,12 +101,12 @@ impl Daemon {
                 .ports
                 .get(ifindex)
                 .and_then(|port| port.endpoint.as_ref());
-            let trouble = done
+            let failure = last_attempt
                 .outcome
                 .failure
                 .as_ref()
-                .or(done.outcome.failed_ports.get(&ifindex));
-            match (done.world.enforced_on(workload), endpoint, trouble) {
+                .or(last_attempt.outcome.failed_ports.get(&ifindex));
+            match (last_attempt.world.enforced_on(workload), endpoint, failure) {
                 (Some(_), Some(endpoint), _) if workload.is_none() => {
                     return unreported(&format!("the labels of pod {}", endpoint.workload));
                 }
@@ -116,7 +117,7 @@ impl Daemon {
                     )));
                 }
                 // The kernel's earlier rules keep unknown ports closed.
-                (None, _, Some(why)) if done.outcome.is_enabled => {
+                (None, _, Some(why)) if last_attempt.outcome.is_enabled => {
                     return Some(Err(format!("cannot update network policy: {why}")));
                 }
                 _ => {}
@@ -126,10 +127,10 @@ impl Daemon {
                 .ports
                 .get(ifindex)
                 .is_some_and(|port| port.listed_addresses().is_none());
-            if is_unchecked && done.outcome.is_enabled {
+            if is_unchecked && last_attempt.outcome.is_enabled {
                 warnings.push("the container's source addresses are not checked, so it can pose as others: give it fewer addresses".to_owned());
             }
-        } else if let Some(why) = done.outcome.trouble() {
+        } else if let Some(why) = last_attempt.outcome.first_error() {
             warnings.push(format!("this host cannot enforce network policy: {why}"));
         }
         let missing = waiter
@@ -141,9 +142,9 @@ impl Daemon {
         if !missing.is_empty()
             && waited
                 < if waiter.port.is_some() {
-                    CONTAINER_TIME
+                    CONTAINER_TIMEOUT
                 } else {
-                    DOCUMENT_TIME
+                    DOCUMENT_TIMEOUT
                 }
         {
             return None;

@@ -36,7 +36,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// from other peers only after the connections are made.
 const START_GRACE: Duration = Duration::from_secs(20);
 /// Maximum time for which a command waits for the first lookup of its targets.
-const LOOKUP_TIME: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handle of the task that owns the services. Cheap to clone.
 #[derive(Clone)]
@@ -86,7 +86,7 @@ impl ServiceManager {
         result.await.unwrap_or(Err(BackendError::Stopping))
     }
 
-    /// Has the rules checked, and restored if another program has changed them.
+    /// Asks the task to check the rules, and to restore them if another program has changed them.
     pub(crate) fn check_rules(&self) {
         self.firewall_changed.notify_one();
     }
@@ -155,7 +155,7 @@ impl Worker {
         let new: Vec<Arc<WatchedService>> = list.iter().map(|service| self.watch(service.clone())).collect();
         // The old targets serve the clients until the new ones are known.
         let looked_up = futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
-        let _ = tokio::time::timeout(LOOKUP_TIME, looked_up).await;
+        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
         let old = std::mem::replace(&mut self.services, new);
         self.grace = None;
         let mut done = self.refresh().await.map_err(internal);

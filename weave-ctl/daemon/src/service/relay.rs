@@ -1,5 +1,5 @@
-//! Passes on the connections that the kernel cannot forward: between IPv4 and IPv6, from and to loopback addresses,
-//! back to the interface they came from, and all while IP forwarding is off.
+//! Userspace proxy for the connections that the kernel cannot forward: between IPv4 and IPv6, from and to loopback
+//! addresses, back to the interface they came from, and all of them while IP forwarding is off.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -25,7 +25,7 @@ const MAX_SESSIONS: usize = 1024;
 /// Sessions of all relays together, so that clients cannot use up the daemon's file descriptors.
 static SESSIONS: Semaphore = Semaphore::const_new(4 * MAX_SESSIONS);
 /// Time limit for connecting to a target.
-const CONNECT_TIME: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a silent UDP client is forgotten, as in the kernel (`nf_conntrack_udp_timeout_stream`).
 const UDP_IDLE: Duration = Duration::from_secs(120);
 /// Delay after an error of a listening socket, which prevents a busy loop.
@@ -48,17 +48,17 @@ impl Relay {
         for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX).filter(|port| *port != frontend.port())
         {
             let address = SocketAddr::new(frontend.ip(), port);
-            let turns = RoundRobin {
+            let round_robin = RoundRobin {
                 targets: targets.subscribe(),
                 count: 0,
             };
             let started = match protocol {
                 Protocol::Tcp => TcpListener::bind(address)
                     .await
-                    .map(|socket| task.spawn(serve_tcp(socket, turns))),
+                    .map(|socket| task.spawn(serve_tcp(socket, round_robin))),
                 Protocol::Udp => UdpSocket::bind(address)
                     .await
-                    .map(|socket| task.spawn(serve_udp(Arc::new(socket), turns))),
+                    .map(|socket| task.spawn(serve_udp(Arc::new(socket), round_robin))),
             };
             match started {
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
@@ -93,7 +93,7 @@ impl RoundRobin {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, mut turns: RoundRobin) {
+async fn serve_tcp(listener: TcpListener, mut round_robin: RoundRobin) {
     let mut sessions = JoinSet::new();
     loop {
         let Ok((mut client, _)) = listener.accept().await else {
@@ -101,7 +101,7 @@ async fn serve_tcp(listener: TcpListener, mut turns: RoundRobin) {
             continue;
         };
         while sessions.try_join_next().is_some() {}
-        if let Some((target, permit)) = turns.take().filter(|_| sessions.len() < MAX_SESSIONS) {
+        if let Some((target, permit)) = round_robin.take().filter(|_| sessions.len() < MAX_SESSIONS) {
             sessions.spawn(async move {
                 if copy(&mut client, target).await.is_err() {
                     // The client gets a reset, so that it does not take the failure for the end of the data.
@@ -114,7 +114,7 @@ async fn serve_tcp(listener: TcpListener, mut turns: RoundRobin) {
 }
 
 async fn copy(client: &mut TcpStream, target: SocketAddr) -> io::Result<()> {
-    let mut server = timeout(CONNECT_TIME, TcpStream::connect(target)).await??;
+    let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await??;
     for stream in [&*client, &server] {
         stream.set_nodelay(true)?;
         sockopt::set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
@@ -145,8 +145,12 @@ struct Session {
 }
 
 impl Session {
-    async fn open(listener: Arc<UdpSocket>, client: SocketAddr, turns: &mut RoundRobin) -> Option<Self> {
-        let (target, permit) = turns.take()?;
+    async fn open(
+        listener: Arc<UdpSocket>,
+        client: SocketAddr,
+        round_robin: &mut RoundRobin,
+    ) -> Option<Self> {
+        let (target, permit) = round_robin.take()?;
         let server = Arc::new(connect_udp(target).await.ok()?);
         let (used, mut replies) = (watch::Sender::new(Instant::now()), JoinSet::new());
         let (socket, replied) = (server.clone(), used.clone());
@@ -170,7 +174,7 @@ impl Session {
     }
 }
 
-async fn serve_udp(listener: Arc<UdpSocket>, mut turns: RoundRobin) {
+async fn serve_udp(listener: Arc<UdpSocket>, mut round_robin: RoundRobin) {
     let mut sessions: HashMap<SocketAddr, Session> = HashMap::new();
     let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
     let mut expiry = tokio::time::interval(UDP_IDLE / 4);
@@ -189,7 +193,7 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut turns: RoundRobin) {
         };
         let mut session = sessions
             .remove(&client)
-            .filter(|session| turns.targets.borrow().contains(&session.target));
+            .filter(|session| round_robin.targets.borrow().contains(&session.target));
         if session.is_none() {
             // Clients of DNS use a new port for each query, so a full table must not refuse new ones.
             if (sessions.len() >= MAX_SESSIONS || SESSIONS.available_permits() == 0)
@@ -197,7 +201,7 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut turns: RoundRobin) {
             {
                 sessions.remove(&oldest);
             }
-            session = Session::open(listener.clone(), client, &mut turns).await;
+            session = Session::open(listener.clone(), client, &mut round_robin).await;
         }
         if let Some(session) = session {
             session.used.send_replace(Instant::now());

@@ -59,14 +59,18 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Finds the service that the user means. Place and protocol may be omitted if only one service fits.
+/// Finds the service that the user means. Address and protocol may be omitted if only one service matches.
 fn find(list: &[Service], wanted: &Listen) -> Result<Listen, String> {
-    let fits = |listen: &&Listen| {
+    let is_match = |listen: &&Listen| {
         listen.port == wanted.port
             && [&listen.place, &ListenScope::Bridge].contains(&&wanted.place)
             && [listen.protocol, None].contains(&wanted.protocol)
     };
-    let found: Vec<&Listen> = list.iter().map(|service| &service.listen).filter(fits).collect();
+    let found: Vec<&Listen> = list
+        .iter()
+        .map(|service| &service.listen)
+        .filter(is_match)
+        .collect();
     match found[..] {
         _ if found.contains(&wanted) => Ok(wanted.clone()),
         [only] => Ok(only.clone()),
@@ -74,12 +78,12 @@ fn find(list: &[Service], wanted: &Listen) -> Result<Listen, String> {
             "this host has no service {wanted}; see 'weave service list'"
         )),
         [one, other, ..] => Err(format!(
-            "{wanted} fits several services; name one, such as {one} or {other}"
+            "{wanted} matches several services; name one, such as {one} or {other}"
         )),
     }
 }
 
-/// Refuses the ports of weave, where clients could act as this host, or as its root user.
+/// Refuses weave's own ports, through which clients could act as this host, or as its root user.
 fn check_port(port: u16, mesh_port: u16) -> Result<(), String> {
     if [mesh_port, mesh_port.saturating_add(1)].contains(&port) {
         return Err(format!("port {port} belongs to weave itself; choose another one"));
@@ -96,7 +100,7 @@ fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), String> {
         .try_for_each(|target| check_port(target.port, mesh_port))
 }
 
-/// Checks that the place exists, and that the service would take no clients from another service or program.
+/// Checks that the address or interface exists, and that no other service or program uses the port there.
 fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(), String> {
     let frontends = host.frontends(listen);
     let needs_address = !matches!(listen.place, ListenScope::Bridge | ListenScope::Everywhere);

@@ -24,9 +24,9 @@ const INTERVAL: Duration = Duration::from_secs(3);
 /// Minimum time between two lookups in WeaveDNS.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Time for which a command waits for the first probes.
-const FIRST_PROBES: Duration = Duration::from_millis(300);
-/// Time for which the names of a disconnected peer are still used: its kernel forwards packets as long, and most
-/// daemons return sooner.
+const FIRST_PROBES_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time for which the names of a disconnected peer are still used: its kernel keeps forwarding for that long, and
+/// most daemons restart sooner.
 const PEER_GRACE: Duration = Duration::from_secs(60);
 /// Maximum number of addresses of one target.
 const MAX_ADDRESSES: usize = 128;
@@ -89,7 +89,7 @@ impl WatchedService {
             .await;
         let is_probed =
             |found: &Findings| !self.service.check || found.health.len() == found.addresses().len();
-        let _ = timeout(FIRST_PROBES, findings.wait_for(is_probed)).await;
+        let _ = timeout(FIRST_PROBES_TIMEOUT, findings.wait_for(is_probed)).await;
     }
 }
 
@@ -146,25 +146,25 @@ impl Resolver {
         let Ok(mut zone_changed) = subscribed.await else {
             return;
         };
-        let (mut answers, mut elsewhere, mut due) = (Vec::new(), Err(String::new()), Instant::now());
+        let (mut answers, mut fallback, mut due) = (Vec::new(), Err(String::new()), Instant::now());
         loop {
-            answers = self.in_weave_dns(&target.host, answers).await;
+            answers = self.lookup_in_weave_dns(&target.host, answers).await;
             if answers.is_empty() {
                 if due <= Instant::now() {
                     // Known addresses outlast a failure of Docker or of the name servers.
-                    elsewhere = self
-                        .elsewhere(kind, &target.host)
+                    fallback = self
+                        .lookup_outside_weave_dns(kind, &target.host)
                         .await
-                        .unwrap_or_else(|why| elsewhere.or(Err(why)));
+                        .unwrap_or_else(|why| fallback.or(Err(why)));
                     due = Instant::now() + INTERVAL;
                 }
-                publish(elsewhere.clone());
+                publish(fallback.clone());
             } else {
                 let ips = answers
                     .iter()
                     .flat_map(|(answer, _)| [answer.addr.map(IpAddr::V4), answer.ipv6.map(IpAddr::V6)]);
                 publish(Ok(ips.flatten().collect()));
-                (elsewhere, due) = (Err(String::new()), Instant::now());
+                (fallback, due) = (Err(String::new()), Instant::now());
             }
             sleep(PAUSE).await;
             let _ = timeout(INTERVAL, zone_changed.changed()).await;
@@ -172,7 +172,11 @@ impl Resolver {
     }
 
     /// Returns the answers for a name, each with the time at which it was last seen. `known`: the previous result.
-    async fn in_weave_dns(&self, host: &str, mut known: Vec<(Answer, Instant)>) -> Vec<(Answer, Instant)> {
+    async fn lookup_in_weave_dns(
+        &self,
+        host: &str,
+        mut known: Vec<(Answer, Instant)>,
+    ) -> Vec<(Answer, Instant)> {
         let Some(domain) = &self.domain else {
             return Vec::new();
         };
@@ -198,17 +202,21 @@ impl Resolver {
     }
 
     /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now.
-    async fn elsewhere(&self, kind: Kind, host: &str) -> Result<Result<Vec<IpAddr>, String>, String> {
-        let of_container = self.of_container(host).await;
+    async fn lookup_outside_weave_dns(
+        &self,
+        kind: Kind,
+        host: &str,
+    ) -> Result<Result<Vec<IpAddr>, String>, String> {
+        let container_ips = self.lookup_container(host).await;
         let name = host.trim_end_matches('.').to_ascii_lowercase();
         let is_ours = self
             .domain
             .as_ref()
             .is_some_and(|domain| name.ends_with(&format!(".{domain}")));
-        // An export must not fall to a machine in the host's search domain while its container is away.
+        // An export must not resolve to a machine in the host's search domain while its container is stopped.
         let is_external = !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
         let unknown = "no such name in WeaveDNS, and no such attached container on this host".to_owned();
-        match of_container {
+        match container_ips {
             Ok(ips) if !ips.is_empty() => Ok(Ok(ips)),
             _ if is_external => {
                 let found = tokio::net::lookup_host((host, 0))
@@ -221,7 +229,7 @@ impl Resolver {
         }
     }
 
-    async fn of_container(&self, name: &str) -> Result<Vec<IpAddr>, NetError> {
+    async fn lookup_container(&self, name: &str) -> Result<Vec<IpAddr>, NetError> {
         let found = match container::resolve(name) {
             Some(found) => found?,
             None if self.docker.is_empty() => return Ok(Vec::new()),

@@ -28,7 +28,7 @@ pub(super) struct Listeners {
     pub(super) http: [Vec<Listener>; 3],
 }
 
-/// Results of the checks that change nothing on the host but firewall rules.
+/// Results of the first steps, which leave nothing on the host to undo except firewall rules.
 struct Preflight {
     listeners: Listeners,
     plugin_sockets: inherited::Sockets,
@@ -60,8 +60,8 @@ impl Resources {
     ) -> anyhow::Result<Self> {
         // Installed before any port is opened.
         let port_rules = PortRules::install(nl, options, is_encrypted).await;
-        let checked = match Preflight::new(options, nl, is_encrypted).await {
-            Ok(checked) => checked,
+        let preflight = match Preflight::new(options, nl, is_encrypted).await {
+            Ok(preflight) => preflight,
             Err(error) => {
                 if !has_bridge {
                     remove_port_rules(nl).await;
@@ -69,8 +69,8 @@ impl Resources {
                 return Err(error);
             }
         };
-        check_ipv6(options, nl, &checked.mtu).await;
-        match Self::create(options, nl, local, port_rules, checked).await {
+        check_ipv6(options, nl, &preflight.mtu).await;
+        match Self::create(options, nl, local, port_rules, preflight).await {
             Err(error) if !has_bridge => {
                 undo_start(options, nl).await;
                 Err(error)
@@ -84,19 +84,19 @@ impl Resources {
         nl: &Netlink,
         local: (PeerName, ShortId),
         port_rules: PortRules,
-        mut checked: Preflight,
+        mut preflight: Preflight,
     ) -> anyhow::Result<Self> {
         let events = Events::new();
-        let overlays = Overlays::make(options, nl, &events.0, local, checked.mtu.bytes).await?;
+        let overlays = Overlays::make(options, nl, &events.0, local, preflight.mtu.bytes).await?;
         let zone = SharedZone::default();
         let dns = dns::start(options, nl, zone.clone()).await?;
         // Last step that can fail: the standby process answers Docker until then.
-        let plugin_sockets = plugin::listen(options, &mut checked.plugin_sockets)?;
+        let plugin_sockets = plugin::listen(options, &mut preflight.plugin_sockets)?;
         Ok(Self {
             port_rules,
-            listeners: checked.listeners,
-            proxy: checked.proxy,
-            mtu: checked.mtu,
+            listeners: preflight.listeners,
+            proxy: preflight.proxy,
+            mtu: preflight.mtu,
             events,
             overlays,
             zone,
@@ -110,7 +110,7 @@ impl Preflight {
     async fn new(options: &LaunchOptions, nl: &Netlink, is_encrypted: bool) -> anyhow::Result<Self> {
         let listeners = listen(options).await?;
         let mut inherited = inherited::Sockets::passed()?;
-        let plugin_sockets = plugin::passed(options, &mut inherited);
+        let plugin_sockets = plugin::take_inherited(options, &mut inherited);
         plugin::check(options).await?;
         let proxy = proxy::prepare(options, inherited.rest()).await?;
         let mtu = match options.mtu {

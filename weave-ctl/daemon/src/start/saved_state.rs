@@ -69,7 +69,7 @@ impl SavedState {
         };
         let name = identity::peer_name(&sources, &mut rand::rng())?;
         let now = u64::try_from(unix_now()).unwrap_or_default();
-        let mut identity = identity::settled(stored.identity.take(), name, now, &mut rand::rng());
+        let mut identity = identity::for_name(stored.identity.take(), name, now, &mut rand::rng());
         tracing::info!("Our name is {name}({})", options.nickname);
         if let Some(why) = &identity.renamed {
             tracing::info!("{why}");
@@ -179,22 +179,23 @@ impl InitialPeers {
     pub(super) fn choose(options: &mut LaunchOptions, stored: &Stored) -> anyhow::Result<Self> {
         let flag = |name| stored.flags.get(name).map(String::as_str);
         // A restart by a service manager or after a crash keeps the changes made with `connect` and `forget`. With
-        // `--resume` the earlier launch continues, whose peers the service manager may still pass.
+        // `--resume` the earlier launch continues, so its peers stay recorded: the service manager may still pass them.
         let given = match flag(LAUNCHED_WITH).filter(|_| options.resume) {
             Some(before) => before.to_owned(),
             None => options.peers.join(" "),
         };
         let launch = options.launch.clone().unwrap_or_default();
-        // The first start by `weave launch` itself is no restart.
+        // The first start by `weave launch` itself is not a restart.
         options.managed &= launch.is_empty() || flag(LAUNCH) == Some(&launch);
         let crashed = flag(STOPPED) == Some("no");
         let restarts = match flag(RESTARTS).and_then(|count| count.parse::<u32>().ok()) {
             before if crashed => before.unwrap_or(0).saturating_add(1),
             _ => 0,
         };
-        let expected = options.managed || crashed;
-        let again = expected && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
-        let resume = options.resume || again;
+        let may_be_restart = options.managed || crashed;
+        let is_restart =
+            may_be_restart && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
+        let resume = options.resume || is_restart;
         let mut peers = match resume {
             true => stored.direct_peers.clone().unwrap_or_default(),
             false => options.peers.clone(),

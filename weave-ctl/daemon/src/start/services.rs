@@ -137,8 +137,8 @@ impl Services {
     pub(super) fn stopped(&self) -> impl Future<Output = ExitReason> + Send + use<> {
         let mut stopped = self.stop.subscribe();
         async move {
-            let ending = stopped.wait_for(Option::is_some).await;
-            ending.ok().and_then(|ending| *ending).unwrap_or(ExitReason::Stop)
+            let reason = stopped.wait_for(Option::is_some).await;
+            reason.ok().and_then(|reason| *reason).unwrap_or(ExitReason::Stop)
         }
     }
 
@@ -154,8 +154,8 @@ impl Services {
     }
 
     /// Tells the event loop and the servers to stop.
-    pub(super) fn begin_stop(&self, ending: ExitReason) {
-        self.stop.send_replace(Some(ending));
+    pub(super) fn begin_stop(&self, reason: ExitReason) {
+        self.stop.send_replace(Some(reason));
     }
 
     /// Waits until all services have stopped. The event loop must have ended.

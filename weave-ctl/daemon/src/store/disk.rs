@@ -58,7 +58,7 @@ impl Disk {
         copy.write(0, &bytes).map_err(failed)?;
         let db = builder().create_with_backend(copy);
         let content = db.map_err(redb::Error::from).and_then(|db| content(&db));
-        let content = content.map_err(|error| explain(path, error))?;
+        let content = content.map_err(|error| from_redb(path, error))?;
         Ok((Self::with(path, None), content))
     }
 
@@ -77,7 +77,11 @@ impl Disk {
         all: impl FnOnce() -> Content,
         writes: &[Write],
     ) -> Result<(), StoreError> {
-        if self.open.as_ref().is_none_or(|open| open.file != at(&self.path)) {
+        if self
+            .open
+            .as_ref()
+            .is_none_or(|open| open.file != file_id(&self.path))
+        {
             self.reopen(all)?;
         }
         let Some(open) = &self.open else { return Ok(()) };
@@ -85,7 +89,7 @@ impl Disk {
         if written.is_err() {
             self.open = None;
         }
-        written.map_err(|error| explain(&self.path, error))
+        written.map_err(|error| from_redb(&self.path, error))
     }
 
     /// Reopens the file, tests for free space, and writes all missing or different content.
@@ -104,7 +108,9 @@ impl Disk {
             let filled = transact(&open.db, &[room])
                 .and_then(|()| transact(&open.db, &[(KEY_ROOM.to_owned(), None)]))
                 .and_then(|()| transact(&open.db, &writes));
-            filled.map(|()| open).map_err(|error| explain(&self.path, error))
+            filled
+                .map(|()| open)
+                .map_err(|error| from_redb(&self.path, error))
         });
         self.tried = Some(Instant::now());
         self.open = Some(reopened?);
@@ -123,8 +129,8 @@ fn open(path: &Path) -> Result<(Open, Content), StoreError> {
     create(path).map_err(|error| from_io(path, &error))?;
     let opened = builder().create(path).map_err(redb::Error::from);
     let read = opened.and_then(|db| Ok((content(&db)?, db)));
-    let (content, db) = read.map_err(|error| explain(path, error))?;
-    let file = at(path);
+    let (content, db) = read.map_err(|error| from_redb(path, error))?;
+    let file = file_id(path);
     Ok((Open { db, file }, content))
 }
 
@@ -138,7 +144,8 @@ fn create(path: &Path) -> io::Result<()> {
     options.open(path).map(drop)
 }
 
-fn at(path: &Path) -> Option<(u64, u64)> {
+/// Returns the device and inode of a file.
+fn file_id(path: &Path) -> Option<(u64, u64)> {
     let file = std::fs::metadata(path).ok()?;
     Some((file.dev(), file.ino()))
 }
@@ -177,14 +184,14 @@ fn from_io(path: &Path, error: &io::Error) -> StoreError {
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
             return StoreError::Corrupt(path.to_owned(), error.to_string());
         }
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "make room there",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some space there",
         ErrorKind::ReadOnlyFilesystem => "mount that file system for writing",
-        _ => "look into the kernel's log (dmesg) for errors of that disk",
+        _ => "check the kernel log (dmesg) for disk errors",
     };
     StoreError::Io(path.to_owned(), format!("{error}: {remedy}"))
 }
 
-fn explain(path: &Path, error: redb::Error) -> StoreError {
+fn from_redb(path: &Path, error: redb::Error) -> StoreError {
     use redb::Error as E;
     match error {
         E::DatabaseAlreadyOpen | E::LockProtocolMismatch => StoreError::Locked(path.to_owned()),

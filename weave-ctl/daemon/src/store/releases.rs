@@ -28,7 +28,7 @@ fn load(name: &str) -> Stored {
 
 /// The file was written by a peer with one container, an exposed bridge and two names in WeaveDNS.
 #[test]
-fn a_file_of_3_0_0_alpha_1() {
+fn a_store_file_from_3_0_0_alpha_1_loads() {
     let stored = load("weave-3.0.0-alpha.1");
     let identity = stored.identity.unwrap();
     assert_eq!(identity.name.to_string(), "7a:00:00:00:00:01");
@@ -49,7 +49,7 @@ fn a_file_of_3_0_0_alpha_1() {
 
 /// Checks the parts of a whole data directory that no command shows; `tests/tests/upgrade.rs` checks the others.
 #[test]
-fn a_directory_of_3_0_0_alpha_1() {
+fn a_data_directory_from_3_0_0_alpha_1_loads() {
     let dir = tempfile::tempdir().unwrap();
     let archive = concat!(
         env!("CARGO_MANIFEST_DIR"),

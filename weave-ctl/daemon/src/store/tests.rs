@@ -81,15 +81,15 @@ fn fill(store: &Store) -> Stored {
     store.save_attachment("c1", Some(&attachment)).unwrap();
     store.save_attachment("c2", Some(&attachment)).unwrap();
     store.save_attachment("c2", None).unwrap();
-    let mut memory = AddressBook::default();
-    memory.record_connection(name(9), "h9", "10.0.0.9:6783".parse().unwrap(), false, 1);
-    let remembered = memory.take_changed().unwrap();
-    let notes = [
-        (REMEMBERED.to_owned(), Some(json!(remembered))),
+    let mut address_book = AddressBook::default();
+    address_book.record_connection(name(9), "h9", "10.0.0.9:6783".parse().unwrap(), false, 1);
+    let remembered = address_book.take_changed().unwrap();
+    let updates = [
+        (KEY_REMEMBERED.to_owned(), Some(json!(remembered))),
         (name_key("a b"), Some(json!(true))),
         (name_key("c"), None),
     ];
-    store.save_updates(&Updates::from(notes)).unwrap();
+    store.save_updates(&Updates::from(updates)).unwrap();
     Stored {
         services: Vec::new(),
         remembered,
@@ -235,7 +235,7 @@ fn delayed_changes_are_saved_after_a_disk_failure() {
     std::fs::remove_dir_all(&folder).unwrap();
     std::fs::write(&folder, "in the way").unwrap();
     let refused = store.save_direct_peers(&["host3".to_owned()]).unwrap_err();
-    assert_eq!(store.trouble().unwrap().why, refused.to_string());
+    assert_eq!(store.write_failure().unwrap().why, refused.to_string());
     assert!(store.save_ipam(&Changes::all(state(1))).is_err());
     assert_eq!(store.load().unwrap(), filled);
     // Changes that no client waits for.
@@ -246,7 +246,7 @@ fn delayed_changes_are_saved_after_a_disk_failure() {
 
     std::fs::remove_file(&folder).unwrap();
     store.recover().unwrap();
-    assert_eq!(store.trouble(), None);
+    assert_eq!(store.write_failure(), None);
     drop(store);
     filled.identity = Some(other);
     filled.ipam = Some(state(2));
@@ -344,7 +344,7 @@ fn a_file_of_format_version_1_is_converted() {
 }
 
 #[test]
-fn a_file_of_format_version_1_without_allocator() {
+fn a_version_1_file_without_allocator_state_opens() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(FILE_NAME);
     write_version_1(&path, &[]);

@@ -210,7 +210,7 @@ impl<A: AddressBackend> Plugin<A> {
             interface_name: InterfaceName {
                 src_name,
                 dst_name: "",
-                dst_prefix: endpoint::INSIDE,
+                dst_prefix: endpoint::GUEST_PREFIX,
             },
             gateway: "",
             gateway_ipv6: "",

@@ -54,7 +54,7 @@ fn request(ns: &Netns, id7: &str, addrs: &[&str]) -> AttachRequest {
     }
 }
 
-fn taking(ns: &Netns, id7: &str, addrs: &[IpNetwork]) -> DetachRequest {
+fn detach_request(ns: &Netns, id7: &str, addrs: &[IpNetwork]) -> DetachRequest {
     DetachRequest {
         ns: ns.clone(),
         id7: id7.to_owned(),
@@ -64,7 +64,7 @@ fn taking(ns: &Netns, id7: &str, addrs: &[IpNetwork]) -> DetachRequest {
 }
 
 #[tokio::test]
-async fn an_attached_container_has_what_the_specification_lists() {
+async fn an_attached_container_is_configured_as_specified() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
     let request = request(&ns, "1234567", &["10.32.0.1/12", "10.2.1.5/24"]);
@@ -106,14 +106,14 @@ async fn an_attached_container_has_what_the_specification_lists() {
 async fn options_are_applied() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
-    let wish = AttachRequest {
+    let custom = AttachRequest {
         ifname: "eth0".to_owned(),
         mtu: 1400,
         multicast_route: false,
         hairpin: false,
         ..request(&ns, "1", &[])
     };
-    attach(&nl, &wish).await.unwrap();
+    attach(&nl, &custom).await.unwrap();
     assert_eq!(ip_link(&ns, "eth0").await["mtu"], 1400);
     assert_eq!(ip(&ns, "route show 224.0.0.0/4").await, "");
     let outside = ip_link(nl.ns(), "vethwepl1").await;
@@ -134,7 +134,7 @@ async fn two_containers_communicate() {
         .await
         .unwrap();
     let server = std::thread::spawn(move || listener.accept().unwrap().0.write_all(b"hello"));
-    let heard = two
+    let received = two
         .run(move || {
             let mut text = String::new();
             TcpStream::connect(address)
@@ -145,7 +145,7 @@ async fn two_containers_communicate() {
         })
         .await
         .unwrap();
-    assert_eq!(heard, "hello");
+    assert_eq!(received, "hello");
     server.join().unwrap().unwrap();
 }
 
@@ -165,7 +165,7 @@ async fn a_new_address_is_announced() {
         .unwrap();
     let done = attach(&nl, &request(&ns, "7", &["10.32.0.9/12"])).await.unwrap();
     let expected = arp::gratuitous(done.mac, Ipv4Addr::new(10, 32, 0, 9));
-    let heard = tokio::task::spawn_blocking(move || {
+    let received = tokio::task::spawn_blocking(move || {
         let mut frame = [0; 64];
         while let Ok(length) = (&socket).read(&mut frame) {
             if frame.get(..length) == Some(&expected) {
@@ -174,7 +174,7 @@ async fn a_new_address_is_announced() {
         }
         false
     });
-    assert!(heard.await.unwrap());
+    assert!(received.await.unwrap());
 }
 
 #[tokio::test]
@@ -236,7 +236,7 @@ async fn detaching_removes_addresses_and_then_the_interface() {
         all.into_iter().map(|i| i.cidrs).collect::<Vec<_>>()
     };
     let gone = addresses(&["10.2.1.1/24", "10.9.9.9/24"]);
-    let done = detach(&nl, &taking(&ns, "1", &gone)).await.unwrap();
+    let done = detach(&nl, &detach_request(&ns, "1", &gone)).await.unwrap();
     assert_eq!(
         (done.removed, done.is_attached),
         (addresses(&["10.2.1.1/24"]), true)
@@ -245,11 +245,13 @@ async fn detaching_removes_addresses_and_then_the_interface() {
     left.iter_mut().for_each(|l| l.sort_unstable());
     // By default the kernel removes the other addresses of a subnet together with the first one.
     assert_eq!(left, [cidrs(&["10.2.1.2/24", "10.32.0.1/12"])]);
-    let done = detach(&nl, &taking(&ns, "1", &addresses(&held))).await.unwrap();
+    let done = detach(&nl, &detach_request(&ns, "1", &addresses(&held)))
+        .await
+        .unwrap();
     assert!(!done.is_attached);
     assert!(shown().await.is_empty());
     assert!(nl.find_link("vethwepl1").await.unwrap().is_none());
-    let error = detach(&nl, &taking(&ns, "1", &[])).await.unwrap_err();
+    let error = detach(&nl, &detach_request(&ns, "1", &[])).await.unwrap_err();
     assert_eq!(error.to_string(), "Link not found");
 }
 
@@ -260,7 +262,7 @@ async fn containers_are_listed_and_get_a_new_mtu() {
         return;
     };
     let (first, second) = (Sleeper::in_ns(&one).await, Sleeper::in_ns(&two).await);
-    let made = attach(&nl, &request(&one, "1", &["10.32.0.1/12"])).await.unwrap();
+    let attached = attach(&nl, &request(&one, "1", &["10.32.0.1/12"])).await.unwrap();
     assert!(ps::attached(&nl, "weave", &two).await.unwrap().is_empty());
     attach(&nl, &request(&two, "2", &["10.32.0.2/12"])).await.unwrap();
     // An interface whose host end is not a port of the bridge is ignored.
@@ -279,7 +281,10 @@ async fn containers_are_listed_and_get_a_new_mtu() {
     );
     let known = resolve(&displays[0]).unwrap().unwrap();
     assert_eq!(listed[0].id, known.id);
-    assert_eq!((listed[0].ifname.as_str(), listed[0].mac), ("ethwe", made.mac));
+    assert_eq!(
+        (listed[0].ifname.as_str(), listed[0].mac),
+        ("ethwe", attached.mac)
+    );
     assert_eq!(listed[0].cidrs, cidrs(&["10.32.0.1/12"]));
 
     assert_eq!(ps::set_guest_mtu(&nl, "weave", 1300).await.unwrap(), 2);
@@ -309,15 +314,15 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
             );
             assert_eq!(same.display, text);
         }
-        let wish = request(&web.ns, &web.id7, &["10.32.0.3/12"]);
-        let made = attach(&nl, &wish).await.unwrap();
+        let web_request = request(&web.ns, &web.id7, &["10.32.0.3/12"]);
+        let attached = attach(&nl, &web_request).await.unwrap();
         let listed = ps::list_attached(&nl, "weave").await.unwrap();
         let expected = ps::AttachedContainer {
             netns_id: nl.nsid_of(&web.ns).await.unwrap().unwrap(),
             id: "netns:web".to_owned(),
             display: "netns:web".to_owned(),
             ifname: "ethwe".to_owned(),
-            mac: made.mac,
+            mac: attached.mac,
             cidrs: cidrs(&["10.32.0.3/12"]),
             ipv6: Vec::new(),
         };
@@ -332,7 +337,7 @@ async fn detaching_works_after_the_container_changed_its_interface() {
     let Some(elsewhere) = new_netns() else { return };
     let holder = Sleeper::in_ns(&elsewhere).await;
     let moved = format!("link set ethwe netns {}", holder.pid());
-    for (number, tricks) in [
+    for (number, commands) in [
         vec![
             "link set ethwe down",
             "link set ethwe name evil0",
@@ -357,13 +362,17 @@ async fn detaching_works_after_the_container_changed_its_interface() {
         let ns = new_netns().unwrap();
         let id7 = number.to_string();
         attach(&nl, &request(&ns, &id7, &["10.32.0.1/12"])).await.unwrap();
-        for trick in tricks {
-            ip(&ns, trick).await;
+        for command in commands {
+            ip(&ns, command).await;
         }
-        let done = detach(&nl, &taking(&ns, &id7, &addresses(&["10.32.0.1/12"]))).await;
-        assert_eq!(done.unwrap().removed, addresses(&["10.32.0.1/12"]), "{tricks:?}");
+        let done = detach(&nl, &detach_request(&ns, &id7, &addresses(&["10.32.0.1/12"]))).await;
+        assert_eq!(
+            done.unwrap().removed,
+            addresses(&["10.32.0.1/12"]),
+            "{commands:?}"
+        );
         let host_end = nl.find_link(&format!("vethwepl{id7}")).await.unwrap();
-        assert_eq!(host_end, None, "{tricks:?}");
+        assert_eq!(host_end, None, "{commands:?}");
     }
 }
 
@@ -377,7 +386,7 @@ async fn the_alias_contains_the_assigned_addresses() {
         let alias = nl.link("vethwepl1").await.unwrap().alias.unwrap();
         Identity::from_alias(&alias).unwrap()
     };
-    let made = attach(&nl, &request(&ns, "1", &["10.32.0.1/12", "10.2.1.1/24"]))
+    let attached = attach(&nl, &request(&ns, "1", &["10.32.0.1/12", "10.2.1.1/24"]))
         .await
         .unwrap();
     ip(&ns, "link set ethwe name evil0").await;
@@ -385,10 +394,10 @@ async fn the_alias_contains_the_assigned_addresses() {
     ip(&ns, "addr add 10.32.0.77/12 dev evil0").await;
     let again = attach(&nl, &request(&ns, "1", &["10.2.2.1/24"])).await.unwrap();
     assert!(!again.created);
-    let of = |texts: &[&str]| Identity::new(made.mac, addresses(texts).iter().map(IpNetwork::ip));
+    let identity = |texts: &[&str]| Identity::new(attached.mac, addresses(texts).iter().map(IpNetwork::ip));
     assert_eq!(
         stored().await,
-        of(&["10.32.0.1/12", "10.2.1.1/24", "10.2.2.1/24"])
+        identity(&["10.32.0.1/12", "10.2.1.1/24", "10.2.2.1/24"])
     );
     let shown = ps::attached(&nl, "weave", &ns).await.unwrap();
     assert!(
@@ -399,18 +408,18 @@ async fn the_alias_contains_the_assigned_addresses() {
     ip(&ns, "addr del 10.2.1.1/24 dev evil0").await;
     let done = detach(
         &nl,
-        &taking(&ns, "1", &addresses(&["10.2.1.1/24", "10.2.2.1/24"])),
+        &detach_request(&ns, "1", &addresses(&["10.2.1.1/24", "10.2.2.1/24"])),
     )
     .await
     .unwrap();
     assert!(done.is_attached);
-    assert_eq!(stored().await, of(&["10.32.0.1/12"]));
+    assert_eq!(stored().await, identity(&["10.32.0.1/12"]));
     assert!(!ip(&ns, "addr show evil0").await.contains("10.2.2.1"));
 }
 
 /// Docker turns IPv6 off in containers.
 #[tokio::test]
-async fn containers_get_the_ipv6_addresses_that_their_others_imply() {
+async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
     let ranges = ["fd77::/64", "fd78::/64"];
@@ -447,7 +456,7 @@ async fn containers_get_the_ipv6_addresses_that_their_others_imply() {
         .unwrap();
     detach(
         &nl,
-        &taking(&ns, "1", &addresses(&["10.32.0.1/12", "10.2.1.1/24"])),
+        &detach_request(&ns, "1", &addresses(&["10.32.0.1/12", "10.2.1.1/24"])),
     )
     .await
     .unwrap();
@@ -458,7 +467,7 @@ async fn containers_get_the_ipv6_addresses_that_their_others_imply() {
         addresses(&["10.32.1.1/24", "fd00:1::5/64", "fd78::101/120"])
     );
     let rest = addresses(&["fd00:1::5/64", "10.32.1.1/24"]);
-    let done = detach(&nl, &taking(&ns, "1", &rest)).await.unwrap();
+    let done = detach(&nl, &detach_request(&ns, "1", &rest)).await.unwrap();
     assert!(!done.is_attached && shown().await.is_empty());
     drop(holder);
 }

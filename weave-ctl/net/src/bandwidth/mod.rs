@@ -1,4 +1,4 @@
-//! Bandwidth limits of containers (docs/services.md). All parts are on the host, where no container can change them:
+//! Bandwidth limits of containers (docs/services.md). The host enforces them, so that no container can change them:
 //!
 //! ```text
 //! to the container:    bridge ─▶ token bucket of the port ─▶ container
@@ -23,16 +23,16 @@ use super::{NetError, Netlink};
 /// Name prefix of the IFB devices, followed by the hexadecimal index of their port.
 const IFB_PREFIX: &str = "weavebw";
 /// Separator in the alternative name of a port, between the name of its IFB device and the limits.
-const MARK: &str = "-limit-";
+const SEPARATOR: &str = "-limit-";
 /// Length of a jumbo frame in bytes, up to which the MTU of a container may grow after it was limited.
 const JUMBO_FRAME: u32 = 9216;
 /// Length of an Ethernet header with a VLAN tag, in bytes.
 const ETHERNET_HEADER: u32 = 18;
 
-/// Returns the limits that are stored in the alternative names of a device. The newest name counts.
+/// Returns the limits that are stored in the alternative names of a device. The newest name takes precedence.
 pub(crate) fn stored(names: &[Prop]) -> Limits {
     let decode = |name: &Prop| match name {
-        Prop::AltIfName(name) => Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(MARK)?.1),
+        Prop::AltIfName(name) => Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(SEPARATOR)?.1),
         _ => None,
     };
     names.iter().rev().find_map(decode).unwrap_or_default()
@@ -56,13 +56,13 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
         return Ok(());
     }
     let name = |limits: Limits| {
-        let name = Prop::AltIfName(format!("{}{MARK}{}", ifb_name(port), limits.encode()));
+        let name = Prop::AltIfName(format!("{}{SEPARATOR}{}", ifb_name(port), limits.encode()));
         LinkUnspec::new_with_index(port.index)
             .append_extra_attribute(LinkAttribute::PropList(vec![name]))
             .build()
     };
     let action = format!("store the bandwidth limit of {}", port.name);
-    // The daemon repairs what the name describes, so the name exists only while all parts do.
+    // The daemon repairs what the name describes, so the name may exist only while its qdiscs and filters do.
     if limits.is_set() {
         if let Err(error) = install(nl, port, limits).await {
             // The first error is reported.
@@ -86,7 +86,7 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
     Ok(())
 }
 
-/// Creates the parts that the limits need, and removes the others.
+/// Creates the token buckets, IFB device and redirection that the limits need, and removes the others.
 async fn install(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetError> {
     let guest = match port.peer_nsid.zip(port.peer) {
         Some((nsid, index)) => nl.link_in(nsid, index).await?,

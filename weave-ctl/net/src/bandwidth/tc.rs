@@ -26,9 +26,9 @@ const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
 const TC_LINKLAYER_ETHERNET: u8 = 1;
-/// Default burst as milliseconds at the full rate. With 25 ms a busy host stays 7 % below the rate.
+/// Default burst size, in milliseconds of traffic at the full rate. With 25 ms a busy host stays 7 % below the rate.
 const BURST_MS: u64 = 100;
-/// Length of the queue as milliseconds at the full rate.
+/// Length of the queue, in milliseconds of traffic at the full rate.
 const QUEUE_MS: u64 = 50;
 /// Additional room in the queue, in bytes: four GSO packets. With one, BBR keeps losing packets at low rates.
 const QUEUE_ROOM: u64 = 256 << 10;
@@ -42,8 +42,8 @@ fn message(link: &Link, parent: TcHandle, handle: TcHandle) -> TcMessage {
     message
 }
 
-/// Limits the frames that leave a device. `frame`: length of the longest frame in bytes, which a smaller burst would
-/// never let pass.
+/// Limits the frames that leave a device. `frame`: length of the longest frame, in bytes. The burst is raised to this
+/// length, because a token bucket drops frames that exceed its burst.
 pub(super) async fn set_bucket(nl: &Netlink, link: &Link, limit: Limit, frame: u32) -> Result<(), NetError> {
     let rate = limit.rate / 8;
     let burst = if limit.burst == 0 {
@@ -52,19 +52,19 @@ pub(super) async fn set_bucket(nl: &Netlink, link: &Link, limit: Limit, frame: u
         limit.burst
     };
     let queue = (rate * QUEUE_MS / 1000 + QUEUE_ROOM).min(MAX_QUEUE);
-    let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX).to_ne_bytes();
+    let u32_bytes = |value: u64| u32::try_from(value).unwrap_or(u32::MAX).to_ne_bytes();
     // `struct tc_tbf_qopt`: rate, no peak rate, queue length, and two times that the kernel computes from the burst.
     let parameters: [&[u8]; 5] = [
         &[0, TC_LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0],
-        &narrow(rate),
+        &u32_bytes(rate),
         &[0; 12],
-        &narrow(queue),
+        &u32_bytes(queue),
         &[0; 8],
     ];
     let options = [
         (TCA_TBF_PARMS, parameters.concat()),
         (TCA_TBF_RATE64, rate.to_ne_bytes().to_vec()),
-        (TCA_TBF_BURST, narrow(burst.max(frame.into())).to_vec()),
+        (TCA_TBF_BURST, u32_bytes(burst.max(frame.into())).to_vec()),
     ];
     let options = options.map(|(kind, value)| TcOption::Other(DefaultNla::new(kind, value)));
     let mut qdisc = message(link, TcHandle::ROOT, HANDLE);
@@ -137,10 +137,10 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
     let added = nl.request(&action, RequestKind::Create, Message::NewQueueDiscipline(clsact));
     ignore_errno(added.await, libc::EEXIST)?;
 
-    let mut everything = TcU32Selector::default();
-    everything.flags = TcU32SelectorFlags::Terminal;
-    everything.nkeys = 1;
-    everything.keys = vec![TcU32Key::default()];
+    let mut match_all = TcU32Selector::default();
+    match_all.flags = TcU32SelectorFlags::Terminal;
+    match_all.nkeys = 1;
+    match_all.keys = vec![TcU32Key::default()];
     let mut mirror = TcMirror::default();
     mirror.generic.action = TcActionType::Stolen;
     mirror.eaction = TcMirrorActionType::EgressRedir;
@@ -151,7 +151,7 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
         TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))]),
     ];
     let options = [
-        TcFilterU32Option::Selector(everything),
+        TcFilterU32Option::Selector(match_all),
         TcFilterU32Option::Action(vec![mirred]),
     ];
     let mut filter = filter(port);

@@ -1,5 +1,5 @@
 //! Finds nftables chains of other programs that drop weave traffic, by evaluating their rules for sample packets. A
-//! condition that cannot be evaluated counts as not fulfilled.
+//! condition that cannot be evaluated counts as not matching.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -59,7 +59,7 @@ pub async fn find(nl: &Netlink, traffic: &Traffic) -> Vec<BlockingChain> {
 #[derive(Default)]
 struct Routes {
     /// Interfaces to other machines, each with an exposed subnet of a family for which IP forwarding is enabled.
-    ways: Vec<(String, IpNetwork)>,
+    external: Vec<(String, IpNetwork)>,
     /// Whether containers have IPv6 addresses.
     ipv6: bool,
 }
@@ -80,13 +80,13 @@ impl Routes {
         let ipv6 = bridge.and_then(ipv6::range_of).is_some();
         if subnets.is_empty() {
             return Ok(Self {
-                ways: Vec::new(),
+                external: Vec::new(),
                 ipv6,
             });
         }
         let mut devices = mesh_ports::external_devices(nl, &links, &traffic.bridge).await;
         devices.remove("lo");
-        let ways = nl.ns().run(move || {
+        let external = nl.ns().run(move || {
             let all = subnets
                 .iter()
                 .flat_map(|subnet| devices.iter().map(|device| (device.clone(), *subnet)));
@@ -94,7 +94,7 @@ impl Routes {
                 .collect()
         });
         Ok(Self {
-            ways: ways.await?,
+            external: external.await?,
             ipv6,
         })
     }
@@ -149,7 +149,7 @@ struct Ruleset<'a> {
 impl<'a> Ruleset<'a> {
     fn read(listed: &'a Value) -> Self {
         let mut all = Self::default();
-        let text = |of: &'a Value, key: &str| of[key].as_str().unwrap_or_default();
+        let text = |object: &'a Value, key: &str| object[key].as_str().unwrap_or_default();
         for item in listed["nftables"].as_array().into_iter().flatten() {
             if let Some(chain) = item.get("chain").filter(|chain| chain["type"] == "filter") {
                 let name = [text(chain, "family"), text(chain, "table"), text(chain, "name")];
@@ -169,11 +169,11 @@ impl<'a> Ruleset<'a> {
     fn blocking_chains(&self, traffic: &Traffic, routes: &Routes) -> Vec<BlockingChain> {
         let mut found: BTreeMap<(Name<'_>, &str), Vec<Packet<'_>>> = BTreeMap::new();
         for packet in packets(traffic, routes) {
-            let asked = self
+            let base_chains = self
                 .hooks
                 .iter()
                 .filter(|(name, hook, _)| *hook == packet.hook && packet.is_seen_by(name[0]));
-            for (name, _, drops) in asked {
+            for (name, _, drops) in base_chains {
                 let verdict = self.verdict(*name, &packet, MAX_DEPTH);
                 if verdict == Some(Verdict::Drop) || (verdict.is_none() && *drops) {
                     found
@@ -228,6 +228,7 @@ impl<'a> Ruleset<'a> {
         target.strip_prefix("filter_FWD_")
     }
 
+    /// Evaluates a chain for a packet; `None` if no rule decides. `depth`: number of nested jumps still allowed.
     fn verdict(&self, chain: Name<'a>, packet: &Packet<'_>, depth: usize) -> Option<Verdict> {
         let [family, table, _] = chain;
         for rule in self.rules.get(&chain).into_iter().flatten() {
@@ -262,8 +263,9 @@ impl<'a> Ruleset<'a> {
     }
 }
 
+/// Returns a sample packet for each kind of traffic that the firewall must accept.
 fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
-    let among = Packet {
+    let bridged = Packet {
         hook: "forward",
         ipv6: false,
         from: &traffic.bridge,
@@ -273,7 +275,7 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
         destination: None,
         traffic: "packets between containers on the weave bridge",
     };
-    let routed = routes.ways.iter().flat_map(|(device, subnet)| {
+    let routed = routes.external.iter().flat_map(|(device, subnet)| {
         let ipv6 = subnet.is_ipv6();
         let (inbound, outbound) = match ipv6 {
             false => (
@@ -291,19 +293,19 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
                 from: device,
                 destination: Some(*subnet),
                 traffic: inbound,
-                ..among.clone()
+                ..bridged.clone()
             },
             Packet {
                 ipv6,
                 to: Some(device),
                 source: Some(*subnet),
                 traffic: outbound,
-                ..among.clone()
+                ..bridged.clone()
             },
         ]
     });
     let routed: Vec<Packet<'_>> = routed.collect();
-    let ask = |(port, bridge)| Packet {
+    let dns_query = |(port, bridge)| Packet {
         hook: "input",
         ipv6: false,
         from: bridge,
@@ -314,19 +316,19 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
         traffic: "queries of containers to WeaveDNS",
     };
     let dns_bridges = traffic.dns_bridges.iter().map(String::as_str);
-    let asked = traffic
+    let dns_sources = traffic
         .dns
         .into_iter()
         .flat_map(|port| dns_bridges.clone().map(move |from| (port, from)));
-    let among_ipv6 = routes.ipv6.then(|| Packet {
+    let bridged_ipv6 = routes.ipv6.then(|| Packet {
         ipv6: true,
-        ..among.clone()
+        ..bridged.clone()
     });
-    [among]
+    [bridged]
         .into_iter()
-        .chain(among_ipv6)
+        .chain(bridged_ipv6)
         .chain(routed)
-        .chain(asked.map(ask))
+        .chain(dns_sources.map(dns_query))
         .collect()
 }
 
@@ -373,7 +375,7 @@ impl Packet<'_> {
         family != nft::family(!self.ipv6) && !(family == "bridge" && self.is_routed())
     }
 
-    /// Returns whether the packet certainly fulfils a condition.
+    /// Returns whether the packet certainly matches a condition.
     fn matches(&self, condition: &Value) -> bool {
         let left = &condition["left"];
         let (meta, field) = (left["meta"]["key"].as_str(), left["payload"]["field"].as_str());
@@ -417,16 +419,16 @@ impl Packet<'_> {
             _ if left["ct"]["key"] == "state" => Value::from("new"),
             _ => return false,
         };
-        let is_it = matches_value(&condition["right"], &value);
+        let is_match = matches_value(&condition["right"], &value);
         match condition["op"].as_str() {
-            Some("==" | "in") => is_it,
-            Some("!=") => !is_it,
+            Some("==" | "in") => is_match,
+            Some("!=") => !is_match,
             _ => false,
         }
     }
 }
 
-/// Converts an address, a subnet, a range or a set of these; `None` if anything else is included.
+/// Converts an address, a subnet, a range or a set of these to address ranges; `None` if anything else is included.
 fn ranges(wanted: &Value) -> Option<Vec<RangeInclusive<IpAddr>>> {
     if let Some(all) = wanted.as_array().or_else(|| wanted["set"].as_array()) {
         let all: Option<Vec<Vec<_>>> = all.iter().map(ranges).collect();
@@ -457,11 +459,11 @@ fn matches_value(wanted: &Value, value: &Value) -> bool {
     if let Some([from, to]) = wanted["range"].as_array().map(Vec::as_slice) {
         return (from.as_u64()..=to.as_u64()).contains(&value.as_u64());
     }
-    let begins = |wanted: &str| {
+    let matches_wildcard = |wanted: &str| {
         let start = wanted.strip_suffix('*');
         start.is_some_and(|start| value.as_str().is_some_and(|value| value.starts_with(start)))
     };
-    wanted == value || wanted.as_str().is_some_and(begins)
+    wanted == value || wanted.as_str().is_some_and(matches_wildcard)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Rules that drop unencrypted VXLAN on a host with a password (docs/encryption.md). They are part of the table of
-//! [`super::mesh_ports`], and so exist before the VXLAN port opens. They still hold when another program deletes the
-//! IPsec policies, as IKE daemons do when they start.
+//! [`super::mesh_ports`], and so exist before the VXLAN port opens. They remain in effect when another program deletes
+//! the IPsec policies, as IKE daemons do when they start.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use weave_types::trusted::TrustedSubnets;
 const INCOMING: [&str; 1] = ["udp dport { PORTS } meta ipsec missing"];
 /// Outgoing packets that reveal VXLAN. Offsets and lengths are in bits.
 const OUTGOING: [&str; 3] = [
-    // The first word of the payload tells VXLAN from sleeve to a peer with another port.
+    // The first word of the payload distinguishes VXLAN from sleeve to a peer with another port.
     "udp dport { PORTS } @th,64,32 0x08000000 rt ipsec missing",
     // If the port is closed or a firewall rejects a decrypted packet, the ICMP error quotes that packet.
     "icmp type destination-unreachable icmp code != 4 @th,136,8 17 @th,240,16 { PORTS }",
@@ -29,7 +29,7 @@ pub struct Encrypted {
 }
 
 impl Encrypted {
-    /// Demands encryption outside the `trusted` subnets. Returns `None` if the kernel was built without IPsec, so that
+    /// Requires encryption outside the `trusted` subnets. Returns `None` if the kernel was built without IPsec, so that
     /// it would refuse the rules.
     #[must_use]
     pub fn outside(trusted: TrustedSubnets) -> Option<Self> {
@@ -59,7 +59,7 @@ impl Encrypted {
                 .collect();
             let jump = |packets: &&str| format!("{} jump clear_{hook}\n", packets.replace("PORTS", &ports));
             let jumps: String = unencrypted.iter().map(jump).collect();
-            // The chain runs after all that can change the route.
+            // The chain runs after all chains that can change the route.
             format!(
                 "chain clear_{hook} {{\n{rules}drop\n}}\n\
                  chain vxlan_{hook} {{\ntype filter hook {hook} priority 1000; policy accept;\n{jumps}}}\n"

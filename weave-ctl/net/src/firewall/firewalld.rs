@@ -97,7 +97,7 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
 /// Adds the zone and the policy of weave to the permanent configuration, which takes effect with the next reload.
 async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let (zone, policy) = (format!("--zone={ZONE}"), format!("--policy={POLICY}"));
-    for (of, change) in [
+    for (scope, change) in [
         ("", format!("--new-zone={ZONE}")),
         (&zone, "--set-target=ACCEPT".to_owned()),
         (&zone, format!("--add-interface={bridge}")),
@@ -106,7 +106,7 @@ async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
         (&policy, format!("--add-egress-zone={ZONE}")),
         (&policy, "--set-target=ACCEPT".to_owned()),
     ] {
-        let words = [PERMANENT, of, &change];
+        let words = [PERMANENT, scope, &change];
         let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
         match command(ns, &words).await {
             // The zone or the policy exists already.
@@ -117,10 +117,10 @@ async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Returns the zone of an interface; with [`PERMANENT`] in `when`, the zone after the next reload.
-async fn zone(ns: &Netns, when: &[&str], interface: &str) -> Option<String> {
-    let asked = format!("--get-zone-of-interface={interface}");
-    let zone = command(ns, &[when, &[&asked]].concat()).await.ok()?;
+/// Returns the zone of an interface; with [`PERMANENT`] in `options`, the zone after the next reload.
+async fn zone(ns: &Netns, options: &[&str], interface: &str) -> Option<String> {
+    let query = format!("--get-zone-of-interface={interface}");
+    let zone = command(ns, &[options, &[&query]].concat()).await.ok()?;
     Some(zone.trim().to_owned())
 }
 

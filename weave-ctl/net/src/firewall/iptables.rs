@@ -91,7 +91,7 @@ struct Installed {
     /// Script that installed the rules.
     script: String,
     /// Installed rules in the format of `iptables -S`.
-    shown: Vec<String>,
+    listed_rules: Vec<String>,
 }
 
 impl Chains {
@@ -126,6 +126,7 @@ pub async fn has_legacy(ns: &Netns) -> bool {
     legacy(ns, "ip_tables_names").await || legacy(ns, "ip6_tables_names").await
 }
 
+/// Returns whether the file `names` in `/proc/net` lists a `filter` table of the legacy back end.
 async fn legacy(ns: &Netns, names: &'static str) -> bool {
     let read = ns.run(move || std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)));
     let names = read.await.ok().and_then(Result::ok);
@@ -175,7 +176,7 @@ impl Table {
             return Ok(false);
         }
         let chains = self.chains(&jumps, traffic)?;
-        let missing = jumps.iter().filter(|jump| !jump.is_there);
+        let missing = jumps.iter().filter(|jump| !jump.exists);
         let missing: String = missing
             .map(|jump| format!("-I {} {} -j {}\n", jump.from, rules.position(jump.from), jump.to))
             .collect();
@@ -183,7 +184,7 @@ impl Table {
         if missing.is_empty()
             && known
                 .as_ref()
-                .is_some_and(|previous| previous.shown == rules.weave_rules())
+                .is_some_and(|previous| previous.listed_rules == rules.weave_rules())
         {
             *installed = known;
             return Ok(false);
@@ -192,7 +193,7 @@ impl Table {
         let now = self.rules(ns).await?;
         *installed = Some(Installed {
             script: chains,
-            shown: now.map(|(_, rules)| rules.weave_rules()).unwrap_or_default(),
+            listed_rules: now.map(|(_, rules)| rules.weave_rules()).unwrap_or_default(),
         });
         // Without a known state, or with different traffic, the change was not made by another program.
         Ok(known.is_some())
@@ -292,7 +293,7 @@ struct Rules(String);
 struct Jump {
     from: &'static str,
     to: &'static str,
-    is_there: bool,
+    exists: bool,
 }
 
 impl Rules {
@@ -303,14 +304,14 @@ impl Rules {
             let jump = format!("-A {from} -j {to}");
             let drops = self.0.lines().any(|line| line == format!("-P {from} DROP"));
             let has_rules = lines(format!("-A {from} ")).any(|line| line != jump);
-            let is_made = self.0.lines().any(|line| line == format!("-N {to}"));
-            let is_there = self.0.lines().any(|line| line == jump);
-            (drops || has_rules || is_made).then_some(Jump { from, to, is_there })
+            let has_chain = self.0.lines().any(|line| line == format!("-N {to}"));
+            let exists = self.0.lines().any(|line| line == jump);
+            (drops || has_rules || has_chain).then_some(Jump { from, to, exists })
         };
         JUMPS.into_iter().filter_map(jump).collect()
     }
 
-    /// Returns the rule number for a jump from a built-in chain: first, but behind the jumps of kube-proxy at the top,
+    /// Returns the rule number for a jump from a built-in chain: first, but after the jumps of kube-proxy at the top,
     /// which refuse connections to Services without pods.
     fn position(&self, chain: &str) -> usize {
         let start = format!("-A {chain} ");
@@ -329,8 +330,8 @@ impl Rules {
 
     /// Returns input for `iptables-restore` that removes the chains of weave; `None` if there are none.
     fn removal_script(&self) -> Option<String> {
-        let there = |chain: &&str| self.0.lines().any(|line| line == format!("-N {chain}"));
-        let chains: Vec<&str> = CHAINS.into_iter().filter(there).collect();
+        let is_defined = |chain: &&str| self.0.lines().any(|line| line == format!("-N {chain}"));
+        let chains: Vec<&str> = CHAINS.into_iter().filter(is_defined).collect();
         removal_script("filter", &self.0, &chains, &[])
     }
 }
@@ -367,7 +368,8 @@ mod tests {
     /// Exposed subnets of both families.
     const BOTH: [&str; 2] = ["10.32.0.0/12", "fd00:32::/64"];
     /// Rules left behind by Weave Net.
-    const EARLIER: &str = "*filter\n:WEAVE-EXPOSE - [0:0]\n-A FORWARD -o weave -j WEAVE-EXPOSE\nCOMMIT\n";
+    const WEAVE_NET_RULES: &str =
+        "*filter\n:WEAVE-EXPOSE - [0:0]\n-A FORWARD -o weave -j WEAVE-EXPOSE\nCOMMIT\n";
 
     fn traffic(exposed: &[&str]) -> Traffic {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
@@ -391,7 +393,7 @@ mod tests {
             }
             let listed = || async { table.rules(&ns).await.unwrap().unwrap().1.0 };
             let before = listed().await;
-            restore(&ns, programs, EARLIER.to_owned()).await.unwrap();
+            restore(&ns, programs, WEAVE_NET_RULES.to_owned()).await.unwrap();
             let mut installed = None;
             for exposed in [
                 &[][..],
@@ -426,19 +428,19 @@ mod tests {
                 assert_eq!(count("--dport 53 -j ACCEPT"), 4 * ipv4, "{rules}");
                 assert_eq!(count("-A WEAVE-EXPOSE -d"), family.count(), "{rules}");
             }
-            for harm in [
+            for damage in [
                 "*filter\n-F WEAVE-FORWARD\nCOMMIT\n",
                 "*filter\n-D INPUT -j WEAVE-INPUT\nCOMMIT\n",
             ] {
                 let good = listed().await;
-                restore(&ns, programs, harm.to_owned()).await.unwrap();
+                restore(&ns, programs, damage.to_owned()).await.unwrap();
                 assert!(
                     table
                         .reconcile(&ns, &traffic(&BOTH), &mut installed)
                         .await
                         .is_ok()
                 );
-                restore(&ns, programs, harm.to_owned()).await.unwrap();
+                restore(&ns, programs, damage.to_owned()).await.unwrap();
                 assert!(
                     table
                         .reconcile(&ns, &traffic(&BOTH), &mut installed)
@@ -462,7 +464,7 @@ mod tests {
         let mut chains = Chains::default();
         match chains.reconcile(&ns, &traffic(&["10.32.0.0/12"]), false).await {
             Err(NetError::NoProgram(_)) => return,
-            fitted => assert!(!fitted.unwrap()),
+            result => assert!(!result.unwrap()),
         }
         assert!(!has_legacy(&ns).await);
         let rules = nft::run_program(&ns, "nft", &["list", "ruleset"], String::new()).await;

@@ -21,8 +21,8 @@ use crate::{NetError, Netlink, Netns, bandwidth, underlay};
 
 /// Family and name of the nftables table.
 const TABLE: &str = "inet weave";
-/// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default routes. No packets are sent to
-/// these addresses.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default routes. No packets are sent
+/// to these addresses.
 const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
@@ -113,7 +113,7 @@ struct External {
     devices: BTreeSet<String>,
     /// VRF devices. Packets that arrive through a device of a VRF, and packets that this host sends, have the VRF
     /// device as their incoming interface.
-    domains: BTreeSet<String>,
+    vrfs: BTreeSet<String>,
 }
 
 /// Returns all interfaces except those that lead to containers and virtual machines.
@@ -133,7 +133,7 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
         if is_ours || link.master.is_some_and(is_bridge) {
             continue;
         }
-        let leads_out = match link.kind.as_deref() {
+        let is_external = match link.kind.as_deref() {
             _ if default_devices.contains(&link.index) => true,
             Some("bridge") => links
                 .iter()
@@ -144,8 +144,8 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
             _ => true,
         };
         match link.kind.as_deref() {
-            Some("vrf") => external.domains.insert(link.name.clone()),
-            _ => leads_out && external.devices.insert(link.name.clone()),
+            Some("vrf") => external.vrfs.insert(link.name.clone()),
+            _ => is_external && external.devices.insert(link.name.clone()),
         };
     }
     external
@@ -168,25 +168,25 @@ fn is_network_card(link: &Link) -> bool {
 fn script_text(ports: &Ports, external: &External) -> String {
     /// Accepts TCP replies to clients on other hosts whose local port equals the mesh port, because replies open no
     /// connection. A fragment too short to contain the flags does not match.
-    const ANSWER: &str = "tcp flags & (ack | rst) != 0x0 return";
+    const ACCEPT_REPLIES: &str = "tcp flags & (ack | rst) != 0x0 return";
     let set = |names: &mut dyn Iterator<Item = &String>| {
         // Names that are unsafe in a script are ignored; they do not occur in practice.
         let names = names.filter(|name| nft::is_safe_name(name) && *name != "lo");
         names.fold("\"lo\"".to_owned(), |set, name| format!("{set}, \"{name}\""))
     };
     let devices = set(&mut external.devices.iter());
-    let with_domains = set(&mut external.devices.iter().chain(&external.domains));
-    let behind = |of: &str, address: &str, then: &str| -> String {
+    let with_vrfs = set(&mut external.devices.iter().chain(&external.vrfs));
+    let behind = |prefix: &str, address: &str, verdict: &str| -> String {
         let family = |subnet: &str| if subnet.contains(':') { "ip6" } else { "ip" };
-        let rule = |subnet: String| format!("{of}{} {address} {subnet} {then}\n", family(&subnet));
+        let rule = |subnet: String| format!("{prefix}{} {address} {subnet} {verdict}\n", family(&subnet));
         ports.behind.texts().map(rule).collect()
     };
     let from_behind = behind("", "saddr", "return");
     let to_behind = behind("", "daddr", "counter drop");
     // After NAT only connection tracking has the original address. The rule is omitted if not needed, because
     // connection tracking costs performance.
-    let lent_to_behind = behind("ct original ", "saddr", "return");
-    let chain = |name: &str, rules: &str| format!("chain {name} {{\n{ANSWER}\n{rules}}}\n");
+    let from_behind_before_nat = behind("ct original ", "saddr", "return");
+    let chain = |name: &str, rules: &str| format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n");
     let (mesh, vxlan) = (ports.mesh, ports.mesh.saturating_add(1));
     let hook = |name: &str, priority: i32, chain: &str| {
         format!(
@@ -199,13 +199,13 @@ fn script_text(ports: &Ports, external: &External) -> String {
         format!("table {TABLE} {{\n"),
         chain(
             "to_host",
-            &format!("iifname {{ {with_domains} }} return\n{from_behind}counter drop\n"),
+            &format!("iifname {{ {with_vrfs} }} return\n{from_behind}counter drop\n"),
         ),
         // Traffic between containers is not restricted.
         chain(
             "through_host",
             &format!(
-                "{from_behind}iifname {{ {with_domains} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
+                "{from_behind}iifname {{ {with_vrfs} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
             ),
         ),
         chain("from_host", &format!("meta skuid != 0 meta priority != {:x}:0 counter drop\n", VXLAN_PRIORITY >> 16)),
@@ -213,7 +213,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
         chain(
             "after_nat",
             &format!(
-                "meta skuid 0 return\n{lent_to_behind}iifname {{ {devices} }} fib saddr type local counter drop\n"
+                "meta skuid 0 return\n{from_behind_before_nat}iifname {{ {devices} }} fib saddr type local counter drop\n"
             ),
         ),
         ports.encrypted.iter().map(|encrypted| encrypted.chains(vxlan)).collect(),
@@ -288,7 +288,7 @@ mod tests {
             devices,
             ["br0", "enp3s0", "eth0", "eth1", "host0", "lo", "tun0", "wg0"]
         );
-        assert_eq!(found.domains, ["blue".to_owned()].into());
+        assert_eq!(found.vrfs, ["blue".to_owned()].into());
     }
 
     #[test]
@@ -312,7 +312,7 @@ mod tests {
             for _ in 0..2 {
                 match apply(nl.ns(), script.clone()).await {
                     Err(NetError::NoProgram(_)) => return,
-                    made => made.unwrap(),
+                    result => result.unwrap(),
                 }
             }
             let shown = list(nl.ns(), true).await.unwrap();

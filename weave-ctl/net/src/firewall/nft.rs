@@ -37,7 +37,7 @@ pub(crate) async fn run_program(
     })
 }
 
-/// Returns a table, or one of its chains, in the format of `nft list`; `None` if that or `nft` is missing.
+/// Returns a table, or one of its chains, in the format of `nft list`; `None` if it or `nft` is missing.
 pub(crate) async fn list(
     ns: &Netns,
     family: &'static str,

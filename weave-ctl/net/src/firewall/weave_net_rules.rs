@@ -11,12 +11,12 @@ const PROGRAMS: [(&str, &str); 2] = [
     ("iptables-legacy-save", "iptables-legacy-restore"),
 ];
 /// Rules for the packets that the policy controller has not accepted.
-const DENIALS: [&str; 2] = [
+const DENY_RULES: [&str; 2] = [
     "FORWARD -o weave -m state --state NEW -j NFLOG --nflog-group 86",
     "FORWARD -o weave -j DROP",
 ];
 /// Rules that accept the traffic of pods ahead of kube-proxy's rules.
-const PERMISSIONS: [&str; 2] = [
+const ACCEPT_RULES: [&str; 2] = [
     "FORWARD -i weave ! -o weave -j ACCEPT",
     "FORWARD -o weave -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
 ];
@@ -66,8 +66,8 @@ fn script(saved: &str) -> Option<String> {
     let chains = saved
         .lines()
         .filter_map(|line| line.strip_prefix(':')?.split(' ').next());
-    let is_original =
+    let is_weave_net =
         |chain: &&str| ["WEAVE", "WEAVE-CANARY"].contains(chain) || chain.starts_with("WEAVE-NPC");
-    let chains: Vec<&str> = chains.filter(is_original).collect();
-    iptables::removal_script(table, saved, &chains, &[DENIALS, PERMISSIONS].concat())
+    let chains: Vec<&str> = chains.filter(is_weave_net).collect();
+    iptables::removal_script(table, saved, &chains, &[DENY_RULES, ACCEPT_RULES].concat())
 }

@@ -1,5 +1,5 @@
-//! Network devices of weave's own datapath (docs/ovs.md). The datapath's device is a port of the bridge; the VXLAN
-//! devices and the TAP of sleeve are ports of the datapath.
+//! Network devices of weave's Open vSwitch datapath (docs/ovs.md). The datapath's device is a port of the bridge; the
+//! VXLAN devices and the TAP device of sleeve are ports of the datapath.
 
 use std::io;
 

@@ -7,10 +7,10 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMS
 use netlink_sys::{SocketAddr, protocols::NETLINK_GENERIC};
 
 /// Size of the netlink header in bytes: length, type, flags, sequence number, port.
-const HEADER: usize = 16;
-/// Size of the receive buffer in bytes: a frame of 64 KiB, and its description.
-const BUFFER: usize = 80 << 10;
-/// Bits of an attribute's type that are no flags.
+const HEADER_LEN: usize = 16;
+/// Size of the receive buffer in bytes: a frame of 64 KiB, and its metadata.
+const BUFFER_SIZE: usize = 80 << 10;
+/// Bits of an attribute's type that are not flags.
 const TYPE_MASK: u16 = 0x3fff;
 
 /// Generic netlink family that resolves the names of all other families.
@@ -41,7 +41,7 @@ impl Attributes {
         self
     }
 
-    /// Creates a list with one text.
+    /// Creates a list with one string attribute.
     pub(super) fn text(kind: u16, text: &str) -> Self {
         Self::of(kind, [text, "\0"].concat())
     }
@@ -92,7 +92,7 @@ impl Socket {
             socket,
             port,
             sequence: 0,
-            buffer: Vec::with_capacity(BUFFER),
+            buffer: Vec::with_capacity(BUFFER_SIZE),
         })
     }
 
@@ -116,7 +116,7 @@ impl Socket {
     ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
         let (body, sequence) = (parts.concat(), self.sequence.to_ne_bytes());
-        let length = ((HEADER + body.len()) as u32).to_ne_bytes();
+        let length = ((HEADER_LEN + body.len()) as u32).to_ne_bytes();
         let flags = NLM_F_REQUEST | if is_dump { NLM_F_DUMP } else { NLM_F_ACK };
         let (family, flags) = (family.to_ne_bytes(), flags.to_ne_bytes());
         self.socket.send(
@@ -124,7 +124,7 @@ impl Socket {
             0,
         )?;
         loop {
-            // The kernel has answered when the call before returns, so there is nothing to wait for.
+            // The kernel has already replied when `send` returns, so there is nothing to wait for.
             for (header, body) in self.receive()?.filter(|(header, _)| header[8..12] == sequence) {
                 if !matches!(
                     u16::from_ne_bytes([header[4], header[5]]),
@@ -142,7 +142,7 @@ impl Socket {
     }
 
     /// Returns header and body of the messages in the next datagram, without waiting for one.
-    pub(super) fn receive(&mut self) -> io::Result<impl Iterator<Item = (&[u8; HEADER], &[u8])>> {
+    pub(super) fn receive(&mut self) -> io::Result<impl Iterator<Item = (&[u8; HEADER_LEN], &[u8])>> {
         self.buffer.clear();
         self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
         let mut rest = self.buffer.as_slice();

@@ -27,7 +27,7 @@ const FAMILIES: [(&str, u8); 4] = [
     ("ovs_packet", 1),
 ];
 /// Length of the generic netlink header and the datapath's index, in bytes.
-const HEADERS: usize = 8;
+const HEADERS_LEN: usize = 8;
 
 // Commands.
 const NEW: u8 = 1;
@@ -108,7 +108,7 @@ pub struct Client {
 }
 
 /// Treats one error number as success.
-fn tolerate<T>(result: io::Result<T>, errno: i32) -> io::Result<()> {
+fn ignore_errno<T>(result: io::Result<T>, errno: i32) -> io::Result<()> {
     match result {
         Err(error) if error.raw_os_error() != Some(errno) => Err(error),
         _ => Ok(()),
@@ -159,12 +159,12 @@ impl Client {
             attributes.as_ref(),
         ];
         self.socket.request(id, is_dump, &parts, |reply| {
-            read(reply.get(HEADERS..).unwrap_or_default())
+            read(reply.get(HEADERS_LEN..).unwrap_or_default())
         })
     }
 
     /// Sends a request, and returns the attributes of the reply.
-    fn ask(&mut self, family: Family, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
+    fn request(&mut self, family: Family, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
         let mut reply = Vec::new();
         self.exchange(family, command, attributes, |attributes| {
             reply = attributes.to_vec()
@@ -179,13 +179,13 @@ impl Client {
     /// Creates the datapath, if no device has its name.
     pub(crate) fn create(&mut self) -> io::Result<()> {
         let request = self.with_features(BY_PORT).with(DATAPATH_UPCALLS, [0; 4]);
-        tolerate(self.ask(Family::Datapath, NEW, &request), libc::EEXIST)
+        ignore_errno(self.request(Family::Datapath, NEW, &request), libc::EEXIST)
     }
 
     /// Deletes the datapath and its ports, if it exists. Devices that were added as ports are kept.
     pub(crate) fn delete(&mut self) -> io::Result<()> {
         let request = Attributes::text(DATAPATH_NAME, self.name);
-        tolerate(self.ask(Family::Datapath, DELETE, &request), libc::ENODEV)
+        ignore_errno(self.request(Family::Datapath, DELETE, &request), libc::ENODEV)
     }
 
     /// Finds the datapath, which may have been created again, and directs the misses of its own device to the socket
@@ -196,18 +196,18 @@ impl Client {
         let by_cpu = self
             .with_features(BY_CPU)
             .with(DATAPATH_UPCALLS_BY_CPU, upcalls.to_ne_bytes());
-        tolerate(self.ask(Family::Datapath, SET, &by_cpu), libc::EOPNOTSUPP)?;
+        ignore_errno(self.request(Family::Datapath, SET, &by_cpu), libc::EOPNOTSUPP)?;
         self.check()?;
         let port = Attributes::of(PORT_NUMBER, LOCAL_PORT.to_ne_bytes());
-        self.ask(Family::Port, SET, &port.with(PORT_UPCALLS, upcalls.to_ne_bytes()))
+        self.request(Family::Port, SET, &port.with(PORT_UPCALLS, upcalls.to_ne_bytes()))
             .map(drop)
     }
 
     /// Restores the features of the datapath if they have changed, and returns its statistics.
     pub fn check(&mut self) -> io::Result<Lookups> {
-        let reply = self.ask(Family::Datapath, GET, &Attributes::text(DATAPATH_NAME, self.name))?;
+        let reply = self.request(Family::Datapath, GET, &Attributes::text(DATAPATH_NAME, self.name))?;
         if find_array(&reply, DATAPATH_FEATURES) != Some(BY_PORT.to_ne_bytes()) {
-            self.ask(Family::Datapath, SET, &self.with_features(BY_PORT))?;
+            self.request(Family::Datapath, SET, &self.with_features(BY_PORT))?;
         }
         let [hit, missed, lost] = counters(&reply, DATAPATH_STATS);
         Ok(Lookups { hit, missed, lost })
@@ -218,18 +218,18 @@ impl Client {
     pub fn set_port(&mut self, number: u32, name: &str, ifindex: u32, upcalls: u32) -> io::Result<()> {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
-        let found = self.ask(Family::Port, GET, &by_number).unwrap_or_default();
+        let found = self.request(Family::Port, GET, &by_number).unwrap_or_default();
         let (command, port) = if find_array(&found, PORT_IFINDEX) == Some(ifindex.to_ne_bytes()) {
             (SET, by_number)
         } else {
             // The kernel removes the port of a deleted device with a delay.
             for stale in [&by_number, &by_name] {
-                tolerate(self.ask(Family::Port, DELETE, stale), libc::ENODEV)?;
+                ignore_errno(self.request(Family::Port, DELETE, stale), libc::ENODEV)?;
             }
             let port = by_name.with(PORT_NUMBER, number.to_ne_bytes());
             (NEW, port.with(PORT_TYPE, NETDEV.to_ne_bytes()))
         };
-        self.ask(
+        self.request(
             Family::Port,
             command,
             &port.with(PORT_UPCALLS, upcalls.to_ne_bytes()),
@@ -249,9 +249,11 @@ impl Client {
             .with(FLOW_KEY, key)
             .with(FLOW_MASK, mask);
         let flow = flow.with(FLOW_ACTIONS, actions);
-        let put = match self.ask(Family::Flow, NEW, &flow) {
+        let put = match self.request(Family::Flow, NEW, &flow) {
             // The flow exists, but the kernel has also compared fields that the mask excludes.
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => self.ask(Family::Flow, SET, &flow),
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
+                self.request(Family::Flow, SET, &flow)
+            }
             added => added,
         };
         put.map(drop)
@@ -263,7 +265,7 @@ impl Client {
             [] => Attributes::of(FLOW_KEY, key),
             _ => Attributes::of(FLOW_ID, id),
         };
-        tolerate(self.ask(Family::Flow, DELETE, &flow), libc::ENOENT)
+        ignore_errno(self.request(Family::Flow, DELETE, &flow), libc::ENOENT)
     }
 
     /// Returns all flows.
@@ -281,7 +283,7 @@ impl Client {
     /// Applies actions to one frame.
     pub fn execute(&mut self, frame: &[u8], key: &Attributes, actions: &Attributes) -> io::Result<()> {
         let packet = Attributes::of(PACKET_FRAME, frame).with(PACKET_KEY, key);
-        self.ask(Family::Packet, EXECUTE, &packet.with(PACKET_ACTIONS, actions))
+        self.request(Family::Packet, EXECUTE, &packet.with(PACKET_ACTIONS, actions))
             .map(drop)
     }
 }
@@ -293,7 +295,7 @@ impl Upcalls {
     /// Opens a socket.
     pub fn open() -> io::Result<Self> {
         let socket = Socket::open()?;
-        // A user namespace forbids this, and the default size has to do.
+        // A user namespace forbids this, so the default size is used there.
         let _ = sockopt::set(
             &socket.as_fd(),
             libc::SOL_SOCKET,
@@ -312,9 +314,13 @@ impl Upcalls {
     /// Returns the key attributes and the frame of the next upcall.
     ///
     /// # Errors
-    /// `EAGAIN` if none waits; `ENOBUFS`, once, if the kernel has dropped upcalls.
+    /// `EAGAIN` if none is queued; `ENOBUFS`, once, if the kernel has dropped upcalls.
     pub fn receive(&mut self) -> io::Result<[&[u8]; 2]> {
-        let upcall = self.0.receive()?.next().and_then(|(_, body)| body.get(HEADERS..));
+        let upcall = self
+            .0
+            .receive()?
+            .next()
+            .and_then(|(_, body)| body.get(HEADERS_LEN..));
         Ok([PACKET_KEY, PACKET_FRAME].map(|kind| find(upcall.unwrap_or_default(), kind).unwrap_or_default()))
     }
 }

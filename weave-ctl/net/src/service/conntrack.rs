@@ -62,7 +62,7 @@ fn sweep(is_stale: impl Fn(Flow) -> bool) -> io::Result<()> {
                         .map_or(libc::EIO, |code| i32::from_ne_bytes(*code));
                     return Err(io::Error::from_raw_os_error(code.saturating_abs()));
                 }
-                // The entry identifies itself. No answer is read: the flow may have ended meanwhile.
+                // The entry identifies itself. No reply is read: the flow may have ended meanwhile.
                 _ if flow(entry).is_some_and(&is_stale) => send(&deleter, IPCTNL_MSG_CT_DELETE, 0, entry)?,
                 _ => {}
             }

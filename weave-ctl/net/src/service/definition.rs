@@ -12,14 +12,14 @@ use crate::link::check_name;
 /// Maximum length of a DNS name (RFC 1035, 2.3.4).
 const MAX_NAME: usize = 253;
 
-/// Port of this host whose connections lead to other places.
+/// Port of this host whose connections are forwarded to one or more targets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     pub kind: Kind,
     pub listen: Listen,
     /// Servers that share the connections; at least one.
     pub targets: Vec<Target>,
-    /// Whether the targets are probed.
+    /// Whether the targets get health checks.
     pub check: bool,
     /// Whether the client's address is replaced even where it could be kept.
     pub masquerade: bool,
@@ -102,7 +102,7 @@ impl Listen {
             .filter(move |protocol| only.is_none_or(|only| only == *protocol))
     }
 
-    /// Returns whether both have the same port and a common protocol, at whichever place.
+    /// Returns whether both have the same port and a common protocol, regardless of their addresses.
     #[must_use]
     pub fn shares_port(&self, other: &Self) -> bool {
         self.port == other.port && self.protocol.zip(other.protocol).is_none_or(|(a, b)| a == b)

@@ -1,4 +1,5 @@
-//! Services at the border of the network (docs/services.md): their definitions, and what they need in the kernel.
+//! Port forwarding into and out of the weave network (`weave service`, docs/services.md): definitions of services, and
+//! their NAT rules, routes and connection tracking entries.
 
 pub mod conntrack;
 mod definition;

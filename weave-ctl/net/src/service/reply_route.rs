@@ -19,7 +19,7 @@ use crate::link::{Link, ignore_errno};
 use crate::netlink::RequestKind;
 use crate::{NetError, Netlink, bridge, namespaces, underlay};
 
-/// Priority of the rules, just before those of [`crate::routes`], which must outlast [`clear`].
+/// Priority of the rules, just before those of [`crate::routes`]. [`clear`] deletes by priority, so they must differ.
 const PRIORITY: u32 = 0x7764;
 /// Number of the routing table, to which the index of the container's interface is added.
 const FIRST_TABLE: u32 = 0x7764_0000;
@@ -42,7 +42,7 @@ pub async fn ensure(
     drop(known);
     let guest = Netlink::open(&owner.ns).await?;
     let gateway = underlay::path_to(nl, server.ip()).await?.source;
-    if !is_harmless(&guest, index, gateway, protocol).await? {
+    if !is_conflict_free(&guest, index, gateway, protocol).await? {
         return Ok(false);
     }
     let action = format!("route the replies of {server}");
@@ -95,7 +95,7 @@ pub async fn ensure(
 
 /// Returns whether the rule would catch no replies that belong elsewhere: to another router on the interface `index`,
 /// or for UDP to another interface.
-async fn is_harmless(
+async fn is_conflict_free(
     guest: &Netlink,
     index: u32,
     gateway: IpAddr,

@@ -60,7 +60,7 @@ impl Chains {
         let ip = nft::family(address.is_ipv6());
         let to =
             |address: &SocketAddr| format!("{ip} daddr {} {protocol} dport {}", address.ip(), address.port());
-        let (arrives, to_relay) = (to(address), format!("dnat {ip} to {relay}"));
+        let (to_frontend, to_relay) = (to(address), format!("dnat {ip} to {relay}"));
         let translated = format!(
             "meta l4proto {protocol} ct status dnat ct original {ip} daddr {} ct original proto-dst {}",
             address.ip(),
@@ -98,16 +98,16 @@ impl Chains {
         if !names.is_empty() {
             let _ = writeln!(
                 self.prerouting,
-                "{arrives} iifname {{ {} }} goto frontend{number}",
+                "{to_frontend} iifname {{ {} }} goto frontend{number}",
                 names.join(", ")
             );
         }
         if forward.is_public {
-            let _ = writeln!(self.prerouting, "{arrives} {to_relay}");
+            let _ = writeln!(self.prerouting, "{to_frontend} {to_relay}");
         }
-        let _ = writeln!(self.output, "{arrives} goto frontend{number}");
+        let _ = writeln!(self.output, "{to_frontend} goto frontend{number}");
 
-        // The relay's own port is no way around the choice of interfaces.
+        // Direct connections to the relay's port are rejected, because they would bypass the choice of interfaces.
         let condition = if forward.refuses {
             ""
         } else {

@@ -18,7 +18,7 @@ use super::{Kernel, State};
 /// Number of lines that are kept for `weave policy watch`.
 const MAX_LINES: usize = 1000;
 /// Maximum number of denials in the log per [`LOG_PERIOD`].
-const LOGGED: usize = 30;
+const MAX_LOGGED: usize = 30;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Latest denials.
@@ -152,7 +152,7 @@ impl State {
 
         let recent = &mut self.recent;
         recent.logged.retain(|at| at.elapsed() < LOG_PERIOD);
-        if recent.logged.len() < LOGGED {
+        if recent.logged.len() < MAX_LOGGED {
             recent.logged.push_back(Instant::now());
             if is_denied {
                 tracing::warn!("{protocol} connection from {from} to {to} blocked by Weave NPC.");

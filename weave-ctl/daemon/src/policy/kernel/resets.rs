@@ -12,7 +12,7 @@ use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 
-/// Ends the connections at these ports that the old policy allowed and the new one denies.
+/// Ends the connections at these ports that the old policy allowed and the new one denies. `worlds`: old, then new.
 pub(super) async fn end_forbidden(nl: &Netlink, bpf_dir: &Path, worlds: [Arc<World>; 2], ports: Vec<u32>) {
     if ports.is_empty() {
         return;
@@ -36,7 +36,7 @@ pub(super) async fn end_forbidden(nl: &Netlink, bpf_dir: &Path, worlds: [Arc<Wor
         let ended = ns.run(move || {
             let [was_denied, is_denied] = worlds.each_ref().map(|world| denies(world, ifindex));
             connections::abort(|connection| {
-                // A connection that exists although it was denied has begun in the other direction.
+                // A connection that exists although the old rules denied it was opened from the other end.
                 let is_forbidden = is_denied(connection) && !was_denied(connection);
                 if is_forbidden && connection.protocol == TCP {
                     // If this fails, the other end notices by a timeout.

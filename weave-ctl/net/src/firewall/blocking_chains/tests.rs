@@ -53,14 +53,14 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
         );
         match nft::run_script(ns, script).await {
             Err(NetError::NoProgram(_)) => return,
-            made => made.unwrap(),
+            result => result.unwrap(),
         }
         let found = find(&nl, &traffic).await;
         assert_eq!(found.len(), usize::from(*drops), "{rules}: {found:?}");
-        for obstacle in found {
-            assert_eq!(obstacle.chain, "inet f c");
+        for blocking in found {
+            assert_eq!(blocking.chain, "inet f c");
             // Removes the quotes, as a shell does.
-            let args = obstacle
+            let args = blocking
                 .remedy
                 .strip_prefix("nft '")
                 .unwrap()
@@ -145,27 +145,27 @@ async fn check_routed(family: &str, exposed: &str, setting: &'static str, cases:
         );
         match nft::run_script(ns, script).await {
             Err(NetError::NoProgram(_)) => return,
-            made => made.unwrap(),
+            result => result.unwrap(),
         }
         forward("0").await;
         let found = find(&nl, &traffic).await;
         assert!(
-            found.iter().all(|obstacle| !obstacle.routed),
+            found.iter().all(|blocking| !blocking.routed),
             "{rules}: {found:?}"
         );
         forward("1").await;
         let found = find(&nl, &traffic).await;
-        let routed: Vec<&BlockingChain> = found.iter().filter(|obstacle| obstacle.routed).collect();
+        let routed: Vec<&BlockingChain> = found.iter().filter(|blocking| blocking.routed).collect();
         let directions: Vec<&str> = routed
             .iter()
-            .map(|obstacle| match obstacle.remedy.contains(" daddr") {
+            .map(|blocking| match blocking.remedy.contains(" daddr") {
                 true => "to",
                 false => "from",
             })
             .collect();
         assert_eq!(directions, dropped, "{rules}: {found:?}");
-        for obstacle in found {
-            let args = obstacle.remedy.strip_prefix("nft '").unwrap();
+        for blocking in found {
+            let args = blocking.remedy.strip_prefix("nft '").unwrap();
             let args = args.strip_suffix('\'').unwrap();
             nft::run_program(ns, "nft", &[args], String::new()).await.unwrap();
         }
