@@ -10,7 +10,17 @@ use crate::process::{self, Background, LIMIT, Output};
 use crate::traffic::bulk_tcp;
 
 /// Attached container and its address.
-pub type End = (Container, Ipv4Addr);
+#[derive(Clone, Debug)]
+pub struct Endpoint {
+    pub container: Container,
+    pub ip: Ipv4Addr,
+}
+
+impl From<(Container, Ipv4Addr)> for Endpoint {
+    fn from((container, ip): (Container, Ipv4Addr)) -> Self {
+        Self { container, ip }
+    }
+}
 
 /// Returns the IPv6 address that an address of the default range implies.
 pub fn implied_ipv6(address: Ipv4Addr) -> Ipv6Addr {
@@ -33,15 +43,15 @@ pub fn in_family_of(model: IpAddr, address: Ipv4Addr) -> IpAddr {
 ///
 /// # Errors
 /// If a container cannot be created or attached.
-pub fn attach_all(lab: &Lab) -> Result<Vec<End>> {
-    lab.hosts().iter().map(|host| host.attached("c")).collect()
+pub fn attach_all(lab: &Lab) -> Result<Vec<Endpoint>> {
+    lab.hosts().iter().map(|host| host.endpoint("c")).collect()
 }
 
 /// Returns the first and the last container.
 ///
 /// # Errors
 /// If there are fewer than two.
-pub fn first_and_last(ends: &[End]) -> Result<(&End, &End)> {
+pub fn first_and_last(ends: &[Endpoint]) -> Result<(&Endpoint, &Endpoint)> {
     match ends {
         [first, .., last] => Ok((first, last)),
         _ => anyhow::bail!("fewer than two containers"),
@@ -52,10 +62,10 @@ pub fn first_and_last(ends: &[End]) -> Result<(&End, &End)> {
 ///
 /// # Errors
 /// If a ping is not answered within the time limit.
-pub fn wait_all_pings(ends: &[End]) -> Result<()> {
-    for (from, own) in ends {
-        for (_, target) in ends.iter().filter(|(_, target)| target != own) {
-            from.wait_ping(*target)?;
+pub fn wait_all_pings(ends: &[Endpoint]) -> Result<()> {
+    for from in ends {
+        for to in ends.iter().filter(|to| to.ip != from.ip) {
+            from.container.wait_ping(to.ip)?;
         }
     }
     Ok(())
@@ -65,10 +75,11 @@ pub fn wait_all_pings(ends: &[End]) -> Result<()> {
 ///
 /// # Errors
 /// As [`bulk_tcp`].
-pub fn bulk_tcp_both_ways(one: &End, two: &End, bytes: usize) -> Result<()> {
-    bulk_tcp(one.0.netns(), two.0.netns(), two.1, bytes)
+pub fn bulk_tcp_both_ways(one: &Endpoint, two: &Endpoint, bytes: usize) -> Result<()> {
+    bulk_tcp(one.container.netns(), two.container.netns(), two.ip, bytes)
         .context("the transfer to the second container failed")?;
-    bulk_tcp(two.0.netns(), one.0.netns(), one.1, bytes).context("the transfer to the first container failed")
+    bulk_tcp(two.container.netns(), one.container.netns(), one.ip, bytes)
+        .context("the transfer to the first container failed")
 }
 
 /// Sends three pings of `size` bytes, IP header included. `df` is the argument of ping's option `-M`: `do` sets the DF
@@ -114,14 +125,14 @@ pub fn flush_neighbour_table(container: &Container) -> Result<()> {
 ///
 /// # Errors
 /// If a container does not answer within a minute.
-pub fn wait_broadcast_answers(ends: &[End], from: usize) -> Result<()> {
-    for (container, _) in ends {
+pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
+    for Endpoint { container, .. } in ends {
         container
             .exec(&["sysctl", "-qw", "net.ipv4.icmp_echo_ignore_broadcasts=0"])?
             .ok()?;
     }
-    let (sender, own) = ends.get(from).context("no container has this index")?;
-    let what = format!("all containers to answer the broadcast ping from {own}");
+    let sender = ends.get(from).context("no container has this index")?;
+    let what = format!("all containers to answer the broadcast ping from {}", sender.ip);
     process::wait_for(&what, Duration::from_secs(60), || {
         let args = [
             "ping",
@@ -135,9 +146,9 @@ pub fn wait_broadcast_answers(ends: &[End], from: usize) -> Result<()> {
             "1",
             "10.47.255.255",
         ];
-        let answers = sender.exec(&args)?;
-        for (_, address) in ends.iter().filter(|(_, address)| address != own) {
-            let answer = format!(" from {address}: ");
+        let answers = sender.container.exec(&args)?;
+        for Endpoint { ip, .. } in ends.iter().filter(|other| other.ip != sender.ip) {
+            let answer = format!(" from {ip}: ");
             ensure!(answers.stdout.contains(&answer), "no response{answer}{answers}");
         }
         Ok(Some(()))

@@ -154,7 +154,9 @@ impl Soak {
         let connection = connection_address(first, second)?;
         let daemons = [pid(first)?, pid(second)?];
 
-        let ping = one.0.spawn(&["ping", "-n", "-i", "0.05", &two.1.to_string()])?;
+        let ping = one
+            .container
+            .spawn(&["ping", "-n", "-i", "0.05", &two.ip.to_string()])?;
         let stop = AtomicBool::new(false);
         let start = Instant::now();
         let (bytes, usage) = std::thread::scope(|scope| {
@@ -162,7 +164,7 @@ impl Soak {
                 let mut bytes = 0u64;
                 while !stop.load(Ordering::SeqCst) {
                     for (from, to) in [(one, two), (two, one)] {
-                        bulk_tcp(from.0.netns(), to.0.netns(), to.1, CHUNK)
+                        bulk_tcp(from.container.netns(), to.container.netns(), to.ip, CHUNK)
                             .with_context(|| format!("transfer failed after {bytes} bytes"))?;
                         bytes += CHUNK as u64;
                     }

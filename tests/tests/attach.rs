@@ -57,10 +57,11 @@ fn attach_accepts_all_forms_of_addresses() {
             interface_addresses(&container)?
         );
 
+        // `ps` prints one line: the container, its MAC address, and all its addresses.
         let ps = host.weave(&["ps", &container.id()])?.ok()?;
         let words: Vec<&str> = ps.split_whitespace().collect();
         let listed = words.get(2..).unwrap_or_default().iter().copied();
-        // Addresses of the range imply IPv6 addresses, which follow.
+        // Each IPv4 address from the allocation range implies an IPv6 address, which `ps` also prints.
         let mut listed: Vec<&str> = listed.filter(|cidr| !cidr.contains(':')).collect();
         listed.sort_unstable();
         let mut sorted = cidrs;
@@ -128,6 +129,7 @@ fn attach_refuses_invalid_addresses_and_unknown_containers() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let container = host.container("c")?;
+        // Invalid subnets: host bits are set, fewer than four addresses, outside the allocation range.
         for (subnet, part) in [
             ("net:10.32.3.2/30", "10.32.3.2/30"),
             ("net:10.32.3.2/31", "10.32.3.2/31"),
@@ -136,11 +138,14 @@ fn attach_refuses_invalid_addresses_and_unknown_containers() {
             let message = host.weave(&["attach", subnet, &container.id()])?.fails_with(1)?;
             ensure!(message.contains(part), "{message}");
         }
+
+        // Unknown network namespaces and containers are refused.
         let message = host.weave(&["attach", "netns:no-such-one"])?.fails_with(1)?;
         ensure!(message.contains("no-such-one"), "{message}");
         let message = host.weave(&["attach", "no-such-container"])?.fails_with(1)?;
         ensure!(!message.trim().is_empty(), "no message");
-        // The address belongs to another container.
+
+        // An address that belongs to another container is refused.
         let taken = host.attach(&container, &[])?;
         let taken = format!("{}/12", taken.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED));
         let other = host.container("d")?;
@@ -168,6 +173,8 @@ fn detach_ignores_addresses_that_a_container_does_not_have() {
             interface_addresses(&container)?.len() == 1,
             "the container lost its address"
         );
+
+        // Without arguments, `detach` removes the address in the default subnet.
         ensure!(host.detach(&container, &[])? == [own]);
         Ok(())
     });
@@ -177,6 +184,7 @@ fn detach_ignores_addresses_that_a_container_does_not_have() {
 fn attach_waits_for_a_free_address_if_the_range_is_full() {
     Plan::mesh(1).test("full", |lab: &Lab| {
         let host = lab.host(1)?;
+        // A /29 has six usable addresses, so the seventh container must wait.
         host.launch(&["--ipalloc-range", "10.50.0.0/29"])?;
         let mut attached = Vec::new();
         for number in 1..=6 {
@@ -194,6 +202,8 @@ fn attach_waits_for_a_free_address_if_the_range_is_full() {
                 Ok(report.contains(seventh.netns()).then_some(()))
             },
         )?;
+
+        // The waiting `attach` gets the first address that is released.
         let Some((third, freed)) = attached.get(2) else {
             anyhow::bail!("the lab does not have six containers")
         };

@@ -1,24 +1,24 @@
 //! Tests of bandwidth limits. A busy machine can only make a transfer slower, so the tests assert that none is faster
 //! than the limit allows. `cargo xtask bench services` measures the accuracy.
 
-use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use weave_overlay::fastdp::table::Hash;
-use weave_tests::lab::{Container, Host, Lab, Options, Plan};
+use weave_tests::endpoints::Endpoint;
+use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
 use weave_tests::runtime::{self, Runtime};
 use weave_tests::traffic::bulk_tcp;
 
+/// Options of `attach` for the limit under test. `BYTES_PER_SECOND` and `BURST` are the same values in bytes.
 const OPTIONS: [&str; 4] = ["--rate", "8mbit", "--burst", "16kb"];
 const BYTES_PER_SECOND: f64 = 1e6;
 const BURST: usize = 16 << 10;
+/// Size of each measured transfer, in bytes.
 const TRANSFER: usize = 300_000;
-
-type Attached = (Container, Ipv4Addr);
 
 /// Returns the number of bytes that have passed each token bucket of the host.
 fn buckets(host: &Host) -> Result<Vec<u64>> {
@@ -35,28 +35,29 @@ fn wait_limited(host: &Host, count: usize) -> Result<()> {
         let ports = Hash::<u32, u32>::open(host.bpf_dir(), "LIMITED")?.entries()?;
         Ok((ports.len() == count).then_some(()))
     })?;
-    // The daemon answers after it has finished the change.
+    // The daemon answers only after it has finished the change, so this waits for the rest of it.
     host.weave(&["status"])?.ok().map(drop)
 }
 
 /// Checks that a transfer stays within the rate limit and passes a token bucket of the host.
-fn assert_limited(host: &Host, from: &Attached, to: &Attached) -> Result<()> {
-    from.0.wait_ping(to.1)?;
+fn assert_limited(host: &Host, from: &Endpoint, to: &Endpoint) -> Result<()> {
+    from.container.wait_ping(to.ip)?;
     let before: u64 = buckets(host)?.iter().sum();
     let start = Instant::now();
-    bulk_tcp(from.0.netns(), to.0.netns(), to.1, TRANSFER)?;
+    bulk_tcp(from.container.netns(), to.container.netns(), to.ip, TRANSFER)?;
+    // The first `BURST` bytes may pass without delay.
     let rate = (TRANSFER - BURST) as f64 / start.elapsed().as_secs_f64();
-    ensure!(rate <= BYTES_PER_SECOND, "{rate} bytes per second to {}", to.1);
+    ensure!(rate <= BYTES_PER_SECOND, "{rate} bytes per second to {}", to.ip);
     let queued = buckets(host)?.iter().sum::<u64>() - before;
     ensure!(
         queued >= TRANSFER as u64,
         "only {queued} bytes to {} passed a queue",
-        to.1
+        to.ip
     );
     Ok(())
 }
 
-fn assert_both_limited(host: &Host, one: &Attached, other: &Attached) -> Result<()> {
+fn assert_both_limited(host: &Host, one: &Endpoint, other: &Endpoint) -> Result<()> {
     assert_limited(host, one, other)?;
     assert_limited(host, other, one)
 }
@@ -70,6 +71,7 @@ fn wait_ps(ps: impl Fn() -> Result<String>, end: &str) -> Result<()> {
     })
 }
 
+/// The paths lead to a container on the same host, to host 2 over the fast path, and to host 3 over sleeve.
 #[test]
 fn limits_apply_to_both_directions_of_every_path() {
     Plan::mesh(3)
@@ -78,40 +80,54 @@ fn limits_apply_to_both_directions_of_every_path() {
             lab.launch_all(&[])?;
             let (host, without_bpf) = (lab.host(1)?, lab.host(3)?);
             host.wait_connection_to(lab.host(2)?, &["established", "fastdp"])?;
-            let (limited, local) = (host.attached("limited")?, host.attached("local")?);
-            let (fast, sleeve) = (lab.host(2)?.attached("fast")?, without_bpf.attached("sleeve")?);
+            let (limited, local) = (host.endpoint("limited")?, host.endpoint("local")?);
+            let (fast, sleeve) = (lab.host(2)?.endpoint("fast")?, without_bpf.endpoint("sleeve")?);
             ensure!(
                 buckets(host)?.is_empty(),
                 "containers without a limit have a queue"
             );
-            host.attach(&limited.0, &OPTIONS)?;
+
+            // A second `attach` sets the limit, which applies to all three paths.
+            host.attach(&limited.container, &OPTIONS)?;
             wait_limited(host, 1)?;
             for other in [&local, &fast, &sleeve] {
                 assert_both_limited(host, &limited, other)?;
             }
-            without_bpf.attach(&sleeve.0, &OPTIONS)?;
+
+            // Limits also work on a host without the fast path.
+            without_bpf.attach(&sleeve.container, &OPTIONS)?;
             assert_both_limited(without_bpf, &sleeve, &fast)?;
 
             // The source addresses of a limited container are still checked.
             limited
-                .0
+                .container
                 .exec(&["ip", "address", "add", "10.47.9.9/12", "dev", "ethwe"])?
                 .ok()?;
-            let spoofed =
-                limited
-                    .0
-                    .exec(&["ping", "-c1", "-W0.3", "-I", "10.47.9.9", &local.1.to_string()])?;
+            let spoofed = limited.container.exec(&[
+                "ping",
+                "-c1",
+                "-W0.3",
+                "-I",
+                "10.47.9.9",
+                &local.ip.to_string(),
+            ])?;
             ensure!(!spoofed.success(), "{spoofed}");
 
             // The sender of a packet that is too long for the overlay still gets an ICMP error.
             limited
-                .0
+                .container
                 .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
                 .ok()?;
+            // `-Mdo` sets the "don't fragment" flag. ping prints the MTU that the ICMP error reports.
             wait_for("the ICMP error", LIMIT, || {
-                let ping = limited
-                    .0
-                    .exec(&["ping", "-c1", "-W1", "-Mdo", "-s2000", &fast.1.to_string()])?;
+                let ping = limited.container.exec(&[
+                    "ping",
+                    "-c1",
+                    "-W1",
+                    "-Mdo",
+                    "-s2000",
+                    &fast.ip.to_string(),
+                ])?;
                 Ok(ping.to_string().contains("mtu").then_some(()))
             })
         });
@@ -122,26 +138,36 @@ fn limits_are_kept_repaired_and_removed() {
     Plan::mesh(1).test("ratelife", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--no-spoof-check"])?;
-        let (limited, other) = (host.attached("limited")?, host.attached("other")?);
-        let ps = || host.weave(&["ps", &limited.0.id()])?.ok();
+        let (limited, other) = (host.endpoint("limited")?, host.endpoint("other")?);
+        let ps = || host.weave(&["ps", &limited.container.id()])?.ok();
         let unlimited = ps()?;
+
+        // An invalid rate is refused, with an example of a valid one.
         let message = host
-            .weave(&["attach", "--rate", "fast", &limited.0.id()])?
+            .weave(&["attach", "--rate", "fast", &limited.container.id()])?
             .fails_with(1)?;
         ensure!(message.contains("such as 100mbit"), "{message}");
-        host.attach(&limited.0, &["--rate", "40gbit"])?;
+
+        // `ps` shows a limit, and `--rate none` removes it together with its queues.
+        host.attach(&limited.container, &["--rate", "40gbit"])?;
         wait_ps(ps, " rate=40gbit")?;
-        host.attach(&limited.0, &["--rate", "none"])?;
+        host.attach(&limited.container, &["--rate", "none"])?;
         ensure!(ps()? == unlimited && buckets(host)?.is_empty());
         wait_limited(host, 0)?;
-        limited.0.wait_ping(other.1)?;
+        limited.container.wait_ping(other.ip)?;
 
+        // A new limit replaces the previous one. An `attach` without options keeps it.
         for options in [&["--rate", "1gbit"][..], &OPTIONS, &[]] {
-            host.attach(&limited.0, options)?;
+            host.attach(&limited.container, options)?;
         }
         wait_limited(host, 1)?;
+
+        // The limit stays in force without a daemon.
         host.kill_daemon()?;
         assert_both_limited(host, &limited, &other)?;
+
+        // The next daemon restores the limit after the port's queue and its IFB device (`weavebw…`) were deleted.
+        // `port` is a shell expression for the host's end of the limited container's veth pair.
         let port = "$(tc qdisc | grep tbf | grep -o 'vethwe[^ ]*')";
         host.sh(&format!(
             "tc qdisc del dev {port} root; ip link del $(tc qdisc | grep -o 'weavebw[^ ]*')"
@@ -151,17 +177,22 @@ fn limits_are_kept_repaired_and_removed() {
             Ok(host.log().contains("lost its bandwidth limit").then_some(()))
         })?;
         assert_both_limited(host, &limited, &other)?;
+
+        // The daemon recreates a deleted interface with the same limit.
         host.sh(&format!("ip link del {port}"))?;
         wait_for("the new interface", LIMIT, || {
             Ok(host.log().contains("lost its interface").then_some(()))
         })?;
         wait_ps(ps, " rate=8mbit burst=16kb")?;
 
-        host.detach(&limited.0, &[])?;
+        // `detach` removes the queues.
+        host.detach(&limited.container, &[])?;
         wait_for("the removal of the queues", LIMIT, || {
             Ok(buckets(host)?.is_empty().then_some(()))
         })?;
-        host.attach(&other.0, &OPTIONS)?;
+
+        // `reset` leaves no device behind, not even an IFB device.
+        host.attach(&other.container, &OPTIONS)?;
         host.weave(&["reset"])?.ok()?;
         let links = host.sh("ip link")?;
         ensure!(!links.contains("weave"), "{links}");
@@ -174,19 +205,26 @@ fn cni_sets_a_limit_for_each_direction() {
     Plan::mesh(1).test("ratecni", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
-        let (runtime, other) = (Runtime::new(host)?, host.attached("other")?);
-        let add = |name, bandwidth, shown| -> Result<Attached> {
+        let (runtime, other) = (Runtime::new(host)?, host.endpoint("other")?);
+        let add = |name, bandwidth, shown| -> Result<Endpoint> {
             let (pod, mut config) = (host.container(name)?, runtime::config("1.0.0"));
             config["runtimeConfig"] = json!({"bandwidth": bandwidth});
             let address = runtime::address(&runtime.call("ADD", &pod, "eth0", &config)?.ok()?)?;
             wait_ps(|| host.weave(&["ps", &pod.id()])?.ok(), shown)?;
-            Ok((pod, address))
+            Ok(Endpoint {
+                container: pod,
+                ip: address,
+            })
         };
+
+        // CNI gives rates in bits per second, and bursts in bits.
         let receiver = add(
             "in",
             json!({"ingressRate": 8_000_000, "ingressBurst": BURST * 8}),
             " ingress-rate=8mbit ingress-burst=16kb",
         )?;
+        // containerd capitalises the keys. A rate of 0 means no limit, and the huge burst is a placeholder that the
+        // plugin ignores.
         let containerd_limits = json!({"IngressRate": 0, "EgressRate": 4_000_000, "EgressBurst": u32::MAX});
         let sender = add("out", containerd_limits, " egress-rate=4mbit")?;
         wait_limited(host, 2)?;
@@ -202,25 +240,33 @@ fn docker_labels_set_limits() {
         world.launch(&[])?;
         let engine = &world.engine;
         let shows = |name, end| wait_ps(|| engine.weave(&["ps", name])?.ok(), end);
+
+        // Labels apply to a container that is started through the API proxy.
         world.run_detached(
             "proxied",
             &["--label=weave.rate=5mbit", "--label=weave.burst=1mb"],
         )?;
         shows("proxied", " rate=5mbit burst=1mb")?;
+
+        // Labels apply to a container on the network of the Docker plugin.
         wait_for("the Docker network", LIMIT, || {
             engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
         })?;
         engine.run_with(
             "box",
-            &["--name=plugged", "--network=weave", "--label=weave.rate=6mbit"],
+            &["--name=via-plugin", "--network=weave", "--label=weave.rate=6mbit"],
         )?;
-        shows("plugged", " rate=6mbit")?;
+        shows("via-plugin", " rate=6mbit")?;
+
+        // Labels apply to a container that is attached by `weave attach`.
         engine.run_with(
             "box",
             &["--name=manual", "--network=none", "--label=weave.rate=7mbit"],
         )?;
         engine.attach("manual")?;
         shows("manual", " rate=7mbit")?;
+
+        // `--rate` overrides the label, also after a restart of the container.
         engine.weave(&["attach", "--rate=9mbit", "manual"])?.ok()?;
         engine.docker(&["restart", "-t", "0", "manual"])?.ok()?;
         shows("manual", " rate=9mbit")

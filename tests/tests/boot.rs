@@ -51,6 +51,7 @@ fn check_distinct(addresses: &[Ipv4Addr]) -> Result<()> {
     Ok(())
 }
 
+/// Host 1 runs already. On hosts 2 and 3, scripts try to attach containers from before the launch of the daemon.
 #[test]
 fn containers_get_distinct_addresses_while_hosts_start() {
     Plan::mesh(3).test("boot-storm", |lab: &Lab| {
@@ -90,6 +91,7 @@ fn containers_get_distinct_addresses_when_a_third_host_connects_two() {
         for host in [left, right] {
             wait_for("three known peers", LIMIT, || {
                 let peers = host.weave(&["status", "peers"])?.ok()?;
+                // Indented lines are the connections of a peer.
                 let count = peers.lines().filter(|line| !line.starts_with(' ')).count();
                 Ok((count == 3).then_some(()))
             })?;
@@ -123,6 +125,7 @@ fn peer_name(host: &Host) -> Result<String> {
 fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
     Plan::mesh(3).test("boot-clone", |lab: &Lab| {
         let (known, member, clone) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        // Two separate hosts have the same peer name, and allocate the same address.
         launch_clone(clone, &[])?;
         let (_, duplicate) = clone.attached("c3")?;
         launch_clone(known, &[])?;
@@ -133,10 +136,13 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
             duplicate == address,
             "the containers have different addresses: {duplicate} and {address}"
         );
+
+        // The clone joins the cluster of the known host. It reports the duplicate address and becomes a third peer.
         member.launch(&[&known.address().to_string()])?;
         let (two, second) = member.attached("c2")?;
         clone.weave(&["connect", &member.address().to_string()])?.ok()?;
         for (page, words) in [
+            // The line is "… has ADDRESS, which CONTAINER here uses as well".
             (&["status", "ipam"][..], "which"),
             (&["doctor"], "address-lost"),
             (&["status"], "Peers: 3"),
@@ -148,6 +154,7 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
         }
         ensure!(peer_name(known)? == name, "the known host has a new peer name");
         ensure!(peer_name(clone)? != name, "two hosts have the same peer name");
+
         // Addresses of the cluster are not allocated a second time.
         let (three, third) = clone.attached("c4")?;
         check_distinct(&[address, second, third])?;

@@ -22,10 +22,13 @@ fn connect_replace_and_forget() {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
+        // Without discovery, hosts connect only to the targets that they are given.
         for host in lab.hosts() {
             host.launch(&["--no-discovery"])?;
         }
         let (two, three) = (second.address().to_string(), third.address().to_string());
+
+        // `connect` adds a target and connects to it.
         first.weave(&["connect", &two])?.ok()?;
         ensure!(
             status_lines(first, "targets")? == [two.clone()],
@@ -35,6 +38,7 @@ fn connect_replace_and_forget() {
         first.wait_connections(1, "established fastdp")?;
         second.wait_connections(1, "established fastdp")?;
 
+        // `connect --replace` drops the previous targets.
         first.weave(&["connect", "--replace", &three])?.ok()?;
         ensure!(
             status_lines(first, "targets")? == [three.clone()],
@@ -42,12 +46,15 @@ fn connect_replace_and_forget() {
             status_lines(first, "targets")?
         );
         third.wait_connections(1, "established fastdp")?;
+
+        // `forget` removes a target.
         first.weave(&["forget", &three])?.ok()?;
         ensure!(
             status_lines(first, "targets")?.is_empty(),
             "{:?}",
             status_lines(first, "targets")?
         );
+
         // Forgetting an unknown peer succeeds. Connecting to a name that cannot be resolved fails.
         first.weave(&["forget", "172.30.0.77"])?.ok()?;
         let message = first.weave(&["connect", "no.such.host.invalid"])?.fails_with(1)?;
@@ -77,11 +84,14 @@ fn connection_to_a_peer_that_starts_later_is_retried() {
                 Ok(Some(()))
             },
         )?;
+
+        // A retry succeeds once the second daemon runs.
         second.launch(&[])?;
         first.wait_connections(1, "established fastdp")
     });
 }
 
+/// `weave prime` blocks until the address ring (the division of the range among peers) exists, which needs two peers.
 #[test]
 fn prime_waits_for_the_ring() {
     Plan::mesh(2).test("prime", |lab: &Lab| {
@@ -104,6 +114,8 @@ fn prime_waits_for_the_ring() {
             status_lines(first, "ipam")?.is_empty(),
             "an address ring exists without a quorum"
         );
+
+        // The second peer completes the quorum, and `prime` returns.
         let address = first.address().to_string();
         second.launch(&["--ipalloc-init", "consensus=2", &address])?;
         let output = prime.finish(Duration::from_secs(60))?;
@@ -126,8 +138,12 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
         let seed = format!("seed={},{}", first.peer_name(), second.peer_name());
         lab.launch_all(&["--ipalloc-init", &seed])?;
         first.wait_connections(1, "established fastdp")?;
+
+        // `rmpeer` refuses to remove a connected peer.
         let refused = first.weave(&["rmpeer", &second.name()])?.fails_with(1)?;
         ensure!(refused.contains("is still connected"), "{refused}");
+
+        // Once the peer is unreachable, `rmpeer` takes over its half of the default range: 2^19 addresses of a /12.
         second.kill_daemon()?;
         wait_for(
             "the lost peer to be shown as unreachable",
@@ -145,6 +161,8 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
             page.len() == 1 && page.iter().all(|line| line.contains("100.0% of total")),
             "{page:?}"
         );
+
+        // Removing an unknown peer succeeds and takes over nothing.
         let nobody = first.weave(&["rmpeer", "nobody"])?.ok()?;
         ensure!(nobody.trim() == "0 IPs taken over from nobody", "{nobody}");
         Ok(())
@@ -164,7 +182,7 @@ fn rmpeer_waits_until_a_failed_host_is_disconnected() {
         for host in lab.hosts() {
             host.wait_connections(2, "established fastdp")?;
         }
-        // The other hosts get no notification that the connections are closed.
+        // Packets are dropped first, so that the other hosts do not see the connections close.
         let _cut = [lab.block_all(first, dead)?, lab.block_all(second, dead)?];
         dead.kill_daemon()?;
         ensure!(

@@ -27,10 +27,14 @@ fn results_have_the_form_of_their_version() {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range", "10.40.0.0/16"])?;
         let runtime = Runtime::new(host)?;
+
+        // VERSION lists all supported versions.
         let printed = runtime
             .run("weave-net", &[("CNI_COMMAND", "VERSION")], &json!({}))?
             .ok()?;
         ensure!(printed["supportedVersions"] == json!(VERSIONS), "{printed}");
+
+        // ADD, CHECK and DEL work in each version. Results before 0.3.0 have `ip4` and `ip6` instead of `ips`.
         let container = host.container("c")?;
         for version in VERSIONS {
             let mut config = config(version);
@@ -58,12 +62,15 @@ fn results_have_the_form_of_their_version() {
                 "{routes}"
             );
             if version > "0.3.0" {
+                // Interface 0 is the host's end of the veth pair, interface 1 the container's.
                 let inside = &result["interfaces"][1];
                 let link = container.exec(&["ip", "-o", "link", "show", "eth0"])?.ok()?;
                 let mac = inside["mac"].as_str().context("no MAC address")?;
                 ensure!(inside["name"] == "eth0" && link.contains(mac), "{result} {link}");
                 ensure!(result["ips"][0]["interface"] == 1, "{result}");
             }
+
+            // CHECK exists since version 0.4.0. It detects a missing route and a missing address.
             let check = runtime.call(
                 "CHECK",
                 &container,
@@ -84,6 +91,8 @@ fn results_have_the_form_of_their_version() {
             runtime.call("DEL", &container, "eth0", &config)?.ok()?;
             ensure!(runtime.ports()? == 0, "the interface is still there");
         }
+
+        // An unknown version fails with CNI error 1, "incompatible CNI version".
         let (code, _) = runtime
             .call("ADD", &container, "eth0", &config("7.0.0"))?
             .error()?;
@@ -95,11 +104,13 @@ fn results_have_the_form_of_their_version() {
     });
 }
 
+/// Sets a key in `config` itself, and returns a copy of the changed configuration.
 fn set_and_clone(config: &mut Value, key: &str, value: Value) -> Value {
     config[key] = value;
     config.clone()
 }
 
+/// A single UDP datagram, sent as soon as ADD returns and never repeated, must arrive and be answered.
 #[test]
 fn the_first_packet_reaches_another_host() {
     Plan::mesh(2).test("cni-first-packet", |lab: &Lab| {
@@ -119,7 +130,8 @@ fn the_first_packet_reaches_another_host() {
             })
         };
         let server = open(&target)?;
-        // Each container gets the addresses of the one before it, with another MAC address.
+        // Each container reuses the addresses of the previous one with a new MAC address, so the target's neighbour
+        // cache is stale.
         for (n, to) in both_families(target_address).repeat(4).into_iter().enumerate() {
             let container = lab.host(1)?.container(&format!("c{n}"))?;
             let client = open(&container)?;
@@ -150,6 +162,8 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
         ])?;
         let runtime = Runtime::new(host)?;
         let container = host.container("c")?;
+
+        // The runtime can choose the IP address and the MAC address.
         let mut chosen = config("1.0.0");
         chosen["runtimeConfig"] = json!({"ips": ["10.40.1.77"], "mac": "02:00:00:00:00:77"});
         let result = runtime.call("ADD", &container, "eth0", &chosen)?.ok()?;
@@ -160,7 +174,7 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
         let (_, why) = runtime.call("ADD", &other, "eth0", &chosen)?.error()?;
         ensure!(why.contains("already owned"), "{why}");
 
-        // A second interface, in another subnet and with its own routes.
+        // A second interface can have another subnet and its own routes. Deleting it leaves the first one intact.
         let mut second = config("1.0.0");
         second["name"] = "red".into();
         second["ipam"] = json!({
@@ -181,7 +195,7 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
         runtime.call("DEL", &container, "net1", &second)?.ok()?;
         ensure!(addresses_of(&container, "eth0")? == ["10.40.1.77/24"]);
 
-        // Address allocation only, for a third-party plugin.
+        // `weave-ipam` only allocates an address, for a third-party plugin. It does not open the network namespace.
         let variables = [
             ("CNI_COMMAND", "ADD"),
             ("CNI_CONTAINERID", "x"),
@@ -207,19 +221,24 @@ fn failures_leave_nothing_behind() {
         let runtime = Runtime::new(host)?;
         let (first, first_address) = runtime.attached("first")?;
         let container = host.container("c")?;
-        // The kernel refuses the route, after everything else is done.
+
+        // An ADD that fails in its last step removes the interface again. The kernel refuses the route, because its
+        // gateway is unreachable.
         let mut late = config("1.0.0");
         late["ipam"] = json!({"routes": [{"dst": "10.99.0.0/16", "gw": "192.0.2.1"}]});
         let (_, why) = runtime.call("ADD", &container, "eth0", &late)?.error()?;
         ensure!(why.contains("10.99.0.0/16"), "{why}");
         ensure!(runtime.ports()? == 1 && !container.exec(&["ip", "link", "show", "eth0"])?.success());
 
+        // The address of the failed ADD was released, so the next ADD gets it.
         let result = runtime.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
         let next = Ipv4Addr::from(u32::from(first_address) + 1);
         ensure!(
             address(&result)? == next,
             "{result}: the address of the failed request is lost"
         );
+
+        // A repeated ADD fails and leaves the interface unchanged.
         let (_, why) = runtime
             .call("ADD", &container, "eth0", &config("1.0.0"))?
             .error()?;
@@ -228,7 +247,8 @@ fn failures_leave_nothing_behind() {
             addresses_of(&container, "eth0")?.len() == 1,
             "the second request has changed the interface"
         );
-        // An interface that is not weave's.
+
+        // ADD fails if another program has created an interface with that name.
         first
             .exec(&[
                 "ip", "link", "add", "net1", "type", "veth", "peer", "name", "net2",
@@ -236,12 +256,15 @@ fn failures_leave_nothing_behind() {
             .ok()?;
         runtime.call("ADD", &first, "net1", &config("1.0.0"))?.error()?;
 
+        // DEL releases the address after the network namespace is gone, and may be repeated.
         netns::ip(&["netns", "delete", container.netns()])?;
         for _ in 0..2 {
             runtime.call("DEL", &container, "eth0", &config("1.0.0"))?.ok()?;
         }
         let (_, again) = runtime.attached("again")?;
         ensure!(again == next, "{again}");
+
+        // ADD refuses the host's own network namespace.
         let host_namespace = [
             ("CNI_COMMAND", "ADD"),
             ("CNI_CONTAINERID", "x"),
@@ -266,6 +289,7 @@ fn cni_requests_are_refused_or_saved_without_a_daemon() {
         let (stays, stays_address) = runtime.attached("stays")?;
         host.kill_daemon()?;
 
+        // STATUS fails with CNI error 50, "not available", and ADD with error 11, "try again later".
         let (code, _) = runtime
             .run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?
             .error()?;
@@ -273,6 +297,8 @@ fn cni_requests_are_refused_or_saved_without_a_daemon() {
         let new = host.container("new")?;
         let (code, _) = runtime.call("ADD", &new, "eth0", &config("1.0.0"))?.error()?;
         ensure!(code == 11, "{code}");
+
+        // DEL succeeds and is saved for the next daemon, only once even if it is repeated.
         netns::ip(&["netns", "delete", gone.netns()])?;
         for _ in 0..2 {
             runtime.call("DEL", &gone, "eth0", &config("1.0.0"))?.ok()?;
@@ -283,6 +309,7 @@ fn cni_requests_are_refused_or_saved_without_a_daemon() {
             runtime.saved_requests()?
         );
 
+        // The next daemon processes the saved DEL, so the address is free again.
         host.launch(&[])?;
         let result = runtime.call("ADD", &new, "eth0", &config("1.0.0"))?.ok()?;
         ensure!(
@@ -314,11 +341,15 @@ fn garbage_is_collected_in_its_own_network_only() {
         let (attached, _) = host.attached("by-hand")?;
 
         let collect = |config: &Value| runtime.run("weave-net", &[("CNI_COMMAND", "GC")], config);
-        // Without a list, only containers whose interface has vanished are released.
+        // Without a list of valid attachments, GC releases only containers whose interface has vanished. `keep`, `lost`
+        // and `other` remain.
         let (vanished, _) = runtime.attached("vanished")?;
         vanished.exec(&["ip", "link", "delete", "eth0"])?.ok()?;
         collect(&config("1.1.0"))?.ok()?;
         ensure!(runtime.attachments()? == 3);
+
+        // With a list, GC removes the unlisted attachments of this network, but not those of another network or of
+        // `weave attach`.
         let mut valid = config("1.1.0");
         valid["cni.dev/valid-attachments"] = json!([{"containerID": keep.netns(), "ifname": "eth0"}]);
         // libcni sends the list under both of its names.
@@ -337,7 +368,8 @@ fn garbage_is_collected_in_its_own_network_only() {
         }
         let (_, next) = runtime.attached("next")?;
         ensure!(next == lost_address, "{next}");
-        // Go writes an empty list as `null`.
+
+        // Go writes an empty list as `null`. GC then removes all attachments of this network; only `other` remains.
         collect(&set_and_clone(
             &mut config("1.1.0"),
             "cni.dev/valid-attachments",
@@ -349,6 +381,7 @@ fn garbage_is_collected_in_its_own_network_only() {
     });
 }
 
+/// Replays the calls that netavark, podman's network back end, makes to a plugin.
 #[test]
 fn netavark_attaches_containers_with_the_same_plugin() {
     Plan::mesh(1).test("cni-netavark", |lab: &Lab| {
@@ -369,16 +402,22 @@ fn netavark_attaches_containers_with_the_same_plugin() {
             },
             "network_options": {"interface_name": "eth0", "static_ips": ["10.33.0.50"], "static_mac": null},
         });
+
+        // `create` turns off podman's own address allocation.
         let network = runtime.netavark(&["create"], &input["network"])?.ok()?;
         ensure!(
             network["name"] == "example" && network["ipam_options"]["driver"] == "none",
             "{network}"
         );
+
+        // `setup` attaches the container with the requested address.
         let status = runtime.netavark(&["setup", &netns], &input)?.ok()?;
         let subnet = &status["interfaces"]["eth0"]["subnets"][0];
         ensure!(subnet["ipnet"] == "10.33.0.50/16", "{status}");
         let gateway: Ipv4Addr = subnet["gateway"].as_str().context("no gateway")?.parse()?;
         container.wait_ping(gateway)?;
+
+        // `teardown` removes the interface, and may be repeated.
         for _ in 0..2 {
             runtime.netavark(&["teardown", &netns], &input)?.ok()?;
         }
@@ -397,6 +436,8 @@ fn killing_the_daemon_while_containers_start_leaks_nothing() {
         let call =
             |command, container: &Container| runtime.call(command, container, "eth0", &config("1.0.0"));
         let daemon = *host.daemon_pids().first().context("no daemon")?;
+
+        // The daemon is killed as soon as the first of 30 concurrent ADD calls returns.
         let answers = at_once(&containers, |container| {
             let answer = call("ADD", container);
             weave_tests::process::signal(daemon, libc::SIGKILL);
@@ -405,6 +446,7 @@ fn killing_the_daemon_while_containers_start_leaks_nothing() {
         wait_for("the end of the daemon", LIMIT, || {
             Ok(host.daemon_pids().is_empty().then_some(()))
         })?;
+
         // A runtime sends DEL after a failed ADD, and tries again later.
         let failed = containers
             .iter()
@@ -414,6 +456,8 @@ fn killing_the_daemon_while_containers_start_leaks_nothing() {
         at_once(&failed, |container| call("DEL", container)?.ok())?;
         host.launch(&[])?;
         at_once(&failed, |container| call("ADD", container)?.ok())?;
+
+        // Each container has an address of its own, and nothing remains after DEL.
         let addresses =
             BTreeSet::from_iter(at_once(&containers, |container| addresses_of(container, "eth0"))?.concat());
         ensure!(

@@ -15,6 +15,7 @@ fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Container) -> Result<()>) {
     });
 }
 
+/// Returns the default configuration of version 1.0.0 with one key set.
 fn config_with(key: &str, value: Value) -> Value {
     let mut config = config("1.0.0");
     config[key] = value;
@@ -24,15 +25,18 @@ fn config_with(key: &str, value: Value) -> Value {
 #[test]
 fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
     test("cni-refused", |runtime, container| {
+        // ADD refuses each invalid configuration and leaves nothing behind. DEL with the same configuration succeeds.
         for invalid in [
             config_with(
                 "runtimeConfig",
                 json!({"io.kubernetes.cri.pod-annotations": {"weave.works/ip": "ten"}}),
             ),
             config_with("runtimeConfig", json!({"mac": "ff:ff:ff:ff:ff:ff"})),
+            // The plugin does not support this option.
             config_with("ipMasq", json!(true)),
             config_with("mtu", json!("large")),
             config_with("mtu", json!(7)),
+            // The subnet is outside the allocation range.
             config_with("ipam", json!({"subnet": "192.0.2.0/24"})),
         ] {
             runtime.call("ADD", container, "eth0", &invalid)?.error()?;
@@ -43,12 +47,14 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
                 .with_context(|| invalid.to_string())?;
         }
 
+        // Of eight identical concurrent ADD calls, exactly one succeeds.
         let answers = at_once(&[(); 8], |()| {
             runtime.call("ADD", container, "eth0", &config("1.0.0"))
         })?;
         let results: Vec<_> = answers.into_iter().filter(|answer| answer.success).collect();
         ensure!(results.len() == 1, "{results:?}");
-        // Another network asks for the same interface name.
+
+        // Another network cannot use the same interface name, and its DEL leaves the existing attachment intact.
         let other = config_with("name", json!("other"));
         runtime.call("ADD", container, "eth0", &other)?.error()?;
         runtime.call("DEL", container, "eth0", &other)?.ok()?;
@@ -61,13 +67,15 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
 fn further_interfaces_of_a_container_work() {
     test("cni-further", |runtime, container| {
         let (client, _) = runtime.attached("client")?;
+        // Two interfaces in the same network are both reachable.
         let first = runtime.call("ADD", container, "eth0", &config("1.0.0"))?.ok()?;
         let second = runtime.call("ADD", container, "net1", &config("1.0.0"))?.ok()?;
         for target in [address(&first)?, address(&second)?].map(both_families).concat() {
             client.wait_ping(target)?;
         }
 
-        // The result extends that of earlier plugins. It has no IPv6 address, which needs an MTU of 1280 bytes.
+        // In a chain of plugins, the result extends `prevResult`, which has two addresses and two interfaces. The new
+        // interface gets no IPv6 address, because IPv6 needs an MTU of at least 1280 bytes.
         let mut narrow = config_with("mtu", json!(1200));
         narrow["prevResult"] = first.clone();
         let third = runtime.call("ADD", container, "net2", &narrow)?.ok()?;
@@ -89,6 +97,7 @@ fn further_interfaces_of_a_container_work() {
     });
 }
 
+/// The reference plugin `bridge` creates the interface, and uses `weave-ipam` only to allocate its address.
 #[test]
 fn another_plugin_gets_addresses_from_weave_ipam() {
     test("cni-ipam", |runtime, container| {

@@ -1,5 +1,5 @@
-//! The CNI plugin and its installed configuration under real clients: cnitool, containerd's CRI and podman. The calls of
-//! Nomad are replayed.
+//! The CNI plugin and its installed configuration under real clients: cnitool, containerd's CRI and podman. The calls
+//! of Nomad are replayed.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::case::Unsupported;
 use weave_tests::cri::{self, Containerd};
-use weave_tests::endpoints::{End, both_families};
+use weave_tests::endpoints::{Endpoint, both_families};
 use weave_tests::engine::{self, need};
 use weave_tests::lab::{Host, Lab, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, run, wait_for};
@@ -19,14 +19,14 @@ use weave_tests::runtime::{Runtime, address};
 const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 77);
 
 /// Runs a test with the plugins on one host. The other arguments of `body` are a second host and a container there.
-fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Host, &End) -> Result<()>) {
+fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Host, &Endpoint) -> Result<()>) {
     Plan::mesh(2).underlay(Underlay::Both).test(name, |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         let runtime = Runtime::new(host)?;
         runtime.add_reference_plugins()?;
         host.enable_forwarding()?;
         lab.launch_all(&[])?;
-        body(&runtime, other, &other.attached("far")?)?;
+        body(&runtime, other, &other.endpoint("far")?)?;
         wait_for("the release of all containers", LIMIT, || {
             runtime.check_empty().map(Some)
         })
@@ -51,7 +51,7 @@ fn wait_published(client: &str, host: &Host) -> Result<()> {
 
 #[test]
 fn cnitool_adds_checks_and_deletes() {
-    test("cnitool", |runtime, _, (far, _)| {
+    test("cnitool", |runtime, _, Endpoint { container: far, .. }| {
         let host = runtime.host();
         let program = host.artifacts()?.with_file_name("tools/cnitool");
         ensure!(
@@ -60,7 +60,7 @@ fn cnitool_adds_checks_and_deletes() {
         );
         let pod = host.container("pod")?;
         let cnitool = |verb: &str| {
-            // cnitool keeps results in /var/lib/cni.
+            // cnitool keeps results in /var/lib/cni, so a private mount namespace puts the test's folder at /var/lib.
             let script = "mount --bind \"$0\" /var/lib && exec \"$@\"";
             let mut command = host.command("unshare")?;
             command
@@ -77,14 +77,20 @@ fn cnitool_adds_checks_and_deletes() {
                 );
             run(&mut command, LIMIT)
         };
+
+        // `add` uses the addresses in `CAP_ARGS`, and fails if it is repeated.
         let result: Value = serde_json::from_str(&cnitool("add")?.ok()?)?;
         ensure!(result["interfaces"][1]["mac"] == "02:00:00:00:00:77", "{result}");
         far.wait_ping(CHOSEN)?;
         cnitool("add")?.fails_with(1)?;
+
+        // `check` succeeds until the interface is set down.
         cnitool("check")?.ok()?;
         pod.exec(&["ip", "link", "set", "eth0", "down"])?.ok()?;
         let why = cnitool("check")?.fails_with(1)?;
         ensure!(why.contains("has lost"), "{why}");
+
+        // `del` may be repeated.
         cnitool("del")?.ok()?;
         cnitool("del")?.ok().map(drop)
     });
@@ -92,9 +98,11 @@ fn cnitool_adds_checks_and_deletes() {
 
 #[test]
 fn containerd_attaches_pods() {
-    test("cri", |runtime, _, (far, _)| {
+    test("cri", |runtime, _, Endpoint { container: far, .. }| {
         let host = runtime.host();
         let containerd = Containerd::start(host, runtime.bin(), &runtime.conf())?;
+
+        // Pods are reachable from another host. An annotation chooses the address.
         let annotation = [("weave.works/ip", &*CHOSEN.to_string())];
         let (plain, chosen) = (
             containerd.run_pod("plain", &[])?,
@@ -121,50 +129,63 @@ fn containerd_attaches_pods() {
 
 #[test]
 fn podman_attaches_containers() {
-    test("podman", |runtime, other, (far, far_address)| {
-        need("podman")?;
-        let host = runtime.host();
-        let (namespaces, folder) = (cri::namespaces(host)?, engine::folder(host)?);
-        let (bin, conf, file) = (runtime.bin(), runtime.conf(), folder.join("containers.conf"));
-        let config = format!(
-            r#"containers = {{ default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"] }}
+    test(
+        "podman",
+        |runtime,
+         other,
+         Endpoint {
+             container: far,
+             ip: far_address,
+         }| {
+            need("podman")?;
+            let host = runtime.host();
+            let (namespaces, folder) = (cri::namespaces(host)?, engine::folder(host)?);
+            let (bin, conf, file) = (runtime.bin(), runtime.conf(), folder.join("containers.conf"));
+            let config = format!(
+                r#"containers = {{ default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"] }}
             engine = {{ cgroup_manager = "cgroupfs", events_logger = "none", runtime = "runc" }}
             network = {{ network_backend = "cni", cni_plugin_dirs = [{bin:?}], network_config_dir = {conf:?} }}"#
-        );
-        fs::write(&file, config)?;
-        let podman = |args: &str| {
-            let mut command = namespaces.command("podman")?;
-            command.env("CONTAINERS_CONF", &file).env("STORAGE_DRIVER", "vfs");
-            run(command.args(args.split(' ')), LIMIT)?.ok()
-        };
-        ensure!(
-            podman("--version")?.contains("version 4."),
-            Unsupported::new("has no podman 4; later ones have no CNI")
-        );
-        let rest = format!(
-            "--network weave --cgroup-parent /{} --rootfs {}/image /bin/busybox",
-            host.netns(),
-            folder.display()
-        );
-        podman(&format!(
-            "run --detach --name web --ip {CHOSEN} --publish 8080:80 {rest} httpd -f"
-        ))?;
-        far.wait_ping(CHOSEN)?;
-        wait_published(other.netns(), host)?;
-        let reported = podman("inspect --format {{.NetworkSettings.Networks.weave.IPAddress}} web")?;
-        ensure!(reported.trim() == CHOSEN.to_string(), "{reported}");
-        podman(&format!(
-            "run --rm --cap-add net_raw {rest} ping -c 1 -W 60 {far_address}"
-        ))?;
-        podman("rm --force --time 0 web").map(drop)
-    });
+            );
+            fs::write(&file, config)?;
+            let podman = |args: &str| {
+                let mut command = namespaces.command("podman")?;
+                command.env("CONTAINERS_CONF", &file).env("STORAGE_DRIVER", "vfs");
+                run(command.args(args.split(' ')), LIMIT)?.ok()
+            };
+            ensure!(
+                podman("--version")?.contains("version 4."),
+                Unsupported::new("has no podman 4; later ones have no CNI")
+            );
+
+            // A container has the chosen address, which podman reports, and a published port. `rest` holds the arguments
+            // that both `podman run` commands share.
+            let rest = format!(
+                "--network weave --cgroup-parent /{} --rootfs {}/image /bin/busybox",
+                host.netns(),
+                folder.display()
+            );
+            podman(&format!(
+                "run --detach --name web --ip {CHOSEN} --publish 8080:80 {rest} httpd -f"
+            ))?;
+            far.wait_ping(CHOSEN)?;
+            wait_published(other.netns(), host)?;
+            let reported = podman("inspect --format {{.NetworkSettings.Networks.weave.IPAddress}} web")?;
+            ensure!(reported.trim() == CHOSEN.to_string(), "{reported}");
+
+            // A container reaches a container on another host.
+            podman(&format!(
+                "run --rm --cap-add net_raw {rest} ping -c 1 -W 60 {far_address}"
+            ))?;
+            podman("rm --force --time 0 web").map(drop)
+        },
+    );
 }
 
 /// Nomad calls the plugins through go-cni (client/allocrunner/networking_cni.go): the container ID is that of the
 /// allocation, each port is mapped for TCP and UDP, and the keys of a mapping start with capitals.
 #[test]
 fn calls_of_nomad_are_replayed() {
-    test("nomad", |runtime, other, (far, _)| {
+    test("nomad", |runtime, other, Endpoint { container: far, .. }| {
         let host = runtime.host();
         let list: Value = serde_json::from_slice(&fs::read(runtime.conf().join("10-weave.conflist"))?)?;
         let ports = ["tcp", "udp"].map(
@@ -174,6 +195,7 @@ fn calls_of_nomad_are_replayed() {
         let args = format!(
             "IgnoreUnknown=true;NOMAD_REGION=global;NOMAD_NAMESPACE=default;NOMAD_JOB_ID=shop;NOMAD_GROUP_NAME=web;NOMAD_ALLOC_ID={id}"
         );
+        // Calls the plugin at `position` in the installed list: 0 is weave-net, 1 is portmap.
         let call = |command, position: usize, path: &str, previous: &Value| {
             let mut config = list["plugins"][position].clone();
             for key in ["name", "cniVersion"] {
@@ -194,6 +216,8 @@ fn calls_of_nomad_are_replayed() {
                 .run(config["type"].as_str().context("no type")?, &variables, &config)?
                 .ok()
         };
+
+        // ADD runs through the list in order, and passes each result on to the next plugin.
         let task = host.container("task")?;
         let path = format!("/var/run/netns/{}", task.netns());
         let result = call("ADD", 1, &path, &call("ADD", 0, &path, &Value::Null)?)?;
@@ -203,6 +227,8 @@ fn calls_of_nomad_are_replayed() {
             "{result}"
         );
         far.wait_ping(address(&result)?)?;
+
+        // The published port is reachable from another host, this host, the task itself, and a container beside it.
         let _server = netns::inside(task.netns(), || Ok(TcpListener::bind(("::", 80))?))?;
         let (neighbour, _) = runtime.attached("neighbour")?;
         for client in [other.netns(), host.netns(), task.netns(), neighbour.netns()] {
@@ -212,7 +238,8 @@ fn calls_of_nomad_are_replayed() {
             .call("DEL", &neighbour, "eth0", &weave_tests::runtime::config("1.0.0"))?
             .ok()?;
 
-        // With Docker as its driver, an empty file may be all that is left of the namespace.
+        // DEL runs in reverse order. It must succeed if only an empty file is left of the network namespace, which can
+        // happen with Nomad's Docker driver.
         let left = host.run_dir().join("netns");
         fs::write(&left, "")?;
         for position in [1, 0] {

@@ -70,7 +70,8 @@ impl<'a> Server<'a> {
         Ok(found)
     }
 
-    /// Waits until each container of `service` resolves `name` to exactly these IPv4 addresses, and reaches it.
+    /// Waits until each container of `service` resolves `name` to exactly these IPv4 addresses, and reaches it. With no
+    /// addresses, waits until the name is unknown.
     fn wait_found(&self, service: &str, name: &str, addresses: &[String]) -> Result<()> {
         for container in self.containers(service)? {
             wait_for(&format!("{name} at {addresses:?} in {service}"), LIMIT, || {
@@ -107,6 +108,7 @@ fn services_on_three_servers_find_each_other() {
             server.engine.launch(&["--ipalloc-init=consensus=3", &first])?;
         }
 
+        // Each server runs one service. Every container resolves and reaches all services by name.
         one.compose(&["up", "-d", "--no-deps", "web"])?;
         two.compose(&["up", "-d", "--no-deps", "db"])?;
         three.compose(&["up", "-d", "--no-deps", "--scale", "cache=2", "cache"])?;
@@ -126,6 +128,8 @@ fn services_on_three_servers_find_each_other() {
             }
             server.wait_found(service, "db.weave.local", &db)?;
         }
+
+        // The name of a container resolves, too. Docker prints it with a leading slash.
         let id = two.containers("db")?.concat();
         let name = two.inspect(&id, "{{.Name}}")?;
         one.wait_found("web", name.trim_start_matches('/'), &db)?;

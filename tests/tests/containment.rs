@@ -1,4 +1,5 @@
-//! Containers, other machines and lost files cannot harm the rest of the network.
+//! Tests that three kinds of misbehaviour do no harm: a container that renames its interface can still be detached,
+//! other machines cannot query WeaveDNS, and a host that has lost its data creates no second address ring.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -9,6 +10,7 @@ use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::load::{self, CONTROL};
 use weave_tests::process::{LIMIT, wait_for};
 
+/// Runs `ip` in the container once for each command in `script`. The commands are separated by `"; "`.
 fn ip_commands(container: &Container, script: &str) -> Result<()> {
     for line in script.split("; ") {
         let args: Vec<&str> = ["-n", container.netns()]
@@ -35,7 +37,8 @@ fn detach_works_after_a_container_changed_its_interfaces() {
         let (renaming, address) = one.attached("hiding")?;
         renaming.wait_ping(target)?;
 
-        // The container renames its interface and creates another one with the original name.
+        // The container renames its interface and creates a decoy with the original name. `detach` must still
+        // disconnect it and release its address.
         ip_commands(
             &renaming,
             "link set ethwe down; link set ethwe name evil0; link set evil0 up; \
@@ -53,8 +56,8 @@ fn detach_works_after_a_container_changed_its_interfaces() {
         );
         next.wait_ping(target)?;
 
-        // The interface is moved to another network namespace. One of its two addresses is detached, and the daemon
-        // must still know which.
+        // The container moves its interface to another network namespace, which clears both addresses, and adds one
+        // again there. Detaching that address must block it, and detaching the other must remove the interface.
         let (moving, first) = one.attached("moving")?;
         one.attach(&moving, &["10.2.1.1/24"])?;
         let nested = one.container("nested")?;
@@ -90,6 +93,8 @@ fn other_machines_cannot_query_weave_dns() {
         let server = one.weave(&["expose", "-h", "one.weave.local"])?.ok()?;
         let server = server.trim();
         container.wait_ping(server.parse::<Ipv4Addr>()?)?;
+
+        // WeaveDNS answers a container of the cluster and its own host.
         for near in [container.netns(), one.netns()] {
             let answer = wait_for("a response from WeaveDNS", LIMIT, || {
                 Ok(dig(near, server, "one.weave.local")
@@ -98,7 +103,8 @@ fn other_machines_cannot_query_weave_dns() {
             })?;
             ensure!(answer.contains(server), "{answer}");
         }
-        // This query arrives through the underlay instead of the overlay.
+
+        // WeaveDNS refuses queries that arrive through the underlay instead of the overlay, for any domain.
         let via = one.address().to_string();
         netns::ip(&["-n", two.netns(), "route", "add", server, "via", &via])?;
         for name in ["one.weave.local", "www.example"] {
@@ -122,6 +128,8 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
             LIMIT,
             || Ok(one.data_dir().join("weave.member").exists().then_some(())),
         )?;
+
+        // The host loses its database and starts while it is cut off from its peer. It must report the loss.
         one.weave(&["stop"])?.ok()?;
         fs::write(one.data_dir().join("weave.redb"), "")?;
         lab.link(one, false)?;
@@ -130,6 +138,8 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
             let printed = one.weave(&[command])?.stdout;
             ensure!(printed.contains("data of this host are lost"), "{printed}");
         }
+
+        // Once reconnected, it rejoins the existing address ring and allocates no address that is in use.
         lab.link(one, true)?;
         let (_c, new) = one.attached("c")?;
         ensure!(new != used && new != kept, "{new} is in use");

@@ -32,6 +32,7 @@ impl Disk {
 
     /// Fills the file system completely.
     fn fill(&self) -> Result<()> {
+        // The size is halved after each failed write, until not even one byte fits.
         let mut size = 1 << 20;
         let mut file = fs::File::create(self.0.join("other"))?;
         while size > 0 {
@@ -55,6 +56,7 @@ impl Drop for Disk {
     }
 }
 
+/// Requests an address for `id` from the daemon's HTTP API. A refusal is returned as an answer, not as an error.
 fn allocate(host: &Host, id: &str) -> Result<Answer> {
     let script = [vec![Request::allocate(id)]];
     let result = netns::inside(host.netns(), || {
@@ -75,6 +77,7 @@ fn allocate_until_refused(host: &Host, prefix: &str) -> Result<usize> {
     anyhow::bail!("no allocation was refused")
 }
 
+/// Returns a page of the daemon's HTTP API.
 fn page(host: &Host, path: &str) -> Result<String> {
     netns::inside(host.netns(), || load::get(CONTROL.parse()?, path, LIMIT))
 }
@@ -97,12 +100,17 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         two.launch(&[&one.address().to_string()])?;
         let (a, _) = one.attached("a")?;
         let (_, there) = two.attached("b")?;
+
+        // The disks for data and for the log fill up. Some allocations may still fit into the existing database file.
         disk.fill()?;
         log.fill()?;
         let allocated = allocate_until_refused(one, "x")?;
 
+        // Traffic and the other host are unaffected.
         a.wait_ping(there)?;
         two.attached("c")?;
+
+        // Requests that must be saved fail and have no effect.
         let refused = one
             .weave(&["dns-add", &a.id(), "-h", "a.weave.local"])?
             .fails_with(1)?;
@@ -110,6 +118,8 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         let refused = one.weave(&["connect", "192.0.2.1"])?.fails_with(1)?;
         ensure!(refused.contains("No space left"), "{refused}");
         ensure!(!one.weave(&["status", "targets"])?.ok()?.contains("192.0.2.1"));
+
+        // `status`, `doctor` and the metrics report the problem.
         ensure!(one.weave(&["status"])?.ok()?.contains("nothing can be saved"));
         ensure!(one.weave(&["doctor"])?.to_string().contains("not-saved"));
         ensure!(page(one, "/metrics")?.contains("\nweave_disk_refuses 1\n"));
@@ -127,6 +137,7 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         );
         ensure!(!owned.contains(&last(allocated)), "{allocated}: {owned}");
 
+        // The daemon recovers without a restart once there is free space.
         disk.free_space()?;
         ensure!(
             allocate(one, "again")?.status == 200,
@@ -146,6 +157,8 @@ fn allocations_resume_after_a_read_only_or_emptied_disk() {
         let disk = Disk::mount(host.data_dir())?;
         host.launch(&[])?;
         let (container, address) = host.attached("a")?;
+
+        // The daemon starts with a read-only disk. It refuses new allocations, but serves existing ones.
         host.weave(&["stop"])?.ok()?;
         disk.run(&["mount", "-o", "remount,ro"])?;
         host.launch(&["--resume"])?;
@@ -155,10 +168,13 @@ fn allocations_resume_after_a_read_only_or_emptied_disk() {
             host.attach(&container, &[])? == [address],
             "a container that is already attached got another address"
         );
+
+        // Allocations succeed again once the disk is writable.
         disk.run(&["mount", "-o", "remount,rw"])?;
         wait_allocated(host, "b")?;
 
-        // After all files in the folder are deleted, the daemon still knows their content.
+        // After all files in the folder are deleted, the running daemon saves its complete state again, so the next
+        // daemon knows all allocations.
         for entry in fs::read_dir(host.data_dir())? {
             let path = entry?.path();
             if path.is_file() {

@@ -93,6 +93,7 @@ fn all_hosts_answer_queries_alike() {
         for host in lab.hosts() {
             wait_short(host, "web.weave.local", &all)?;
         }
+
         // Case is ignored, and the domain may be omitted.
         for name in ["WEB.Weave.LOCAL", "web", "web."] {
             ensure!(short(second, name)? == all, "{name}: {:?}", short(second, name)?);
@@ -122,7 +123,7 @@ fn all_hosts_answer_queries_alike() {
         wait_short(first, "web.weave.local", &all)?;
         wait_short(first, "-x 192.0.2.9", &[])?;
 
-        // Responses without an answer: either the record type is missing, or the name.
+        // A known name without the requested record type gets an empty NOERROR response, an unknown name NXDOMAIN.
         weave_silently(first, "dns-add 192.0.2.10 -h outside.weave.local")?;
         for (question, code) in [
             ("web.weave.local MX", "NOERROR"),
@@ -147,7 +148,7 @@ fn all_hosts_answer_queries_alike() {
         weave(first, "hide")?;
         wait_short(third, "one.weave.local", &[])?;
 
-        // Replacement of a container: its successor is already running when its name is removed.
+        // `dns-remove` removes only this container's address from a shared name, as in a rolling replacement.
         let Some(old) = containers.first() else {
             anyhow::bail!("no container was attached")
         };
@@ -192,7 +193,8 @@ fn dns_options_commands_and_response_sizes() {
     plan(2).test("dnsshapes", |lab: &Lab| {
         need("dig")?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
-        // Another domain, whose names may contain subdomains.
+
+        // With `--dns-domain`, only names in that domain and its subdomains are served.
         host.launch(&["--dns-domain=Foo.example", "--resolv-conf=/dev/null"])?;
         let args = weave(host, "dns-args")?;
         ensure!(
@@ -209,7 +211,7 @@ fn dns_options_commands_and_response_sizes() {
             "a name of another domain was added"
         );
 
-        // All forms of `dns-add` and `dns-remove`.
+        // `dns-add` and `dns-remove` accept addresses with or without a container.
         let id = container.id();
         weave_silently(
             host,
@@ -223,6 +225,8 @@ fn dns_options_commands_and_response_sizes() {
         weave_silently(host, "dns-remove 192.0.2.3 -h many.foo.example")?;
         ensure!(short(host, "many.foo.example")? == ["192.0.2.4"]);
         weave_silently(host, &format!("dns-add {id}"))?;
+
+        // Invalid arguments are refused.
         for (wrong, code, part) in [
             ("dns-add 192.0.2.1", 1, "Usage:"),
             ("dns-add", 1, "Usage:"),
@@ -235,7 +239,8 @@ fn dns_options_commands_and_response_sizes() {
             ensure!(message.contains(part), "{wrong}: {message}");
         }
 
-        // Fifty addresses exceed the size of a plain DNS packet over UDP (512 bytes).
+        // Fifty addresses exceed the size of a plain DNS packet over UDP (512 bytes). `dig` gets all of them with each
+        // option, because it retries over TCP after a truncated response.
         let fifty: Vec<String> = (1..=50).map(|n| format!("198.51.100.{n}")).collect();
         weave_silently(host, &format!("dns-add {} -h big.foo.example", fifty.join(" ")))?;
         let all: BTreeSet<&str> = fifty.iter().map(String::as_str).collect();
@@ -244,6 +249,8 @@ fn dns_options_commands_and_response_sizes() {
             let found: BTreeSet<&str> = found.iter().map(String::as_str).collect();
             ensure!(found == all, "{how}: {found:?}");
         }
+
+        // `+ignore` turns that retry off, which shows the truncation flag `tc`.
         for (how, expect_truncated) in [
             ("+ignore +noedns", true),
             ("+ignore +bufsize=700", true),
@@ -254,6 +261,8 @@ fn dns_options_commands_and_response_sizes() {
             let is_truncated = flags.split(';').next().unwrap_or_default().contains(" tc");
             ensure!(is_truncated == expect_truncated, "{how}: {answer}");
         }
+
+        // `dns-lookup` prints all addresses, too.
         for name in ["big", "big.foo.example"] {
             let count = weave(host, &format!("dns-lookup {name}"))?.lines().count();
             ensure!(count == 50, "dns-lookup {name}: {count} addresses");
@@ -265,13 +274,14 @@ fn dns_options_commands_and_response_sizes() {
         ensure!(weave(other, "dns-args")?.is_empty());
         weave_silently(other, "dns-add 192.0.2.1 -h x.weave.local")?;
         weave_silently(other, "dns-remove 192.0.2.1 -h x.weave.local")?;
+        // `dns-lookup` reports disabled DNS only with exit status 4.
         let off = other.weave(&["dns-lookup", "x"])?;
         ensure!(
             off.code == 4 && off.stdout.is_empty() && off.stderr.is_empty(),
             "{off}"
         );
 
-        // DNS commands without a daemon.
+        // Without a daemon, `dns-args` fails silently with exit status 7, and `dns-add` prints an error.
         other.weave(&["stop"])?.ok()?;
         let stopped = other.weave(&["dns-args"])?;
         ensure!(
@@ -295,8 +305,8 @@ mod upstream {
 
     use anyhow::Result;
 
-    /// Answers queries: `192.0.2.99` for type A, `outside.example.` for PTR, and NXDOMAIN for names that start with
-    /// `nope`.
+    /// Answers queries: `192.0.2.99` for type A, `outside.example.` for PTR, `10 mail.example.` for MX, and NXDOMAIN
+    /// for names that start with `nope`.
     pub fn serve(socket: &UdpSocket, stop: &AtomicBool) -> Result<()> {
         socket.set_read_timeout(Some(Duration::from_millis(50)))?;
         let mut buffer = [0; 1500];
@@ -310,12 +320,15 @@ mod upstream {
         Ok(())
     }
 
+    /// Builds the response to a query (RFC 1035, section 4.1); `None` if the query is too short.
     fn answer(query: &[u8]) -> Option<Vec<u8>> {
+        // The question follows the 12-byte header: a name that ends with a zero byte, then type and class.
         let name = query.get(12..)?;
         let end = 12 + name.iter().position(|byte| *byte == 0)? + 1;
         let question = query.get(12..end + 4)?;
         let kind = u16::from_be_bytes([*query.get(end)?, *query.get(end + 1)?]);
         let missing = name.starts_with(b"\x04nope");
+        // Record types: 1 is A, 12 is PTR, 15 is MX.
         let data: &[u8] = match kind {
             1 => &[192, 0, 2, 99],
             12 => b"\x07outside\x07example\x00",
@@ -323,6 +336,8 @@ mod upstream {
             _ => &[],
         };
         let has_answer = !missing && !data.is_empty();
+        // Header: the query's ID; flags (response, recursion desired and available, code 3 for NXDOMAIN); the numbers
+        // of questions, answers, authority records and additional records.
         let mut out = query.get(..2)?.to_vec();
         out.extend([
             0x81,
@@ -338,6 +353,7 @@ mod upstream {
         ]);
         out.extend(question);
         if has_answer {
+            // Record: a pointer to the name at offset 12, type, class IN, a TTL of 60 s, data length, data.
             out.extend([0xc0, 12]);
             out.extend(kind.to_be_bytes());
             out.extend([0, 1, 0, 0, 0, 60, 0, u8::try_from(data.len()).ok()?]);
@@ -371,7 +387,7 @@ fn queries_for_other_domains_are_forwarded() {
         let (host, world) = (lab.host(1)?, lab.host(2)?);
         world.open_port("udp", 53)?;
         let resolv = host.run_dir().join("resolv.conf");
-        // The first name server does not respond.
+        // The first name server does not respond, so WeaveDNS must fall back to the second.
         let text = format!("nameserver 172.30.0.77\nnameserver {}\n", world.address());
         std::fs::write(&resolv, text)?;
         with_upstream(world, || {
@@ -384,7 +400,7 @@ fn queries_for_other_domains_are_forwarded() {
             ensure!(status(&dig(host, "www.weave.local")?) == "NXDOMAIN");
             ensure!(weave(host, "dns-lookup www.example.com")? == "192.0.2.99\n");
 
-            // Changes of resolv.conf are detected.
+            // Forwarding continues after resolv.conf has changed. A unit test of weave-dns covers the switch of servers.
             std::fs::write(&resolv, format!("# changed\nnameserver {}\n", world.address()))?;
             wait_short(host, "other.example.com", &["192.0.2.99".to_owned()])
         })

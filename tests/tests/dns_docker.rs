@@ -105,6 +105,7 @@ impl<'a> World<'a> {
     }
 }
 
+/// Launches the daemon with WeaveDNS on the address of Docker's bridge, and without upstream name servers.
 fn launch(host: &Host, args: &[&str]) -> Result<()> {
     let listen = format!("--dns-listen-address={GATEWAY}:53");
     host.launch(&[&[listen.as_str(), "--resolv-conf=/dev/null"][..], args].concat())
@@ -123,7 +124,7 @@ fn attached_docker_containers_have_dns_names() {
             &peer,
         ])?;
 
-        // Host name with domain, with separate domain, and without domain.
+        // The domain is part of the host name (`ant`), given separately (`bee`), or missing (`cat`).
         world.run("ant", &["--hostname", "ant.weave.local"])?;
         world.run("bee", &["--hostname", "bee", "--domainname", "weave.local"])?;
         world.run("cat", &["--hostname", "cat"])?;
@@ -137,6 +138,7 @@ fn attached_docker_containers_have_dns_names() {
         );
         let b = world.attach("bee")?;
         world.attach("cat")?;
+
         // Names can be resolved with and without the domain, in any case. A container finds its own name in its hosts
         // file, which Docker writes.
         for (from, name, address) in [
@@ -148,6 +150,8 @@ fn attached_docker_containers_have_dns_names() {
             world.wait_resolved(from, name, &[address])?;
             world.wait_resolved(from, "nope", &[])?;
         }
+
+        // Reverse lookups work with both C libraries.
         for resolver in [&["getent", "hosts"][..], &["musl"]] {
             let text = world.exec("cat", &[resolver, &[&a.to_string()]].concat())?;
             ensure!(text.contains("ant.weave.local"), "{resolver:?}: {text}");
@@ -185,9 +189,10 @@ fn attached_docker_containers_have_dns_names() {
         // The previous name servers remain in resolv.conf, so that they are used while the daemon does not run.
         let during = world.resolv_conf("ant")?;
         ensure!(before.lines().all(|line| during.contains(line)), "{during}");
+
+        // A restarted daemon knows the names of running containers.
         host.kill_daemon()?;
         launch(host, &["--resume"])?;
-        // The restarted daemon knows the names of running containers.
         world.wait_resolved("cat", "ant", &[a])?;
         world.wait_resolved("ant", "bee", &[b2])?;
 
@@ -228,6 +233,7 @@ fn names_follow_starts_and_stops_of_containers() {
         let db = world.attach("db")?;
         world.wait_resolved("app", "db", &[db])?;
         world.wait_resolved("db", "app", &[app])?;
+        // `dns-lookup` does not use the container's search domain `sub.corp.example`.
         wait_lookup(host, "db", &[])?;
 
         // After each kill and start of a container, its name resolves only to running containers.
@@ -289,6 +295,8 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
         let world = World::start(host)?;
         launch(host, &[])?;
 
+        // `--rewrite-hosts` enters all attached addresses into the hosts file. Entries from `docker run --add-host` are
+        // kept, unless `attach --add-host` gives the same name.
         let options = [
             "--hostname",
             "ant.weave.local",
@@ -323,6 +331,8 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
         }
         ensure!(!hosts.contains("10.0.0.8"), "{hosts}");
         world.wait_resolved("ant", "db", &[Ipv4Addr::new(10, 0, 0, 7)])?;
+
+        // `--rewrite-hosts` fails for a plain network namespace, which has no hosts file, and attaches nothing.
         let blue = host.container("blue")?;
         let message = host
             .weave(&["attach", "--rewrite-hosts", &blue.id()])?
@@ -333,7 +343,7 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
             "the container was attached despite the error"
         );
 
-        // Name servers given with `--dns` are kept. This includes WeaveDNS.
+        // Name servers given with `docker run --dns` are kept, with a warning.
         world.run("bee", &["--hostname", "bee.weave.local", "--dns", "192.0.2.53"])?;
         let kept = world.resolv_conf("bee")?;
         let output = world.engine.weave(&["attach", "--with-dns", "bee"])?;
@@ -342,7 +352,9 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
             "{output}"
         );
         ensure!(world.resolv_conf("bee")? == kept);
-        // `dns-args` is used as in scripts, with the other arguments of `docker run`.
+
+        // A container that is started with the output of `dns-args` uses WeaveDNS without `--with-dns`. Scripts pass
+        // the other arguments of `docker run` to `dns-args`, which must accept them.
         let args = host
             .weave(&["dns-args", "-h", "cat.weave.local", "--name=cat"])?
             .ok()?;

@@ -14,6 +14,7 @@ fn docker_containers_can_be_attached() {
         lab.launch_all(&[])?;
         let (other, other_address) = lab.host(2)?.attached("other")?;
 
+        // A container can be attached by name or by ID, and communicates with another host.
         let id = engine.run("web", "none")?;
         let address = engine.attach("web")?;
         ensure!(
@@ -41,6 +42,7 @@ fn docker_containers_can_be_attached() {
             "ps web printed {one:?}"
         );
 
+        // `detach` prints the address and disconnects the container.
         let detached = engine.weave(&["detach", "web"])?.ok()?;
         ensure!(
             detached.trim() == address.to_string(),
@@ -55,9 +57,11 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
     Plan::mesh(1).test("nodocker", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
+        // Docker does not run yet.
         let message = host.weave(&["attach", "web"])?.fails_with(1)?;
         ensure!(message.starts_with("cannot reach Docker at unix://"), "{message}");
 
+        // Unknown and stopped containers, and those in the host's network namespace, are refused and get no address.
         let engine = Engine::start(host)?;
         engine.run("hosty", "host")?;
         engine
@@ -113,6 +117,7 @@ fn the_address_of_a_removed_container_is_released() {
             "the container has another address after a restart"
         );
 
+        // The address of a removed container is released and allocated again.
         engine.docker(&["rm", "--force", "web"])?.ok()?;
         wait_for("the address to be released", Duration::from_secs(20), || {
             let owned = engine.owned()?;

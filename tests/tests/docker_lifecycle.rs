@@ -93,6 +93,7 @@ fn check_any_image(waiting: &WaitingContainers<'_>) -> Result<()> {
         "the command started without an address: {text:?}"
     );
 
+    // `/w/w` reports a command that is absent, not found, or not executable.
     for (args, error) in [
         (&["box"][..], "No command specified\n"),
         (
@@ -110,7 +111,8 @@ fn check_any_image(waiting: &WaitingContainers<'_>) -> Result<()> {
         let message = waiting.docker("run", &all)?.fails_with(1)?;
         ensure!(message == error, "{args:?}: {message:?}");
     }
-    // Exit status and signals of the command are passed on.
+
+    // The command's exit status is passed on.
     waiting
         .docker("run", &["--rm", "box", "sh", "-c", "exit 7"])?
         .fails_with(7)?;
@@ -121,8 +123,8 @@ fn check_any_image(waiting: &WaitingContainers<'_>) -> Result<()> {
 /// multicast.
 fn check_other_versions(engine: &Engine<'_>, host: &Host) -> Result<()> {
     let noop = WaitingContainers::new(engine, host, "w-noop");
-    let left_alone = &["--rm", "-e", "WEAVE_CIDR=none", "box", "sh", "-c", ":"];
-    noop.docker("run", left_alone)?.ok()?;
+    let unattached = &["--rm", "-e", "WEAVE_CIDR=none", "box", "sh", "-c", ":"];
+    noop.docker("run", unattached)?.ok()?;
     let nomcast = WaitingContainers::new(engine, host, "w-nomcast");
     nomcast
         .docker("run", &["--rm", "box", "ip", "link", "show", "ethwe"])?
@@ -161,6 +163,7 @@ fn check_restarts(engine: &Engine<'_>, waiting: &WaitingContainers<'_>) -> Resul
         CONTAINER_LIMIT,
         || {
             let now = pid()?;
+            // Docker reports PID 0 while the container does not run.
             Ok((now != "0" && now != killed).then_some(()))
         },
     )?;
@@ -192,6 +195,7 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
     let after = wait_for("plain to be attached again", CONTAINER_LIMIT, addresses)?;
     ensure!(after == before, "{after:?} after a restart, {before:?} before");
 
+    // A detached address does not return after a restart.
     engine.weave(&["detach", "10.32.99.7/16", "plain"])?.ok()?;
     engine.docker(&["restart", "--time", "0", "plain"])?.ok()?;
     let after = wait_for("plain to be attached once more", CONTAINER_LIMIT, addresses)?;
@@ -209,6 +213,8 @@ fn check_short_lived_containers(
     waiting: &WaitingContainers<'_>,
     host: &Host,
 ) -> Result<()> {
+    // The script runs `one` 25 times, five at a time. Each call starts a container that must have an address, and one
+    // that is removed at once. `$1` is the volume with `/w/w`, `$2` the subnet. Only failures are printed.
     let script = r#"
         one() {
             docker run --rm --network none -v "$1" --entrypoint /w/w -e "WEAVE_CIDR=net:$2" box ip -4 -o address |
@@ -243,9 +249,12 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
         shown.contains(" inet 10.32."),
         "the command started without an address: {shown:?}"
     );
+
+    // The exit status is that of the command, or 125 if `docker run` itself fails.
     run(&["--detach=false"], &["--rm", "box", "sh", "-c", "exit 7"])?.fails_with(7)?;
     run(&[], &["--rm", "no-such-image"])?.fails_with(125)?;
-    // Scripts use it in this form: C=$(weave run ADDR -t -i IMAGE ...)
+
+    // It prints only the container ID (64 digits), because scripts use `C=$(weave run ADDR -t -i IMAGE ...)`.
     let id = run(
         &["--with-dns", "10.32.77.7/12"],
         &["-t", "-i", "--name", "c1", "box", "sleep", "100000"],
@@ -254,6 +263,8 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
     ensure!(id.trim().len() == 64, "run printed {id:?}");
     let cidr = address(engine, "c1")?;
     ensure!(cidr.as_deref() == Some("10.32.77.7/12"), "{cidr:?}");
+
+    // `--with-dns` puts a container into the domain of WeaveDNS, and `--without-dns` does not.
     run(&["--without-dns"], &["--name", "c2", "box", "sleep", "100000"])?.ok()?;
     for (name, domain) in [("c1", "weave.local\n"), ("c2", "\n")] {
         let inspect = ["inspect", "--format", "{{.Config.Domainname}}", name];
@@ -279,6 +290,7 @@ fn containers_are_attached_before_their_command_starts() {
             check_weave_run(&engine)?;
             check_short_lived_containers(&engine, &waiting, host)?;
         }
+        // `check_restarts` has left the container `keep` running, with the restart policy `always`.
         let cidr = address(&engine, "keep")?.context("keep has no address")?;
 
         // The command of a container that starts without a daemon waits until a new daemon attaches the container.
@@ -295,15 +307,19 @@ fn containers_are_attached_before_their_command_starts() {
             "{again} after the daemon was restarted, {cidr} before"
         );
 
+        // The container keeps its address across a restart of Docker.
         engine.stop_dockerd()?;
         engine.start_dockerd()?;
         let again = wait_address(&engine, "keep")?;
         ensure!(again == cidr, "{again} after a restart of Docker, {cidr} before");
 
+        // Removing the container releases its address.
         engine.docker(&["rm", "--force", "keep"])?.ok()?;
         wait_for("the address to be released", CONTAINER_LIMIT, || {
             Ok((!engine.owned()?.contains(&cidr)).then_some(()))
         })?;
+
+        // `reset` empties the data folder, which includes the waiting programs.
         engine.weave(&["reset"])?.ok()?;
         let left: Vec<_> = fs::read_dir(host.data_dir())?
             .flatten()

@@ -14,7 +14,7 @@ const PYTHON: &str = "/usr/bin/python3";
 const LIBRARY: &str = "/usr/lib/python3/dist-packages/docker/__init__.py";
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/docker_py.py");
 
-/// Runs the script with a client connected to this socket, and returns its output.
+/// Runs the script with a client connected to this socket, and returns its output: one line per outcome.
 fn outcomes(host: &Host, socket: &Path, more: &[&str]) -> Result<String> {
     let mut command = host.command(PYTHON)?;
     command
@@ -33,8 +33,10 @@ fn docker_py_works_through_the_proxy() {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         let direct = outcomes(host, &world.files()?.join("docker.sock"), &[])?;
+        // Guards against comparing two nearly empty outputs.
         ensure!(direct.lines().count() > 25, "{direct}");
         world.launch(&[])?;
+        // With `attached`, the script also expects each container to have a weave interface.
         let proxied = outcomes(host, &world.socket(), &["attached"])?;
         ensure!(
             proxied == direct,

@@ -11,6 +11,7 @@ use weave_tests::process::{Output, wait_for};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
+/// Returns the array under `key`; empty if there is none.
 fn list(json: &Value, key: &str) -> Vec<Value> {
     json.get(key)
         .and_then(Value::as_array)
@@ -18,6 +19,7 @@ fn list(json: &Value, key: &str) -> Vec<Value> {
         .unwrap_or_default()
 }
 
+/// Returns the string under `key`; empty if there is none.
 fn text(json: &Value, key: &str) -> String {
     json.get(key)
         .and_then(Value::as_str)
@@ -82,11 +84,12 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
         let (code, findings) = run_doctor(first)?;
         ensure!(code == 0 && findings.is_empty(), "{code}: {findings:?}");
 
+        // Doctor reports the dead peer's share of the range, and the suggested `rmpeer` solves the problem.
         third.kill_daemon()?;
         let (what, run) = wait_finding(first, "owner-unreachable")?;
         ensure!(what.contains("h3") && what.contains("% of the range"), "{what}");
         let step = run.first().context("the finding suggests no command")?;
-        // The command is run exactly as doctor prints it.
+        // The command is the text before the first comma. It is run exactly as doctor prints it.
         let command = step.split(',').next().unwrap_or_default();
         ensure!(command == "weave rmpeer h3", "{run:?}");
         let words: Vec<&str> = command.split(' ').skip(1).collect();
@@ -104,6 +107,8 @@ fn doctor_explains_why_the_fast_path_is_not_used() {
         };
         lab.launch_all(&[])?;
         first.wait_connections(1, "established fastdp")?;
+
+        // While VXLAN is blocked, doctor names the peer, the missing heartbeats and the ports to open.
         let block = lab.block_vxlan(first, second)?;
         let (what, run) = wait_finding(first, "stuck-on-sleeve")?;
         ensure!(what.contains("h2 (for ") && what.contains("heartbeat"), "{what}");
@@ -128,8 +133,12 @@ fn serve_unrelated_response(listener: &TcpListener) -> Result<()> {
 fn doctor_explains_why_no_daemon_runs() {
     Plan::mesh(1).test("doctor-stopped", |lab: &Lab| {
         let host = lab.host(1)?;
+
+        // Before the first launch, doctor says that no daemon has run here.
         let (what, _) = wait_finding(host, "daemon-not-running")?;
         ensure!(what.contains("none has run here before"), "{what}");
+
+        // After a crash, it finds the remaining bridge and suggests `launch --resume`.
         host.launch(&[])?;
         wait_healthy(host)?;
         host.kill_daemon()?;
@@ -140,13 +149,14 @@ fn doctor_explains_why_no_daemon_runs() {
             "{run:?}"
         );
 
+        // It detects a damaged database.
         let data = host.data_dir().join("weave.redb");
         let good = std::fs::read(&data)?;
         std::fs::write(&data, "no database")?;
         wait_finding(host, "data-damaged")?;
         std::fs::write(&data, good)?;
 
-        // Another program uses the daemon's port for peers, then its port for the HTTP API.
+        // It names the process (this test) that occupies the daemon's port for peers.
         let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:6783")?))?;
         let (what, _) = wait_finding(host, "port-taken")?;
         ensure!(
@@ -154,6 +164,8 @@ fn doctor_explains_why_no_daemon_runs() {
             "{what}"
         );
         drop(taken);
+
+        // It recognises that another program answers on the port of the HTTP API.
         let other_server = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:6784")?))?;
         let answering = std::thread::spawn(move || serve_unrelated_response(&other_server));
         let output = host.weave(&["doctor"])?;
@@ -174,10 +186,14 @@ fn doctor_explains_why_no_daemon_runs() {
 fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
     Plan::mesh(1).test("doctor-fix", |lab: &Lab| {
         let host = lab.host(1)?;
+        // The useless target is the host's own address.
         host.launch(&[&host.address().to_string()])?;
         let (one, _) = host.attached("c1")?;
         let (_, other) = host.attached("c2")?;
         one.wait_ping(other)?;
+
+        // `--fix` puts a container's port back into the bridge. `ip -o link` prints "INDEX: NAME@PEER: …", and the
+        // names of container ports start with `vethwepl`.
         let links = host
             .exec(&["ip", "-o", "link", "show", "master", "weave"])?
             .ok()?;
@@ -193,6 +209,8 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         ensure!(output.stdout.contains(&done), "{output}");
         host.launch(&["--resume"])?;
         one.wait_ping(other)?;
+
+        // Doctor reports the target that is this host, and `--fix` removes it.
         wait_for("the finding about a target that is this host", LIMIT, || {
             let (_, findings) = run_doctor(host)?;
             let found = findings
@@ -222,12 +240,14 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         Ok(())
     });
 }
+
 #[test]
 fn fix_merges_address_rings_with_different_seeds() {
     Plan::mesh(2).test("doctor-seeds", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
+        // Each host seeds an address ring of its own, and so owns the whole range.
         for host in lab.hosts() {
             host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
         }
@@ -238,6 +258,8 @@ fn fix_merges_address_rings_with_different_seeds() {
             .attach(&two, &["net:10.40.0.0/24"])?
             .first()
             .context("attach printed no address")?;
+
+        // Once the hosts are connected, both report the conflict and agree that h2 must give up its ring.
         first.weave(&["connect", &second.address().to_string()])?.ok()?;
         let (what, run) = wait_finding(first, "ring-conflict")?;
         ensure!(
@@ -254,6 +276,7 @@ fn fix_merges_address_rings_with_different_seeds() {
             "{run:?}"
         );
 
+        // `--fix` on h2 adopts the ring of h1 and keeps the address of the container on h2.
         let output = second.weave(&["doctor", "--fix"])?;
         ensure!(
             output.stdout.contains("done: take over the address ring of"),

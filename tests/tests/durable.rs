@@ -76,6 +76,7 @@ fn confirmed_allocations_survive_sigkill() {
         // Address of each owner according to all confirmed requests.
         let mut expected: BTreeMap<String, String> = BTreeMap::new();
         for round in 0..3 {
+            // Applies each confirmed request to `expected`: POST allocates an address, any other request releases it.
             let load = load_and_kill(host, round)?;
             let mut unanswered = BTreeSet::new();
             for (client, answers) in load.answers.iter().enumerate() {
@@ -96,6 +97,8 @@ fn confirmed_allocations_survive_sigkill() {
                 !unanswered.is_empty(),
                 "all requests were answered before the daemon was killed"
             );
+
+            // After a restart, no confirmed allocation is lost.
             host.launch(&[])?;
             let owned = owned(host)?;
             for (id, address) in &expected {
@@ -106,6 +109,8 @@ fn confirmed_allocations_survive_sigkill() {
                     "{id} was allocated {address}, but owns {has:?}"
                 );
             }
+
+            // No confirmed release is undone, and no address has two owners.
             let mut seen = BTreeSet::new();
             for (id, addresses) in &owned {
                 let known = expected.contains_key(id) || unanswered.contains(id);
@@ -119,6 +124,8 @@ fn confirmed_allocations_survive_sigkill() {
                 owned.len(),
                 unanswered.len()
             );
+
+            // The next round starts from the daemon's state, which settles the unanswered requests.
             expected = owned
                 .into_iter()
                 .filter_map(|(id, a)| Some((id, a.into_iter().next()?)))

@@ -44,6 +44,7 @@ fn a_second_launch_is_refused() {
 fn launch_fails_if_a_port_is_in_use() {
     Plan::mesh(1).test("port", |lab: &Lab| {
         let host = lab.host(1)?;
+        // These are the ports for peers and for the HTTP API. `::1` is a peer name in short form, not an IPv6 address.
         for (bind, port) in [("0.0.0.0:6783", "6783"), ("127.0.0.1:6784", "6784")] {
             let taken = netns::inside(host.netns(), || Ok(TcpListener::bind(bind)?))?;
             check_refused(host, host.weave(&["launch", "--name", "::1"])?, &[port])?;
@@ -59,8 +60,12 @@ fn launch_succeeds_beside_another_name_server() {
     Plan::mesh(1).test("dnsport", |lab: &Lab| {
         let host = lab.host(1)?;
         let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:53")?))?;
+
+        // An explicit listen address that is in use fails the launch.
         let chosen = ["launch", "--name", "::1", "--dns-listen-address", "127.0.0.1:53"];
         check_refused(host, host.weave(&chosen)?, &["127.0.0.1:53"])?;
+
+        // Without the option, the launch succeeds and the log suggests it.
         host.launch(&[])?;
         let log = host.log();
         ensure!(
@@ -130,6 +135,7 @@ fn launch_refuses_a_default_range_that_overlaps_a_route() {
             output,
             &["ERROR: Default --ipalloc-range 10.32.0.0/12 overlaps with existing route on host."],
         )?;
+
         // An explicitly given range is used despite the overlap, with a warning.
         let output = host.weave(&["launch", "--name", "::1", "--ipalloc-range", "10.32.0.0/12"])?;
         ensure!(output.success() && output.stderr.contains("WARNING:"), "{output}");
@@ -149,6 +155,7 @@ fn launch_requires_root() {
         for path in [&folder, &copy] {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?;
         }
+        // 65534 is the ID of the user `nobody` and of its group.
         let mut command = host.command("setpriv")?;
         command
             .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--"])
@@ -193,10 +200,16 @@ fn invalid_commands_print_the_usage() {
         );
         ensure!(message.contains("Usage:"), "{message}");
         host.weave(&[])?.fails_with(1)?;
+
+        // `help` prints the usage to standard error, and succeeds.
         let help = host.weave(&["help"])?;
         ensure!(help.success() && help.stderr.contains("Usage:"), "{help}");
+
+        // A missing argument and an unknown status page are errors.
         host.weave(&["attach"])?.fails_with(1)?;
         host.weave(&["status", "weather"])?.fails_with(1)?;
+
+        // A command that Weave Net has removed gets an explanation.
         let removed = host.weave(&["start", "image"])?.fails_with(1)?;
         ensure!(
             removed.contains("The 'weave start' command has been removed as of Weave Net version 2.0"),

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
-    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, wait_answers,
+    Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, wait_answers,
     wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
@@ -19,6 +19,7 @@ use weave_tests::traffic::bulk_tcp;
 use weave_tests::wiretap::{SECRET, Wiretap, secret_pings};
 
 const PASSWORD: &str = "correct horse battery staple";
+/// Texts in `status connections` for the encrypted fast path (`ESP`) and for its fallback (`SLEEVE`).
 const ESP: &str = "established encrypted fastdp";
 const SLEEVE: &str = "established encrypted sleeve";
 /// Number of IPsec states for one neighbour: four parallel ones (lanes) in each direction.
@@ -44,13 +45,13 @@ fn wait_both(first: &Host, second: &Host, state: &str) -> Result<()> {
 }
 
 /// Launches all hosts, waits until the last two use ESP, and starts pings from the first container to the last.
-fn launch(lab: &Lab) -> Result<(End, End, Background)> {
+fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
     lab.launch_all(&[])?;
     let (ends, count) = (attach_all(lab)?, lab.hosts().len());
     let (one, two) = first_and_last(&ends)?;
-    one.0.wait_ping(two.1)?;
+    one.container.wait_ping(two.ip)?;
     wait_both(lab.host(count - 1)?, lab.host(count)?, ESP)?;
-    let pings = secret_pings(&one.0, two.1)?;
+    let pings = secret_pings(&one.container, two.ip)?;
     wait_answers(&pings, 5)?;
     Ok((one.clone(), two.clone(), pings))
 }
@@ -59,7 +60,7 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()>
     wait_for(what, LIMIT, || Ok(holds()?.then_some(())))
 }
 
-/// Returns the SPIs of all states of a host.
+/// Returns the SPIs (security parameter indexes) of a host's IPsec states, each as `0x` and eight hexadecimal digits.
 fn spis(host: &Host) -> Result<Vec<String>> {
     let listed = host.exec(&["ip", "xfrm", "state"])?.ok()?;
     Ok(listed
@@ -69,24 +70,32 @@ fn spis(host: &Host) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Sends secrets in 200 UDP flows, which need no answer.
-fn send_flows(from: &End, to: &End) -> Result<()> {
-    netns::inside(from.0.netns(), || {
+/// Sends `SECRET`, which the wiretap looks for, in 200 UDP flows, enough to use every lane. No answer is needed.
+fn send_flows(from: &Endpoint, to: &Endpoint) -> Result<()> {
+    netns::inside(from.container.netns(), || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
-        (9000..9200).try_for_each(|port| Ok(socket.send_to(SECRET.as_bytes(), (to.1, port)).map(drop)?))
+        (9000..9200).try_for_each(|port| Ok(socket.send_to(SECRET.as_bytes(), (to.ip, port)).map(drop)?))
     })
 }
 
+/// Checks that TCP, large pings, broadcasts, IPv6 and the host's own packets are all encrypted, and that all lanes are
+/// used.
 fn check_traffic(lab: &Lab) -> Result<()> {
     let tap = start_wiretap(lab)?;
     let (one, two, pings) = launch(lab)?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
-    // Without sleeve, only ESP can carry the following.
+
+    // Sleeve is blocked, so only ESP can carry the following traffic.
     let _block = lab.block_sleeve(first, second)?;
     bulk_tcp_both_ways(&one, &two, 300_000)?;
-    wait_large_ping(&one.0, two.1)?;
+    wait_large_ping(&one.container, two.ip)?;
     wait_broadcast_answers(&[one.clone(), two.clone()], 0)?;
-    bulk_tcp(one.0.netns(), two.0.netns(), implied_ipv6(two.1), 100_000)?;
+    bulk_tcp(
+        one.container.netns(),
+        two.container.netns(),
+        implied_ipv6(two.ip),
+        100_000,
+    )?;
     send_flows(&one, &two)?;
     send_flows(&two, &one)?;
     wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() == STATES))?;
@@ -94,7 +103,7 @@ fn check_traffic(lab: &Lab) -> Result<()> {
 
     // The outer packet keeps the user ID of a local sender, and must pass although that user is not root.
     first.weave(&["expose"])?.ok()?;
-    first.ping_as_nobody(two.1)?;
+    first.ping_as_nobody(two.ip)?;
     tap.check_encrypted()
 }
 
@@ -111,6 +120,7 @@ fn traffic_is_esp_over_ipv6() {
         .test("esp6", check_traffic);
 }
 
+/// Host 1 changes its keys by age, host 2 by packet count. The password is changed while pings run.
 #[test]
 fn keys_and_the_password_change_without_a_lost_packet() {
     let plan = Plan::mesh(2)
@@ -132,6 +142,8 @@ fn keys_and_the_password_change_without_a_lost_packet() {
                 Ok(host.weave(&["password", "finish"])?.success())
             })?;
         }
+
+        // All IPsec states from before the change are replaced.
         for host in lab.hosts() {
             wait_until("the deletion of all earlier keys", || {
                 wait_answers(&pings, 50)?;
@@ -153,14 +165,20 @@ fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (_, _, pings) = launch(lab)?;
             let earlier = spis(first)?;
+
+            // Crash: pings continue without a daemon, and the next daemon uses ESP again.
             first.kill_daemon()?;
             wait_answers(&pings, 10)?;
             first.launch(&[&second.address().to_string()])?;
             wait_both(first, second, ESP)?;
+
+            // Upgrade: the same holds for `stop --keep-traffic` and a new launch.
             second.weave(&["stop", "--keep-traffic"])?.ok()?;
             wait_answers(&pings, 10)?;
             second.launch(&[&first.address().to_string()])?;
             wait_both(first, second, ESP)?;
+
+            // The new daemons delete the IPsec states of their predecessors.
             for host in lab.hosts() {
                 wait_until("the deletion of the earlier daemons' states", || {
                     wait_answers(&pings, 50)?;
@@ -179,13 +197,15 @@ fn nothing_is_in_clear_from_launch_to_reset() {
     plan.test("esp-life", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
+        // Another program's IPsec policy must survive, although it has the mark that weave uses (`DECRYPTED_MARK`).
         let foreign = "ip xfrm policy add dst 192.0.2.1 dir out mark 0x20000 tmpl proto esp reqid 7";
         let list = "ip xfrm state; ip xfrm policy";
         let before = first.sh(&format!("{foreign}; {list}"))?;
         let (one, two, pings) = launch(lab)?;
-        let _back = secret_pings(&two.0, one.1)?;
+        let _back = secret_pings(&two.container, one.ip)?;
 
-        // The smoke group has no other test of ESP, so this one also checks a key change.
+        // Keys change without a lost packet. This is checked here, too, because this is the only ESP test that `cargo
+        // xtask test --kernel smoke` runs.
         let installed = spis(first)?;
         wait_until("packets with new keys", || {
             wait_answers(&pings, 25)?;
@@ -197,14 +217,16 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         })?;
         bulk_tcp_both_ways(&one, &two, 100_000)?;
         check_no_loss(pings)?;
-        let pings = secret_pings(&one.0, two.1)?;
+        let pings = secret_pings(&one.container, two.ip)?;
 
+        // While ESP is blocked, traffic falls back to encrypted sleeve, and the status gives the reason.
         let block = lab.block_esp()?;
         first.wait_connection_to(second, &[SLEEVE, "ESP (IP protocol 50)"])?;
         wait_answers(&pings, 10)?;
         block.unblock()?;
         wait_both(first, second, ESP)?;
 
+        // Nothing is sent in clear after a crash or a stop. `reset` and `stop` leave only the other program's policy.
         first.kill_daemon()?;
         send_flows(&one, &two)?;
         first.weave(&["reset", "--force"])?.ok()?;
@@ -227,6 +249,8 @@ fn other_programs_cannot_turn_the_encryption_off() {
             let tap = start_wiretap(lab)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (one, two, pings) = launch(lab)?;
+
+            // After each kind of damage, nothing is sent in clear and the daemon restores the encryption.
             for (host, damage) in [
                 (first, "ip xfrm policy flush"),
                 (second, "ip xfrm policy flush; ip xfrm state flush"),
@@ -239,6 +263,8 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 send_flows(&one, &two)?;
                 send_flows(&two, &one)?;
                 wait_until(&format!("the repair after {damage}"), || {
+                    // The command fails until the nftables table is restored. Each outgoing lane has a policy with an
+                    // SPI.
                     let policies = host.sh("nft list table inet weave; ip xfrm policy")?;
                     Ok(
                         policies.matches("proto esp spi").count() == STATES / 2
@@ -249,11 +275,13 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 wait_answers(&pings, 10)?;
                 ensure!(tap.summary()?.clear == 0, "packets in clear after {damage}");
             }
-            // The kernel now answers with ICMP errors, which quote the decrypted packet.
+
+            // Without the VXLAN device, the kernel answers with ICMP errors that quote the decrypted packet. These must
+            // not leave in clear. The daemon is killed so that it cannot restore the device.
             second.kill_daemon()?;
             second.sh("ip link delete vxlan-6784")?;
             send_flows(&one, &two)?;
-            one.0.no_ping(two.1)?;
+            one.container.no_ping(two.ip)?;
             tap.check_encrypted()
         });
 }
@@ -265,11 +293,14 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
         .test("esp-ike", |lab: &Lab| {
             let tap = start_wiretap(lab)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
-            // With a listener, the kernel creates a placeholder for each missing state. These outlast the test.
+            // `ip xfrm monitor` stands in for an IKE daemon. While it listens, the kernel creates a placeholder for
+            // each missing state. The long expiry time makes the placeholders outlast the test.
             let _listener = first.spawn(&["ip", "xfrm", "monitor", "acquire"])?;
             first.sh("echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
             let (one, two, pings) = launch(lab)?;
             let _block = lab.block_sleeve(first, second)?;
+
+            // The outgoing states are deleted. Sleeve is blocked, so pings resume only if the daemon replaces them.
             first.sh(&format!("ip xfrm state deleteall dst {}", second.address()))?;
             send_flows(&one, &two)?;
             wait_answers(&pings, 10)?;
@@ -289,22 +320,28 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
     plan.test("esp-forged", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        // The pings end here: their answers would be counted as well.
+        // Dropping the third value stops the background pings, whose answers would distort the packet counts below.
         let (one, two, _) = launch(lab)?;
         let maps = Maps::open(second.bpf_dir())?;
+
+        // The attacker forges a VXLAN packet in clear from host 1 to host 2. VXLAN header: I flag (8); VNI =
+        // destination and source short IDs, 12 bits each. An Ethernet frame with IPv4 (0x0800) follows.
         let vni = maps.config()?.short_id << 12 | Maps::open(first.bpf_dir())?.config()?.short_id;
         let vxlan = [
             &[8, 0, 0, 0][..],
             &(vni << 8).to_be_bytes(),
-            &packets::mac(two.0.netns(), "ethwe")?,
-            &packets::mac(one.0.netns(), "ethwe")?,
-            &packets::tagged(&[], 0x0800, &packets::udp(one.1, two.1, 9000, "forged")),
+            &packets::mac(two.container.netns(), "ethwe")?,
+            &packets::mac(one.container.netns(), "ethwe")?,
+            &packets::tagged(&[], 0x0800, &packets::udp(one.ip, two.ip, 9000, "forged")),
         ];
         let forged = packets::udp(first.ipv4()?, second.ipv4()?, VXLAN_PORT, vxlan.concat());
+        // `s0` is the bridge of the underlay segment.
         let (attacker, to) = (Sender::open(&lab.underlay(), "s0")?, packets::mac(second.netns(), "eth0")?);
         let attack = || attacker.send(to, &packets::tagged(&[], 0x0800, &forged));
-        let socket = netns::inside(two.0.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
+        let socket = netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
         socket.set_nonblocking(true)?;
+
+        // The daemon is killed so that it cannot restore the filters that are removed below.
         second.kill_daemon()?;
         // The packet is refused at the network card or, once the filters there are removed, at the VXLAN device.
         let links = second.bpf_dir().join("links");
@@ -312,6 +349,7 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
             "nft flush ruleset; ip xfrm policy flush; rm -f {}/*underlay*; tc qdisc del dev eth0 clsact || true",
             links.display()
         );
+        // `true` is the shell's no-op: the first round has all filters in place.
         for damage in ["true", &remove] {
             second.sh(damage)?;
             let before = maps.counters()?.drop_unencrypted;
@@ -319,10 +357,14 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
             wait_until("the refusal", || Ok(maps.counters()?.drop_unencrypted > before))?;
             ensure!(socket.recv(&mut [0; 16]).is_err(), "a forged packet has arrived");
         }
+
+        // The wiretap must have seen both forged packets, which proves that it detects packets in clear.
         wait_until("the forged packets in the capture", || Ok(tap.summary()?.clear >= 2))
     });
 }
 
+/// Host 2 relays between hosts 1 and 3. The first hop is either trusted and unencrypted, or uses sleeve. The second hop
+/// is outside the trusted subnet and must be encrypted.
 #[test]
 fn relayed_packets_are_encrypted() {
     let trusting = with_password().trusted_subnets("172.30.0.0/24");
@@ -337,7 +379,7 @@ fn relayed_packets_are_encrypted() {
             wait_both(lab.host(1)?, lab.host(2)?, state)?;
             wait_answers(&pings, 10)?;
             bulk_tcp_both_ways(&one, &two, 100_000)?;
-            wait_large_ping(&one.0, two.1)?;
+            wait_large_ping(&one.container, two.ip)?;
             tap.check_encrypted()
         });
     }
@@ -354,13 +396,16 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         let (one, two) = first_and_last(&ends)?;
-        one.0.wait_ping(two.1)?;
+        one.container.wait_ping(two.ip)?;
         wait_both(first, second, "established fastdp")?;
+
+        // Once one host has a password, the unencrypted path that its previous daemon left must stop working.
         relaunch(first, second, &["--password", PASSWORD])?;
-        one.0
-            .no_ping(two.1)
+        one.container
+            .no_ping(two.ip)
             .context("the next hop of the earlier daemon is still in use")?;
 
+        // With the password on both hosts, traffic resumes over ESP, or over sleeve if the kernel lacks ESP.
         relaunch(second, first, &["--password", PASSWORD])?;
         let fallback_reason = "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";
         wait_both(
@@ -368,11 +413,12 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
             second,
             if first.has_esp()? { ESP } else { fallback_reason },
         )?;
-        one.0.wait_ping(two.1)?;
+        one.container.wait_ping(two.ip)?;
 
+        // Without a password, both hosts return to the unencrypted fast path.
         relaunch(first, second, &[])?;
         relaunch(second, first, &[])?;
         wait_both(first, second, "established fastdp")?;
-        one.0.wait_ping(two.1)
+        one.container.wait_ping(two.ip)
     });
 }

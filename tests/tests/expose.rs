@@ -48,6 +48,7 @@ fn hide(host: &Host, args: &[&str]) -> Result<Vec<Ipv4Addr>> {
     run_command(host, "hide", args)
 }
 
+/// Runs `expose` or `hide`, and returns the addresses that it prints on one line.
 fn run_command(host: &Host, command: &str, args: &[&str]) -> Result<Vec<Ipv4Addr>> {
     let mut all = vec![command];
     all.extend(args);
@@ -99,6 +100,7 @@ fn ruleset(host: &Host) -> Result<String> {
     host.exec(&["nft", "--stateless", "list", "ruleset", "ip"])?.ok()
 }
 
+/// Adds nftables rules to the host.
 fn load(host: &Host, rules: &str) -> Result<()> {
     host.exec(&["sh", "-c", "printf '%s\\n' \"$1\" | nft -f -", "sh", rules])?
         .ok()
@@ -135,6 +137,7 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         let (_, red2_at) = attach_in_subnet(second, "red", red)?;
         no_ping(first, red1_at)?;
 
+        // `expose` connects the host to the containers of one subnet, on all hosts, and may be repeated.
         let exposed = single_address(&expose(first, &[red])?)?;
         ensure!(
             expose(first, &[red])? == [exposed],
@@ -146,6 +149,7 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         red1.wait_ping(exposed)?;
         no_ping(first, blue1_at)?;
         let ps = first.weave(&["ps", "weave:expose"])?.ok()?;
+        // `fd77:` starts the IPv6 address that the exposed address implies.
         ensure!(ps.contains(&format!(" {exposed}/24 fd77:")), "{ps}");
 
         // The other host reaches this host's exposed address from its own.
@@ -160,10 +164,12 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         blue1.no_ping(red1_at)?;
         docker_bridge_cannot_reach(first, red1_at)?;
 
-        // The host forwards connections to a container, and from a container to another host.
+        // Connections that the host forwards to a container are masqueraded with the exposed address.
         first.enable_forwarding()?;
         let seen = connect_through(first, second, &red1, red1_at)?;
         ensure!(seen == both_families(exposed), "the service sees {seen:?}");
+
+        // Connections that it forwards from a container to another host are masqueraded with its own address.
         second.open_port("tcp", 2211)?;
         for (own, service) in first.both_families()?.into_iter().zip(second.both_families()?) {
             let target = (in_family_of(own, exposed), 3322).into();
@@ -229,9 +235,12 @@ fn docker_bridge_cannot_reach(host: &Host, target: Ipv4Addr) -> Result<()> {
 fn exposed_addresses_survive_restarts_but_not_a_reset() {
     Plan::mesh(1).test("exposed", |lab: &Lab| {
         let host = lab.host(1)?;
+        // This table of another program must survive the reset.
         load(host, "table ip foreign {\n\tchain c {\n\t}\n}")?;
         let before = ruleset(host)?;
         host.launch(&[])?;
+
+        // Only a subnet that is exposed without `--without-masquerade` gets a rule for its source addresses.
         let first = single_address(&expose(host, &["--without-masquerade"])?)?;
         let given = "10.99.0.1/24";
         ensure!(expose(host, &[given])? == [Ipv4Addr::new(10, 99, 0, 1)]);
@@ -250,8 +259,8 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
         ensure!(ruleset(host)? == rules, "{}", ruleset(host)?);
         wait_ping(host, address)?;
 
-        // After a restart of the host, the bridge is missing. The exposed address is restored and not allocated to
-        // anything else.
+        // A reboot is simulated by deleting the bridge and the nftables table. The exposed address is restored and not
+        // allocated to anything else.
         host.weave(&["stop"])?.ok()?;
         netns::ip(&["-n", host.netns(), "link", "del", "weave"])?;
         host.exec(&["nft", "delete", "table", "ip", "weave"])?.ok()?;
@@ -278,6 +287,7 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
         let wanted = format!("{first}/12");
         ensure!(host.attach(&other, &[&wanted])? == [first]);
 
+        // Invalid arguments are refused.
         for (args, part) in [
             (&["expose", "nonsense"][..], "'nonsense' is not an address"),
             (
@@ -291,6 +301,7 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
             ensure!(message.contains(part), "{args:?}: {message}");
         }
 
+        // `reset` removes the bridge and all of weave's firewall rules.
         expose(host, &[])?;
         ensure!(ruleset(host)? != before, "expose added no firewall rules");
         host.weave(&["reset"])?.ok()?;
@@ -315,6 +326,8 @@ fn expose_works_with_a_firewall_that_drops_forwarded_packets() {
         wait_ping(host, address)?;
         let seen = connect_through(host, client, &container, address)?;
         ensure!(seen == both_families(exposed), "the service sees {seen:?}");
+
+        // `reset` removes weave's iptables chains and keeps the policy.
         host.weave(&["reset"])?.ok()?;
         let left = host.exec(&["iptables", "-S"])?.ok()?;
         ensure!(
@@ -325,6 +338,7 @@ fn expose_works_with_a_firewall_that_drops_forwarded_packets() {
     });
 }
 
+/// The daemon is launched with a useless `PATH`, so it cannot find `nft`.
 #[test]
 fn expose_names_a_missing_program() {
     Plan::mesh(1).test("nonft", |lab: &Lab| {
@@ -356,6 +370,7 @@ fn containers_see_client_addresses_with_no_masq_local() {
         host.launch(&["--no-masq-local"])?;
         let (container, address) = host.attached("c")?;
         let exposed = single_address(&expose(host, &[])?)?;
+        // Without masquerading, the container needs a default route to answer clients outside the overlay.
         for gateway in both_families(exposed) {
             container
                 .exec(&["ip", "route", "add", "default", "via", &gateway.to_string()])?

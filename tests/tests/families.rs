@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::endpoints::{End, both_families, wait_large_ping};
+use weave_tests::endpoints::{Endpoint, both_families, wait_large_ping};
 use weave_tests::engine::need;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -72,25 +72,31 @@ fn check(name: &str, underlay: Underlay, options: Options, state: &str) {
         let dialled = SocketAddr::new(first.address(), 6783).to_string();
         middle.wait_connection_to(first, &[&dialled])?;
         middle.wait_connections(2, state)?;
-        let (here, _) = attach(first, "red", RED)?;
+
+        // Ping, TCP and fragments reach containers on the neighbour and behind the relay.
+        let here = attach(first, "red", RED)?.container;
         let (near, far) = (attach(middle, "red", RED)?, attach(last, "red", RED)?);
         check_traffic(&here, &near).context("to the neighbour")?;
         check_traffic(&here, &far).context("through the relay")?;
-        for address in both_families(far.1) {
+        for address in both_families(far.ip) {
             wait_large_ping(&here, address)?;
         }
 
-        last.weave(&["dns-add", &far.0.id(), "-h", "far.weave.local"])?
+        // A name that is added on the last host resolves on the first.
+        last.weave(&["dns-add", &far.container.id(), "-h", "far.weave.local"])?
             .ok()?;
-        check_name(first, "far.weave.local.", far.1)?;
-        check_isolation(&here, &far.0, &attach(last, "blue", BLUE)?)?;
+        check_name(first, "far.weave.local.", far.ip)?;
 
+        // A container in another subnet receives nothing.
+        check_isolation(&here, &far.container, &attach(last, "blue", BLUE)?)?;
+
+        // Containers reach a host that is exposed in their subnet.
         let exposed = first.weave(&["expose", RED])?.ok()?.trim().parse()?;
         for address in both_families(exposed) {
-            far.0.wait_ping(address)?;
+            far.container.wait_ping(address)?;
         }
 
-        // The fast path needs no daemon.
+        // The fast path keeps working while a daemon is dead. On every path, traffic resumes after the restart.
         first.wait_connections(1, state)?;
         middle.wait_connections(2, state)?;
         middle.kill_daemon()?;
@@ -103,17 +109,16 @@ fn check(name: &str, underlay: Underlay, options: Options, state: &str) {
     });
 }
 
-fn attach(host: &Host, name: &str, subnet: &str) -> Result<End> {
+fn attach(host: &Host, name: &str, subnet: &str) -> Result<Endpoint> {
     let container = host.container(name)?;
     let addresses = host.attach(&container, &[subnet])?;
-    Ok((
-        container,
-        *addresses.first().context("attach printed no address")?,
-    ))
+    let ip = *addresses.first().context("attach printed no address")?;
+    Ok(Endpoint { container, ip })
 }
 
 /// Checks ping and TCP in both families.
-fn check_traffic(from: &Container, (to, address): &End) -> Result<()> {
+fn check_traffic(from: &Container, target: &Endpoint) -> Result<()> {
+    let (to, address) = (&target.container, &target.ip);
     for address in both_families(*address) {
         from.wait_ping(address)?;
         bulk_tcp(from.netns(), to.netns(), address, 1 << 20)?;
@@ -146,7 +151,11 @@ fn check_name(host: &Host, name: &str, address: Ipv4Addr) -> Result<()> {
 
 /// Checks that multicast of `sender` reaches `member`, which is in the same subnet, and that neither multicast nor
 /// unicast reaches `outsider`, which is on the host of `member` in another subnet.
-fn check_isolation(sender: &Container, member: &Container, (outsider, address): &End) -> Result<()> {
+fn check_isolation(sender: &Container, member: &Container, outsider: &Endpoint) -> Result<()> {
+    let Endpoint {
+        container: outsider,
+        ip: address,
+    } = outsider;
     const PORT: u16 = 5997;
     for address in both_families(*address) {
         // Every interface is a member of these groups.
@@ -156,6 +165,7 @@ fn check_isolation(sender: &Container, member: &Container, (outsider, address): 
         };
         let open = |container: &Container| {
             netns::inside(container.netns(), || {
+                // Each family has its own port, because a socket on `::` also occupies the IPv4 port.
                 let socket = UdpSocket::bind((any, PORT + u16::from(address.is_ipv6())))?;
                 socket.set_read_timeout(Some(Duration::from_millis(100)))?;
                 Ok(socket)

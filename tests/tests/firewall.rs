@@ -76,6 +76,7 @@ impl Receiver {
 /// is connected only to Docker's bridge.
 struct Containers {
     receivers: [Receiver; 3],
+    /// Address of the first host in the weave network.
     exposed: String,
     docker: Container,
 }
@@ -190,10 +191,13 @@ fn check_typical_firewall(name: &str, options: Options, connection: &str) {
         let site = Containers::launch(lab)?;
         host.wait_connection_to(lab.host(2)?, &["established", connection])?;
         site.check("after launch")?;
-        // Reloads the firewall, and then flushes all rules before it is loaded again.
+
+        // The daemon restores its rules after a reload of the firewall.
         host_firewall::load(host.netns())?;
         site.check("after a reload of the firewall")?;
-        // `-X` fails if the daemon has restored a rule since `-F`.
+
+        // It also restores them after a complete flush. The loop retries because `-X` fails if the daemon has restored
+        // a rule since `-F`.
         sh(
             host,
             "until iptables -F && iptables -X; do :; done; nft flush ruleset",
@@ -201,6 +205,8 @@ fn check_typical_firewall(name: &str, options: Options, connection: &str) {
         .ok()?;
         host_firewall::load(host.netns())?;
         site.check("after a flush")?;
+
+        // `reset` leaves the rules as they were before the launch.
         host.weave(&["reset"])?.ok()?;
         let after = rules(host)?;
         ensure!(after == before, "before: {before}\nafter: {after}");
@@ -233,15 +239,21 @@ fn firewall_with_legacy_iptables() {
         let host = lab.host(1)?;
         need("iptables-legacy")?;
         let site = Containers::launch(lab)?;
-        // Docker starts after the daemon. The kernel does not report changes of legacy rules.
+
+        // Docker starts after the daemon and sets the policy DROP. The daemon must notice this, although the kernel
+        // does not report changes of legacy rules.
         let drop = "iptables-legacy -P FORWARD DROP; ip6tables-legacy -P FORWARD DROP; iptables-legacy -P INPUT DROP;
             iptables-legacy -A INPUT -i lo -j ACCEPT; iptables-legacy -A INPUT -i eth0 -j ACCEPT";
         sh(host, drop)?.ok()?;
         site.check("after Docker's start")?;
+
+        // The daemon restores its rules after a flush. `-X` fails if it has restored one since `-F`, hence the loop.
         sh(host, "until iptables-legacy -F && iptables-legacy -X; do :; done")?.ok()?;
         sh(host, "iptables-legacy -A INPUT -i lo -j ACCEPT")?.ok()?;
         sh(host, "iptables-legacy -A INPUT -i eth0 -j ACCEPT")?.ok()?;
         site.check("after a flush")?;
+
+        // `reset` removes weave's chains and keeps the administrator's policy.
         host.weave(&["reset"])?.ok()?;
         let left = rules(host)?;
         ensure!(!left.contains("WEAVE") && left.contains("-P FORWARD DROP"), "{left}");
@@ -249,6 +261,8 @@ fn firewall_with_legacy_iptables() {
     });
 }
 
+/// The first host has its own nftables table, which drops weave's traffic. The third host does not run weave, and
+/// reaches the containers through the first.
 #[test]
 fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
     const TABLE: &str = "table inet f {
@@ -264,6 +278,8 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         let before = rules(host)?;
         let site = Containers::launch(lab)?;
         site.route_through(host, machine)?;
+
+        // `doctor` suggests a command for each kind of traffic that the table drops.
         let output = host.weave(&["doctor", "--json"])?;
         let output: serde_json::Value = serde_json::from_str(&output.stdout)?;
         let findings = output["findings"].as_array().into_iter().flatten();
@@ -274,7 +290,8 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         // One finding each: between containers, to WeaveDNS, and both directions between containers and other machines
         // in both families.
         ensure!(remedies.len() == 6, "{output}");
-        // `launch` prints the same suggestions.
+
+        // `launch` prints the same suggestions. Once they are applied, all traffic passes and the findings disappear.
         host.weave(&["stop"])?.ok()?;
         let printed = host
             .weave(&["launch", "--resume", "--name", &host.peer_name()])?
@@ -287,6 +304,8 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         site.check_routed(machine, "after the suggested changes")?;
         let output = host.weave(&["doctor"])?.stdout;
         ensure!(!output.contains("firewall's chain"), "{output}");
+
+        // After `reset`, only the suggested rules (`iifname ...`) remain in addition to the administrator's own.
         host.weave(&["reset"])?.ok()?;
         let after = rules(host)?;
         let others = after.lines().filter(|line| !line.trim().starts_with("iifname "));
@@ -311,6 +330,7 @@ fn open(firewalld: &Firewalld<'_>, options: &[&str]) -> Result<()> {
     Ok(())
 }
 
+/// Two hosts run weave and firewalld. The third runs neither, and reaches the containers through the first.
 #[test]
 fn firewall_with_firewalld() {
     let plan = Plan::mesh(3).underlay(Underlay::Both).without_firewall();
@@ -327,14 +347,18 @@ fn firewall_with_firewalld() {
         ensure!(ports.contains("6784/udp"), "launch closed ports: {ports}");
         site.check("after launch")?;
 
+        // Routed traffic passes without further settings, and `doctor` finds no chain that drops it.
         site.route_through(host, machine)?;
         site.check_routed(machine, "after expose")?;
         let output = host.weave(&["doctor"])?.stdout;
         ensure!(!output.contains("firewall's chain"), "{output}");
 
+        // All traffic still passes after a reload of firewalld.
         first.run(&["--reload"])?.ok()?;
         site.check_routed(machine, "after a reload")?;
         site.check("after a reload")?;
+
+        // `reset` removes weave's rules, and its policies from firewalld's permanent configuration.
         host.weave(&["reset"])?.ok()?;
         let after = rules(host)?;
         ensure!(after == before, "before: {before}\nafter: {after}");

@@ -45,6 +45,8 @@ fn the_cloned_host_without_containers_is_renamed() {
         launch_with_default_name(first, &[])?;
         let shared = peer_name(first)?;
         let (one, address) = first.attached("c1")?;
+
+        // The second host starts with the same peer name. It has no containers, so it takes a new name.
         let target = first.address().to_string();
         launch_with_default_name(second, &[&target])?;
         let other = wait_renamed(second, &shared)?;
@@ -73,6 +75,7 @@ fn the_cloned_host_without_containers_is_renamed() {
     });
 }
 
+/// Two hosts have the same peer name and state. With `--no-discovery`, each connects only to the third host.
 #[test]
 fn a_third_peer_detects_a_copied_data_directory() {
     Plan::mesh(3).test("copied", |lab: &Lab| {
@@ -86,6 +89,7 @@ fn a_third_peer_detects_a_copied_data_directory() {
         first.weave(&["stop"])?.ok()?;
         copy(&first.data_dir(), &second.data_dir())?;
 
+        // The copy, which has no containers, takes a new name and does not allocate the first host's address again.
         launch_with_default_name(first, &options)?;
         launch_with_default_name(second, &options)?;
         wait_renamed(second, &shared)?;
@@ -148,17 +152,22 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
         let hosts = first.data_dir().join("hosts");
         let set = |address: Ipv4Addr| fs::write(&hosts, format!("{address} second.weave.test\n"));
         set(nobody)?;
+        // The daemon runs in its own mount namespace, in which the test's file replaces /etc/hosts.
         let script = "mount --bind \"$1\" /etc/hosts && shift && exec weave-ctl launch \"$@\"";
         let (file, name, nick) = (hosts.to_string_lossy(), first.peer_name(), first.name());
         #[rustfmt::skip]
         first.exec(&["unshare", "--mount", "sh", "-c", script, "sh", &file,
                      "--name", &name, "--nickname", &nick, "second.weave.test"])?.ok()?;
+
+        // At first the name resolves to an unused address, so the connection fails.
         let target = format!("-> {nobody}:6783");
         wait_for("a failed attempt", LIMIT, || {
             let page = first.weave(&["status", "connections"])?.ok()?;
             let failed = |line: &str| line.starts_with(&target) && line.contains("retry");
             Ok(page.lines().any(failed).then_some(()))
         })?;
+
+        // A retry resolves the name again, and the old address is forgotten.
         set(second.ipv4()?)?;
         first.wait_connections(1, "established fastdp")?;
         let page = first.weave(&["status", "connections"])?.ok()?;

@@ -50,6 +50,8 @@ fn containers_have_both_families() {
         let (a, a4) = one.attached("a")?;
         let (b, b4) = two.attached("b")?;
         let (a6, b6) = (implied_ipv6(a4), implied_ipv6(b4));
+
+        // Each container has a derived IPv6 address, which carries pings, fragments and TCP.
         ensure!(
             listed(one, &a)? == [format!("{a4}/12"), format!("{a6}/64")],
             "{:?}",
@@ -114,6 +116,7 @@ fn containers_get_ipv6_when_the_mtu_allows_it() {
     Plan::mesh(1).test("sixmtu", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--mtu=1200"])?;
+        // IPv6 needs an MTU of at least 1280, so these containers get their IPv6 addresses only after the restart.
         let ((a, _), (_, b4)) = (host.attached("a")?, host.attached("b")?);
         weave(host, "stop")?;
         host.launch(&["--mtu=1400"])?;
@@ -127,6 +130,8 @@ fn hosts_reach_containers_of_both_families() {
         lab.launch_all(&[])?;
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         let (a, a4) = two.attached("a")?;
+
+        // `expose` also gives the host the derived IPv6 address, and adds a masquerading rule for the prefix.
         let exposed: Ipv4Addr = weave(one, "expose")?.trim().parse()?;
         a.wait_ping(implied_ipv6(exposed))?;
         one.exec(&["ping", "-n", "-c", "1", "-W", "5", &implied_ipv6(a4).to_string()])?
@@ -144,13 +149,15 @@ fn hosts_reach_containers_of_both_families() {
             "{listed}"
         );
 
-        // The address is restored after its deletion, and removed by `hide`.
+        // The daemon restores the address after its deletion.
         let cidr = format!("{}/64", implied_ipv6(exposed));
         netns::ip(&["-n", one.netns(), "address", "del", &cidr, "dev", "weave"])?;
         wait_for("the address of the bridge", LIMIT, || {
             Ok(weave(one, "ps weave:expose")?.contains(&cidr).then_some(()))
         })?;
         a.wait_ping(implied_ipv6(exposed))?;
+
+        // An explicit IPv6 address can be exposed, too. `hide` removes the addresses and the nftables table.
         weave(one, "expose fd00:9::1/64")?;
         ensure!(weave(one, "ps weave:expose")?.contains("fd00:9::1/64"));
         weave(one, "hide fd00:9::1/64")?;
@@ -169,6 +176,8 @@ fn containers_can_have_explicit_ipv6_addresses() {
         lab.launch_all(&["--resolv-conf=/dev/null"])?;
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         let (a, b) = (one.container("a")?, two.container("b")?);
+
+        // Containers reach each other at explicit addresses, with or without an IPv4 address beside them.
         let printed = weave(one, &format!("attach 10.2.1.1/24 fd00:1::5/64 {}", a.id()))?;
         ensure!(printed == "10.2.1.1 fd00:1::5\n", "{printed}");
         weave(two, &format!("attach ip:fd00:1::6/64 {}", b.id()))?;
@@ -197,6 +206,7 @@ fn containers_can_have_explicit_ipv6_addresses() {
             "{refused}"
         );
 
+        // Addresses are detached one by one. The interface is deleted with the last.
         let detached = weave(one, &format!("detach fd00:1::5/64 {}", a.id()))?;
         ensure!(detached == "fd00:1::5\n" && listed(one, &a)? == ["10.2.1.1/24"]);
         weave(one, &format!("detach 10.2.1.1/24 {}", a.id()))?;
@@ -212,6 +222,8 @@ fn a_new_ipv6_prefix_applies_to_attached_containers() {
         host.launch(&["--ipalloc-range6=none"])?;
         let (a, address) = host.attached("a")?;
         ensure!(listed(host, &a)? == [format!("{address}/12")]);
+
+        // Each launch with another prefix replaces the container's IPv6 address; `none` removes it.
         for (prefix, expected) in [
             (
                 "--ipalloc-range6=fd00:7::/64",
@@ -241,8 +253,12 @@ fn docker_containers_have_both_families() {
     Plan::mesh(1).test("sixdocker", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
         world.launch(&["--rewrite-inspect"])?;
+
+        // A container that is started through the proxy gets a derived IPv6 address.
         let shown = world.run(&[], &["ip", "-6", "-o", "address", "show", "dev", "ethwe"])?;
         ensure!(shown.contains("fd77:6561:7665::"), "{shown}");
+
+        // `WEAVE_CIDR` may mix both families. IPv6 addresses appear in `ps`, `docker inspect` and /etc/hosts.
         world.run_detached("c1", &["--env=WEAVE_CIDR=10.2.1.3/24 fd00:1::3/64 net:default"])?;
         let line = world.engine.weave(&["ps", "c1"])?.ok()?;
         ensure!(
@@ -255,6 +271,8 @@ fn docker_containers_have_both_families() {
             .docker(&["exec", "c1", "busybox", "cat", "/etc/hosts"])?
             .ok()?;
         ensure!(hosts.contains("fd00:1::3"), "{hosts}");
+
+        // The explicit address survives a restart of the container.
         world.docker(&["restart", "--time", "0", "c1"])?.ok()?;
         let again = world.engine.weave(&["ps", "c1"])?.ok()?;
         ensure!(again.contains(" fd00:1::3/64"), "{again}");
@@ -278,11 +296,14 @@ fn docker_networks_have_both_families() {
         };
         let ping = |engine: &Engine, name: &str, target: Ipv6Addr| {
             wait_for(&format!("an answer from {target}"), LIMIT, || {
+                // An IPv4-mapped address is pinged over IPv4.
                 let target = target.to_canonical().to_string();
                 let pinged = engine.docker(&["exec", name, "ping", "-c", "1", "-W", "1", &target])?;
                 pinged.ok().map(Some)
             })
         };
+
+        // Containers in the default network reach each other over IPv6.
         one.run_with("box", &["--net=weave", "--name=first"])?;
         two.run_with("box", &["--net=weave", "--name=second"])?;
         ping(&one, "first", address(&two, "second", "weave")?)?;

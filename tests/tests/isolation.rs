@@ -40,6 +40,8 @@ fn the_debug_log_contains_dropped_frames_with_a_reason() {
         host.attach(&forger, &["10.2.1.1/24"])?;
         let target = host.attach(&target, &["10.2.1.2/24"])?[0];
         forger.wait_ping(target)?;
+
+        // The container replaces its address by one that weave has not assigned to it. The log names its MAC address.
         run_ip(&forger, &["address", "flush", "dev", "ethwe"])?;
         run_ip(&forger, &["address", "add", "10.2.1.99/24", "dev", "ethwe"])?;
         forger.no_ping(target)?;
@@ -76,13 +78,15 @@ fn frames_with_forged_addresses_are_dropped() {
         let (_red2, red2) = container(two, "red2", "10.2.1.2/24")?;
         let (blue, blue1) = container(one, "blue1", "10.2.2.1/24")?;
         let (_blue2, blue2) = container(two, "blue2", "10.2.2.2/24")?;
+
+        // Containers reach only their own subnet.
         red.wait_ping(red2)?;
         blue.wait_ping(blue2)?;
         for target in [blue1, blue2] {
             red.no_ping(target)?;
         }
 
-        // The container adds an address of the other subnet that does not belong to it.
+        // Packets are dropped if the container gives itself an address of the other subnet.
         let spoofed = dropped(one, "drop_spoofed_ip")?;
         run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         for target in [blue1, blue2] {
@@ -92,14 +96,16 @@ fn frames_with_forged_addresses_are_dropped() {
             dropped(one, "drop_spoofed_ip")? > spoofed,
             "the frame was not dropped as forged"
         );
-        // Once attached with this address, the container may use it; after detaching, it may not. The restarted daemon
-        // checks the same.
+
+        // They are still dropped after a restart of the daemon.
         one.kill_daemon()?;
         one.launch(&["--resume"])?;
         one.wait_connection_to(two, &["fastdp", "established"])?;
         for target in [blue1, blue2] {
             red.no_ping(target)?;
         }
+
+        // Once attached with this address, the container may use it; after detaching, it may not.
         run_ip(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
         one.attach(&red, &["10.2.2.99/24"])?;
         red.wait_ping(blue2)?;
@@ -108,7 +114,7 @@ fn frames_with_forged_addresses_are_dropped() {
         red.no_ping(blue2)?;
         run_ip(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
 
-        // The container changes its MAC address.
+        // Frames are dropped if the container changes its MAC address.
         red.wait_ping(red2)?;
         let mac = ["link", "set", "ethwe", "address", "02:00:00:00:00:99"];
         run_ip(&red, &mac)?;
@@ -205,6 +211,9 @@ fn vlan_tags_do_not_hide_forged_addresses() {
             let send = |tags: &[u16], ethertype: u16, packet: &[u8]| {
                 sender.send(target.mac, &packets::tagged(tags, ethertype, packet))
             };
+
+            // Forged UDP and ARP packets are dropped behind any tags. So are packets that end one byte before the end
+            // of the source address (16 bytes into IPv4, 18 into ARP).
             let before = dropped(one, "drop_spoofed_ip")?;
             let udp_packet = packets::udp(forged, other, PORT, "spoofed");
             let arp_request = packets::arp_request(sender.mac, forged, other);
@@ -271,6 +280,7 @@ fn frames_with_forged_addresses_are_dropped_in_docker_networks() {
         let ping = ["ping", "-c", "2", "-W", "1", target.trim()];
         wait_for("a ping response", LIMIT, || red(&ping)?.ok().map(Some))?;
 
+        // Packets with a forged IP address are dropped, and the valid address keeps working.
         let before = dropped(host, "drop_spoofed_ip")?;
         red(&["ip", "address", "add", "10.33.0.99/12", "dev", "ethwe0"])?.ok()?;
         let from = ["ping", "-c", "2", "-W", "1", "-I", "10.33.0.99", target.trim()];
@@ -284,6 +294,7 @@ fn frames_with_forged_addresses_are_dropped_in_docker_networks() {
             red(&ping)?.ok().map(Some)
         })?;
 
+        // Frames with a forged MAC address are dropped.
         red(&["ip", "link", "set", "ethwe0", "address", "02:00:00:00:00:99"])?.ok()?;
         let pinged = red(&ping)?;
         ensure!(!pinged.success(), "unexpected ping response: {pinged}");

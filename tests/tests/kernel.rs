@@ -16,21 +16,24 @@ fn the_programs_load_and_carry_traffic() {
         }
         first.wait_connections(1, "established fastdp")?;
         second.wait_connections(1, "established fastdp")?;
+
+        // The BPF programs carry TCP traffic, as their counters show.
         let ends = attach_all(lab)?;
         let (one, two) = first_and_last(&ends)?;
-        one.0.wait_ping(two.1)?;
+        one.container.wait_ping(two.ip)?;
         bulk_tcp_both_ways(one, two, 200_000)?;
         let maps = Maps::open(first.bpf_dir())?;
         let counters = maps.counters()?;
         ensure!(counters.encap > 0 && counters.decap > 0, "{counters:?}");
         println!("FEATURE redirect_peer: yes");
 
-        one.0.wait_ping(implied_ipv6(two.1))?;
+        one.container.wait_ping(implied_ipv6(two.ip))?;
 
         // The VXLAN packet keeps the user ID of a local sender, and must pass although that user is not root.
         first.weave(&["expose"])?.ok()?;
-        first.ping_as_nobody(two.1)?;
+        first.ping_as_nobody(two.ip)?;
 
+        // The remaining features are optional, and are only reported.
         let status = first.weave(&["status"])?.ok()?;
         let attach = if status.contains("Attach: tcx") {
             "TCX"

@@ -83,6 +83,7 @@ fn removing_a_lab_kills_its_processes() {
             !netns::path(host.netns()).exists() && !host.run_dir().exists(),
             "the removed lab left a namespace or folder"
         );
+        // The process is gone, or is a zombie (state `Z`) that its parent has not reaped yet.
         let state = std::fs::read_to_string(format!("/proc/{}/stat", pids.first().unwrap_or(&0)));
         ensure!(
             state.is_err() || state.is_ok_and(|s| s.contains(") Z ")),
@@ -119,6 +120,8 @@ fn blocks_drop_only_matching_packets_until_they_are_lifted() {
                 anyhow::bail!("the lab does not have three hosts")
             };
             wait_reaches(first, second.address())?;
+
+            // A block drops one port between two hosts, in both directions.
             let block = lab.block_vxlan(first, second)?;
             ensure!(
                 !udp_reaches(first, second, VXLAN_PORT, 10)?,
@@ -141,6 +144,8 @@ fn blocks_drop_only_matching_packets_until_they_are_lifted() {
                 "{} packets were dropped",
                 block.dropped()?
             );
+
+            // Blocks are independent of each other.
             let also = lab.block_sleeve(second, first)?;
             ensure!(
                 !udp_reaches(first, second, SLEEVE_PORT, 10)?,
@@ -157,6 +162,7 @@ fn blocks_drop_only_matching_packets_until_they_are_lifted() {
             );
             drop(also);
 
+            // A one-way block lets the other direction pass.
             let one_way = lab.block_one_way(first, second, SLEEVE_PORT)?;
             ensure!(
                 !udp_reaches(first, second, SLEEVE_PORT, 10)?,
@@ -168,6 +174,7 @@ fn blocks_drop_only_matching_packets_until_they_are_lifted() {
             );
             drop(one_way);
 
+            // A complete block also drops pings.
             let all = lab.block_all(first, third)?;
             ensure!(!reaches(first, third.address())?, "h1 still reaches h3");
             drop(all);
@@ -180,6 +187,8 @@ fn size_limits_of_paths() {
     Plan::mesh(2).without_firewall().test("lab-narrow", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         wait_reaches(first, second.address())?;
+
+        // The limit applies to the IP packet, which is 28 bytes longer than the UDP payload.
         let block = lab.drop_longer_than(700)?;
         ensure!(
             udp_reaches(first, second, SLEEVE_PORT, 672)?,
@@ -196,6 +205,8 @@ fn size_limits_of_paths() {
         // TCP works only if segmentation offload is off; longer segments would be dropped.
         bulk_tcp(first.netns(), second.netns(), second.address(), 1 << 20)?;
         block.unblock()?;
+
+        // Only fragments are dropped. 1472 bytes are the largest UDP payload at an MTU of 1500.
         let fragments = lab.drop_fragments()?;
         ensure!(
             !udp_reaches(first, second, SLEEVE_PORT, 1473)?,
@@ -243,6 +254,8 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
                 numbers.push(u32::from_be_bytes(buffer));
             }
         }
+
+        // Of 2,000 packets, about 5 % are lost, 5 % duplicated and 10 % reordered. The ranges allow for chance.
         let mut distinct = numbers.clone();
         distinct.sort_unstable();
         distinct.dedup();

@@ -19,8 +19,8 @@ fn repaired(host: &Host, map: &str) -> Result<u64> {
         .with_context(|| format!("the report contains no repairs of this map: {report}"))
 }
 
-/// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired them. `changes` is the
-/// range of bytes that the BPF programs change in each value.
+/// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired them. `KEY` and
+/// `VALUE` are sizes in bytes. `changes` is the range of each value that the BPF programs write, which is not compared.
 fn check_repairs<const KEY: usize, const VALUE: usize>(
     host: &Host,
     name: &'static str,
@@ -40,6 +40,8 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
     let expected = read(&map)?;
     ensure!(!expected.is_empty(), "{name} is empty");
     let original: Vec<_> = map.entries()?;
+
+    // All entries are deleted, then zeroed, then overwritten with garbage. Each round also adds a foreign key.
     for value in [None, Some([0; VALUE]), Some([0xa5; VALUE])] {
         let before = repaired(host, name)?;
         for (key, _) in &original {
@@ -69,23 +71,28 @@ fn the_daemon_repairs_its_bpf_maps() {
         wait_all_pings(&ends)?;
         let (host, (one, two)) = (lab.host(1)?, first_and_last(&ends)?);
         host.wait_connections(1, "established fastdp")?;
+
+        // Each hash map is repaired, and traffic passes afterwards.
         check_repairs::<4, 72>(host, "PEERS", 0..0)?;
-        one.0.wait_ping(two.1)?;
+        one.container.wait_ping(two.ip)?;
         check_repairs::<4, 520>(host, "FLOODS", 0..0)?;
         check_repairs::<16, 8>(host, "SENDERS", 0..0)?;
-        one.0.wait_ping(two.1)?;
+        one.container.wait_ping(two.ip)?;
         check_repairs::<4, 304>(host, "SOURCES", 0..0)?;
+        // Bytes 4..8 are `MacEntry::last_seen_s`.
         check_repairs::<8, 12>(host, "MACS", 4..8)?;
-        one.0.wait_ping(two.1)?;
+        one.container.wait_ping(two.ip)?;
 
+        // Zeroed settings are restored, which counts as one repair.
         let mut maps = Maps::open(host.bpf_dir())?;
         maps.set_config(Default::default())?;
         wait_for("a repair of the settings", LIMIT, || {
             Ok((maps.config()?.short_id != 0).then_some(()))
         })?;
         ensure!(repaired(host, "CONFIG")? == 1);
-        one.0.wait_ping(two.1)?;
+        one.container.wait_ping(two.ip)?;
 
+        // `status` and `doctor` report the repairs.
         let status = host.weave(&["status"])?.ok()?;
         ensure!(
             status.contains("Repairs: ") && status.contains("PEERS "),
@@ -93,6 +100,8 @@ fn the_daemon_repairs_its_bpf_maps() {
         );
         let doctor = host.weave(&["doctor"])?.stdout;
         ensure!(doctor.contains("maps-changed"), "{doctor}");
+
+        // The host whose maps were left alone counts no repairs.
         let other = lab.host(2)?;
         for map in ["CONFIG", "PEERS", "FLOODS", "SENDERS", "SOURCES", "MACS"] {
             ensure!(

@@ -89,6 +89,7 @@ fn launch_takes_over_from_weave_net_and_connects_over_ipv6() {
     check_takeover(Underlay::Ipv6);
 }
 
+/// Launches the first host on the interfaces, state file and report of Weave Net. The second host already runs weave.
 fn check_takeover(underlay: Underlay) {
     let name = format!("migrate-{underlay:?}");
     Plan::mesh(2).underlay(underlay).test(&name, |lab| {
@@ -123,8 +124,11 @@ fn check_takeover(underlay: Underlay) {
         let known = forwarding_table(first)?;
         ensure!(!known.contains("vethwe-bridge") && !known.contains("02:00:00:00:77:77"), "{known}");
         old.wait_ping(there)?;
+
         // Weave Net recorded the container with another ID. This must not be reported as a conflict.
         ensure!(!first.log().contains("already owned"), "{}", first.log());
+
+        // DNS names are imported from the report.
         let found = first.weave(&["dns-lookup", "one"])?.ok()?;
         ensure!(found.trim() == OLD_ADDRESS, "{found}");
 
@@ -141,7 +145,7 @@ fn check_takeover(underlay: Underlay) {
             "the lowest free address is 10.32.0.4, not {address}"
         );
 
-        // The old container keeps its address, is reachable from all containers, and gets the new MTU.
+        // The old container keeps its address, and is reachable from all containers.
         let old_address = OLD_ADDRESS.parse()?;
         for (from, to) in [
             (&old, address),
@@ -151,9 +155,12 @@ fn check_takeover(underlay: Underlay) {
         ] {
             from.wait_ping(to)?;
         }
+
         // The old container also gets an IPv6 address.
         fresh.wait_ping(implied_ipv6(old_address))?;
         second.attached("six")?.0.wait_ping(implied_ipv6(old_address))?;
+
+        // The old container's MTU falls from 65535 to that of new containers.
         let mtu = |link: &str| {
             let words: Vec<&str> = link.split_whitespace().collect();
             let at = words.iter().position(|word| *word == "mtu")?;
@@ -169,13 +176,13 @@ fn check_takeover(underlay: Underlay) {
             Ok(Some(()))
         })?;
 
-        // The state file is read only once and never changed. `reset` deletes it; otherwise the next launch would
-        // import it again.
+        // The state file is never changed, and is read only once: a later launch ignores its content.
         ensure!(fs::read(&file)? == fs::read(&source)?, "the state file was changed");
         first.weave(&["stop"])?.ok()?;
         fs::write(&file, b"nobody reads this any more")?;
         first.weave(&launch)?.ok()?;
         let page = first.weave(&["status", "ipam"])?.ok()?;
+        // Five imported addresses, and that of the new container.
         ensure!(page.contains("(6 active)"), "{page}");
 
         // Weave Net has run on this host again. Its newer state is used if the state file was copied to the host.
@@ -188,6 +195,8 @@ fn check_takeover(underlay: Underlay) {
             ensure!(first.log().contains("Weave Net was here") == has_newer_state, "{}", first.log());
             old.wait_ping(there)?;
         }
+
+        // `reset` deletes the state file; otherwise the next launch would import it again.
         first.weave(&["reset"])?.ok()?;
         ensure!(!file.exists(), "reset did not delete the state file");
         Ok(())
@@ -202,14 +211,19 @@ fn launch_refuses_an_unusable_state_file_of_weave_net() {
         let source = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../weave-ctl/daemon/src/legacy/testdata/weavedata.db");
         fs::copy(&source, &file)?;
+
+        // A state file of another peer is refused, and the error names that peer.
         let other = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
         ensure!(other.contains("launch with --name 7a:00:00:00:00:01"), "{other}");
+
+        // A damaged state file is refused.
         fs::write(&file, b"half of it")?;
         let damaged = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
         ensure!(
             damaged.contains("weavedata.db") && damaged.contains("not a BoltDB file"),
             "{damaged}"
         );
+
         // After the file is moved away, as the message suggests, the daemon starts without it.
         fs::rename(&file, host.data_dir().join("old.db"))?;
         host.weave(&["launch", "--name", "::9"])?.ok().map(drop)
@@ -226,6 +240,8 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
         let (two, there) = host.attached("two")?;
         host.weave(&["expose"])?.ok()?;
         one.wait_ping(there)?;
+
+        // `WEAVE_NO_FASTDP` says that Weave Net will run without its fast datapath.
         let stop_for_weave_net = || {
             let mut stop = host.command("weave-ctl")?;
             stop.env("WEAVE_NO_FASTDP", "1").args(["stop", "--for-weave-net"]);
@@ -258,8 +274,10 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
                 .map(drop)
         };
         stop_for_weave_net()?;
-        // The command also works without a daemon, and again after another launch.
+        // The command also works without a daemon.
         stop_for_weave_net()?;
+
+        // Another launch takes the host over again, and can be handed back again.
         host.launch(&[])?;
         let links = host.exec(&["ip", "-o", "link"])?.ok()?;
         ensure!(

@@ -1,10 +1,8 @@
 //! Hosts and paths with different MTUs use the fast path, and packets of containers are never silently dropped for
 //! their size.
 
-use std::net::Ipv4Addr;
-
 use anyhow::{Context, Result, ensure};
-use weave_tests::endpoints::{attach_all, first_and_last, ping_size, wait_all_pings};
+use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, ping_size, wait_all_pings};
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
@@ -12,18 +10,19 @@ use weave_tests::traffic::bulk_tcp;
 const FAST: &str = "established fastdp";
 
 /// Checks that pings of 3,000 bytes arrive, with and without fragmentation by the sender, and that TCP works.
-fn check_all_sizes(from: &Container, to: &(Container, Ipv4Addr)) -> Result<()> {
+fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
     for df in ["want", "dont"] {
         let what = format!(
             "responses to large pings from {} to {} ({df})",
             from.netns(),
-            to.1
+            to.ip
         );
-        wait_for(&what, LIMIT, || ping_size(from, to.1, 3000, df)?.ok().map(Some))?;
+        wait_for(&what, LIMIT, || ping_size(from, to.ip, 3000, df)?.ok().map(Some))?;
     }
-    bulk_tcp(from.netns(), to.0.netns(), to.1, 1 << 20)
+    bulk_tcp(from.netns(), to.container.netns(), to.ip, 1 << 20)
 }
 
+/// Checks that `doctor` does not mistake a small MTU for a firewall that blocks packets.
 fn no_firewall_finding(host: &Host) -> Result<()> {
     let printed = host.weave(&["doctor"])?.stdout;
     ensure!(!printed.contains("firewall"), "{printed}");
@@ -40,23 +39,28 @@ fn hosts_with_different_mtus() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
+
+        // All connections use the fast path, and packets of every size pass between all containers.
         for host in lab.hosts() {
             host.wait_connections(2, FAST)?;
             no_firewall_finding(host)?;
         }
-        for (from, own) in &ends {
-            for to in ends.iter().filter(|(_, address)| address != own) {
-                check_all_sizes(from, to)?;
+        for from in &ends {
+            for to in ends.iter().filter(|to| to.ip != from.ip) {
+                check_all_sizes(&from.container, to)?;
             }
         }
+
+        // The host with jumbo frames shows why its connection has a smaller MTU.
         let first = lab.host(1)?;
         first.wait_connection_to(
             lab.host(2)?,
             &["mtu=1416", "narrow=\"the peer's overlay MTU is 1416\""],
         )?;
-        // Packets of the host itself pass the bridge.
+
+        // Large packets of the host itself also arrive, although they take the bridge.
         first.weave(&["expose"])?.ok()?;
-        let (_, (_, target)) = first_and_last(&ends)?;
+        let (_, Endpoint { ip: target, .. }) = first_and_last(&ends)?;
         wait_for("responses to large pings from the host", LIMIT, || {
             let words = [
                 "ping",
@@ -76,6 +80,7 @@ fn hosts_with_different_mtus() {
     });
 }
 
+/// The first and the middle host have an MTU of 9000, the last has 1500. The first reaches the last only by relay.
 #[test]
 fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
     Plan::mesh(3).test("unequal-relay", |lab: &Lab| {
@@ -91,8 +96,8 @@ fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
         wait_all_pings(&ends)?;
         middle.wait_connections(2, FAST)?;
         let (one, three) = first_and_last(&ends)?;
-        check_all_sizes(&one.0, three)?;
-        check_all_sizes(&three.0, one)
+        check_all_sizes(&one.container, three)?;
+        check_all_sizes(&three.container, one)
     });
 }
 
@@ -108,6 +113,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             host.wait_connection_to(other, &[FAST, "mtu=1416"])?;
         }
 
+        // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
+        // these bytes over IPv4, and 70 over IPv6.
         let mtu = if first.address().is_ipv4() {
             "mtu=1350"
         } else {
@@ -119,8 +126,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             no_firewall_finding(host)?;
         }
         ensure!(block.dropped()? > 0, "the firewall dropped nothing");
-        check_all_sizes(&one.0, two)?;
-        check_all_sizes(&two.0, one)?;
+        check_all_sizes(&one.container, two)?;
+        check_all_sizes(&two.container, one)?;
         let printed = first.weave(&["doctor"])?.stdout;
         ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
 
@@ -130,7 +137,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             .wait_connection_to(second, &[FAST, "mtu=1216"])
             .context("the peer was not informed of the new MTU")?;
         second.wait_connection_to(first, &[FAST, "mtu=1216"])?;
-        check_all_sizes(&one.0, two)?;
-        check_all_sizes(&two.0, one)
+        check_all_sizes(&one.container, two)?;
+        check_all_sizes(&two.container, one)
     });
 }

@@ -29,6 +29,8 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
         let IpAddr::V4(target) = server.ip else {
             bail!("the server has no IPv4 address")
         };
+
+        // Containers of `attach` and of CNI get netkit pairs, and reach each other.
         let (pod, _) = Runtime::new(first)?.attached("pod")?;
         for container in [&client.container, &outsider.container, &pod] {
             ensure!(interface(container)?.0 == "netkit");
@@ -37,6 +39,8 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
         }
         wait_linked(second, &server.container)?;
         ensure!(first.weave(&["ps"])?.ok()?.contains(&format!("{}/", client.ip)));
+
+        // Traffic to another host skips the queue between container and host, but not source validation.
         wait_queue_skipped(first, &client, &server)?;
         for address in [server.ip, implied_ipv6(target).into()] {
             bulk_tcp(
@@ -61,12 +65,15 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
         on_veth.wait_ping(server.ip)?;
         wait_queue_skipped(first, &client, &server)?;
 
+        // The client's egress policy is enforced. The server's policy is left out (`[..1]`), so that only the sending
+        // side can block the connection.
         let (allowed, forbidden) = (server.listen(80)?, server.listen(81)?);
         policy::apply(first, &only_between("client", "server", 80)[..1])?;
         client.connect(&allowed)?;
         client.cannot_connect(&forbidden)?;
         outsider.connect(&forbidden)?;
 
+        // `detach` and `reset` delete netkit pairs.
         first.detach(&outsider.container, &[])?;
         ensure!(
             interface(&outsider.container).is_err(),
@@ -87,12 +94,16 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
         let host = lab.host(1)?;
         need_netkit(host)?;
         let engine = Engine::start(host)?;
+
+        // A host that encrypts all traffic keeps veth pairs.
         engine.launch(&["--password", "correct horse battery staple"])?;
         let status = engine.weave(&["status"])?.ok()?;
         ensure!(
             status.contains("Interfaces: veth (netkit is not faster with encryption)"),
             "{status}"
         );
+
+        // Without a password, containers of `attach` and of the Docker plugin both get netkit pairs.
         engine.weave(&["reset"])?.ok()?;
         engine.launch(&[])?;
         wait_for("the network of the plugin", LIMIT, || {
@@ -116,6 +127,8 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
             .exec(&["ip", "-o", "link", "show", "master", "weave", "type", "netkit"])?
             .ok()?;
         ensure!(ports.lines().count() == 2, "{ports}");
+
+        // `stop --for-weave-net` finds the container on netkit, and prints the request that records its address.
         engine.docker(&["rm", "--force", "plugged"])?.ok()?;
         let advice = engine.weave(&["stop", "--for-weave-net"])?;
         ensure!(
@@ -129,6 +142,7 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
 /// Skips the test unless the kernel has netkit. The daemon's own probe is under test, so it is not used here.
 fn need_netkit(host: &Host) -> Result<()> {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
+    // netkit exists since Linux 6.7, but works as a bridge port only since 6.10.
     let refuses_macs = ["6.7.", "6.8.", "6.9."]
         .iter()
         .any(|old| release.starts_with(old));
@@ -163,6 +177,8 @@ fn check_source_validation(host: &Host, from: &Container, to: &Container, target
     let maps = Maps::open(host.bpf_dir())?;
     let before = maps.counters()?;
     let sender = Sender::open(from.netns(), "ethwe")?;
+    // The socket claims IPv4 for both frames. The header of the second contradicts this with 0x88b5, an EtherType for
+    // experiments, so it counts as malformed.
     sender.claim_protocol(0x0800)?;
     for ether_type in [0x0800, 0x88b5] {
         sender.send(

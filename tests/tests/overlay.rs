@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_both_ways, ping_size, wait_all_pings, wait_broadcast_answers,
+    attach_all, bulk_tcp_both_ways, first_and_last, ping_size, wait_all_pings, wait_broadcast_answers,
 };
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -29,6 +29,7 @@ fn containers_on_two_hosts_reach_each_other() {
         };
         bulk_tcp_both_ways(one, two, TCP_BYTES)?;
 
+        // `status peers` lists both hosts with peer name and nickname.
         let peers = lab.host(1)?.weave(&["status", "peers"])?.ok()?;
         for host in lab.hosts() {
             let expected = format!("{}({})", host.peer_name(), host.name());
@@ -48,17 +49,19 @@ fn containers_run_their_own_tunnel_through_the_overlay() {
                 host.wait_connections(1, &format!("established {overlay}"))?;
             }
             wait_all_pings(&ends)?;
-            for (index, (container, _)) in ends.iter().enumerate() {
-                let (remote, number) = (ends[1 - index].1, index + 1);
+
+            // Each container creates a VXLAN tunnel to the other, so TCP is encapsulated twice.
+            for (index, end) in ends.iter().enumerate() {
+                let (remote, number) = (ends[1 - index].ip, index + 1);
                 let script = format!(
                     "ip link add inner up type vxlan id 5 remote {remote} dstport 4789 dev ethwe
                      ip address add 192.168.7.{number}/24 dev inner"
                 );
-                container.exec(&["sh", "-ec", &script])?.ok()?;
+                end.container.exec(&["sh", "-ec", &script])?.ok()?;
             }
             bulk_tcp(
-                ends[0].0.netns(),
-                ends[1].0.netns(),
+                ends[0].container.netns(),
+                ends[1].container.netns(),
                 Ipv4Addr::new(192, 168, 7, 2),
                 2 << 20,
             )
@@ -71,9 +74,9 @@ fn containers_on_one_host_reach_each_other() {
     Plan::mesh(1).test("one-host", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
-        let (one, two) = (host.attached("c1")?, host.attached("c2")?);
-        ensure!(one.1 != two.1, "both containers got the address {}", one.1);
-        one.0.wait_ping(two.1)?;
+        let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
+        ensure!(one.ip != two.ip, "both containers got the address {}", one.ip);
+        one.container.wait_ping(two.ip)?;
         bulk_tcp_both_ways(&one, &two, TCP_BYTES)
     });
 }
@@ -84,7 +87,7 @@ fn five_hosts_connect_and_allocate_distinct_addresses() {
         // Each host is given the address of one other host only.
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
-        let distinct: BTreeSet<Ipv4Addr> = ends.iter().map(|(_, address)| *address).collect();
+        let distinct: BTreeSet<Ipv4Addr> = ends.iter().map(|end| end.ip).collect();
         ensure!(distinct.len() == 5, "an address was allocated twice: {ends:?}");
         for host in lab.hosts() {
             host.wait_connections(4, "established fastdp")?;
@@ -119,8 +122,13 @@ fn traffic_passes_with_xdp() {
             let [first, middle, last] = ends.as_slice() else {
                 anyhow::bail!("the lab does not have three hosts")
             };
-            bulk_tcp(first.0.netns(), middle.0.netns(), middle.1, 8 << 20)?;
-            bulk_tcp(first.0.netns(), last.0.netns(), last.1, 8 << 20)
+            bulk_tcp(
+                first.container.netns(),
+                middle.container.netns(),
+                middle.ip,
+                8 << 20,
+            )?;
+            bulk_tcp(first.container.netns(), last.container.netns(), last.ip, 8 << 20)
         });
     }
 }
@@ -135,7 +143,7 @@ fn traffic_resumes_when_a_link_is_up_again() {
             anyhow::bail!("the lab does not have two hosts")
         };
         lab.link(lab.host(2)?, false)?;
-        one.0.no_ping(two.1)?;
+        one.container.no_ping(two.ip)?;
         lab.link(lab.host(2)?, true)?;
         wait_all_pings(&ends)
     });
@@ -154,9 +162,10 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        let [(one, _), (two, target)] = ends.as_slice() else {
-            anyhow::bail!("the lab does not have two hosts")
-        };
+        let (first, last) = first_and_last(&ends)?;
+        let (one, two, target) = (&first.container, &last.container, &last.ip);
+
+        // A packet as large as the MTU passes with the DF flag (`do`).
         let mtu = mtu_of(one)?;
         ensure!(
             (1300..1500).contains(&mtu),
@@ -166,7 +175,8 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
             .ok()
             .context("a packet as large as the MTU was lost")?;
 
-        // This container ignores the MTU of its interface.
+        // The container raises its MTU above that of the overlay. Its large packets are refused if they have the DF
+        // flag, and fragmented otherwise.
         netns::ip(&["-n", one.netns(), "link", "set", "ethwe", "mtu", "3000"])?;
         let refused = ping_size(one, *target, 2500, "do")?;
         ensure!(
@@ -187,6 +197,7 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
 
 #[test]
 fn the_overlay_mtu_follows_the_underlay_or_the_option() {
+    // Jumbo frames in the underlay raise the overlay MTU.
     Plan::mesh(2).mtu(9000).test("jumbo", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
@@ -194,14 +205,16 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
         let [one, two] = ends.as_slice() else {
             anyhow::bail!("the lab does not have two hosts")
         };
-        let mtu = mtu_of(&one.0)?;
+        let mtu = mtu_of(&one.container)?;
         ensure!(
             (8500..9000).contains(&mtu),
             "the overlay MTU is {mtu} with an underlay MTU of 9000"
         );
-        ping_size(&one.0, two.1, mtu, "do")?.ok()?;
+        ping_size(&one.container, two.ip, mtu, "do")?.ok()?;
         bulk_tcp_both_ways(one, two, TCP_BYTES)
     });
+
+    // `--mtu` overrides the detected MTU.
     Plan::mesh(1).test("mtu-chosen", |lab: &Lab| {
         let host: &Host = lab.host(1)?;
         host.launch(&["--mtu", "1200"])?;
@@ -218,6 +231,8 @@ fn traffic_resumes_after_an_underlay_address_changed() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
+
+        // The second host's address is replaced. `nodad` makes an IPv6 address usable at once.
         let host = lab.host(2)?;
         netns::ip(&[
             "-n",

@@ -8,7 +8,7 @@ use weave_report::fastdp::{OpenVswitch, UNCHECKED};
 use weave_report::{FastDatapath, Report};
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
-    End, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, ping_size,
+    Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, ping_size,
     wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
@@ -18,20 +18,23 @@ use weave_tests::policy::{self, App};
 use weave_tests::process::{LIMIT, signal, wait_for};
 use weave_tests::wiretap::{Wiretap, secret_pings};
 
+/// Returns options with which Open vSwitch forwards packets, while BPF programs still check them.
 fn explicit_ovs() -> Options {
     Options::new().arg("--datapath=ovs")
 }
 
+/// Returns options with which the system call `bpf` fails, so that the daemon falls back to Open vSwitch.
 fn bpf_forbidden() -> Options {
     Options::new().without_bpf()
 }
 
+/// Returns whether the kernel has the generic netlink family of Open vSwitch.
 fn has_open_vswitch(host: &Host) -> bool {
     host.sh("genl ctrl get name ovs_datapath").is_ok()
 }
 
 /// Launches all hosts, waits until each has a fast path to the next, and returns a container on each.
-fn launch(lab: &Lab) -> Result<Vec<End>> {
+fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
     let lacking = Unsupported::new("needs Open vSwitch: cargo xtask test --kernel 6.1 ovs");
     ensure!(has_open_vswitch(lab.host(1)?), lacking);
     lab.launch_all(&[])?;
@@ -43,8 +46,10 @@ fn launch(lab: &Lab) -> Result<Vec<End>> {
     Ok(ends)
 }
 
+/// Waits until both hosts use `overlay` (`fastdp` or `sleeve`) for their connection to each other.
 fn wait_overlay(first: &Host, second: &Host, overlay: &str) -> Result<()> {
-    // The name of the peer follows that of the overlay, which may also occur in the reason for a fallback.
+    // The overlay's name alone could match the reason for a fallback, so the pattern includes the next column: the peer
+    // name, which starts with `7a:` in a lab.
     let parts = ["established", &format!("{overlay} 7a:")];
     first.wait_connection_to(second, &parts)?;
     second.wait_connection_to(first, &parts).map(drop)
@@ -56,6 +61,7 @@ fn report(host: &Host) -> Result<Report> {
 
 /// Waits until Open vSwitch works and the daemon's report satisfies `holds`.
 fn wait_report(host: &Host, what: &str, holds: impl Fn(&FastDatapath, &OpenVswitch) -> bool) -> Result<()> {
+    // This text is part of the errors "cannot write ..." and "cannot update ...", which must never have occurred.
     let log = host.log();
     ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
     wait_for(what, LIMIT, || {
@@ -66,6 +72,7 @@ fn wait_report(host: &Host, what: &str, holds: impl Fn(&FastDatapath, &OpenVswit
     })
 }
 
+/// Waits until the fast path's packet counter with the name `verdict` is above zero.
 fn wait_counted(host: &Host, verdict: &str) -> Result<()> {
     wait_report(host, verdict, |fast, _| fast.counters[verdict] > 0)
 }
@@ -84,6 +91,7 @@ fn dpctl(host: &Host, arguments: &str) -> Result<String> {
     host.sh(&format!("{program} {arguments}"))
 }
 
+/// Runs `weave reset`, and checks that it leaves none of weave's interfaces, and no runtime file named after them.
 fn check_reset(host: &Host) -> Result<()> {
     host.weave(&["reset", "--force"])?.ok()?;
     let left = host.sh("ip -o link | cut -d ' ' -f 2; ls $WEAVE_RUN_DIR")?;
@@ -91,20 +99,22 @@ fn check_reset(host: &Host) -> Result<()> {
     Ok(())
 }
 
-fn listen(end: &End) -> Result<UdpSocket> {
-    let socket = netns::inside(end.0.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
+/// Opens a non-blocking UDP socket on port 9000 in the container.
+fn listen(end: &Endpoint) -> Result<UdpSocket> {
+    let socket = netns::inside(end.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
     socket.set_nonblocking(true)?;
     Ok(socket)
 }
 
 /// Checks that frames with VLAN tags arrive. The receiver's kernel ignores tags with the ID 0.
-fn check_tagged(from: &End, to: &End) -> Result<()> {
+fn check_tagged(from: &Endpoint, to: &Endpoint) -> Result<()> {
     let (sender, mac) = (
-        Sender::open(from.0.netns(), "ethwe")?,
-        packets::mac(to.0.netns(), "ethwe")?,
+        Sender::open(from.container.netns(), "ethwe")?,
+        packets::mac(to.container.netns(), "ethwe")?,
     );
     for tags in [&[TAG][..], &[SERVICE_TAG, TAG]] {
-        let (socket, packet) = (listen(to)?, packets::udp(from.1, to.1, 9000, "tagged"));
+        let (socket, packet) = (listen(to)?, packets::udp(from.ip, to.ip, 9000, "tagged"));
+        // The first frame may match no flow, so that the daemon forwards it and adds the flow for the second.
         for way in [
             "a tagged frame through the daemon",
             "a tagged frame through its flow",
@@ -116,8 +126,14 @@ fn check_tagged(from: &End, to: &End) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the second host counts a VXLAN packet from the underlay as `verdict`, and does not deliver it.
-fn check_refused(lab: &Lab, (one, two): (&End, &End), source: [u8; 4], verdict: &str) -> Result<()> {
+/// Forges a VXLAN packet with the outer source address `source` and a frame from container `one` to `two`. Checks that
+/// the second host drops it, and counts it as `verdict`.
+fn check_refused(
+    lab: &Lab,
+    (one, two): (&Endpoint, &Endpoint),
+    source: [u8; 4],
+    verdict: &str,
+) -> Result<()> {
     let (second, socket) = (lab.host(2)?, listen(two)?);
     let peers = report(second)?.router.peers;
     let id = |nick| {
@@ -128,17 +144,20 @@ fn check_refused(lab: &Lab, (one, two): (&End, &End), source: [u8; 4], verdict: 
     };
     let (dst, src) = id("h2").zip(id("h1")).context("a peer is missing")?;
     let vxlan = [
+        // VXLAN header: I flag; VNI = destination and source short IDs, 12 bits each. The inner frame follows.
         &(8 << 56 | u64::from(dst << 12 | src) << 8).to_be_bytes()[..],
-        &packets::mac(two.0.netns(), "ethwe")?,
-        &packets::mac(one.0.netns(), "ethwe")?,
-        &packets::tagged(&[], 0x0800, &packets::udp(one.1, two.1, 9000, "forged")),
+        &packets::mac(two.container.netns(), "ethwe")?,
+        &packets::mac(one.container.netns(), "ethwe")?,
+        &packets::tagged(&[], 0x0800, &packets::udp(one.ip, two.ip, 9000, "forged")),
     ];
     let forged = packets::udp(source.into(), second.ipv4()?, VXLAN_PORT, vxlan.concat());
+    // `s0` is the bridge that connects the hosts.
     let (attacker, to) = (
         Sender::open(&lab.underlay(), "s0")?,
         packets::mac(second.netns(), "eth0")?,
     );
-    // The daemon must not restore the other defences before the packet has reached the flows.
+    // Remove the nftables and IPsec filters so that only the flows can drop the packet; freeze the daemon so that it
+    // cannot restore them.
     while_frozen(second, || {
         second.sh("nft delete table inet weave; ip xfrm policy deleteall dir in")?;
         attacker.send(to, &packets::tagged(&[], 0x0800, &forged))
@@ -163,15 +182,19 @@ fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
         .options(bpf_forbidden())
         .test("ovs-lacking", |lab: &Lab| {
             let host = lab.host(1)?;
+            // The error says what the host lacks. `--datapath=ovs` is tried only on kernels without Open vSwitch.
             let no_ovs = (!has_open_vswitch(host)).then_some(("--datapath=ovs", "modprobe openvswitch"));
             for (flag, advice) in no_ovs.into_iter().chain([("--datapath=bpf", "CAP_BPF")]) {
                 let error = host.launch(&[flag]).err().context("the launch has succeeded")?;
                 ensure!(error.to_string().contains(advice), "{error}");
             }
+
+            // Weave Net's device name is accepted and ignored.
             host.launch(&["--datapath=datapath"])
         });
 }
 
+/// Only the first host forbids BPF, so the two back ends must work with each other.
 #[test]
 fn a_host_without_bpf_uses_open_vswitch() {
     Plan::mesh(2)
@@ -179,21 +202,27 @@ fn a_host_without_bpf_uses_open_vswitch() {
         .test("ovs", |lab: &Lab| {
             let (ends, first) = (launch(lab)?, lab.host(1)?);
             let (one, two) = first_and_last(&ends)?;
+
+            // The status names the back end, and warns that source validation and network policy are missing.
             let status = first.weave(&["status"])?.ok()?;
             ensure!(
                 status.contains("Datapath: Open vSwitch") && status.contains(UNCHECKED),
                 "{status}"
             );
+
+            // Traffic passes, and most packets match a flow in the kernel instead of going through the daemon.
             bulk_tcp_both_ways(one, two, 200_000)?;
-            // A late heartbeat may have moved the stream to sleeve.
-            let _pings = one.0.spawn(&["ping", "-n", &two.1.to_string()])?;
+            // After a late heartbeat, the TCP stream may have used sleeve. Continuous pings ensure that flows are used.
+            let _pings = one.container.spawn(&["ping", "-n", &two.ip.to_string()])?;
             wait_report(first, "packets in flows", |fast, ovs| {
                 fast.counters["bridge_out"] > 0 && ovs.hit > ovs.missed
             })?;
+
             check_reset(first)
         });
 }
 
+/// The first host has only IPv4 and the third only IPv6, so the second relays all their traffic.
 #[test]
 fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
     let plan = Plan::line(3).options(bpf_forbidden()).underlay(Underlay::Both);
@@ -204,36 +233,51 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         let ends = launch(lab)?;
         let (one, two) = first_and_last(&ends)?;
         let (first, middle) = (lab.host(1)?, lab.host(2)?);
+        // Unicast, fragments, VLAN tags and broadcasts pass between the ends of the line.
         let check = || {
             bulk_tcp_both_ways(one, two, 300_000)?;
-            wait_large_ping(&one.0, implied_ipv6(two.1))?;
+            wait_large_ping(&one.container, implied_ipv6(two.ip))?;
             check_tagged(one, two)?;
             check_tagged(two, one)?;
             wait_broadcast_answers(&ends, 0)?;
             wait_broadcast_answers(&ends, 2)
         };
+
+        // While VXLAN is blocked on the first hop, the middle host relays between sleeve and the fast path.
         let block = lab.block_vxlan(first, middle)?;
         wait_overlay(first, middle, "sleeve")?;
         check().context("with sleeve")?;
         wait_counted(middle, "relay_sleeve")?;
+
+        // The same traffic passes with the fast path on both hops.
         block.unblock()?;
         wait_overlay(first, middle, "fastdp")?;
         check()?;
 
+        // Packets from the host itself pass, also if their sender is not root.
         first.weave(&["expose"])?.ok()?;
-        first.ping_as_nobody(two.1)?;
-        one.0.exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?.ok()?;
-        ping_size(&one.0, two.1, 2000, "dont")?.ok()?;
-        let refused = ping_size(&one.0, two.1, 2000, "do")?;
+        first.ping_as_nobody(two.ip)?;
+
+        // A packet above the overlay MTU of 1416 is fragmented, or refused by ICMP if it has the DF flag (`do`).
+        one.container
+            .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
+            .ok()?;
+        ping_size(&one.container, two.ip, 2000, "dont")?.ok()?;
+        let refused = ping_size(&one.container, two.ip, 2000, "do")?;
         ensure!(refused.stdout.contains("Frag needed"), "{refused}");
-        one.0.exec(&["ip", "link", "set", "ethwe", "mtu", "1416"])?.ok()?;
+        one.container
+            .exec(&["ip", "link", "set", "ethwe", "mtu", "1416"])?
+            .ok()?;
+
+        // So far, no flow has needed a repair, and no packet was dropped because of a kernel error.
         for host in lab.hosts() {
             wait_report(host, "no refused flow", |fast, ovs| {
                 ovs.repairs + fast.counters["drop_error"] == 0
             })?;
         }
 
-        // All at once, so that no daemon changes its flows because another has died.
+        // The flows carry the same traffic without daemons. All daemons are frozen before the first is killed, so that
+        // none changes its flows because a peer has died.
         let daemons: Vec<i32> = lab.hosts().iter().flat_map(Host::daemon_pids).collect();
         for number in [libc::SIGSTOP, libc::SIGKILL] {
             daemons.iter().for_each(|pid| signal(*pid, number));
@@ -250,6 +294,8 @@ fn a_broadcast_arrives_once_in_a_triangle() {
             let ends = launch(lab)?;
             wait_overlay(lab.host(1)?, lab.host(3)?, "fastdp")?;
             let sockets = ends.iter().map(listen).collect::<Result<Vec<_>>>()?;
+
+            // The containers take turns to broadcast a number. A duplicate would be read in place of the next number.
             for number in 0..12 {
                 let sender = &sockets[usize::from(number) % sockets.len()];
                 sender.set_broadcast(true)?;
@@ -274,7 +320,9 @@ fn flows_outlive_the_daemon_and_are_repaired() {
         .test("ovs-repair", |lab: &Lab| {
             let ends = launch(lab)?;
             let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
-            let pings = secret_pings(&one.0, two.1)?;
+
+            // No ping is lost while the daemon is killed and restarted. The new daemon adopts the existing flows.
+            let pings = secret_pings(&one.container, two.ip)?;
             wait_answers(&pings, 5)?;
             first.kill_daemon()?;
             wait_answers(&pings, 20)?;
@@ -284,17 +332,22 @@ fn flows_outlive_the_daemon_and_are_repaired() {
             check_no_loss(pings)?;
             ensure!(first.log().contains("flows of an earlier daemon"));
 
+            // The standard tool can list the flows, among them the one that tunnels to the second host.
             let flows = dpctl(first, "dump-flows")?;
             ensure!(
                 flows.contains(&format!("dst={},ttl=64,flags(df|key)", second.address())),
                 "{flows}"
             );
+
+            // The daemon deletes a flow that another program has added. Port 77 and the EtherType are arbitrary.
             dpctl(first, "add-flow weave-ovs 'in_port(77),eth(),eth_type(0x1234)' 0")?;
             wait_report(first, "the deletion of a foreign flow", |_, ovs| ovs.repairs > 0)?;
             ensure!(!dpctl(first, "dump-flows")?.contains("in_port(77)"));
 
+            // The daemon notices an overflow of its netlink socket, and restores deleted flows. Without flows, all
+            // frames queue up for the frozen daemon. 0x88b5 is an EtherType for experiments.
             let (sender, frame) = (
-                Sender::open(one.0.netns(), "ethwe")?,
+                Sender::open(one.container.netns(), "ethwe")?,
                 packets::tagged(&[], 0x88b5, &[0; 1300]),
             );
             while_frozen(first, || {
@@ -305,6 +358,7 @@ fn flows_outlive_the_daemon_and_are_repaired() {
                 ovs.overflows > 0 && ovs.lost > 0 && ovs.repairs > 1
             })?;
 
+            // The daemon restores the datapath, its ports and the bridge after each kind of damage.
             for damage in [
                 "del-dp weave-ovs",
                 "del-if weave-ovs vethwe-sleeve",
@@ -312,22 +366,33 @@ fn flows_outlive_the_daemon_and_are_repaired() {
                 "ip link set weave-ovs nomaster down",
                 "ip link delete weave",
             ] {
-                let run = if damage.starts_with("ip ") { sh } else { dpctl };
+                let run = if damage.starts_with("ip ") {
+                    Host::sh
+                } else {
+                    dpctl
+                };
                 run(first, damage)?;
                 wait_for(&format!("the repair after {damage}"), LIMIT, || {
+                    // The two ports are `vxlan-6784` and `vethwe-sleeve`.
                     Ok((first.sh("ip -o link show master weave-ovs")?.lines().count() == 2).then_some(()))
                 })?;
                 wait_overlay(first, second, "fastdp").context(damage)?;
-                one.0.wait_ping(two.1).context(damage)?;
+                one.container.wait_ping(two.ip).context(damage)?;
             }
+
+            // Unlike a crash, `stop` deletes the flows.
             second.weave(&["stop"])?.ok()?;
             ensure!(dpctl(second, "dump-flows")?.is_empty(), "flows after stop");
+
+            // `reset` cleans up even if the daemon and the datapath are already gone.
             first.kill_daemon()?;
             dpctl(first, "del-dp weave-ovs")?;
             check_reset(first)
         });
 }
 
+/// The first host has BPF and replaces its keys every few seconds; the second has no BPF. All packets between them are
+/// captured, and examined at the end.
 #[test]
 fn traffic_is_encrypted_and_never_in_clear() {
     let password = "correct horse battery staple";
@@ -344,9 +409,11 @@ fn traffic_is_encrypted_and_never_in_clear() {
                 );
                 let (tap, ends) = (Wiretap::start(lab, first)?, launch(lab)?);
                 let (one, two) = first_and_last(&ends)?;
-                let pings = secret_pings(&one.0, two.1)?;
+
+                // No ping is lost while keys are replaced, or while a daemon is killed and restarted.
+                let pings = secret_pings(&one.container, two.ip)?;
                 bulk_tcp_both_ways(one, two, 200_000)?;
-                // Long enough for the deletion of the first keys.
+                // 1,000 pings take 20 s, which is long enough for the first keys to be deleted.
                 wait_answers(&pings, 1000)?;
                 second.kill_daemon()?;
                 wait_answers(&pings, 10)?;
@@ -354,54 +421,77 @@ fn traffic_is_encrypted_and_never_in_clear() {
                 wait_overlay(first, second, "fastdp")?;
                 check_no_loss(pings)?;
 
-                let pings = [secret_pings(&one.0, two.1)?, secret_pings(&two.0, one.1)?];
+                // Pings run in both directions from here on, so that any leak appears in the capture.
+                let pings = [
+                    secret_pings(&one.container, two.ip)?,
+                    secret_pings(&two.container, one.ip)?,
+                ];
+
+                // Unencrypted VXLAN is dropped even if it has a peer's address. The test can forge only IPv4 packets.
                 if let Ok(neighbour) = first.ipv4() {
                     check_refused(lab, (one, two), neighbour.octets(), "drop_unencrypted")?;
                 }
+
+                // Without IPsec policies, traffic stops instead of leaving unencrypted, until the daemon restores them.
+                // Only the host with BPF also withstands the loss of its nftables table (docs/ovs.md).
                 for (host, damage) in [
                     (first, "nft flush ruleset; ip xfrm policy flush"),
                     (second, "ip xfrm policy flush"),
                 ] {
+                    // The daemon must first restore its table, which `check_refused` may have deleted.
                     wait_for("the firewall rules", LIMIT, || {
                         host.sh("nft list table inet weave").map(Some)
                     })?;
-                    while_frozen(host, || host.sh(damage).and_then(|_| one.0.no_ping(two.1)))?;
+                    while_frozen(host, || {
+                        host.sh(damage).and_then(|_| one.container.no_ping(two.ip))
+                    })?;
                     wait_answers(&pings[0], 10)?;
                     wait_overlay(first, second, "fastdp")?;
                 }
+
+                // Nothing leaves unencrypted during `reset` after a crash, or after `stop`.
                 second.kill_daemon()?;
                 check_reset(second)?;
                 first.weave(&["stop"])?.ok()?;
-                one.0.no_ping(two.1)?;
+                one.container.no_ping(two.ip)?;
                 tap.check_encrypted()
             });
     }
 }
 
+/// Both hosts forward with Open vSwitch and permit BPF, which source validation and network policy need.
 #[test]
 fn source_validation_mac_moves_and_policy_work() {
     Plan::mesh(2).underlay(Underlay::Ipv4).options(explicit_ovs()).test("ovs-checks", |lab: &Lab| {
         let ends = launch(lab)?;
         let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
+
+        // `doctor` does not report BPF programs or interfaces as no longer attached.
         let findings = first.weave(&["doctor"])?;
         ensure!(findings.success() && !findings.stdout.contains("attached"), "{findings}");
-        let forged = packets::udp([10, 33, 0, 9].into(), two.1, 9000, "forged");
-        Sender::open(one.0.netns(), "ethwe")?.send([0xff; 6], &packets::tagged(&[], 0x0800, &forged))?;
+
+        // A container's packet with a source address that is not its own is dropped.
+        let forged = packets::udp([10, 33, 0, 9].into(), two.ip, 9000, "forged");
+        Sender::open(one.container.netns(), "ethwe")?.send([0xff; 6], &packets::tagged(&[], 0x0800, &forged))?;
         wait_counted(first, "drop_spoofed_ip")?;
+
+        // VXLAN from an underlay address that belongs to no peer is dropped.
         check_refused(lab, (one, two), [172, 30, 0, 99], "drop_unknown_sender")?;
 
+        // The flows follow a MAC address that moves to the second host and back, like a migrating virtual machine.
         let guest = first.container("guest")?;
         let plug = format!("ip link add guest up master weave type veth peer name eth0 netns {}", guest.netns());
         let set_up = "ip link set eth0 address 02:00:00:00:00:77 up; ip address add 10.33.0.7/12 dev eth0";
         for host in [first, second, first] {
             host.sh(&plug)?;
             guest.exec(&["sh", "-ec", set_up])?.ok()?;
-            ends.iter().try_for_each(|end| guest.wait_ping(end.1))?;
+            ends.iter().try_for_each(|end| guest.wait_ping(end.ip))?;
             host.sh("ip link delete guest")?;
         }
 
+        // A policy that admits only `client` stays in force when the server's host changes its back end.
         let (client, server) = (App::attach(first, "client")?, App::attach(second, "server")?);
-        one.0.wait_ping(server.ip)?;
+        one.container.wait_ping(server.ip)?;
         let from = serde_json::json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "client"}}}]}]});
         policy::apply(first, &[policy::network_policy("server", "server", from)])?;
         for datapath in ["ovs", "bpf", "ovs"] {
@@ -410,11 +500,13 @@ fn source_validation_mac_moves_and_policy_work() {
             wait_overlay(first, second, "fastdp")?;
             ensure!(second.sh("ip link show weave-ovs").is_ok() == (datapath == "ovs"));
             client.container.wait_ping(server.ip).context(datapath)?;
-            ends.iter().try_for_each(|end| end.0.no_ping(server.ip)).context(datapath)?;
+            ends.iter().try_for_each(|end| end.container.no_ping(server.ip)).context(datapath)?;
         }
+
+        // A launch with `--no-fastdp` deletes the datapath, and traffic continues on sleeve.
         second.kill_daemon()?;
         second.launch(&["--no-fastdp", &first.address().to_string()])?;
         ensure!(second.sh("ip link show weave-ovs").is_err());
-        one.0.wait_ping(two.1)
+        one.container.wait_ping(two.ip)
     });
 }

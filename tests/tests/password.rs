@@ -26,6 +26,7 @@ fn wait_status(host: &Host, code: i32, expected: &[&str]) -> Result<()> {
     })
 }
 
+/// Stops a running `ping` and checks that no sequence number is missing between its responses.
 fn check_no_loss(pings: Background) -> Result<()> {
     // The test may need less time than a meaningful number of pings.
     wait_for("more than ten ping responses", LIMIT, || {
@@ -38,6 +39,7 @@ fn check_no_loss(pings: Background) -> Result<()> {
     Ok(())
 }
 
+/// Three peers change the password one after another, while a container pings containers on the other two hosts.
 #[test]
 fn a_password_change_loses_no_packets() {
     let plan = Plan::mesh(3).options(Options::new().password(OLD_PASSWORD));
@@ -56,13 +58,14 @@ fn a_password_change_loses_no_packets() {
             from.wait_connection_to(to, &[ENCRYPTED])?;
         }
         let pings = |to: usize| {
-            let (from, to) = (&ends[0].0, ends[to].1);
+            let (from, to) = (&ends[0].container, ends[to].ip);
             from.wait_ping(to)?;
             from.spawn(&["ping", "-n", "-i", "0.02", &to.to_string()])
         };
         let to_second = pings(1)?;
         wait_status(first, 0, &["No change"])?;
 
+        // After the first peer has changed, it names the peers that have not, and refuses to finish the change.
         let reported = change(first)?;
         ensure!(
             reported.contains("(h2)") && reported.contains("(h3)"),
@@ -84,6 +87,7 @@ fn a_password_change_loses_no_packets() {
         ensure!(summary.contains("Password: being changed"), "{summary}");
         change(third)?;
 
+        // Once all peers have the new password, each can finish the change. The connections stay encrypted.
         let to_third = pings(2)?;
         for host in lab.hosts() {
             wait_status(host, 0, &["all its neighbours have the new password"])?;

@@ -10,6 +10,7 @@ use weave_tests::engine::{Engine, folder};
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
 
+/// Returns the IPv4 address that Docker reports for a container on `network`.
 fn address(engine: &Engine, container: &str, network: &str) -> Result<Ipv4Addr> {
     let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
     let printed = engine
@@ -52,6 +53,7 @@ fn wait_resolved(host: &Host, name: &str, addresses: &[Ipv4Addr]) -> Result<()> 
     })
 }
 
+/// Launches a daemon beside each engine. All join the first, and IPAM expects as many peers as there are engines.
 fn launch(engines: &[&Engine], args: &[&str]) -> Result<()> {
     let majority = format!("--ipalloc-init=consensus={}", engines.len());
     let first = engines
@@ -84,6 +86,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             "{status}"
         );
 
+        // Containers on different hosts reach each other, and resolve by host name, container name and alias.
         let id = one.run_with(
             "box",
             &["--net=weave", "--name=first", "--hostname=first.weave.local"],
@@ -99,6 +102,8 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         for name in ["second", "db"] {
             wait_resolved(lab.host(1)?, name, &[second])?;
         }
+
+        // The plugin adds the multicast route and shortens the lifetime of ARP entries to 5 s.
         let routes = one.docker(&["exec", "first", "ip", "route"])?.ok()?;
         ensure!(
             routes.contains("224.0.0.0/4 dev ethwe0"),
@@ -109,7 +114,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             let set = one.docker(&["exec", "first", "busybox", "cat", sysctl])?.ok()?;
             Ok((set == "5000\n").then_some(()))
         })?;
-        // `doctor` would report a bridge port without BPF programs.
+        // `doctor` would report a bridge port without BPF programs. The plugin's ports are named `vethwl…`.
         let doctor = one.weave(&["doctor"])?.stdout;
         ensure!(!doctor.contains("vethwl"), "{doctor}");
 
@@ -122,6 +127,8 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             output.contains("still attached to network \"weave\"") && output.contains(short),
             "stop printed {output:?}"
         );
+
+        // The next daemon restores the DNS name and the address (/12 is the default range) of the running container.
         one.launch(&[&two.host().address().to_string()])?;
         wait_resolved(lab.host(2)?, "first", &[first])?;
         let listed = one.weave(&["ps"])?.ok()?;
@@ -144,6 +151,8 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             ensure!(!owned.contains("/12"), "{owned}");
             Ok(Some(()))
         })?;
+
+        // Without attached containers, `stop` removes the network and the plugins' sockets.
         one.weave(&["stop"])?.ok()?;
         let networks = one.docker(&["network", "ls"])?.ok()?;
         ensure!(!networks.contains("weave"), "{networks}");
@@ -178,10 +187,13 @@ fn docker_networks_have_subnets_and_options() {
             "plain",
         ])?
         .ok()?;
+
+        // An invalid value of an option is refused.
         let refused =
             create(&["--driver=weavemesh", "--opt=works.weave.multicast=maybe", "bad"])?.fails_with(1)?;
         ensure!(refused.contains("unrecognized value \"maybe\""), "{refused}");
 
+        // A container gets the address that it requests, or else the next free one of the subnet.
         for (name, network, ip, expected) in [
             ("mesh-given", "mesh", "--ip=10.40.1.1", "10.40.1.1"),
             ("mesh-next", "mesh", "", "10.40.1.2"),
@@ -197,6 +209,8 @@ fn docker_networks_have_subnets_and_options() {
             ensure!(got.to_string() == expected, "{name} has {got}");
         }
         ping(&engine, "mesh-next", "10.40.1.1".parse()?)?;
+
+        // Only the network with the multicast option has a multicast route.
         let routes = |name: &str| engine.docker(&["exec", name, "ip", "route"])?.ok();
         ensure!(
             !routes("mesh-given")?.contains("224.0.0.0/4"),
@@ -225,6 +239,7 @@ impl Sockets {
     fn start_daemon(&self, engine: &Engine) -> Result<Background> {
         let program = engine.host().binary().display().to_string();
         let mut command = engine.command("sh")?;
+        // Socket activation (sd_listen_fds(3)): `LISTEN_PID` must be the daemon's process ID, which `exec` keeps.
         let script = r#"export LISTEN_PID=$$ LISTEN_FDS=2 && exec "$0" launch --foreground --name "$1""#;
         command.args(["-c", script, &program, &engine.host().peer_name()]);
         process::pass_sockets(&mut command, &self.0.each_ref().map(AsFd::as_fd))?;
@@ -248,6 +263,7 @@ fn plugin_requests_wait_for_the_next_daemon() {
         host.kill_daemon()?;
         drop(first);
 
+        // Commands that need the plugin block while no daemon runs.
         let docker = |args: &[&str]| host.spawn(&[&["docker"], args].concat());
         let removing = docker(&["rm", "--force", "gone"])?;
         let starting = docker(&[
@@ -265,10 +281,13 @@ fn plugin_requests_wait_for_the_next_daemon() {
             .docker(&["run", "--rm", "--net=none", "box", "true"])?
             .ok()?;
 
+        // The next daemon answers the waiting requests.
         let _second = sockets.start_daemon(&engine)?;
         removing.finish(LIMIT)?.ok()?;
         starting.finish(LIMIT)?.ok()?;
         address(&engine, "new", "weave")?;
+
+        // `stop` leaves the sockets in place, because they belong to the service manager.
         engine.weave(&["stop"])?.ok()?;
         ensure!(
             folder(host)?.join("plugins/weave.sock").exists(),
@@ -301,6 +320,8 @@ fn docker_does_not_block_while_no_daemon_runs() {
             refused.contains("weave is not running on this host; start it with 'weave launch'"),
             "{refused}"
         );
+
+        // Docker can restart, because the stand-in also answers its requests at start-up.
         engine.stop_dockerd()?;
         engine.start_dockerd()?;
         let log = engine.log()?;
@@ -313,11 +334,15 @@ fn docker_does_not_block_while_no_daemon_runs() {
             "{}",
             engine.owned()?
         );
+
+        // The same holds after `stop`: no address of the default range (/12) stays allocated.
         engine.docker(&["start", "second"])?.ok()?;
         engine.weave(&["stop"])?.ok()?;
         engine.docker(&["rm", "--force", "second"])?.ok()?;
         launch(&[&engine], &[])?;
         ensure!(!engine.owned()?.contains("/12"), "{}", engine.owned()?);
+
+        // Without containers, `stop` leaves no socket behind.
         engine.weave(&["stop"])?.ok()?;
         let left = std::fs::read_dir(folder(host)?.join("plugins"))?.count();
         ensure!(left == 0, "sockets of the plugins still exist");
@@ -342,11 +367,13 @@ fn the_number_of_threads_does_not_grow_with_containers() {
             Ok(listed.lines().count())
         };
         let (threads, descriptors) = (count_in_proc("task")?, count_in_proc("fd")?);
+
         let names: Vec<String> = (0..COUNT).map(|number| format!("c{number}")).collect();
         for name in &names {
             engine.run_with("box", &["--net=weave", "--name", name])?;
         }
-        // The first and the last container can resolve names, so the others can, too.
+
+        // Checking the first and the last container is enough to show that all can resolve names.
         for name in [&names[0], &names[COUNT - 1]] {
             ping(&engine, name, address(&engine, "first", "weave")?)?;
             wait_for("a container to resolve the name of another", LIMIT, || {
@@ -355,12 +382,15 @@ fn the_number_of_threads_does_not_grow_with_containers() {
                 Ok(found.success().then_some(()))
             })?;
         }
-        // A few threads may work in a container's namespace or wait for a file at this moment.
+
+        // The margin of 10 allows for threads that briefly work in a container's namespace or wait for a file.
         wait_for("threads to end", LIMIT, || {
             let now = count_in_proc("task")?;
             ensure!(now < threads + 10, "{now} threads, {threads} before");
             Ok(Some(()))
         })?;
+
+        // Each container costs three file descriptors: a UDP socket, a TCP socket and the redirection of its queries.
         wait_for("file descriptors to be closed", LIMIT, || {
             let now = count_in_proc("fd")?;
             ensure!(
@@ -369,6 +399,8 @@ fn the_number_of_threads_does_not_grow_with_containers() {
             );
             Ok(Some(()))
         })?;
+
+        // The DNS servers in containers are logged at debug level only, so the log does not grow with their number.
         let log = engine.host().log();
         ensure!(log.matches("Listening for DNS queries").count() <= 3, "{log}");
         Ok(())

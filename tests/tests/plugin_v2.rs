@@ -13,6 +13,7 @@ use weave_tests::process::{self, LIMIT, wait_for};
 /// Time limit for compressing the plugin, which is slow on a busy machine.
 const COMPRESSION_LIMIT: Duration = Duration::from_secs(900);
 
+/// Returns the IPv4 address of the container's interface `ethwe0`, without the prefix length.
 fn address(engine: &Engine, container: &str) -> Result<String> {
     let shown = engine
         .docker(&[
@@ -32,6 +33,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         let engines = [Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?];
         let [one, two] = &engines;
         let manager = lab.host(1)?.address().to_string();
+        // Swarm needs port 2377 for cluster management and port 7946 for gossip between nodes.
         for engine in &engines {
             for (protocol, port) in [("tcp", 2377), ("tcp", 7946), ("udp", 7946)] {
                 engine.host().open_port(protocol, port)?;
@@ -49,6 +51,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         ])?
         .ok()?;
 
+        // Both hosts enable the plugin, in parallel because creating it is slow.
         let plugin_dir = folder(lab.host(1)?)?.join("managed");
         image::plugin(&plugin_dir, lab.host(1)?.binary(), &lab.host(1)?.artifacts()?)?;
         std::thread::scope(|scope| {
@@ -66,6 +69,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         // The managed plugin learns from Docker which hosts are in the swarm.
         lab.host(2)?.wait_connections(1, "established")?;
 
+        // A global service runs one container on each host, and these reach each other over the plugin's network.
         one.docker(&[
             "network",
             "create",
@@ -99,6 +103,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
     });
 }
 
+/// Creates the managed plugin `weave:test` from `plugin_dir`, configures it for the engine's host and enables it.
 fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
     let host = engine.host();
     // The Docker client compresses the plugin on a single core.
@@ -127,6 +132,7 @@ fn the_container_image_runs_the_daemon() {
             .docker(&["load", "--input", &to.display().to_string()])?
             .ok()?;
 
+        // The daemon runs in a privileged container and uses the fast path.
         let mount = |path: &Path, to: &str| format!("--volume={}:{to}", path.display());
         #[rustfmt::skip]
         engine.docker(&["run", "--detach", "--name=weave", "--privileged", "--net=host", "--pid=host",
@@ -141,6 +147,8 @@ fn the_container_image_runs_the_daemon() {
             status.contains("Program: loaded"),
             "the fast path is not in use: {status}"
         );
+
+        // `weave attach`, run in the daemon's container, connects other containers.
         let weave = |args: &[&str]| {
             engine
                 .docker(&[&["exec", "weave", "weave"][..], args].concat())?
@@ -161,7 +169,8 @@ fn the_container_image_runs_the_daemon() {
                 addresses.last().context("no container was attached")?,
             ])?
             .ok()?;
-        // The network plugin in the container works, too.
+
+        // The network plugin and `weave expose` also work from the daemon's container.
         engine.run("third", "weave")?;
         engine
             .docker(&[

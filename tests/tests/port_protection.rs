@@ -21,7 +21,9 @@ const NAT: &str = "table inet foreign { chain c { type nat hook postrouting prio
 
 /// Servers on another host that show which packets and connections arrive there.
 struct Receiver {
+    /// UDP sockets on the ports for peers, which must receive nothing.
     closed: Vec<UdpSocket>,
+    /// UDP socket on the unprotected port.
     open: UdpSocket,
     _listeners: Vec<TcpListener>,
 }
@@ -49,6 +51,7 @@ impl Receiver {
     /// for peers. `run` executes a shell script where the sender runs.
     fn check_blocked(&self, sender: &str, target: &str, run: &dyn Fn(&str) -> Result<bool>) -> Result<()> {
         let [mesh, vxlan] = PORTS;
+        // The unprotected port comes last: once its packet has arrived, the other two would have arrived as well.
         let script = format!("for p in {mesh} {vxlan} {OPEN}; do echo x >/dev/udp/{target}/$p; done; true");
         ensure!(run(&script)?, "{sender} cannot send");
         self.open
@@ -77,6 +80,7 @@ impl Receiver {
     }
 }
 
+/// Returns a shell command that succeeds if a TCP connection is established within `limit` (with bash's `/dev/tcp`).
 fn connect(target: &str, port: u16, limit: Duration) -> String {
     format!(
         "timeout {} bash -c '</dev/tcp/{target}/{port}'",
@@ -84,6 +88,7 @@ fn connect(target: &str, port: u16, limit: Duration) -> String {
     )
 }
 
+/// Runs `ip` in a network namespace. `args` are separated by spaces.
 fn ip(netns: &str, args: &str) -> Result<()> {
     let mut all = vec!["-n", netns];
     all.extend(args.split(' '));
@@ -91,7 +96,7 @@ fn ip(netns: &str, args: &str) -> Result<()> {
 }
 
 /// Creates a container whose default gateway is the host. `device` is the host's end of the veth pair, connected to
-/// `bridge` if given.
+/// `bridge` if given. `subnet` is the first three octets of a /24, in which the host is `.1` and the container `.2`.
 fn container_behind(host: &Host, device: &str, bridge: Option<&str>, subnet: &str) -> Result<Container> {
     let container = host.container(device)?;
     let (name, here) = (container.netns(), host.netns());
@@ -112,6 +117,7 @@ fn container_behind(host: &Host, device: &str, bridge: Option<&str>, subnet: &st
     Ok(container)
 }
 
+/// The first host masquerades forwarded packets, so without protection they would appear to come from the peer itself.
 #[test]
 fn containers_and_users_cannot_use_the_ports_for_peers() {
     // The host has no other firewall that could block the packets.
@@ -130,6 +136,8 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ip(bridged.netns(), "address add fd17::2/64 dev eth0 nodad")?;
         ip(bridged.netns(), "route add default via fd17::1")?;
 
+        // No forwarded packet reaches the other host's ports for peers. Containers cannot reach their own host's
+        // either.
         let target = other.address().to_string();
         let (own, gateway) = (host.address().to_string(), "172.17.0.1".to_owned());
         for (container, sender) in [
@@ -151,6 +159,8 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         }
         let shell = |script: &str| Ok(bridged.exec(&["bash", "-c", script])?.success());
         receiver.check_blocked("a container by IPv6", &other.ipv6()?.to_string(), &shell)?;
+
+        // The same holds for an unprivileged user of the host (65534 is `nobody`).
         let nobody = [
             "setpriv",
             "--reuid=65534",
@@ -173,6 +183,8 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         })?;
         let doctor = host.weave(&["doctor"])?.stdout;
         ensure!(doctor.contains("--peers-behind"), "{doctor}");
+
+        // The protection remains after the daemon has stopped.
         host.weave(&["stop"])?.ok()?;
         let shell = |script: &str| Ok(bridged.exec(&["bash", "-c", script])?.success());
         receiver.check_blocked("a container, after the daemon was stopped,", &target, &shell)
@@ -189,7 +201,7 @@ fn peers_behind_allows_a_peer_in_a_virtual_machine() {
 fn check_peers_behind(underlay: Underlay, bits: u8) {
     Plan::mesh(2).underlay(underlay).test("behind", |lab: &Lab| {
         let (host, machine) = (lab.host(1)?, lab.host(2)?);
-        // The second host is connected like a virtual machine that runs on the first.
+        // Move the first host's link into a bridge, so that the second host looks like a virtual machine on it.
         for args in [
             "link add virbr0 type bridge".to_owned(),
             "link set eth0 down".to_owned(),
@@ -201,6 +213,8 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
         ] {
             ip(host.netns(), &args)?;
         }
+
+        // By default, the virtual machine is treated like a container and cannot connect.
         host.launch(&[])?;
         machine.launch(&[&host.address().to_string()])?;
         let dial = || {
@@ -213,6 +227,8 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
             dial().is_err(),
             "the virtual machine connects without --peers-behind"
         );
+
+        // With its address in `--peers-behind`, it becomes a peer and containers reach each other.
         host.weave(&["stop"])?.ok()?;
         let allowed = format!("{}/{bits}", machine.address());
         host.launch(&["--peers-behind", &allowed])?;
@@ -229,6 +245,7 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
 /// Makes the host send packets for 127.0.0.1 to another host.
 fn route_loopback_to(host: &Host, to: Ipv4Addr) -> Result<()> {
     accept_remote_loopback(host)?;
+    // The `local` table normally comes first (preference 0). Move it behind a rule that routes 127.0.0.1 to `to`.
     for args in [
         "address del 127.0.0.1/8 dev lo".to_owned(),
         "rule add pref 1 to 127.0.0.1 lookup 99".to_owned(),
@@ -265,6 +282,7 @@ fn status(host: &Host) -> Result<String> {
     })
 }
 
+/// The host has `route_localnet` enabled, and a neighbour routes its packets for 127.0.0.1 to that host.
 #[test]
 fn services_on_127_0_0_1_are_protected_against_other_hosts() {
     // IPv6 has no setting like `route_localnet`.
@@ -273,7 +291,8 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
         let (host, attacker) = (lab.host(1)?, lab.host(2)?);
         accept_remote_loopback(host)?;
         route_loopback_to(attacker, host.ipv4()?)?;
-        // nftables cannot be used, so the daemon itself has to refuse requests from other hosts.
+
+        // Without `nft` in its PATH, the daemon has no firewall rules and must itself refuse requests from other hosts.
         let mut command = host.command("weave-ctl")?;
         command
             .env("PATH", "/nowhere")
@@ -293,6 +312,7 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
             "{doctor}"
         );
 
+        // With nftables, the packets are dropped before they reach the daemon, and the rule's counter shows it.
         host.weave(&["stop"])?.ok()?;
         host.launch(&["--resume"])?;
         ensure!(status(attacker).is_err(), "another host can connect to 127.0.0.1");

@@ -56,14 +56,15 @@ fn check_attached(world: &World<'_>) -> Result<()> {
     let mac = world.inspect("c1", "{{.NetworkSettings.MacAddress}}")?;
     let line = world.engine.weave(&["ps", "c1"])?.ok()?;
     ensure!(line.split(' ').nth(1) == Some(mac.as_str()), "{mac} {line}");
-    // The hosts file contains the container's address, also if the command does not run as root.
+
+    // The hosts file contains the container's address, even if the command does not run as root.
     let address = |cidr: &str| cidr.split('/').next().unwrap_or_default().to_owned();
     let shown = world.run(&["--user", "4711"], &["busybox", "hostname", "-i"])?;
     ensure!(shown.trim().starts_with("10.32."), "{shown}");
     let shown = world.docker(&["exec", "c1", "busybox", "hostname", "-i"])?.ok()?;
     ensure!(shown.trim() == address(&reported), "{shown}");
 
-    // The container has one mount more than requested, which is read-only.
+    // The proxy adds one read-only mount, `/w`. It contains `/w/w`, which waits until the container is attached.
     let volumes = ["--detach", "--name", "mounts", "-v", "/a", "-v", "/b"];
     world.docker(&[&["run"], &volumes[..], &SLEEP].concat())?.ok()?;
     ensure!(world.inspect("mounts", "{{len .Mounts}}")? == "3");
@@ -71,9 +72,12 @@ fn check_attached(world: &World<'_>) -> Result<()> {
         .docker(&["exec", "mounts", "busybox", "touch", "/w/w"])?
         .fails_with(1)?;
     ensure!(message.contains("Read-only file system"), "{message}");
+
     // `docker exec` does not wait in containers that were created without the proxy.
     world.engine.run("foreign", "none")?;
     world.docker(&["exec", "foreign", "busybox", "true"])?.ok()?;
+
+    // A container keeps its address when it is restarted through the proxy.
     let restarted = world.docker(&["restart", "--time", "0", "c1"])?;
     restarted.ok()?;
     ensure!(
@@ -90,6 +94,7 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         message == "Error response from daemon: No command specified\n",
         "{message}"
     );
+    // `/w/w` reports a missing program in the same words as Docker.
     let message = world.docker(&["run", "--rm", "box", "nope"])?.fails_with(1)?;
     ensure!(
         message.contains("exec: \"nope\": executable file not found in $PATH"),
@@ -104,6 +109,7 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         "{message}"
     );
 
+    // `docker build` works through the proxy, and requests override the image's entry point and command as usual.
     let context = world.files()?.join("context");
     fs::create_dir_all(&context)?;
     fs::write(context.join("large"), "x".repeat(300_000))?;
@@ -123,6 +129,7 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         let got = world.docker(&[&["run", "--rm"], args].concat())?.ok()?;
         ensure!(got == printed, "{args:?}: {got}");
     }
+
     // A container from a committed image starts the same command, and the waiting program is inserted only once.
     world.docker(&["create", "--name", "first", "both"])?.ok()?;
     world.docker(&["commit", "first", "again"])?.ok()?;
@@ -130,7 +137,8 @@ fn check_commands(world: &World<'_>) -> Result<()> {
     world.docker(&["create", "--name", "second", "again"])?.ok()?;
     ensure!(world.inspect("second", "{{.Config.Entrypoint}}")? == "[/w/w busybox echo entry]");
 
-    // A request without an API version, with integers that cannot be represented as floating-point numbers.
+    // A request without an API version is intercepted too, and its integers are kept exactly. 9007199254740993 is 2^53
+    // + 1, which a 64-bit floating-point number cannot represent.
     let (status, body) = world.post(
         "/containers/create?name=raw",
         r#"{"Image":"both","HostConfig":{"Memory":67108865,"Unknown":9007199254740993}}"#,
@@ -140,6 +148,8 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         world.inspect("raw", "{{.HostConfig.Memory}} {{.Config.Entrypoint}}")?
             == "67108865 [/w/w busybox echo entry]"
     );
+
+    // Starting an unknown container fails with status 404.
     let (status, body) = world.post("/v1.41/containers/nope/start", "")?;
     ensure!(
         (status, body.as_str()) == (404, "No such container: nope\n"),
@@ -150,10 +160,14 @@ fn check_commands(world: &World<'_>) -> Result<()> {
 
 /// Checks which containers are attached, and with which addresses, depending on network mode and `WEAVE_CIDR`.
 fn check_attach_options(world: &World<'_>) -> Result<()> {
+    // This command succeeds only if the container has no interface `ethwe`.
     let none = ["busybox", "sh", "-c", "! ip link show ethwe 2>/dev/null"];
     world.run(&["--network", "host"], &none)?;
     world.run(&["--env", "WEAVE_CIDR=none"], &none)?;
     world.run(&["--network", "container:c1"], &INTERFACE)?;
+
+    // `WEAVE_CIDR` lists addresses and subnets; an empty value selects the default subnet. `expected` has the beginning
+    // of each address.
     for (name, network, cidr, expected) in [
         ("w1", "none", "10.48.9.1/24", &["10.48.9.1/24"][..]),
         (
@@ -174,6 +188,8 @@ fn check_attach_options(world: &World<'_>) -> Result<()> {
                 .all(|(cidr, start)| cidr.starts_with(start));
         ensure!(fits, "{cidr:?} gives {cidrs:?}");
     }
+
+    // An address without a prefix length is refused, and the container is killed.
     let all = [
         &["run", "--detach", "--name", "bad", "--env", "WEAVE_CIDR=10.1.1.1"],
         &SLEEP[..],
@@ -191,6 +207,7 @@ fn check_attach_options(world: &World<'_>) -> Result<()> {
 
 /// Checks host names, DNS names and name servers of containers.
 fn check_names(world: &World<'_>) -> Result<()> {
+    // The host name comes from the container's name or label, and WeaveDNS resolves it.
     world.run_detached("ant", &["--add-host", "old:10.0.0.8"])?;
     world.run_detached("bee", &["--label", "hostname=labelled"])?;
     ensure!(world.inspect("ant", "{{.Config.Hostname}}.{{.Config.Domainname}}")? == "ant.weave.local");
@@ -204,6 +221,7 @@ fn check_names(world: &World<'_>) -> Result<()> {
             asked.ok().map(Some)
         })?;
     }
+
     // If a host name contains a subdomain, short names are resolved in this subdomain.
     for name in ["cow", "dog"] {
         world.run_detached(name, &["--hostname", &format!("host-{name}.sub.weave.local")])?;
@@ -214,6 +232,8 @@ fn check_names(world: &World<'_>) -> Result<()> {
         asked.ok().map(Some)
     })?;
     check_name_servers_after_attach(world)?;
+
+    // The rewritten hosts file has the container's own names and the entries from `--add-host`.
     let hosts = world
         .docker(&["exec", "ant", "busybox", "cat", "/etc/hosts"])?
         .ok()?;
@@ -228,18 +248,19 @@ fn check_names(world: &World<'_>) -> Result<()> {
 /// so after a restart.
 fn check_name_servers_after_attach(world: &World<'_>) -> Result<()> {
     let ours = format!("nameserver {GATEWAY}\n");
-    for (option, asked) in [("--no-multicast-route", false), ("--with-dns", true)] {
+    // `--no-multicast-route` stands for any option that is unrelated to DNS.
+    for (option, expects_weave_dns) in [("--no-multicast-route", false), ("--with-dns", true)] {
         world.engine.run_with("box", &["--name", "elk"])?;
         world.engine.weave(&["attach", option, "elk"])?.ok()?;
-        let has = || -> Result<bool> {
+        let uses_weave_dns = || -> Result<bool> {
             let file = ["exec", "elk", "busybox", "cat", "/etc/resolv.conf"];
             Ok(world.engine.docker(&file)?.ok()?.contains(&ours))
         };
-        ensure!(has()? == asked, "{option}");
+        ensure!(uses_weave_dns()? == expects_weave_dns, "{option}");
         world.engine.docker(&["restart", "--time", "0", "elk"])?.ok()?;
         wait_for("elk to be attached again", LIMIT, || {
             let attached = !world.cidrs("elk")?.is_empty();
-            Ok((attached && has()? == asked).then_some(()))
+            Ok((attached && uses_weave_dns()? == expects_weave_dns).then_some(()))
         })?;
         world.engine.docker(&["rm", "--force", "elk"])?.ok()?;
     }
@@ -276,6 +297,7 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     let exec = r#"{"AttachStdin":true,"AttachStdout":true,"Cmd":["busybox","cat"]}"#;
     let (status, body) = world.post("/v1.41/containers/c1/exec", exec)?;
     ensure!(status == 201, "{body}");
+    // The body is `{"Id":"…"}`.
     let id = body
         .split('"')
         .nth(3)
@@ -284,6 +306,7 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         "POST /v1.41/exec/{id}/start HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n\
          Content-Length: 28\r\n\r\n{{\"Detach\":false,\"Tty\":false}}hello"
     ))?;
+    // The response must be a raw stream, not "chunked" or "Chunked". Docker's frame header ends with the length, 5.
     let head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n";
     ensure!(
         answer.starts_with(head) && !answer.contains("hunked") && answer.ends_with("\u{5}hello"),
@@ -297,6 +320,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         .ok()?;
     let logs = world.docker(&["logs", "much"])?.ok()?;
     ensure!(logs.ends_with("\n60000\n") && logs.lines().count() == 60_000);
+
+    // Large archives pass in both directions: `save`, `load` and `cp`. The file `large` is from `check_commands`.
     let files = world.files()?;
     let (saved, copied) = (files.join("saved.tar"), files.join("copied"));
     world
@@ -327,6 +352,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         )?;
         Ok(events.printed()?.contains("container create").then_some(()))
     })?;
+
+    // `logs --follow` shows each line at once. The container prints its second line only when `/go` exists.
     let script = "echo ready; while [ ! -e /go ]; do busybox usleep 20000; done; echo gone";
     let ticker = [
         "run", "--detach", "--name", "ticker", "box", "busybox", "sh", "-c", script,
@@ -355,7 +382,7 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
         .ok()?;
     let minor = oldest.trim().rsplit('.').next().context("no version")?;
     if minor.parse::<u32>()? > 21 {
-        // This engine no longer supports these versions.
+        // This engine no longer supports API version 1.21.
         return Ok(());
     }
     let create = |name: &str, extra: &str| -> Result<()> {
@@ -364,6 +391,7 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
         ensure!(status == 201, "{status} {text}");
         Ok(())
     };
+    // A container is attached unless the request selects the network of the host or of another container.
     for (name, body, attached) in [
         ("old-empty", "", true),
         ("old-null", "null", true),
@@ -376,6 +404,7 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
         create(name, "")?;
         let (status, text) = world.post(&format!("/v1.21/containers/{name}/start"), body)?;
         ensure!(status == 204, "{name}: {status} {text}");
+        // `exec` succeeds only in a running container, whether it is attached or not.
         let exec = ["exec", name, "busybox", "true"];
         world.engine.docker(&exec)?.ok()?;
         let mode = world.inspect(name, "{{.HostConfig.NetworkMode}}")?;
@@ -384,6 +413,8 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
             ensure!(world.cidrs(name)?.len() == 1, "{name} is not attached");
         }
     }
+
+    // The proxy appends WeaveDNS to the name servers in the request.
     let servers = world.inspect("old-dns", "{{.HostConfig.Dns}}")?;
     ensure!(servers == format!("[192.0.2.53 {GATEWAY}]"), "{servers}");
     Ok(())
@@ -415,6 +446,7 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
     ensure!(status.contains(&shown), "{status}");
     ensure!(world.engine.weave(&["config"])?.ok()? == "-H=tcp://127.0.0.1:12375\n");
 
+    // With `--tlsverify`, clients need TLS and a certificate.
     let docker = |certificate: bool, args: &[&str]| {
         let mut all = vec!["docker".to_owned(), "-H=tcp://127.0.0.1:12375".to_owned()];
         if certificate {
@@ -436,6 +468,8 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
         "the proxy accepted a client without a certificate"
     );
     docker(true, &["version"])?.ok()?;
+
+    // With `--no-default-ipalloc`, a container without `WEAVE_CIDR` is not attached.
     let plain = [
         "run",
         "--rm",
@@ -446,6 +480,9 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
         "! ip link show ethwe 2>/dev/null",
     ];
     docker(true, &plain)?.ok()?;
+
+    // A container with `WEAVE_CIDR` is attached, but gets no multicast route, no rewritten hosts file (marked "created
+    // by Weave"), no WeaveDNS and no host name from its container name.
     let script = "ip -o -4 address show dev ethwe; ip route; busybox cat /etc/hosts /etc/resolv.conf";
     let asked = [
         "run",
@@ -464,13 +501,17 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
     for unwanted in ["224.0.0.0", "Weave", &nameserver, "quiet"] {
         ensure!(!shown.contains(unwanted), "{unwanted} was found in {shown}");
     }
+
+    // The additional Unix address works.
     let through =
         world
             .engine
             .host()
             .exec(&["docker", &format!("-H=unix://{}", link.display()), "version"])?;
     through.ok()?;
-    // This container was created when the proxy still added a multicast route. It must not wait for this route now.
+
+    // `w3` (from `check_attach_options`) was created when the proxy still added a multicast route. It must not wait for
+    // this route now.
     world.engine.docker(&["stop", "--time", "0", "w3"])?.ok()?;
     docker(true, &["start", "w3"])?.ok()?;
     let routes = docker(true, &["exec", "w3", "ip", "route"])?.ok()?;
@@ -478,6 +519,8 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
         routes.contains("dev ethwe") && !routes.contains("224.0.0.0"),
         "{routes}"
     );
+
+    // `stop` removes the symbolic link.
     world.stop()?;
     ensure!(fs::symlink_metadata(&link).is_err(), "the link still exists");
     Ok(())
@@ -507,6 +550,7 @@ fn check_refusals(world: &World<'_>) -> Result<()> {
         &["-H=:12376", "--tlsverify", "--tlscacert=/nope"],
         "Could not configure tls for proxy: Couldn't read CA certificate: ",
     )?;
+    // 192.0.2.1 is a documentation address (RFC 5737), which the host does not have.
     fails(
         &["-H=tcp://192.0.2.1:1", "--no-detect-tls"],
         "Cannot listen on tcp://192.0.2.1:1: ",
@@ -517,6 +561,7 @@ fn check_refusals(world: &World<'_>) -> Result<()> {
     )
 }
 
+/// Runs all checks on one Docker engine. Their order matters: later ones use containers and files of earlier ones.
 #[test]
 fn containers_can_be_created_through_the_proxy() {
     Plan::mesh(1).test("proxy", |lab: &Lab| {
@@ -545,11 +590,14 @@ fn the_proxy_starts_after_docker() {
     Plan::mesh(1).test("proxylate", |lab: &Lab| {
         let host = lab.host(1)?;
         let mut engine = Engine::prepare(host, BRIDGE)?;
+        // Without Docker there is no proxy, and WeaveDNS does not listen on Docker's bridge.
         engine.launch(&[])?;
         let socket = host.run_dir().join("weave.sock");
         ensure!(!socket.exists());
         ensure!(engine.weave(&["config"])?.fails_with(1)?.is_empty());
         ensure!(!engine.weave(&["dns-args"])?.ok()?.contains(GATEWAY));
+
+        // The proxy starts by itself once Docker runs.
         Engine::make_bridge(host)?;
         engine.start_dockerd()?;
         wait_for("the proxy", Duration::from_secs(90), || {
@@ -565,6 +613,7 @@ fn the_proxy_starts_after_docker() {
             host.exec(&[&["docker", option.as_str()], args].concat())
         };
         through(&["version"])?.ok()?;
+
         // The proxy reports an error while Docker is stopped, and works again after Docker's next start.
         engine.stop_dockerd()?;
         let message = through(&["version"])?.fails_with(1)?;
@@ -590,6 +639,7 @@ fn the_proxy_connects_to_docker_with_tls() {
         world.engine.launch(&[&listen])?;
         let shown = world.run(&["--network", "none"], &INTERFACE)?;
         ensure!(shown.contains(" inet 10.32."), "{shown}");
+
         // The commands and the daemon's subscription to Docker's events use the same connection settings.
         world.engine.run("plain", "none")?;
         let address = world.engine.attach("plain")?;
@@ -601,13 +651,15 @@ fn the_proxy_connects_to_docker_with_tls() {
             again.starts_with(&format!("{address}/")),
             "the address changed from {address} to {again}"
         );
+
+        // The network plugin works, too.
         world
             .engine
             .docker(&["run", "--detach", "--network", "weave", "box", "sleep", "100000"])?
             .ok()?;
         world.stop()?;
 
-        // These certificates are from another certificate authority.
+        // The launch fails with certificates from another certificate authority.
         let other = Certificates::make(host, &files.join("other"))?;
         let mut command = world.engine.command(&host.binary().display().to_string())?;
         command

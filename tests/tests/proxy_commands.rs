@@ -42,6 +42,7 @@ fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
     let run =
         |mut command: Command| process::run(command.args(["-c", COMBINATIONS, "sh", &folder]), LIMIT)?.ok();
     let direct = run(world.engine.host().command("sh")?)?;
+    // Make sure that the script works at all. The line has exit status, image, empty option and command, and output.
     ensure!(
         direct
             .lines()
@@ -109,10 +110,12 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
         .ok()?;
     let request = "GET /containers/large/json HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
     let (body, largest) = decode_chunked(&raw(&world.files()?.join("docker.sock"), request)?)?;
+    // Precondition: Docker itself sends such a chunk, because of the large label.
     ensure!(largest > 1 << 16, "Docker's largest chunk has {largest} bytes");
     let (passed_on, _) = decode_chunked(&world.raw(request)?)?;
     ensure!(passed_on == body, "the proxy changed the response: {passed_on}");
 
+    // A request passes whose body, an image archive, is a single large chunk.
     let saved = world.files()?.join("saved.tar");
     world
         .docker(&["save", "--output", &saved.display().to_string(), "c"])?
@@ -139,6 +142,8 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
         "--hostname-replacement=my-app-$1",
     );
     let label = "--hostname-from-label=name";
+    // Each case is a container name, the value of its label `name` (empty counts as missing) and the expected host
+    // name.
     for (options, cases) in [
         (
             &[pattern][..],

@@ -22,6 +22,7 @@ const OTHER_SUBNET: &str = "WEAVE_CIDR=net:10.32.201.0/28";
 
 /// Checks that fifty short-lived containers can share a subnet of 14 addresses.
 fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
+    // Run 50 containers, five at a time. The script prints a line for each one without an address of the subnet.
     let script = r#"
         one() {
             docker run --rm -e "$1" box ip -4 -o address show dev ethwe 2>&1 | grep -q " 10[.]32[.]200[.]" ||
@@ -86,19 +87,22 @@ fn check_paused_containers(world: &World<'_>) -> Result<()> {
     ensure!(world.cidr("sleeper")? == cidr, "{:?}", world.cidrs("sleeper")?);
     wait_reaches(world, "witness", &cidr)?;
     wait_reaches(world, "sleeper", &world.cidr("witness")?)?;
+    // `check_owners` later verifies that the address of a container that was killed while paused is released.
     world.docker(&["kill", "killed"])?.ok().map(drop)
 }
 
-/// Checks that containers are attached after the daemon was stopped by a signal while they were started, killed and
-/// removed without the proxy.
+/// Checks that the daemon catches up after it was frozen (SIGSTOP) while containers were started, killed and removed
+/// without the proxy: all that still run must be attached.
 fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
     let (engine, host) = (&world.engine, world.engine.host());
+    // The mount and the entry point `/w/w` make a container look as if it had been created through the proxy.
     let wait = format!("{}:/w:ro", host.data_dir().join("wait/w").display());
     for n in 0..6 {
         world.run_detached(&format!("old{n}"), &["--network", "none"])?;
     }
     let daemons = host.daemon_pids();
     daemons.iter().for_each(|pid| signal(*pid, libc::SIGSTOP));
+    // Only old0 to old3 (restarted) and newa0 to newa9 survive this script. The others are killed or removed.
     let script = r#"
         for n in 0 1 2 3; do docker restart --time 0 old$n & done; docker rm --force old4; docker kill old5
         wait
@@ -150,6 +154,7 @@ fn check_owners(world: &World<'_>) -> Result<()> {
     )
 }
 
+/// Runs the checks above on one engine. `witness` runs throughout, for pings; `kept` stays stopped until the end.
 #[test]
 fn addresses_follow_the_life_of_containers() {
     Plan::mesh(1).test("proxylife", |lab: &Lab| {
@@ -165,6 +170,8 @@ fn addresses_follow_the_life_of_containers() {
         check_changes_during_a_pause(&world)?;
         check_short_lived_containers(&world)?;
         check_owners(&world)?;
+
+        // A container whose address was released gets it back, because it is still free.
         world.docker(&["start", "kept"])?.ok()?;
         ensure!(
             world.cidr("kept")? == kept,
@@ -200,6 +207,7 @@ fn wait_nothing_left(world: &World<'_>) -> Result<()> {
     wait_for("all containers and addresses to be released", LIMIT, || {
         let (ps, owned) = (world.engine.weave(&["ps"])?.ok()?, world.engine.owned()?);
         let ipam = world.engine.weave(&["status", "ipam"])?.ok()?;
+        // The only remaining line of `ps` is `weave:expose`.
         ensure!(
             ps.lines().count() == 1 && !owned.contains("containerid"),
             "{ps}{owned}"
@@ -215,6 +223,7 @@ fn wait_nothing_left(world: &World<'_>) -> Result<()> {
 fn containers_may_end_before_they_are_attached() {
     Plan::mesh(1).test("proxywait", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
+        // A single peer never reaches a consensus of three, so no address can be allocated.
         world.launch(&["--ipalloc-init=consensus=3"])?;
         for how in [&["rm", "--force"][..], &["kill"]] {
             let name = how.concat();
@@ -234,6 +243,7 @@ fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Resu
     thread::spawn(move || io::copy(&mut from_docker, &mut client).and(client.shutdown(Shutdown::Both)));
     while let data @ [_, ..] = from_client.fill_buf()? {
         let length = data.len();
+        // The filter is URL-encoded JSON: `%22start%22%2C` is `"start",`.
         to_docker.write_all(
             String::from_utf8_lossy(data)
                 .replace("%22start%22%2C", "")
@@ -244,7 +254,7 @@ fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Resu
     to_docker.shutdown(Shutdown::Write)
 }
 
-/// Docker drops events under load, and keeps the stream of events open.
+/// Docker can drop events under load without closing the stream. A relay between the daemon and Docker simulates this.
 #[test]
 fn containers_are_attached_if_docker_loses_their_start_event() {
     Plan::mesh(1).test("proxylost", |lab: &Lab| {
@@ -262,7 +272,8 @@ fn containers_are_attached_if_docker_loses_their_start_event() {
         });
         world.launch(&[&format!("--docker-api=unix://{}", relay.display())])?;
         let has_logged = |text| world.engine.host().log().contains(text);
-        // Otherwise the daemon would find the container in its first list.
+        // Start the container only after the daemon has listed the running ones, or it would be found without any
+        // event.
         wait_for("the subscription to events", LIMIT, || {
             Ok(has_logged("watching 0 running").then_some(()))
         })?;

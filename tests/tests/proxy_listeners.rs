@@ -12,7 +12,8 @@ use weave_tests::lab::{Lab, Plan, netns};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
 use weave_tests::proxied::{INTERFACE, World};
 
-/// Script that sets `DOCKER_HOST` to the proxy, uses it, and restores the original value.
+/// Script that sets `DOCKER_HOST` to the proxy, uses it, and restores the original value. It evaluates `env` twice,
+/// because the second time must not overwrite the saved `ORIG_DOCKER_HOST`.
 const SHELL: &str = r#"
 set -e
 eval "$(weave-ctl env)"
@@ -74,6 +75,8 @@ fn check_environment(world: &World<'_>) -> Result<()> {
             printed.contains(" inet 10.32.") && printed.ends_with(&expected),
             "{printed}"
         );
+
+        // Without a daemon, `env` succeeds and prints nothing.
         world.stop()?;
         let env = world.engine.weave(&["env"])?;
         ensure!(env.success() && env.stdout.is_empty(), "{env}");
@@ -91,6 +94,7 @@ impl Sockets {
     /// Returns a command that starts the daemon with both sockets, as a service manager does.
     fn daemon_command(&self, engine: &Engine<'_>, options: &[&str]) -> Result<Command> {
         let mut command = engine.command("sh")?;
+        // Socket activation (sd_listen_fds(3)): `LISTEN_PID` must be the daemon's process ID, which `exec` keeps.
         let script = r#"export LISTEN_PID=$$ LISTEN_FDS=2 LISTEN_FDNAMES=local:remote
             exec "$0" launch --foreground --plugin=false --name "$@""#;
         command.args(["-c", script, &engine.host().binary().display().to_string()]);
@@ -137,6 +141,8 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
         ensure!(shown.contains(" inet 10.32."), "{address}: {shown}");
         Ok(())
     };
+
+    // `fd://` without a name selects all inherited sockets.
     let daemon = start(&["-H=fd://"], &format!("{local}, {remote}"))?;
     run(&local)?;
     run(remote)?;
@@ -160,6 +166,7 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
         "the daemon removed a socket of the service manager"
     );
 
+    // The launch fails if no inherited socket has the name.
     let refused =
         process::run(&mut sockets.daemon_command(engine, &["-H=fd://nope"])?, LIMIT)?.fails_with(1)?;
     let expected = "Cannot listen on fd://nope: no such socket was passed to us";
@@ -191,6 +198,7 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
         let unix = format!("unix://{}", socket.display());
         let docker = |address: &str, args: &[&str]| host.exec(&[&["docker", "-H", address], args].concat());
         let run = [&["run", "--rm", "--network", "none", "box"], &INTERFACE[..]].concat();
+        // Each case has the options, the address in `status` and the address in `env`. The default port is 12375.
         for (options, shown, reached) in [
             (&[][..], "tcp://127.0.0.1:12375", "tcp://127.0.0.1:12375"),
             (
@@ -211,6 +219,7 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
                 env == format!("export DOCKER_HOST={reached} ORIG_DOCKER_HOST=tcp://127.0.0.1:2375\n"),
                 "{env}"
             );
+            // The proxy listens nowhere else: neither on its Unix socket nor on the default port.
             ensure!(socket.exists() == (reached == unix), "{options:?}");
             if shown != "tcp://127.0.0.1:12375" {
                 let message = docker("tcp://127.0.0.1:12375", &["version"])?.fails_with(1)?;

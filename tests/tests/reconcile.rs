@@ -13,6 +13,7 @@ use weave_tests::process::{LIMIT, wait_for};
 fn host_state(host: &Host) -> Result<Vec<String>> {
     let links: Value = serde_json::from_str(&host.exec(&["ip", "-j", "link"])?.ok()?)?;
     let text = |link: &Value, key: &str| link.get(key).map(Value::to_string).unwrap_or_default();
+    // `text` returns JSON, so strings keep their quotes.
     let ours = |name: &str| {
         ["\"weave", "\"vxlan-", "\"vethw"]
             .iter()
@@ -93,11 +94,13 @@ fn the_daemon_repairs_changes_of_the_host() {
         host.weave(&["expose"])?.ok()?;
         one.wait_ping(two)?;
         host.wait_connections(1, "established fastdp")?;
-        // On kernels with BPF links, a new port's link is created last, so wait for it.
+        // A pin `underlay-` shows that the kernel has BPF links. A new port gets its links after `attach` returns, so
+        // wait for them before recording the state.
         if host_state(host)?.iter().any(|line| line == "pin underlay-") {
             wait_linked(host, &one)?;
         }
         let before = host_state(host)?;
+        // Name of the host end of the container's interface.
         let port = before.iter().find_map(|line| line.strip_prefix("\"vethwepl")?.split('"').next());
         let port = format!("vethwepl{}", port.context("the container has no port on the bridge")?);
         // `rm` fails if the daemon restores a pin meanwhile.
@@ -108,6 +111,8 @@ fn the_daemon_repairs_changes_of_the_host() {
             two,
             before,
         };
+
+        // Each of these changes is undone, and the container keeps its address.
         for script in [
             "ip link del weave",
             "ip link set weave down",
@@ -134,10 +139,12 @@ fn the_daemon_repairs_changes_of_the_host() {
         let status = host.weave(&["status"])?.ok()?;
         ensure!(status.contains("Service: upkeep") && status.contains("bridge "), "{status}");
 
-        // The MTU changes while the bridge is missing. This once crashed the daemon.
+        // If the underlay MTU changes while the bridge is missing, the bridge is created with the new MTU. This once
+        // crashed the daemon.
         pair.sh("ip link del weave; ip link set eth0 mtu 1400")?;
         wait_for("the bridge with the new MTU", LIMIT, || {
             let now = host_state(host)?;
+            // 1316 = 1400 - 50 (VXLAN) - 34 (ESP). The field between the two spaces, the master, is empty.
             ensure!(now.iter().any(|line| line.starts_with("\"weave\"  1316")), "{now:#?}");
             Ok(Some(()))
         })?;

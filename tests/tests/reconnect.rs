@@ -26,7 +26,7 @@ fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
         let file = fs::read(host.data_dir().join("weave.redb"))?;
         Ok(String::from_utf8_lossy(&file).contains(address).then_some(()))
     })?;
-    // This changes nothing, but its transaction follows the one that may still be open.
+    // The write may not be committed yet. Forgetting an unknown peer changes nothing, but waits for that commit.
     host.weave(&["forget", "192.0.2.1"])?.ok().map(drop)
 }
 
@@ -49,14 +49,15 @@ fn hosts_reconnect_after_address_changes() {
         };
         joined(2)?;
 
-        // Two hosts get new addresses at the same time. One is the host through which the others joined.
+        // The mesh recovers when two hosts get new addresses at the same time, including the one through which the
+        // others joined.
         move_to(first, 101)?;
         let moved = move_to(second, 102)?;
         joined(2)?;
         one.wait_ping(address)?;
 
-        // The first host gets a new address while its daemon is stopped. The daemon starts again without any given
-        // peer.
+        // A host whose address changed while its daemon was down reconnects to the saved peer addresses, without any
+        // peer on the command line.
         wait_until_saved(first, &moved)?;
         first.kill_daemon()?;
         first.exec(&["ip", "link", "delete", "weave"])?.ok()?;
@@ -101,6 +102,8 @@ fn a_peer_whose_name_resolves_later_is_connected() {
         fs::write(hosts.with_file_name("resolv.conf"), "")?;
         let name = first.peer_name();
         let launch = ["weave-ctl", "launch", "--no-restart", "--name", &name, "two.test"];
+
+        // The launch succeeds with a warning although the name does not resolve, also after a crash.
         for again in [false, true] {
             let launched = with_names(first, &launch)?;
             ensure!(
@@ -119,7 +122,9 @@ fn a_peer_whose_name_resolves_later_is_connected() {
                 first.kill_daemon()?;
             }
         }
-        // The file must be overwritten, not replaced, because it is mounted for the daemon.
+
+        // The daemon connects once the name resolves. The file must be overwritten, not replaced, because it is
+        // bind-mounted for the daemon.
         fs::write(
             &hosts,
             format!("127.0.0.1 localhost\n{} two.test\n", second.address()),
@@ -148,6 +153,8 @@ fn daemon_starts_before_the_host_has_its_address() {
             status.contains("Trouble: this host has no address 172.30.0.101"),
             "{status}"
         );
+
+        // Once the host has the address, peers can connect and the warning disappears.
         second.launch(&["172.30.0.101"])?;
         move_to(first, 101)?;
         first.wait_connections(1, "established fastdp")?;
@@ -173,6 +180,9 @@ fn settings_survive_a_killed_daemon() {
         host.weave(&["connect", "172.30.0.99"])?.ok()?;
         host.weave(&["forget", "172.30.0.98"])?.ok()?;
         let exposed = host.weave(&["expose"])?.ok()?;
+
+        // After a crash, DNS names, targets and the exposed address are restored. The command line does not bring back
+        // the forgotten target.
         host.kill_daemon()?;
         host.launch(&launch)?;
         let ask =
@@ -183,6 +193,7 @@ fn settings_survive_a_killed_daemon() {
         ensure!(ask("gone")?.is_empty(), "a removed DNS name is restored");
         ensure!(host.weave(&["status", "targets"])?.ok()? == "172.30.0.99\n");
         ensure!(host.weave(&["expose"])?.ok()? == exposed);
+
         // After `stop`, the targets on the command line apply.
         host.weave(&["stop"])?.ok()?;
         host.launch(&launch)?;

@@ -1,4 +1,5 @@
-//! Test of `weave move` with podman and CRIU. Both hosts share one PID namespace, whose end removes all containers.
+//! Test of `weave move` with podman and CRIU. Both hosts share one PID namespace, so that all containers are killed
+//! when the test destroys it.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -63,6 +64,7 @@ fn login(host: &Host) -> Result<String> {
     Ok(path)
 }
 
+/// Sends one byte and waits for the server to echo it.
 fn echo(mut stream: &TcpStream) -> Result<()> {
     stream.set_read_timeout(Some(LIMIT))?;
     stream.write_all(b"x")?;
@@ -78,8 +80,12 @@ fn a_running_container_moves_with_its_connections() {
             return Err(Unsupported::new("needs a CRIU that supports its kernel").into());
         }
         lab.launch_all(&[])?;
+        // `here` and `there` are the login scripts of the source and destination host. No Docker is started: the engine
+        // only provides the namespaces.
         let (here, there, namespaces) = (login(first)?, login(second)?, Engine::prepare(first, "none")?);
         let on = |login: &str, line: &str| process::run(namespaces.command("sh")?.args([login, line]), LIMIT);
+
+        // Start an echo server on the first host, export its port, and connect a client to it.
         on(
             &here,
             "mkdir image; cp $(command -v busybox) image; tar -C image -c . | podman import - box",
@@ -114,6 +120,7 @@ fn a_running_container_moves_with_its_connections() {
         };
         let stream = connect(client.netns(), (address, 80))?;
 
+        // The move is refused while the destination lacks the image. `--ssh sh` runs the login script instead of ssh.
         let relocate = format!("weave-ctl move --ssh sh web {there}");
         let message = on(&here, &relocate)?.fails_with(1)?;
         ensure!(message.contains("lacks the same image"), "{message}");
@@ -127,13 +134,18 @@ fn a_running_container_moves_with_its_connections() {
             }
             echo(&stream)
         });
+
+        // If the transfer is cut off (`dd` passes only 3000 bytes), the container keeps running on the source host.
         let cut_off = format!("{relocate} --remote-command 'dd bs=1 count=3000 | weave-ctl'");
         let message = on(&here, &cut_off)?.fails_with(1)?;
         ensure!(message.contains("continues on this host"), "{message}");
+
+        // A complete move keeps the container's address and the client's TCP connection.
         ensure!(on(&here, &relocate)?.ok()?.trim() == address.to_string());
         drop(stop);
         talking.join().map_err(|_| anyhow!("the client panicked"))??;
 
+        // The container exists only on the destination, and the port exported by the source host still reaches it.
         ensure!(on(&here, "podman ps -aq")?.ok()?.is_empty());
         let attached = on(&there, "weave-ctl ps")?.ok()?;
         ensure!(attached.contains(&format!(" {address}/")), "{attached}");

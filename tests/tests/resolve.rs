@@ -20,14 +20,14 @@ fn read_counter(host: &Host, counter: &str) -> Result<u64> {
 }
 
 /// Container with an address of each family.
-struct End<'a> {
+struct DualStack<'a> {
     host: &'a Host,
     container: Container,
     ipv4: Ipv4Addr,
     ipv6: Ipv6Addr,
 }
 
-impl<'a> End<'a> {
+impl<'a> DualStack<'a> {
     fn new(host: &'a Host, name: &str, number: u8) -> Result<Self> {
         let container = host.container(name)?;
         let given = host.attach(&container, &[&format!("10.2.1.{number}/24")])?;
@@ -42,7 +42,8 @@ impl<'a> End<'a> {
         Ok(end)
     }
 
-    /// Allows a further address at the host end of the container's interface.
+    /// Lets the container use a further source address. Source validation reads the allowed addresses from the alias of
+    /// the host end of the container's interface.
     fn allow(&self, address: Ipv6Addr) -> Result<()> {
         let (port, alias) = self.port()?;
         self.set_alias(&port, &format!("{alias} {address}"))
@@ -112,7 +113,9 @@ impl<'a> End<'a> {
 fn requested_address(frame: &[u8]) -> Option<IpAddr> {
     let bytes = |at| frame.get(at..);
     match frame.get(12..14)? {
+        // ARP with operation 1 (request).
         [8, 6] if frame.get(21) == Some(&1) => Some(Ipv4Addr::from(*bytes(38)?.first_chunk::<4>()?).into()),
+        // IPv6 with ICMPv6 type 135 (neighbour solicitation).
         [0x86, 0xdd] if frame.get(54) == Some(&135) => {
             Some(Ipv6Addr::from(*bytes(62)?.first_chunk::<16>()?).into())
         }
@@ -120,6 +123,7 @@ fn requested_address(frame: &[u8]) -> Option<IpAddr> {
     }
 }
 
+/// Launches all daemons and waits for a full mesh on the fast path.
 fn launch(lab: &Lab) -> Result<()> {
     lab.launch_all(&[])?;
     let others = lab.hosts().len() - 1;
@@ -131,8 +135,9 @@ fn launch(lab: &Lab) -> Result<()> {
 fn requests_for_a_known_address_are_not_flooded() {
     Plan::mesh(3).test("resolve", |lab: &Lab| {
         launch(lab)?;
-        let requester = End::new(lab.host(1)?, "asker", 1)?;
-        let owner = End::new(lab.host(2)?, "owner", 2)?;
+        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
+        // The third host has no container, so it receives only requests that are flooded.
         let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
         for (target, unknown, [answered, to_owner]) in [
             (
@@ -147,10 +152,12 @@ fn requests_for_a_known_address_are_not_flooded() {
             ),
         ] {
             requester.wait_pings(target)?;
-            // The first request, if there was one, has arrived before this one.
+            // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
+            // earlier flooded request for `target`.
             ensure!(!requester.pings(unknown)?);
             while requested_address(&bystander.receive()?) != Some(unknown) {}
 
+            // Requests for a known address are answered locally or sent only to the owner's host.
             let before = [
                 read_counter(requester.host, answered)?,
                 read_counter(requester.host, to_owner)?,
@@ -172,6 +179,8 @@ fn requests_for_a_known_address_are_not_flooded() {
                 requests >= 3,
                 "only {requests} of 3 requests for {target} were handled without flooding"
             );
+
+            // Up to a second marker, the third host receives no request for `target`.
             ensure!(!requester.pings(unknown)?);
             let mut received = Vec::new();
             while received.last() != Some(&unknown) {
@@ -187,21 +196,25 @@ fn requests_for_a_known_address_are_not_flooded() {
 fn an_address_that_moved_unnoticed_is_found() {
     Plan::mesh(3).test("resmoved", |lab: &Lab| {
         launch(lab)?;
-        let requester = End::new(lab.host(1)?, "asker", 1)?;
-        let old = End::new(lab.host(2)?, "old", 2)?;
+        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+        let old = DualStack::new(lab.host(2)?, "old", 2)?;
         for target in [old.ipv4.into(), old.ipv6.into()] {
             requester.wait_pings(target)?;
         }
+
+        // The addresses move to a container on the third host. The BPF map `OWNERS` records who has each address.
         let mut owners = Hash::<[u8; 16], [u8; 16]>::open(requester.host.bpf_dir(), "OWNERS")?;
         let before = owners.entries()?;
         netns::destroy(old.container.netns())?;
-        let new = End::new(lab.host(3)?, "new", 2)?;
-        // As if the announcement had been lost.
+        let new = DualStack::new(lab.host(3)?, "new", 2)?;
+        // Restore the stale entries, as if the new container's announcement had been lost.
         for address in [old.ipv4.to_ipv6_mapped(), old.ipv6] {
             let entry = before.iter().find(|(key, _)| *key == address.octets());
             let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
             owners.set(*key, Some(*owner))?;
         }
+
+        // Requests go to the old owner first, but the new one is found in the end.
         requester.forget_neighbours()?;
         for (target, counter) in [
             (IpAddr::from(new.ipv4), "arp_to_owner"),
@@ -223,19 +236,23 @@ fn an_address_that_moved_unnoticed_is_found() {
 fn duplicate_addresses_are_found_on_other_hosts() {
     Plan::mesh(2).test("resdup", |lab: &Lab| {
         launch(lab)?;
-        let requester = End::new(lab.host(1)?, "asker", 1)?;
-        let owner = End::new(lab.host(2)?, "owner", 2)?;
+        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
         for target in [owner.ipv4.into(), owner.ipv6.into()] {
             requester.wait_pings(target)?;
         }
+
+        // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
         let socket = Sender::open(requester.container.netns(), "ethwe")?;
         let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
         socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
+        // ARP operation 2 (reply), with the owner's address as the sender.
         let is_answer = |frame: &[u8]| {
             frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&owner.ipv4.octets())
         };
         while !is_answer(&socket.receive()?) {}
 
+        // IPv6: the kernel's duplicate address detection rejects the owner's address.
         requester.allow(owner.ipv6)?;
         wait_for("the duplicate to be found", LIMIT, || {
             // The daemon may not have noticed yet that the address is allowed.
@@ -260,9 +277,10 @@ fn duplicate_addresses_are_found_on_other_hosts() {
 fn forged_router_and_neighbour_advertisements_are_dropped() {
     Plan::mesh(2).test("resforge", |lab: &Lab| {
         launch(lab)?;
-        let forger = End::new(lab.host(1)?, "forger", 1)?;
-        let victim = End::new(lab.host(2)?, "victim", 2)?;
-        let neighbour = End::new(lab.host(2)?, "friend", 3)?;
+        let forger = DualStack::new(lab.host(1)?, "forger", 1)?;
+        let victim = DualStack::new(lab.host(2)?, "victim", 2)?;
+        let neighbour = DualStack::new(lab.host(2)?, "friend", 3)?;
+        // Make the victim accept router advertisements and configure addresses from them.
         let settings = ["accept_ra=2", "autoconf=1"].map(|setting| format!("net.ipv6.conf.ethwe.{setting}"));
         let command = ["sysctl", "-qw", &settings[0], &settings[1]];
         victim.container.exec(&command)?.ok()?;
@@ -270,6 +288,7 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
         victim.wait_pings(forger.ipv6.into())?;
         let socket = Sender::open(forger.container.netns(), "ethwe")?;
         let [a, b, c, d, e, f] = socket.mac;
+        // The forger's link-local address, derived from its MAC address (modified EUI-64).
         let local = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
         let all: Ipv6Addr = "ff02::1".parse()?;
 
@@ -291,6 +310,8 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             let shown = victim.inside(&["neigh", "show", &neighbour.ipv6.to_string()])?;
             Ok(shown.contains(&socket.mac.map(|byte| format!("{byte:02x}")).join(":")))
         };
+
+        // The forger's host drops and counts both messages.
         let counters = ["drop_router_advertisement", "drop_spoofed_ip"];
         for (message, counter) in [&router, &claim].into_iter().zip(counters) {
             let before = read_counter(forger.host, counter)?;
@@ -299,11 +320,11 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
                 Ok((read_counter(forger.host, counter)? > before).then_some(()))
             })?;
         }
-        // The arrival of a later frame shows that no other one is in flight.
+        // The ping is sent after the forged packets, so they would have arrived by the time it is answered.
         ensure!(forger.pings(victim.ipv6.into())?);
         ensure!(!has_prefix()? && !is_poisoned()?);
 
-        // Without source validation, the victim accepts both.
+        // Clearing the alias turns source validation off. The victim then accepts both messages, so they are valid.
         let (port, _) = forger.port()?;
         forger.set_alias(&port, "")?;
         wait_for("the router advertisement to be accepted", LIMIT, || {

@@ -36,6 +36,7 @@ fn crash_daemon(host: &Host) -> Result<()> {
     })
 }
 
+/// Checks that no supervisor, daemon or saved password is left.
 fn check_stopped(host: &Host) -> Result<()> {
     ensure!(supervisor(host).is_none(), "the supervisor still runs");
     ensure!(host.daemon_pids().is_empty(), "a daemon still runs");
@@ -73,6 +74,8 @@ fn a_crashed_daemon_is_restarted_until_stop() {
             "--ipalloc-range",
             "10.32.0.0/12",
         ];
+
+        // `launch` prints the daemon's process ID and nothing else.
         let launched = first.weave(&launch)?;
         ensure!(launched.success() && launched.stderr.is_empty(), "{launched}");
         ensure!(
@@ -88,6 +91,8 @@ fn a_crashed_daemon_is_restarted_until_stop() {
             .ok()?;
         one.wait_ping(far)?;
 
+        // After a crash, the connection, the container's address and its DNS name are restored. The second round
+        // changes the password first, so the restarted daemon must use the new one.
         for file in [&old, &new] {
             if file == &new {
                 for host in [first, second] {
@@ -111,16 +116,21 @@ fn a_crashed_daemon_is_restarted_until_stop() {
             let found = first.weave(&["dns-lookup", "one"])?.ok()?;
             ensure!(found.trim().parse::<Ipv4Addr>()? == own, "{found}");
         }
+
+        // Both restarts are reported.
         let status = first.weave(&["status"])?.ok()?;
         ensure!(status.contains("Restarts: 2 times"), "{status}");
         let doctor = first.weave(&["doctor"])?.stdout;
         ensure!(doctor.contains("started again 2 times"), "{doctor}");
+        // Exit status 3 means that weave is already running.
         first.weave(&["launch"])?.fails_with(3)?;
 
         // `stop` also works immediately after a crash.
         signal(daemon_pid(first)?, libc::SIGKILL);
         first.weave(&["stop"])?.ok()?;
         check_stopped(first)?;
+
+        // `--no-restart` starts no supervisor.
         first
             .weave(&["launch", "--no-restart", "--password-file", &new])?
             .ok()?;
@@ -129,6 +139,8 @@ fn a_crashed_daemon_is_restarted_until_stop() {
             "a supervisor runs despite --no-restart"
         );
         first.weave(&["stop"])?.ok()?;
+
+        // `reset` ends the supervisor, too.
         first.weave(&["launch", "--password-file", &new])?.ok()?;
         ensure!(supervisor(first).is_some(), "no supervisor runs");
         first.weave(&["reset"])?.ok()?;
@@ -143,11 +155,14 @@ fn a_failed_first_start_is_not_retried() {
     Plan::mesh(1).test("restart-fails", |lab: &Lab| {
         let host = lab.host(1)?;
         let take_port = || netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:6783")?));
+
+        // The first start fails because the port is in use, and leaves nothing running.
         let taken = take_port()?;
         host.weave(&["launch", "--name", "::1"])?.fails_with(1)?;
         check_stopped(host)?;
         drop(taken);
 
+        // Take the port between a crash and the restart. The supervisor keeps trying, and commands report this.
         host.weave(&["launch", "--name", "::1"])?.ok()?;
         signal(daemon_pid(host)?, libc::SIGKILL);
         let taken =
@@ -168,6 +183,8 @@ fn a_failed_first_start_is_not_retried() {
             doctor.contains("restarting") && doctor.contains("6783"),
             "{doctor}"
         );
+
+        // The restart succeeds once the port is free.
         drop(taken);
         wait_for("the daemon to be restarted", LIMIT, || {
             Ok(host.weave(&["status"])?.success().then_some(()))
@@ -198,6 +215,8 @@ fn peers_survive_restarts_and_resume() {
             Ok(())
         };
         let launch = ["launch", "--name", &name];
+
+        // Launch with the second host as the target, then replace it by the third.
         host.weave(&[&launch[..], &[&two]].concat())?.ok()?;
         host.weave(&["connect", &three])?.ok()?;
         host.weave(&["forget", &two])?.ok()?;
@@ -207,6 +226,7 @@ fn peers_survive_restarts_and_resume() {
         crash_daemon(host)?;
         check_only_third("after a crash")?;
         host.weave(&["stop"])?.ok()?;
+
         // A service manager always uses the command line of the first launch, which names a forgotten peer.
         let service = host.spawn(&["weave-ctl", "launch", "--foreground", "--name", &name, &two])?;
         check_only_third("after a start by a service manager")?;

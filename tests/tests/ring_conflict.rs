@@ -10,6 +10,7 @@ use weave_tests::process::wait_for;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
+/// Returns the output of `weave status <page>`.
 fn page(host: &Host, page: &str) -> Result<String> {
     host.weave(&["status", page])?.ok()
 }
@@ -27,6 +28,7 @@ fn adopt(host: &Host) -> Result<String> {
 fn hosts_with_different_rings_stay_connected_and_merge() {
     Plan::mesh(2).test("ring-conflict", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
+        // Each host seeds an address ring of its own.
         for host in [first, second] {
             host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
         }
@@ -34,6 +36,8 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
         // The first host has not allocated this address.
         let other: Ipv4Addr = "10.33.0.7".parse()?;
         second.attach(&two, &[&format!("{other}/12")])?;
+
+        // Once connected, both hosts report the conflict on two status pages.
         second.weave(&["connect", &first.address().to_string()])?.ok()?;
         for (host, shown, conflict) in [first, second].into_iter().flat_map(|host| {
             [
@@ -53,6 +57,7 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
                 Ok(page(host, shown)?.contains(conflict).then_some(()))
             })?;
         }
+
         // The conflict closes no connection and does not affect traffic.
         first.wait_connections(1, "established fastdp")?;
         one.wait_ping(other)?;
@@ -62,6 +67,8 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
             "a connection was closed because of the conflict"
         );
 
+        // The second host adopts the first host's ring and keeps its container's address. The response would list an
+        // address as `lost` if it were in use elsewhere, or as `waiting` if its new owner had not replied.
         let answer = adopt(second)?;
         ensure!(
             answer.contains(&format!("{other}/12")) && answer.contains("kept"),
@@ -74,12 +81,14 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
         for host in [first, second] {
             wait_for("a common address ring", LIMIT, || {
                 let text = page(host, "ipam")?;
+                // The page has one such line for each peer that owns addresses.
                 let lines = text.lines().filter(|l| l.contains("% of total")).count();
                 let resolved = !text.contains("conflict") && !page(host, "connections")?.contains("conflict");
                 Ok((lines == 2 && resolved).then_some(()))
             })?;
         }
         one.wait_ping(other)?;
+
         // Both hosts now allocate from the common ring.
         let (three, third) = second
             .attached("c3")

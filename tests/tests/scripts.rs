@@ -11,6 +11,7 @@ use weave_tests::process::{self, LIMIT};
 /// Arguments of a command, its exit status, and its whole standard output.
 type Expected<'a> = (&'a str, i32, &'a str);
 
+/// Runs the commands in order, and checks the exit status and standard output of each.
 fn check(host: &Host, calls: &[Expected<'_>]) -> Result<()> {
     for (call, code, printed) in calls {
         let args: Vec<&str> = call.split(' ').collect();
@@ -28,7 +29,7 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
     Plan::mesh(1).test("scripts", |lab: &Lab| {
         let host = lab.host(1)?;
         Engine::make_bridge(host)?;
-        // These commands run before the first launch.
+        // These commands run before the first launch. Exit status 7 means that the daemon cannot be reached.
         check(
             host,
             &[
@@ -57,6 +58,7 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
         let message = host.weave(&["attach-bridge"])?.fails_with(1)?;
         ensure!(message == "Weave bridge not found. Please run 'weave launch' and try again\n");
 
+        // These commands run with a daemon without DNS. Exit status 4 means that the service is disabled.
         host.launch(&["--no-dns", "--no-detect-tls"])?;
         let (container, address) = host.attached("c")?;
         let address = format!("{address}\n");
@@ -65,6 +67,7 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
             format!("detach {}", container.id()),
         );
         let no_interface = format!("detach 10.9.9.9/24 {}", container.id());
+        // `weave:allids` lists all containers: here one, with an IPv4 and an IPv6 address.
         let all = host.weave(&["ps", "weave:allids"])?.ok()?;
         ensure!(all.lines().count() == 1 && all.contains("/12 fd77:"), "{all}");
         check(
@@ -90,6 +93,8 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
                 ("hide", 0, "\n"),
             ],
         )?;
+
+        // A second `expose` prints the same address, and `bridge-type` still works after `stop`.
         let exposed = host.weave(&["expose"])?.ok()?;
         let kind = host.weave(&["bridge-type"])?.ok()?;
         ensure!(
@@ -105,12 +110,14 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
                 ("bridge-type", 0, &kind),
             ],
         )?;
+
+        // Without the fast path, the type is `bridge`. `reset` leaves no interface behind.
         host.launch(&["--no-fastdp"])?;
         check(host, &[("bridge-type", 0, "bridge\n"), ("reset", 0, "")])?;
         let left = netns::ip(&["-n", host.netns(), "link", "show"])?;
         ensure!(!left.contains("vethwe"), "reset leaves {left}");
 
-        // `DOCKER_HOST` names another machine, where the command should be run.
+        // If `DOCKER_HOST` names another machine, the command fails and suggests running it there.
         let mut command = host.command("weave-ctl")?;
         command.env("DOCKER_HOST", "tcp://192.0.2.7:2375").arg("stop");
         let message = process::run(&mut command, LIMIT)?.fails_with(1)?;
@@ -146,6 +153,7 @@ fn commands_find_the_daemon_without_options() {
             ],
         )?;
 
+        // With a wrong `WEAVE_HTTP_ADDR`, the command names the right address instead of waiting for the daemon.
         let start = Instant::now();
         let mut command = host.command("weave-ctl")?;
         command.env("WEAVE_HTTP_ADDR", "127.0.0.1:6790").arg("prime");
@@ -156,6 +164,7 @@ fn commands_find_the_daemon_without_options() {
             start.elapsed()
         );
 
+        // A launch without the earlier bridge name is refused. `reset` finds the renamed bridge without options.
         host.weave(&["stop"])?.ok()?;
         let message = host.weave(&["launch"])?.fails_with(1)?;
         ensure!(message.contains("--weave-bridge wv"), "{message}");
@@ -219,6 +228,7 @@ fn attach_bridge_joins_docker_bridges_of_two_hosts() {
                 host.weave(&["attach-bridge"])?.ok()?;
             }
             one.wait_ping(two_at)?;
+            // Docker's masquerading rule must not apply to traffic between the two bridges.
             let seen = seen_address(&two, &one, one_at)?;
             ensure!(seen == two_at.to_string(), "the service sees the address {seen}");
             // Containers attached by `weave attach` are in the same network.

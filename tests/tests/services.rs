@@ -9,6 +9,7 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, host_firewall};
 use weave_tests::process::{LIMIT, wait_for};
 
+/// Runs `weave` with the space-separated arguments in `line`, and returns its output.
 fn weave(host: &Host, line: &str) -> Result<String> {
     host.weave(&line.split(' ').collect::<Vec<_>>())?.ok()
 }
@@ -42,6 +43,7 @@ fn reach(from: &str, addresses: &[SocketAddr], name: &str) -> Result<Vec<Client>
         .collect()
 }
 
+/// Waits until the output of a `weave` command contains `part`.
 fn wait_output(host: &Host, command: &str, part: &str) -> Result<()> {
     wait_for(&format!("{part:?} in {command}"), LIMIT, || {
         let text = weave(host, command)?;
@@ -79,16 +81,20 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
             weave(host, "service export eth0:2211 web:4422")?;
             let _remote = start_web(other, "remote", &[])?;
             let exported = underlay_addresses(host, 2211)?;
-            for (name, seen) in [
+
+            // Both targets get connections. The local one sees the client's address, the remote one the address of the
+            // exporting host's bridge.
+            for (name, expected_sources) in [
                 ("local", underlay_addresses(client, 0)?),
                 ("remote", overlay_addresses(host, "weave:expose", 0)?),
             ] {
-                // A late probe can send a connection through the relay for a moment.
+                // After a delayed health probe, the daemon may briefly proxy connections, which hides the client's
+                // address.
                 wait_for("the expected client addresses", LIMIT, || {
                     for connection in reach(client.netns(), &exported, name)? {
                         let answer = connection.wait_answer(name)?;
                         ensure!(
-                            seen.contains(&(answer.client, 0).into()),
+                            expected_sources.contains(&(answer.client, 0).into()),
                             "{answer:?} on {connection:?}"
                         );
                     }
@@ -98,7 +104,7 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
             }
             wait_output(host, "service list", "up, sees the client's address (tcp, udp)")?;
 
-            // Administrators save their firewall in this way.
+            // The listed rules must load again, because administrators save them with `nft list`.
             host.exec(&[
                 "sh",
                 "-c",
@@ -112,9 +118,12 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
             reach(client.netns(), &exported, "local")?;
             host.launch(&["--resume"])?;
             open.request()?;
+
+            // The daemon restores its rules after a firewall reload.
             reload_firewall(host)?;
             reach(client.netns(), &exported, "remote")?;
 
+            // A target that stops is reported as down, and its UDP flow moves to the other target.
             let flow = Client::reach(client.netns(), Protocol::Udp, exported[0], "local")?;
             drop(local_server);
             let down = overlay_addresses(host, &local.id(), 0)?[0].ip();
@@ -125,6 +134,7 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
             )?;
             flow.wait_answer("remote")?;
 
+            // `reset` removes the service, its nftables rules, and the routing rule for replies in the container.
             weave(host, "reset")?;
             let left = host.exec(&["nft", "list", "ruleset"])?.ok()? + &local.exec(&["ip", "rule"])?.ok()?;
             ensure!(
@@ -137,6 +147,7 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
         });
 }
 
+/// The line is: outside client, router, importer, outside database. Only the two in the middle run weave.
 #[test]
 fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
     Plan::line(4)
@@ -151,6 +162,9 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
                 database.open_port("udp", port)?;
             }
             let [ipv4, ipv6] = underlay_addresses(database, 2211)?;
+
+            // The imported port is reachable for containers on both hosts and for the importer itself. The outside
+            // client reaches it through the router.
             ensure!(
                 weave(importer, &format!("service import 3322 {ipv4} {ipv6}"))? == "h3.weave.local:3322\n"
             );
@@ -159,7 +173,10 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
                 overlay_addresses(importer, "weave:expose", 3322)?,
                 underlay_addresses(router, 4433)?,
             );
-            let (near, far) = (importer.attached("near")?.0, router.attached("far")?.0);
+            let (near, far) = (
+                importer.endpoint("near")?.container,
+                router.endpoint("far")?.container,
+            );
             let reach_all = |name| -> Result<Vec<Client>> {
                 let mut all = reach(client.netns(), &routed, name)?;
                 for from in [near.netns(), far.netns(), importer.netns()] {
@@ -169,7 +186,8 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
             };
             let open = reach_all("old")?;
 
-            // The new target has no IPv6 address, so the daemon relays for those clients.
+            // After `bind`, open TCP connections stay with the old target; UDP flows and new connections go to the new
+            // one. It has no IPv6 address, so the daemon proxies for IPv6 clients.
             weave(importer, &format!("service bind 3322 {}:2212", ipv4.ip()))?;
             for connection in open {
                 connection.wait_answer(if matches!(connection, Client::Tcp(_)) {
@@ -179,6 +197,8 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
                 })?;
             }
             reach_all("new")?;
+
+            // Services survive a restart of the daemons and a firewall reload.
             for host in [importer, router] {
                 weave(host, "stop")?;
                 reload_firewall(host)?;
@@ -193,6 +213,7 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
                 .ok()?;
             ensure!(Client::connect(database.netns(), Protocol::Tcp, imported[0]).is_err());
 
+            // Removing a service also ends its existing UDP flows.
             let flow = Client::reach(client.netns(), Protocol::Udp, routed[0], "new")?;
             weave(router, "service remove 4433")?;
             ensure!(flow.request().is_err(), "a removed service still answers");
@@ -209,6 +230,7 @@ fn names_outside_the_network_are_looked_up_again() {
             let hosts = tempfile::NamedTempFile::new()?;
             fs::write(&hosts, "127.0.0.1 db.example.com\n")?;
             let container = host.container("c")?;
+            // The daemon gets a private `/etc/hosts`, in which the target's name first points to its own host.
             let launch = format!(
                 "mount --bind {} /etc/hosts && weave-ctl launch --no-restart",
                 hosts.path().display()
@@ -223,6 +245,8 @@ fn names_outside_the_network_are_looked_up_again() {
             weave(host, "service import 3322 db.example.com:22")?;
             let imported = overlay_addresses(host, "weave:expose", 3322)?;
             reach(container.netns(), &imported, "own")?;
+
+            // When the name resolves to another address, the service follows.
             fs::write(&hosts, format!("{} db.example.com\n", other.ipv6()?))?;
             reach(container.netns(), &imported, "other").map(drop)
         });
@@ -252,6 +276,8 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
                 exported[0],
                 "mover",
             )?);
+
+            // Open connections survive a move to the other host and back.
             // The namespace keeps its sockets, like a container that is restored from a checkpoint.
             for (from, to) in [(host, other), (other, host)] {
                 from.detach(&container, &[])?;
@@ -278,6 +304,8 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
             ensure!(message.contains(part), "{line}: {message}");
             Ok(())
         };
+
+        // Invalid commands are refused with an explanation and change nothing.
         refused("service export eth0:22 web:22", "would lose its clients")?;
         refused("service export eth9:80 web:80", "no address for eth9:80")?;
         refused("service export 80 web", "invalid target")?;
@@ -289,11 +317,14 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
             "a refused command has exposed the host"
         );
 
+        // Repeating an export is accepted, but a conflicting export of the same port is refused.
         let (container, _server) = start_web(host, "web", &["net:10.32.5.0/24"])?;
         for _ in 0..2 {
             weave(host, &format!("service export 2211 {}:4422", container.id()))?;
         }
         refused("service export eth0:2211/udp web:1", "weave service bind *:2211")?;
+
+        // The service works without IP forwarding, and `service list` suggests turning it on.
         reach(client.netns(), &underlay_addresses(host, 2211)?, "web")?;
         reach(
             host.netns(),
@@ -301,10 +332,13 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
             "web",
         )?;
         wait_output(host, "service list", "sysctl net.ipv4.ip_forward=1")?;
+
+        // The port is also exported on an address that the host gets later.
         host.exec(&["ip", "address", "add", "172.30.0.99/24", "dev", "eth0"])?
             .ok()?;
         reach(client.netns(), &["172.30.0.99:2211".parse()?], "web")?;
 
+        // A target whose name does not resolve is accepted and reported as down, and connections to it fail.
         let warned = host.weave(&["service", "bind", "2211", "nobody:1"])?;
         ensure!(warned.success(), "{warned}");
         wait_output(host, "status", "nobody:1 is down: no such name")?;
@@ -322,7 +356,8 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
             host.enable_forwarding()?;
             let engine = Engine::start_with_bridge(host)?;
             engine.launch(&[])?;
-            // The default route leads to Docker's bridge, and packets that arrive elsewhere are normally dropped.
+            // The container's default route uses Docker's bridge, so strict rp_filter would drop outside clients'
+            // packets arriving on ethwe.
             let run =
                 "run -d --name web --sysctl net.ipv4.conf.all.rp_filter=1 box busybox httpd -f -v -p 4422";
             engine.docker(&run.split(' ').collect::<Vec<_>>())?.ok()?;
@@ -338,6 +373,9 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
                 ensure!(log.contains(&client.ipv4()?.to_string()), "{log}");
                 Ok(Some(()))
             })?;
+
+            // The container can reach itself through the exported port. `fetch[2..]` is the command without `timeout
+            // 5`.
             let own_port = [&["exec", "web"], &fetch[2..]].concat();
             wait_for("the container to reach its own port", LIMIT, || {
                 engine.docker(&own_port)?.ok().map(Some)

@@ -42,8 +42,8 @@ fn containers_reach_each_other_through_sleeve() {
             }
             let (one, two) = first_and_last(&ends)?;
             bulk_tcp_both_ways(one, two, TCP_BYTES)?;
-            wait_large_ping(&one.0, two.1)?;
-            wait_large_ping(&two.0, one.1)
+            wait_large_ping(&one.container, two.ip)?;
+            wait_large_ping(&two.container, one.ip)
         });
     }
 }
@@ -64,10 +64,10 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
     })?;
     let (one, two) = first_and_last(&ends)?;
     let pattern: String = PAYLOAD.bytes().map(|byte| format!("{byte:02x}")).collect();
-    let address = two.1.to_string();
+    let address = two.ip.to_string();
     #[rustfmt::skip]
     let words = ["ping", "-n", "-c", "50", "-i", "0.02", "-s", "200", "-p", &pattern, &address];
-    one.0.exec(&words)?.ok()?;
+    one.container.exec(&words)?.ok()?;
     capture.finish(LIMIT)?.ok()
 }
 
@@ -76,13 +76,14 @@ const PAYLOAD: &str = "weave-in-clear";
 
 #[test]
 fn packets_are_encrypted_with_a_password() {
-    // Without `--no-fastdp`, because a fast path that cannot encrypt must not be used.
+    // The fast path stays enabled, but cannot encrypt with `--no-esp`, so the daemons must choose sleeve themselves.
     let options = Options::new().password(PASSWORD).arg("--no-esp");
     Plan::mesh(2).options(options).test("overheard", |lab: &Lab| {
         let seen = capture_pings(lab, "established encrypted")?;
         ensure!(!seen.contains(PAYLOAD), "the payload is not encrypted");
         Ok(())
     });
+
     // Without a password, the same capture must find the text.
     Plan::mesh(2)
         .options(plain_options())
@@ -147,12 +148,13 @@ fn sleeve_relays_packets_along_a_line() {
             }
             let (first, last) = first_and_last(&ends)?;
             bulk_tcp_both_ways(first, last, TCP_BYTES)?;
-            wait_large_ping(&first.0, last.1)?;
+            wait_large_ping(&first.container, last.ip)?;
             wait_broadcast_answers(&ends, 0)
         });
     }
 }
 
+/// The first link of the line uses the fast path. VXLAN is blocked on the second, which therefore uses sleeve.
 #[test]
 fn packets_are_relayed_between_the_fast_path_and_sleeve() {
     Plan::line(3).test("mixed-line", |lab: &Lab| {
@@ -163,18 +165,21 @@ fn packets_are_relayed_between_the_fast_path_and_sleeve() {
         middle.wait_connection_to(last, &[PLAIN, "reason="])?;
         last.wait_connection_to(middle, &[PLAIN, "reason="])?;
         let ends = attach_all(lab)?;
+
         // The first packet is sent between the ends, before any host has learnt a MAC address.
         let (one, three) = first_and_last(&ends)?;
-        one.0.wait_ping(three.1)?;
-        for (container, _) in &ends {
+        one.container.wait_ping(three.ip)?;
+        for container in ends.iter().map(|end| &end.container) {
             flush_neighbour_table(container)?;
         }
-        three.0.wait_ping(one.1)?;
+        three.container.wait_ping(one.ip)?;
         wait_all_pings(&ends)?;
         for from in 0..ends.len() {
             wait_broadcast_answers(&ends, from)?;
         }
         bulk_tcp_both_ways(one, three, TCP_BYTES)?;
+
+        // The block was effective, and both links still use the same overlays.
         ensure!(block.dropped()? > 0, "the firewall dropped no VXLAN packets");
         first.wait_connection_to(middle, &["established fastdp"])?;
         middle.wait_connection_to(last, &[PLAIN])?;
@@ -194,11 +199,11 @@ fn one_host_without_the_fast_path_is_reached_through_sleeve() {
         }
         let ends = attach_all(lab)?;
         // Before each ping, both containers forget the other's MAC address.
-        for (from, own) in &ends {
-            for (to, target) in ends.iter().filter(|(_, target)| target != own) {
-                flush_neighbour_table(from)?;
-                flush_neighbour_table(to)?;
-                from.wait_ping(*target)?;
+        for from in &ends {
+            for to in ends.iter().filter(|to| to.ip != from.ip) {
+                flush_neighbour_table(&from.container)?;
+                flush_neighbour_table(&to.container)?;
+                from.container.wait_ping(to.ip)?;
             }
         }
         for from in 0..ends.len() {
@@ -226,12 +231,16 @@ fn sleeve_is_used_without_permission_for_bpf() {
         }
         let (one, two) = first_and_last(&ends)?;
         bulk_tcp_both_ways(one, two, TCP_BYTES)?;
+
+        // A second container on the host without BPF has both local and remote connectivity.
         let host = lab.host(1)?;
         let (other, address) = host.attached("c2")?;
-        one.0
+        one.container
             .wait_ping(address)
             .context("two containers on the host without BPF cannot reach each other")?;
-        other.wait_ping(two.1)?;
+        other.wait_ping(two.ip)?;
+
+        // The host reports why it uses sleeve, and has pinned nothing.
         check_reason(host)?;
         ensure!(
             !host.bpf_dir().exists() || std::fs::read_dir(host.bpf_dir())?.next().is_none(),
@@ -241,7 +250,7 @@ fn sleeve_is_used_without_permission_for_bpf() {
     });
 }
 
-/// Takes the name of the datapath, so that a kernel with Open vSwitch has no fast path either.
+/// Creates a device with the name of the Open vSwitch datapath, so that the daemon cannot fall back to Open vSwitch.
 fn prevent_open_vswitch(host: &Host) -> Result<()> {
     host.exec(&["ip", "link", "add", "weave-ovs", "type", "bridge"])?
         .ok()
@@ -329,6 +338,7 @@ fn files_with(folder: &Path, text: &str) -> Vec<String> {
     found
 }
 
+/// Each host gets the password in a different way. Two of them log at debug level.
 #[test]
 fn the_password_appears_in_no_output_file_or_command_line() {
     const SECRET: &str = "xyzzy-plugh-4711";
@@ -378,6 +388,7 @@ fn the_password_appears_in_no_output_file_or_command_line() {
                 );
             }
             let log = host.log();
+            // An empty log would make the search for the password meaningless.
             ensure!(log.contains("Our name is"), "the log is empty");
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use weave_tests::endpoints::{End, connection_address};
+use weave_tests::endpoints::{Endpoint, connection_address};
 use weave_tests::lab::firewall::SLEEVE_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -33,12 +33,13 @@ fn peer_bytes(host: &Host) -> Result<Vec<u8>> {
         .collect()
 }
 
-/// Returns a random packet, most of which begin like valid packets from `from` to `to`.
+/// Returns a random packet. Most results begin like a valid packet from the peer `from` to the peer `to`.
 fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
     let random_bytes = |random: &mut Random, most: u64| {
         let length = random.below(most) as usize;
         random.bytes(length)
     };
+    // A record is: source peer, destination peer, claimed length of the frame, frame.
     let record = |random: &mut Random, claimed: u64, body: &[u8]| {
         let (source, target) = if random.chance(50) { (from, to) } else { (to, from) };
         let mut bytes = [source, target].concat();
@@ -101,6 +102,8 @@ fn sleeve_survives_random_packets() {
             let daemons = (first.daemon_pids(), second.daemon_pids());
             let (from, to) = (peer_bytes(second)?, peer_bytes(first)?);
             let target = SocketAddr::from((first.address(), SLEEVE_PORT));
+
+            // Container traffic continues while both hosts send random packets.
             let stop = AtomicBool::new(false);
             let stream = Stream::start(one.netns(), two.netns(), address)?;
             let sent = std::thread::scope(|scope| {
@@ -108,6 +111,7 @@ fn sleeve_survives_random_packets() {
                     let (stop, from, to) = (&stop, &from, &to);
                     scope.spawn(move || {
                         let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+                        // The last byte of the host's address gives each thread its own reproducible seed.
                         let mut random = Random::new(u64::from(host.ipv4()?.octets()[3]));
                         let mut sent = 0u64;
                         while !stop.load(Ordering::SeqCst) {
@@ -134,6 +138,8 @@ fn sleeve_survives_random_packets() {
             .context("traffic stopped during the attack")?;
             ensure!(sent > 1000, "only {sent} packets were sent");
             stream.finish()?;
+
+            // The daemons and their connection have survived, and the log has stayed below 1 MiB.
             one.wait_ping(address)?;
             ensure!(
                 daemons == (first.daemon_pids(), second.daemon_pids()),
@@ -157,13 +163,14 @@ fn sleeve_survives_random_packets() {
 }
 
 /// Returns an unencrypted packet of sleeve that contains a UDP packet for the container `to`, in a broadcast frame.
-fn forged_packet(sender: &[u8], neighbour: &[u8], to: &End, port: u16, text: &[u8]) -> Vec<u8> {
+fn forged_packet(sender: &[u8], neighbour: &[u8], to: &Endpoint, port: u16, text: &[u8]) -> Vec<u8> {
     let udp = 8 + text.len() as u16;
+    // IPv4 header: no options, ID 1, TTL 64, protocol 17 (UDP), source 10.47.0.1. The checksum is filled in below.
     let mut ip = vec![0x45, 0];
     ip.extend((20 + udp).to_be_bytes());
     ip.extend([0, 1, 0, 0, 64, 17, 0, 0]);
     ip.extend([10, 47, 0, 1]);
-    ip.extend(to.1.octets());
+    ip.extend(to.ip.octets());
     let words = ip.chunks(2).map(|pair| match pair {
         [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
         _ => 0,
@@ -172,13 +179,18 @@ fn forged_packet(sender: &[u8], neighbour: &[u8], to: &End, port: u16, text: &[u
     let once = (sum & 0xffff) + (sum >> 16);
     let checksum = !((once & 0xffff) + (once >> 16)) as u16;
     ip.splice(10..12, checksum.to_be_bytes());
+
+    // Ethernet header: broadcast destination, arbitrary source, type IPv4.
     let mut frame = vec![0xff; 6];
     frame.extend([0x02, 0, 0, 0, 0x66, 0x66, 0x08, 0x00]);
     frame.extend(ip);
+    // UDP header: ports, length, no checksum.
     for field in [port, port, udp, 0] {
         frame.extend(field.to_be_bytes());
     }
     frame.extend(text);
+
+    // Sleeve packet: the sender's name, then one record with source peer, destination peer, length and frame.
     let length = (frame.len() as u16).to_be_bytes();
     [sender, sender, neighbour, &length, &frame].concat()
 }
@@ -192,12 +204,12 @@ fn forged_packets_do_not_reach_containers() {
             let (first, second, outsider) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
             first.launch(&["--ipalloc-init=consensus=2"])?;
             second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
-            let (one, two) = (first.attached("c1")?, second.attached("c2")?);
-            one.0.wait_ping(two.1)?;
+            let (one, two) = (first.endpoint("c1")?, second.endpoint("c2")?);
+            one.container.wait_ping(two.ip)?;
             first.wait_connection_to(second, &[state])?;
-            let receiver = netns::inside(one.0.netns(), || Ok(UdpSocket::bind(("0.0.0.0", PORT))?))?;
+            let receiver = netns::inside(one.container.netns(), || Ok(UdpSocket::bind(("0.0.0.0", PORT))?))?;
             receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
-            let sender = netns::inside(two.0.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+            let sender = netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
             let packet = forged_packet(&peer_bytes(second)?, &peer_bytes(first)?, &one, PORT, b"forged");
             let target = SocketAddr::from((first.address(), SLEEVE_PORT));
             let forge_on = |host: &Host| {
@@ -207,6 +219,7 @@ fn forged_packets_do_not_reach_containers() {
             };
             let mut buffer = [0; 100];
             let mut received = 0;
+
             // With a password, a packet from the neighbour's address is refused, too. Without one, the address is the
             // only criterion.
             let attackers = if is_encrypted {
@@ -214,11 +227,12 @@ fn forged_packets_do_not_reach_containers() {
             } else {
                 vec![outsider]
             };
+            // The genuine packets show that the receiver works. The result is false as soon as a forged one arrives.
             wait_for("20 packets from the other container", LIMIT, || {
                 for host in &attackers {
                     forge_on(host)?;
                 }
-                sender.send_to(b"genuine", (one.1, PORT))?;
+                sender.send_to(b"genuine", (one.ip, PORT))?;
                 while let Ok(length) = receiver.recv(&mut buffer) {
                     let text = buffer.get(..length).unwrap_or_default();
                     if text == b"forged" {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{
-    End, attach_all, bulk_tcp_both_ways, connection_address, first_and_last, wait_all_pings, wait_large_ping,
+    Endpoint, attach_all, bulk_tcp_both_ways, connection_address, first_and_last, wait_all_pings,
+    wait_large_ping,
 };
 use weave_tests::impair::{Impairments, Relay};
 use weave_tests::lab::{Lab, Options, Plan, netns};
@@ -25,7 +26,7 @@ fn cases(name: &str) -> [(String, Options, &'static str); 2] {
 }
 
 /// Launches all daemons, attaches a container on each host, and waits until all connections have the given state.
-fn launch_and_attach(lab: &Lab, state: &str) -> Result<Vec<End>> {
+fn launch_and_attach(lab: &Lab, state: &str) -> Result<Vec<Endpoint>> {
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
     wait_all_pings(&ends)?;
@@ -50,8 +51,8 @@ fn sleeve_is_used_if_packets_over_700_bytes_are_dropped() {
             let block = lab.drop_longer_than(700)?;
             let ends = launch_and_attach(lab, state)?;
             let (one, two) = first_and_last(&ends)?;
-            wait_large_ping(&one.0, two.1)?;
-            wait_large_ping(&two.0, one.1)?;
+            wait_large_ping(&one.container, two.ip)?;
+            wait_large_ping(&two.container, one.ip)?;
             ensure!(block.dropped()? > 0, "the firewall dropped no packets");
             bulk_tcp_both_ways(one, two, 1 << 20)
         });
@@ -66,12 +67,20 @@ fn sleeve_adapts_to_a_smaller_path_mtu_without_notification() {
             let ends = launch_and_attach(lab, state)?;
             let (one, two) = first_and_last(&ends)?;
             bulk_tcp_both_ways(one, two, 1 << 20)?;
+
+            // Halfway through a transfer, the path starts to drop long packets without sending ICMP errors.
             let mut block = None;
-            bulk_tcp_with_callback(one.0.netns(), two.0.netns(), two.1, 16 << 20, || {
-                block = Some(lab.drop_longer_than(1300)?);
-                Ok(())
-            })?;
-            wait_large_ping(&one.0, two.1)?;
+            bulk_tcp_with_callback(
+                one.container.netns(),
+                two.container.netns(),
+                two.ip,
+                16 << 20,
+                || {
+                    block = Some(lab.drop_longer_than(1300)?);
+                    Ok(())
+                },
+            )?;
+            wait_large_ping(&one.container, two.ip)?;
             let dropped = block.context("the firewall rule was not added")?.dropped()?;
             ensure!(dropped > 0, "the firewall dropped no packets");
             Ok(())
@@ -86,13 +95,21 @@ fn sleeve_adapts_to_a_smaller_mtu_of_the_interface() {
             let ends = launch_and_attach(lab, state)?;
             let (one, two) = first_and_last(&ends)?;
             bulk_tcp_both_ways(one, two, 1 << 20)?;
-            bulk_tcp_with_callback(one.0.netns(), two.0.netns(), two.1, 16 << 20, || {
-                for host in lab.hosts() {
-                    netns::ip(&["-n", host.netns(), "link", "set", "eth0", "mtu", "1300"])?;
-                }
-                Ok(())
-            })?;
-            wait_large_ping(&one.0, two.1)?;
+
+            // Halfway through a transfer, the MTU of both underlay interfaces shrinks.
+            bulk_tcp_with_callback(
+                one.container.netns(),
+                two.container.netns(),
+                two.ip,
+                16 << 20,
+                || {
+                    for host in lab.hosts() {
+                        netns::ip(&["-n", host.netns(), "link", "set", "eth0", "mtu", "1300"])?;
+                    }
+                    Ok(())
+                },
+            )?;
+            wait_large_ping(&one.container, two.ip)?;
             bulk_tcp_both_ways(one, two, 1 << 20)
         });
     }
@@ -105,8 +122,8 @@ fn sleeve_works_if_fragments_are_dropped() {
             let block = lab.drop_fragments()?;
             let ends = launch_and_attach(lab, state)?;
             let (one, two) = first_and_last(&ends)?;
-            wait_large_ping(&one.0, two.1)?;
-            wait_large_ping(&two.0, one.1)?;
+            wait_large_ping(&one.container, two.ip)?;
+            wait_large_ping(&two.container, one.ip)?;
             bulk_tcp_both_ways(one, two, 4 << 20)?;
             ensure!(block.dropped()? > 0, "the firewall dropped no fragments");
             Ok(())
@@ -142,6 +159,7 @@ fn sleeve_continues_after_an_underlay_address_changed() {
 fn sleeve_works_with_lost_reordered_and_duplicated_packets() {
     for (name, options, state) in cases("rough") {
         Plan::mesh(2).options(options).test(&name, |lab: &Lab| {
+            // The three rates are percentages of packets.
             let impairments = Impairments {
                 loss: 5,
                 reorder: 10,
@@ -154,7 +172,7 @@ fn sleeve_works_with_lost_reordered_and_duplicated_packets() {
             let connection = connection_address(first, second)?;
             let (one, two) = first_and_last(&ends)?;
             bulk_tcp_both_ways(one, two, 4 << 20)?;
-            wait_large_ping(&one.0, two.1)?;
+            wait_large_ping(&one.container, two.ip)?;
             let now = connection_address(first, second)?;
             ensure!(
                 now == connection,

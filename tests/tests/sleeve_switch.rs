@@ -46,13 +46,15 @@ fn check_switch(
     let (one, two) = first_and_last(&ends)?;
     let interval = PING_INTERVAL.as_secs_f64().to_string();
     let ping = one
-        .0
-        .spawn(&["ping", "-n", "-i", &interval, &two.1.to_string()])?;
-    let stream = Stream::start(one.0.netns(), two.0.netns(), two.1)?;
+        .container
+        .spawn(&["ping", "-n", "-i", &interval, &two.ip.to_string()])?;
+    let stream = Stream::start(one.container.netns(), two.container.netns(), two.ip)?;
     stream.wait_more(100)?;
+    // Reading the gap resets it, so that the next reading covers only the switch.
     let _gap_before = stream.longest_gap();
     let logged: Vec<usize> = switching.iter().map(|(host, _)| host.log().len()).collect();
 
+    // While the fast path is blocked, traffic moves to sleeve, and the status shows why.
     let block = block(first, second)?;
     for (host, other) in switching {
         host.wait_connection_to(other, &[slow, "reason="])?;
@@ -63,6 +65,7 @@ fn check_switch(
     let gap_to_sleeve = stream.longest_gap();
     ensure!(block.dropped()? > 0, "the firewall dropped nothing");
 
+    // Once the block is lifted, traffic returns to the fast path.
     block.unblock()?;
     for (host, other) in switching {
         let line = host.wait_connection_to(other, &[fast])?;
@@ -78,6 +81,8 @@ fn check_switch(
     stream.finish()?;
     let ping = ping.interrupt(LIMIT)?;
     let silence = PING_INTERVAL * longest_ping_gap(&ping.stdout);
+
+    // The peers have kept their connection, and both switches are logged in order.
     let now = connection_address(first, second)?;
     ensure!(
         now == connection,
@@ -100,6 +105,7 @@ fn check_switch(
             host.name()
         );
     }
+
     // The interruptions are printed, but have no limit, because the machine may be busy. `eprintln!` cannot be used,
     // because the test harness hides its output.
     let _ignored = writeln!(
@@ -170,18 +176,34 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
         first.wait_connection_to(second, &[FAST])?;
         second.wait_connection_to(first, &[FAST])?;
         let (one, two) = first_and_last(&ends)?;
+
+        // VXLAN is blocked halfway through the first transfer.
         let mut block = None;
-        bulk_tcp_with_callback(one.0.netns(), two.0.netns(), two.1, 64 << 20, || {
-            block = Some(lab.block_vxlan(first, second)?);
-            Ok(())
-        })
+        bulk_tcp_with_callback(
+            one.container.netns(),
+            two.container.netns(),
+            two.ip,
+            64 << 20,
+            || {
+                block = Some(lab.block_vxlan(first, second)?);
+                Ok(())
+            },
+        )
         .context("the transfer failed on the change to sleeve")?;
         first.wait_connection_to(second, &[SLEEVE])?;
+
+        // The block is lifted halfway through the second transfer.
         let mut lifted = Ok(());
-        bulk_tcp_with_callback(one.0.netns(), two.0.netns(), two.1, 64 << 20, || {
-            lifted = block.take().map_or(Ok(()), Block::unblock);
-            Ok(())
-        })
+        bulk_tcp_with_callback(
+            one.container.netns(),
+            two.container.netns(),
+            two.ip,
+            64 << 20,
+            || {
+                lifted = block.take().map_or(Ok(()), Block::unblock);
+                Ok(())
+            },
+        )
         .context("the transfer failed on the return to the fast path")?;
         lifted?;
         first.wait_connection_to(second, &[FAST])?;
@@ -207,12 +229,15 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
         let sent = netns::inside(first.netns(), || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             for uid in 0..2000 {
+                // Arguments: destination and source short IDs, connection UID, MTU.
                 socket.send_to(&heartbeat::packet(1, 2, uid, 100), to)?;
             }
             Ok(())
         });
         signal(libc::SIGCONT);
         sent?;
+
+        // Returning to the fast path after a block requires heartbeats, so it shows that the daemon still reads them.
         let block = lab.block_vxlan(first, second)?;
         second.wait_connection_to(first, &[SLEEVE])?;
         block.unblock()?;
@@ -229,7 +254,7 @@ fn the_connection_recovers_after_both_overlays_were_blocked() {
         wait_all_pings(&ends)?;
         let (one, two) = first_and_last(&ends)?;
         let blocks = [lab.block_vxlan(first, second)?, lab.block_sleeve(first, second)?];
-        one.0.no_ping(two.1)?;
+        one.container.no_ping(two.ip)?;
         for block in blocks {
             block.unblock()?;
         }

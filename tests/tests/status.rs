@@ -45,6 +45,7 @@ fn sample(host: &Host, parts: &[&str]) -> Result<Option<f64>> {
     Ok(value)
 }
 
+/// Returns a status page as JSON.
 fn json(host: &Host, page: &[&str]) -> Result<Value> {
     let args = [&["status"], page, &["--output", "json"]].concat();
     Ok(serde_json::from_str(&host.weave(&args)?.ok()?)?)
@@ -83,6 +84,7 @@ fn status_pages_json_metrics_and_watch() {
         let page = run(command.args(["status", "ipam", "-o", "json"]), LIMIT)?.ok()?;
         let page: Value = serde_json::from_str(&page)?;
         ensure!(page["Owners"].is_array(), "{page}");
+        // Only the owner and the group may use the socket.
         let mode = std::fs::metadata(socket)?.permissions().mode();
         ensure!(mode & 0o777 == 0o660, "{mode:o}");
 
@@ -114,6 +116,8 @@ fn status_pages_json_metrics_and_watch() {
             let both = [count("in")?, count("out")?];
             Ok(both.iter().all(|n| n.is_some_and(|n| n > 0.0)).then_some(()))
         })?;
+
+        // The metrics also cover BPF maps, gossip and round-trip times.
         let peers_known = sample(first, &["weave_bpf_map_entries{map=\"PEERS\"}"])?;
         ensure!(peers_known.is_some_and(|n| n >= 1.0), "{peers_known:?}");
         let gossip = ["weave_gossip_received_bytes_total{channel=\"IPallocation\"}"];
@@ -167,9 +171,12 @@ fn check_traffic_metrics(hosts: [&Host; 2], ends: [&Container; 2], address: Ipv4
             .ok()?;
         let after = fastdp_traffic(first)?;
         let grown = [0, 1, 2, 3].map(|i| after[i] - before[i]);
+        // 5210 = 5 frames of 1042 bytes: 1000 of payload, 8 of ICMP, 20 of IPv4 and 14 of Ethernet.
         let fits = |packets: f64, bytes: f64| packets >= 5.0 && (5210.0..9000.0).contains(&bytes);
         Ok((fits(grown[0], grown[1]) && fits(grown[2], grown[3])).then_some(()))
     })?;
+
+    // The bytes sent exceed the TCP payload by less than 20%.
     const TCP_BYTES: usize = 8 << 20;
     wait_for("the bytes of a TCP transfer in the metrics", LIMIT, || {
         let before = fastdp_traffic(first)?;
@@ -180,6 +187,8 @@ fn check_traffic_metrics(hosts: [&Host; 2], ends: [&Container; 2], address: Ipv4
         let (low, high) = (TCP_BYTES as f64, TCP_BYTES as f64 * 1.2);
         Ok(((low..high).contains(&bytes) && bytes / packets < 1500.0).then_some(()))
     })?;
+
+    // The receiving host reports the same transfer in its JSON status.
     let report = json(second, &["connections"])?;
     let traffic = &report[0]["Remote"]["Traffic"]["fastdp"];
     let [packets, bytes] = ["PacketsIn", "BytesIn"].map(|name| traffic[name].as_f64().unwrap_or_default());
@@ -200,6 +209,8 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     wait_for("the DNS name in the report", LIMIT, || {
         Ok((report("{{len .DNS.Entries}}")? == "1").then_some(()))
     })?;
+
+    // Each line of the summary equals the value that a Go template extracts from the report.
     let text = first.weave(&["status"])?.ok()?;
     for (label, format, after) in [
         ("Name", "{{.Router.Name}}({{.Router.NickName}})", "\n"),
@@ -218,14 +229,19 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
         let line = format!("{label:>15}: {value}{after}");
         ensure!(text.contains(&line), "{line:?} is missing in {text}");
     }
+
+    // The version check is shown as disabled in both.
     ensure!(text.contains("version check update disabled"), "{text}");
     let check = "{{with .VersionCheck}}{{.Enabled}} {{.Success}} {{printf \"%q\" .NewVersion}}{{end}}";
     ensure!(report(check)? == "false false \"\"", "{}", report(check)?);
+
+    // Both list the same targets.
     let targets = "{{range .Router.Targets}}{{.}}{{\"\\n\"}}{{end}}";
     let listed = second.weave(&["report", "-f", targets])?.ok()?;
     ensure!(listed == format!("{}\n", first.address()), "{listed:?}");
     ensure!(second.weave(&["status", "targets"])?.ok()? == listed);
 
+    // The other pages show the peers, the DNS name and the connection.
     let peers = page("peers")?;
     for host in [first, second] {
         let known = format!("{}({})", host.peer_name(), host.name());
@@ -259,8 +275,8 @@ fn containers_cannot_use_the_http_api_over_ipv6() {
     check_api_access(Underlay::Ipv6, "[::]", addresses);
 }
 
-/// Checks who may use the HTTP API if it listens on all addresses (`any`). The other addresses are one for the bridge,
-/// one outside the range of containers, and two within that range for the hosts.
+/// Checks who may use the HTTP API if it listens on the wildcard address `any`. `exposed` is the bridge's address,
+/// `foreign` is outside the range of containers, and `near1` and `near2` are underlay addresses within that range.
 fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: [&str; 4]) {
     let ip = |netns: &str, args: String| {
         netns::ip(
@@ -306,6 +322,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                 format!("route add {host} via {bridge} src {foreign}"),
             )?;
 
+            // The container may read only the metrics, whichever address it connects to. The host may use the API.
             for (address, target) in [(bridge, "the bridge"), (host, "the host's own address")] {
                 for port in [CONTROL, STATUS] {
                     let (status, body) = get(container.netns(), address, port, "/status")?;
@@ -324,9 +341,12 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                     );
                 }
             }
+
+            // Other hosts may read the status.
             let (status, body) = get(second.netns(), host, STATUS, "/status")?;
             ensure!(status == 200, "request from another host: {status} {body}");
-            // Hosts may have underlay addresses within the range of containers.
+
+            // A host whose underlay address is within the range of containers is not mistaken for a container.
             for (host, address) in [(first, near1), (second, near2)] {
                 ip(host.netns(), format!("address add {address} dev eth0 nodad"))?;
             }
@@ -362,6 +382,7 @@ fn the_http_api_answers_only_the_host_by_default() {
                 let result = get(second.netns(), first.address(), port, "/status");
                 ensure!(result.is_err(), "{result:?}");
             }
+
             // Messages and exit status for misspelt commands (cli.md 1.3).
             let wrong = first.weave(&["stauts"])?;
             ensure!(

@@ -23,6 +23,7 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
         first.wait_connections(1, "established fastdp")?;
         second.wait_connections(1, "established fastdp")?;
 
+        // Pings and a TCP stream continue while both daemons are dead.
         let ping = start_ping(&one, address)?;
         let stream = Stream::start(one.netns(), two.netns(), address)?;
         wait_answers(&ping, 10)?;
@@ -31,6 +32,7 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
         wait_answers(&ping, 40).context("traffic stopped without daemons")?;
         stream.wait_more(100).context("traffic stopped without daemons")?;
 
+        // New daemons take over without losing a packet.
         first.launch(&[])?;
         second.launch(&[&first.address().to_string()])?;
         first.wait_connections(1, "established fastdp")?;
@@ -69,6 +71,7 @@ fn packets_are_relayed_by_a_host_whose_daemon_was_killed() {
     });
 }
 
+/// Returns the line of `weave status` with the peer name and nickname.
 fn name_line(host: &Host) -> Result<String> {
     let status = host.weave(&["status"])?.ok()?;
     let line = status.lines().find(|line| line.trim_start().starts_with("Name:"));
@@ -94,6 +97,7 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
             !first.weave(&["status"])?.success(),
             "status succeeds without a daemon"
         );
+
         // Without `--name`, the daemon uses its previous peer name.
         first.weave(&["launch", "--nickname", "h1"])?.ok()?;
         ensure!(
@@ -101,6 +105,8 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
             "the name changed from {before} to {}",
             name_line(first)?
         );
+
+        // The existing container keeps its connectivity and its address, which is not allocated again.
         one.wait_ping(address)?;
         ensure!(
             first.attach(&one, &[])? == [own],
@@ -145,6 +151,7 @@ fn reset_restores_the_state_of_the_host() {
             host.bpf_dir().display()
         );
 
+        // `reset` restores links, rules, routes and qdiscs, and leaves no process or file behind.
         host.weave(&["reset"])?.ok()?;
         let after = snapshot()?;
         ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
@@ -160,8 +167,10 @@ fn reset_restores_the_state_of_the_host() {
             }
         }
         ensure!(left.is_empty(), "reset left files: {left:?}");
+
         // A second reset succeeds without anything to do.
         host.weave(&["reset"])?.ok()?;
+
         // The addresses of the reset host are transferred to the other peer.
         wait_for(
             "the other peer to own all addresses",
@@ -215,6 +224,8 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
         let text = String::from_utf8_lossy(message.get(..length).unwrap_or_default()).into_owned();
         ensure!(text.lines().any(|line| line == "READY=1"), "{text}");
         host.attached("c")?;
+
+        // The daemon exits successfully on signal 15 (SIGTERM).
         weave_tests::process::signal(daemon.pid().cast_signed(), 15);
         let output = daemon.finish(LIMIT)?;
         ensure!(output.success(), "{output}");
@@ -222,6 +233,7 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
     });
 }
 
+/// `WEAVE_ATTACH=clsact` attaches the BPF programs as tc filters, as on kernels without tcx (before Linux 6.6).
 #[test]
 fn the_fast_path_works_without_tcx() {
     Plan::mesh(2).test("clsact", |lab: &Lab| {
@@ -251,6 +263,7 @@ fn the_fast_path_works_without_tcx() {
         let status = first.weave(&["status"])?.ok()?;
         ensure!(status.contains("Attach: clsact"), "{status}");
 
+        // The filters outlive the daemon, and a new daemon replaces them without losing a packet.
         let ping = start_ping(&one, target)?;
         wait_answers(&ping, 5)?;
         first.kill_daemon()?;
@@ -259,6 +272,7 @@ fn the_fast_path_works_without_tcx() {
         wait_answers(&ping, 10).context("traffic stopped after the filters were replaced")?;
         check_no_loss(ping)?;
 
+        // `reset` removes the filters from the underlay interface.
         let filters = || {
             first
                 .exec(&["tc", "filter", "show", "dev", "eth0", "ingress"])?
@@ -271,6 +285,7 @@ fn the_fast_path_works_without_tcx() {
     });
 }
 
+/// Simulates a rolling upgrade: each daemon in turn is stopped with `--keep-traffic` and launched again.
 #[test]
 fn an_upgrade_loses_no_packets() {
     Plan::mesh(2).test("upgrade", |lab: &Lab| {

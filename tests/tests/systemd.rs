@@ -30,6 +30,7 @@ fn service_state(systemd: &Systemd<'_>) -> Result<String> {
 
 /// Checks that all features work within the restrictions of the service.
 fn check_features(systemd: &Systemd<'_>) -> Result<()> {
+    // The Docker API proxy attaches a container and rewrites its `/etc/hosts`.
     let show = [
         "box",
         "sh",
@@ -42,6 +43,8 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
         shown.contains(" inet 10.32.") && shown.contains("# created by Weave - BEGIN"),
         "{shown}"
     );
+
+    // Containers attached by the proxy (`held`), the plugin (`networked`) and `weave attach` (`plain`) can communicate.
     let held = [PROXY, "run", "--detach", "--network", "none", "--name", "held"];
     docker(systemd, &[&held[..], &SLEEP].concat())?.ok()?;
     let plain = ["run", "--detach", "--network", "none", "--name", "plain"];
@@ -56,6 +59,8 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
         )?
         .ok()?;
     }
+
+    // `expose` makes the host reachable and adds its masquerading rule.
     let address = systemd.weave(&["expose"])?.ok()?;
     docker(
         systemd,
@@ -64,11 +69,14 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     .ok()?;
     let rules = systemd.run(&["nft", "list", "table", "ip", "weave"])?.ok()?;
     ensure!(rules.contains("masquerade"), "{rules}");
+
+    // The service can attach a named network namespace, and has loaded its BPF program.
     systemd.run(&["ip", "netns", "add", "plain"])?.ok()?;
     systemd.weave(&["attach", "netns:plain"])?.ok()?;
     let status = systemd.weave(&["status"])?.ok()?;
     ensure!(status.contains("Program: loaded"), "{status}");
-    // The log contains no refused operation.
+
+    // The log contains no refused operation. First letters are omitted to match both upper and lower case.
     let log = systemd.log()?;
     for refusal in [
         "WARN",
@@ -78,7 +86,9 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     ] {
         ensure!(!log.contains(refusal), "{log}");
     }
-    // A container that cannot be attached is killed.
+
+    // A container that cannot be attached (its address lacks a prefix length) is killed. `docker run` exits with 125
+    // for errors of the Docker daemon.
     let bad = [
         PROXY,
         "run",
@@ -104,7 +114,10 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     })?;
     let after = systemd.weave(&["ps"])?.ok()?;
     ensure!(after == before, "{after} after the crash, {before} before");
+
+    // The new daemon attaches a restarted container with the same addresses.
     docker(systemd, &["restart", "--time", "0", "held"])?.ok()?;
+    // Returns the addresses of `held` in the output of `weave ps`, whose columns are short ID, MAC address, addresses.
     let line = |summary: &str| -> Result<Vec<String>> {
         let id = docker(systemd, &["inspect", "--format", "{{.Id}}", "held"])?.ok()?;
         let line = summary
@@ -148,6 +161,7 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
             Ok((!standby.success()).then_some(()))
         },
     )?;
+
     // A request from Docker to the plugin's socket starts the daemon.
     docker(systemd, &["rm", "--force", "networked"])?.ok()?;
     wait_for("the daemon to start", LIMIT, || {
@@ -210,12 +224,15 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
     let secret = "correct horse battery staple";
     // With this option, the first allocation does not wait for peers, which do not exist here.
     let seed = ["launch", "--name=::1", "--ipalloc-init=seed=::1"];
+    // `%` and `$` in the nickname are special in unit files and must be escaped.
     let launch = [&seed[..], &["--nickname", "100% $HOME", "--password", secret]].concat();
     let launched = systemd.weave(&[&launch[..], &["192.0.2.7"]].concat())?;
     ensure!(launched.success() && launched.stderr.is_empty(), "{launched}");
     let pid = systemd.property("weave", "MainPID")?;
     ensure!(launched.stdout.trim() == pid, "{launched} but {pid}");
     systemd.systemctl(&["is-enabled", "weave"])?;
+
+    // Only root can read the saved options, and the password appears in no property, command line or environment.
     let mode = systemd.run(&["stat", "--format", "%a", OPTIONS])?.ok()?;
     ensure!(mode.trim() == "600", "{mode}");
     for shown in [
@@ -230,8 +247,11 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
     ] {
         ensure!(!shown.contains(secret), "{shown}");
     }
+
+    // Exit status 3 means that weave is already running.
     systemd.weave(&["launch"])?.fails_with(3)?;
 
+    // Targets, name, encryption and containers survive a crash.
     systemd.run(&["ip", "netns", "add", container])?.ok()?;
     systemd.weave(&["attach", &format!("netns:{container}")])?.ok()?;
     systemd.weave(&["connect", "192.0.2.8"])?.ok()?;
@@ -260,7 +280,8 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
         "{} after the crash, {before} before",
         summary(systemd)?
     );
-    // Restarting the service has the same effect as a reboot.
+
+    // They also survive a reboot, which is simulated by restarting the service.
     systemd.systemctl(&["stop", "weave"])?;
     systemd.systemctl(&["start", "weave"])?;
     ensure!(
@@ -269,13 +290,16 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
         summary(systemd)?
     );
 
+    // `weave stop` disables the service.
     systemd.weave(&["stop"])?.ok()?;
     check_disabled(systemd)?;
+
     // The options of the new launch replace the previous ones.
     systemd.weave(&["launch", "192.0.2.7"])?.ok()?;
     let targets = systemd.weave(&["status", "targets"])?.ok()?;
     ensure!(targets.trim() == "192.0.2.7", "{targets}");
     systemd.weave(&["stop"])?.ok()?;
+
     // A launch that fails is reported and not repeated.
     let message = systemd.weave(&["launch", "--proxy"])?.fails_with(1)?;
     ensure!(
@@ -290,7 +314,8 @@ fn weave_launch_starts_the_systemd_service() {
     Plan::mesh(1).test("byhand", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?, &units())?;
         check_launch_command(&systemd, "c1")?;
-        // The same on a host where the units are not installed.
+
+        // `weave launch` also works on a host where the units are not installed, and leaves no unit files behind.
         let units = "rm /etc/systemd/system/weave*; systemctl daemon-reload";
         systemd.run(&["sh", "-c", units])?.ok()?;
         check_launch_command(&systemd, "c2")?;
@@ -336,6 +361,8 @@ fn the_systemd_service_works_with_firewalld() {
         need("firewalld")?;
         let systemd = Systemd::boot(lab.host(1)?, &units())?;
         systemd.systemctl(&["start", "firewalld"])?;
+
+        // The programs that the daemon runs work within the restrictions of the service.
         let unit = "/etc/systemd/system/probe.service";
         systemd
             .run(&[
@@ -351,6 +378,7 @@ fn the_systemd_service_works_with_firewalld() {
         let printed = systemd.run(&["journalctl", "--no-pager", "--output=cat", "--unit=probe"])?;
         ensure!(probed.success(), "{probed}\n{printed}");
 
+        // The service puts the bridge into its own firewalld zone, without warnings.
         systemd.systemctl(&["start", "weave"])?;
         let zone = systemd
             .run(&["firewall-cmd", "--get-zone-of-interface=weave"])?

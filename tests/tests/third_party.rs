@@ -18,6 +18,7 @@ fn daemon_status(host: &Host) -> Result<Status> {
     Ok(serde_json::from_value(router.clone())?)
 }
 
+/// Waits until the daemon's view of the topology satisfies `holds`, and returns it.
 fn wait_daemon(host: &Host, what: &str, holds: impl Fn(&Status) -> bool) -> Result<Status> {
     wait_for(&format!("{what}, on {}", host.name()), LIMIT, || {
         let status = daemon_status(host)?;
@@ -62,11 +63,13 @@ fn ring_in(payload: &[u8]) -> Result<BTreeSet<(String, String)>> {
         .collect())
 }
 
+/// Checks that two daemons and a guest form one mesh, exchange gossip, and notice when the guest leaves.
 fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
     let [first, second, third] = lab.hosts() else {
         anyhow::bail!("the lab does not have three hosts")
     };
     let address = first.address().to_string();
+    // `-listen` makes the guest record the gossip of this channel.
     let mut args = vec!["-listen", "IPallocation"];
     if is_encrypted {
         args.extend(["-password", "wombat"]);
@@ -94,6 +97,7 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
         );
     }
 
+    // A password change is refused while the guest, which does not support it, is in the mesh.
     if is_encrypted {
         let file = first.run_dir().join("../new-password");
         std::fs::write(&file, "correct horse battery staple")?;
@@ -117,6 +121,7 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
     let status = guest.status()?;
     ensure!(is_complete(&status, 3, 2), "{status:?}");
 
+    // The daemons remove the guest from the topology when it quits.
     let name = guest.name().to_owned();
     guest.quit()?;
     for host in [first, second] {
@@ -164,6 +169,7 @@ fn mesh_library_peer_without_the_right_password_is_refused() {
                 ensure!(line.is_some_and(|l| l.contains(reason)), "{page}");
                 Ok(Some(()))
             })?;
+
             // The guest dials the daemon and is refused.
             guest.send_command(&format!("connect {address}"))?;
             let refused = |s: &Status| {
@@ -181,7 +187,7 @@ fn mesh_library_peer_without_the_right_password_is_refused() {
     });
 }
 
-/// This applies to connections that the guest opens, and to those that the daemon opens.
+/// The previous password is accepted both when the guest dials and when the daemon dials.
 #[test]
 fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
     let plan = Plan::mesh(2).options(Options::new().password("wombat"));
@@ -195,10 +201,12 @@ fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
         let address = host.address().to_string();
         for dials in [vec!["-password", "wombat", &address], vec!["-password", "wombat"]] {
             let guest = MeshPeer::start(other, &dials)?;
+            // The guest was given no peer address, so the daemon dials.
             if dials.len() == 2 {
                 host.weave(&["connect", &other.address().to_string()])?.ok()?;
             }
             host.wait_connection_to(other, &["established", "password=\"previous\"", guest.name()])?;
+            // The change cannot be finished while a peer uses the previous password.
             let refused = host.weave(&["password", "finish"])?.fails_with(1)?;
             ensure!(refused.contains(guest.name()), "{refused}");
             let name = guest.name().to_owned();
@@ -257,6 +265,7 @@ fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
         let uid = |s: &Status| s.peer(&name).map(|p| p.uid);
         let before =
             wait_daemon(second, "a full mesh with the guest", |s| is_complete(s, 3, 2)).map(|s| uid(&s))?;
+
         // The guest is killed while its link is down, so the daemons do not notice that its connections have ended.
         lab.link(third, false)?;
         drop(guest);
@@ -289,7 +298,8 @@ fn the_daemon_relays_unknown_gossip_channels() {
         )?;
         let all_connected = |s: &Status| s.peers.len() >= 3 && s.peers.iter().all(|p| established(p) > 0);
         right.wait("both daemons", all_connected)?;
-        // The guest sends its words when a neighbour connects.
+        // A guest gossips the value of `-words` on the channel `test`, unknown to the daemons, when a neighbour
+        // connects.
         let mut left = MeshPeer::start(one, &["-words", "left", &two.address_towards(one)?.to_string()])?;
         for (peer, from) in [(&mut left, four), (&mut right, one)] {
             peer.wait("all four peers", |s| {
@@ -301,6 +311,7 @@ fn the_daemon_relays_unknown_gossip_channels() {
             Ok(observed.iter().any(|e| e.text() == "left").then_some(()))
         })?;
 
+        // Unicasts and broadcasts are relayed too, each exactly once and with its original source.
         left.send_command(&format!("unicast {} to you", right.name()))?;
         left.send_command("broadcast to all")?;
         right.send_command(&format!("unicast {} and back", left.name()))?;

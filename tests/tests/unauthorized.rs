@@ -22,6 +22,7 @@ fn connect_from_all(from: &Host, to: Ipv4Addr, each: usize) -> Result<Vec<TcpStr
     let mut connections = Vec::new();
     for last in ADDRESSES {
         let (destination, source) = (to.to_string(), format!("172.30.0.{last}"));
+        // The route's `src` selects the source address of the following connections.
         from.exec(&[
             "ip",
             "route",
@@ -83,8 +84,10 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
         first.wait_connection_to(second, &["established"])?;
         let before = memory(first)?;
 
-        // The attacker opens more connections than the limit for peers. Each sends an incomplete large message.
+        // Memory stays bounded when the attacker opens more connections than the limit for peers, and sends an
+        // incomplete large message on each.
         let mut streams = connect_from_all(attacker, to, 2)?;
+        // 4 is the tag of a gossip message.
         let message = vec![4; MESSAGE as usize - 1];
         for (number, stream) in (1..).zip(&mut streams) {
             // The daemon may close the connection or stop reading at any time.
@@ -101,8 +104,8 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
             streams.len()
         );
 
-        // The attacker repeatedly opens more connections than the limit for handshakes. Some complete the handshake and
-        // count as peers.
+        // Real peers can connect and reconnect while the attacker repeatedly opens more connections than the limit for
+        // handshakes. One in eight completes the handshake and counts as a peer; the others stall after the header.
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let attack = scope.spawn(|| -> Result<()> {
@@ -114,6 +117,7 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
                         let bytes = if number % 8 == 0 { &whole[..] } else { &HEADER };
                         let _refused = stream.write_all(bytes);
                     }
+                    // Keep the connections of the last 20 rounds open.
                     last.push(next);
                     if last.len() > 20 {
                         last.remove(0);
@@ -144,6 +148,7 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
 
 /// Sends a request to the daemon's HTTP API as the given user, and returns the response.
 fn request_as(host: &Host, user: &str, request: &str) -> Result<String> {
+    // Bash's `/dev/tcp` serves as the HTTP client.
     let script = format!(
         "exec 3<>/dev/tcp/127.0.0.1/6784; printf '{request} HTTP/1.0\\r\\nHost: localhost\\r\\n\\r\\n' >&3; cat <&3"
     );
@@ -159,6 +164,8 @@ fn unprivileged_users_can_only_read_the_status() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let connect = "POST /connect?peer=172.30.0.77";
+
+        // User 65534 (nobody) may read the status, but other requests need root.
         for (user, request, status) in [
             ("65534", "GET /status", "200"),
             ("65534", connect, "403"),
@@ -171,13 +178,15 @@ fn unprivileged_users_can_only_read_the_status() {
                 "{user} {request}: {answer}"
             );
         }
+
+        // The refusal explains how to get access.
         let refused = request_as(host, "65534", "DELETE /peer")?;
         ensure!(
             refused.contains("sudo") && refused.contains("'weave'"),
             "{refused}"
         );
 
-        // Many connections on which no complete request is sent.
+        // The API still responds while more connections than its limit are open with incomplete requests.
         let idle = netns::inside(host.netns(), || {
             let connect = |_| -> Result<TcpStream> {
                 let mut stream = TcpStream::connect("127.0.0.1:6784")?;
@@ -187,7 +196,8 @@ fn unprivileged_users_can_only_read_the_status() {
             (0..1100).map(connect).collect::<Result<Vec<_>>>()
         })?;
         host.weave(&["status"])?.ok()?;
-        request_as(host, "65534", "GET /status")?;
+        let response = request_as(host, "65534", "GET /status")?;
+        ensure!(response.starts_with("HTTP/1.0 200"), "{response}");
         drop(idle);
         Ok(())
     });

@@ -36,11 +36,13 @@ fn hosts_connect_by_link_local_addresses() {
             middle.launch(&[init, "fe80::1%eth0", "[fe80::1%eth1]:6783"])?;
             middle.wait_connections(2, SLEEVE)?;
             last.wait_connection_to(middle, &[SLEEVE, "link-local"])?;
+
+            // Containers at both ends of the line reach each other through the second host.
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
             let (one, three) = first_and_last(&ends)?;
             bulk_tcp_both_ways(one, three, 1 << 20)?;
-            wait_large_ping(&one.0, three.1)
+            wait_large_ping(&one.container, three.ip)
         });
 }
 
@@ -59,10 +61,10 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
         let (first, last) = first_and_last(&ends)?;
         bulk_tcp_both_ways(first, last, BULK)?;
         bulk_tcp_both_ways(last, first, BULK)?;
-        wait_large_ping(&first.0, last.1)?;
-        wait_large_ping(&last.0, first.1)?;
+        wait_large_ping(&first.container, last.ip)?;
+        wait_large_ping(&last.container, first.ip)?;
         wait_broadcast_answers(&ends, 0)?;
-        wait_large_ping(&first.0, implied_ipv6(last.1))?;
+        wait_large_ping(&first.container, implied_ipv6(last.ip))?;
 
         // No host dials addresses of a family that it lacks, until it gets one. Addresses of the bridge do not count.
         for host in [lab.host(1)?, lab.host(3)?] {
@@ -77,7 +79,7 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
     });
 }
 
-/// The first host looks names up in a file of its own.
+/// The first host has a private `/etc/hosts`, which gives the second host an IPv6 and an IPv4 address.
 #[test]
 fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
     let plan = Plan::mesh(2).underlay(Underlay::Both);
@@ -95,9 +97,11 @@ fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
         #[rustfmt::skip]
         first.exec(&["unshare", "--mount", "sh", "-c", script, "sh", &file, "--no-restart",
                      "--name", &name, "--nickname", &nick, "second.weave.test"])?.ok()?;
+        // IPv6 is preferred, and no second connection is opened over IPv4.
         first.wait_connection_to(second, &[FAST, &format!("-> [{ipv6}]:6783")])?;
         first.wait_connections(1, FAST)?;
 
+        // When the IPv6 address disappears, the hosts reconnect over IPv4.
         netns::ip(&[
             "-n",
             second.netns(),
@@ -136,12 +140,15 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
+            // 1416 = 1500 - 50 (VXLAN over IPv4) - 34 (ESP), the default overlay MTU.
             first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
+
+            // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70 (VXLAN over IPv6).
             let _block = lab.drop_longer_than(1400)?;
             let narrow = [FAST, "mtu=1330", "narrow=\"the path's MTU is 1400\""];
             first.wait_connection_to(second, &narrow)?;
             second.wait_connection_to(first, &narrow)?;
             let (one, two) = first_and_last(&ends)?;
-            wait_large_ping(&one.0, two.1)
+            wait_large_ping(&one.container, two.ip)
         });
 }

@@ -8,8 +8,9 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// The host had a second peer, containers of Docker and CNI, an exposed bridge, a name, a service and a policy. After
-/// its daemon was killed, the containers at 10.32.0.2 (Docker's plugin) and 10.32.0.4 (CNI) were removed.
+/// The archive comes from a host with a second peer, Docker and CNI containers, an exposed bridge, a DNS name, a
+/// service and a policy. After its daemon was killed, the containers at 10.32.0.2 (Docker's plugin) and 10.32.0.4 (CNI)
+/// were removed.
 #[test]
 fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
     Plan::mesh(1).test("upgrade", |lab: &Lab| {
@@ -20,6 +21,8 @@ fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
         // Docker does not run yet, as during a boot, and so cannot report that the other containers are gone.
         let engine = Engine::prepare(host, "none")?;
         engine.launch(&["--resume"])?;
+
+        // Targets, address ring, DNS name, service, policy and exposed address are all restored.
         for (command, expected) in [
             (&["status", "targets"][..], "192.168.77.9"),
             (&["status", "ipam"], "7a:00:00:00:00:01(h1) 786432 IPs"),
@@ -36,6 +39,8 @@ fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
                 Ok(Some(()))
             })?;
         }
+
+        // The addresses of the two removed containers are released, but 10.32.0.3 stays allocated.
         wait_for(
             "only the addresses of removed containers to be released",
             LIMIT,

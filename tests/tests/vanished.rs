@@ -10,10 +10,12 @@ use weave_tests::process::{LIMIT, wait_for};
 /// Time limit that exceeds the 30 s for which the daemon keeps addresses of vanished containers.
 const RELEASE_LIMIT: Duration = Duration::from_secs(90);
 
+/// Returns the allocated addresses and their owners, as JSON.
 fn owned(host: &Host) -> Result<String> {
     netns::inside(host.netns(), || load::get(CONTROL.parse()?, "/ip", LIMIT))
 }
 
+/// Waits until none of the containers `ids` owns an address.
 fn wait_free(host: &Host, ids: &[&str]) -> Result<()> {
     wait_for("the addresses to be released", RELEASE_LIMIT, || {
         let owned = owned(host)?;
@@ -28,6 +30,7 @@ fn addresses_and_names_of_vanished_containers_are_released() {
     Plan::mesh(1).test("vanished", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range", "10.77.0.0/28"])?;
+        // This address is allocated through the API for an ID that names no container, and must never be released.
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", "/ip/by-hand", LIMIT)
         })?;
@@ -47,10 +50,12 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         ensure!(host.weave(&["dns-lookup", "first"])?.ok()?.trim().is_empty());
         ensure!(host.detach(&first, &[])? == [address]);
         wait_free(host, &[&first.id()])?;
+
+        // `detach` refuses to release an address that the unnamed namespace still uses.
         let refused = host.weave(&["detach", &hidden.id()])?.fails_with(1)?;
         ensure!(refused.contains(&used.to_string()), "{refused}");
 
-        // The same with a network namespace that never had a name.
+        // `detach` also accepts the ID of a process that has ended, whose network namespace never had a name.
         let process = host.spawn(&["unshare", "--net", "sleep", "600"])?;
         let id = format!("pid:{}", process.pid());
         let address = wait_for("the process to have its own network namespace", LIMIT, || {
@@ -74,11 +79,13 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         host.weave(&["dns-add", &second.id(), "-h", "second.weave.local"])?
             .ok()?;
         netns::destroy(second.netns())?;
+
         // State after `attach` was killed before it created an interface, and the container has ended since.
         let interrupted = "netns:interrupted";
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", &format!("/ip/{interrupted}"), LIMIT)
         })?;
+
         // State after `attach` was killed while the container continues to run. The request names a process that no
         // longer exists.
         let without_interface = host.container("unplugged")?;
@@ -88,17 +95,22 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", &path, LIMIT)
         })?;
+
+        // An address requested without `attaching` stays allocated while its container exists, even without an
+        // interface.
         let held = host.container("held")?;
         let path = format!("/ip/{}", held.id());
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", &path, LIMIT)
         })?;
+
         wait_free(
             host,
             &[&away.id(), &second.id(), interrupted, &without_interface.id()],
         )?;
         ensure!(host.weave(&["dns-lookup", "second"])?.ok()?.trim().is_empty());
 
+        // All other addresses are still allocated.
         let owned = owned(host)?;
         for id in ["by-hand", &held.id(), &stays.id(), &hidden.id()] {
             ensure!(owned.contains(&format!("\"{id}\"")), "{id} is missing in {owned}");

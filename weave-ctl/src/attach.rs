@@ -267,8 +267,7 @@ async fn detach_missing(text: &str, error: NetError, context: &Context) -> Outco
 
 /// Fails if the daemon cannot save changes now.
 async fn check_can_save(client: &Client) -> Outcome {
-    let accept = Some("application/json");
-    let Ok(reply) = client.request_accepting("GET", "/report", &[], accept).await else {
+    let Ok(reply) = client.request_report().await else {
         return Ok(());
     };
     let report = serde_json::from_str::<Report>(&reply.body).unwrap_or_default();

@@ -258,12 +258,15 @@ impl Client {
         self.outcome(self.request(method, path, form).await)
     }
 
+    /// Requests the daemon's report as JSON.
+    pub async fn request_report(&self) -> Result<Reply, RequestError> {
+        self.request_accepting("GET", "/report", &[], Some("application/json"))
+            .await
+    }
+
     /// Returns the daemon's report.
     pub async fn report(&self) -> Result<weave_report::Report, Failure> {
-        let text = self.outcome(
-            self.request_accepting("GET", "/report", &[], Some("application/json"))
-                .await,
-        )?;
+        let text = self.outcome(self.request_report().await)?;
         serde_json::from_str(&text)
             .map_err(|e| Failure::new(1, format!("cannot read the daemon's report: {e}")))
     }

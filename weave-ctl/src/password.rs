@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use weave_mesh::crypto::Password;
-use weave_report::Report;
 use weave_report::password::PasswordChange;
 use zeroize::Zeroizing;
 
@@ -75,10 +74,7 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
             }
         }
         Step::Status => {
-            let json = Some("application/json");
-            let report = client.outcome(client.request_accepting("GET", "/report", &[], json).await)?;
-            let report: Report = serde_json::from_str(&report)
-                .map_err(|error| Failure::new(1, format!("cannot read the daemon's report: {error}")))?;
+            let report = client.report().await?;
             let change = report.router.password_change;
             out(&PasswordChange::text(change.as_ref()));
             if change.is_some_and(|change| !change.is_complete()) {

@@ -127,11 +127,7 @@ fn similar_page(page: &str) -> String {
 pub(super) async fn report(args: &ReportArgs, context: &Context) -> Outcome {
     let client = context.env.client();
     let response = match &args.format {
-        None => {
-            client
-                .request_accepting("GET", "/report", &[], Some("application/json"))
-                .await
-        }
+        None => client.request_report().await,
         Some(format) => {
             client
                 .request("GET", &format!("/report?format={}", segment(format)), &[])

@@ -12,12 +12,11 @@ use weave_docker::plugin::network;
 use weave_docker::plugin::record::PluginRecord;
 
 use super::for_weave_net;
+use super::launch::plugin::{MESH_SOCKET, SOCKET};
 use super::proxy_env::addresses as proxy_addresses;
 use super::restart::{self, supervisor, systemd};
 use super::{Context, Failure, Outcome, Paths, need_root, note, out};
 
-/// Default names of the plugin sockets, in Docker's folder for plugins.
-const PLUGIN_SOCKETS: [&str; 2] = ["weave.sock", "weavemesh.sock"];
 /// Signal that ends the daemon but keeps traffic flowing.
 const KEEP_TRAFFIC: Signal = Signal::SIGUSR1;
 /// Docker's default socket.
@@ -76,7 +75,7 @@ pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
 
 /// Sockets at which Docker finds the network plugins.
 pub(super) fn plugin_sockets(context: &Context) -> [PathBuf; 2] {
-    PLUGIN_SOCKETS.map(|name| context.env.plugin_dir.join(name))
+    [SOCKET, MESH_SOCKET].map(|name| context.env.plugin_dir.join(name))
 }
 
 /// Warns if `DOCKER_HOST` of this shell, set by `eval "$(weave env)"`, points at the proxy that is about to end.

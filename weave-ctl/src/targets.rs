@@ -87,10 +87,7 @@ pub(super) async fn connect(args: ConnectArgs, context: &Context) -> Outcome {
 pub(super) async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
     let until = Instant::now() + TIMEOUT;
     loop {
-        let Ok(reply) = client
-            .request_accepting("GET", "/report", &[], Some("application/json"))
-            .await
-        else {
+        let Ok(reply) = client.request_report().await else {
             return true;
         };
         let report = serde_json::from_str::<Report>(&reply.body);
@@ -156,8 +153,7 @@ async fn wait_until_peer_is_down(client: &Client, peer: &str) {
     let until = Instant::now() + FAILURE_DETECTION_TIME;
     let mut printed = !std::io::stderr().is_terminal();
     while Instant::now() < until {
-        let json = Some("application/json");
-        let Ok(reply) = client.request_accepting("GET", "/report", &[], json).await else {
+        let Ok(reply) = client.request_report().await else {
             return;
         };
         let report: Report = serde_json::from_str(&reply.body).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Replies to connections whose destination the host has translated, as kube-proxy does for Services.
+//! Check whether a frame may go straight into a container, or must pass the bridge because it may be a reply on a
+//! connection with destination NAT by the host (as kube-proxy uses for Services).
 //!
 //! The server answers from its own address. Only the host's connection tracking, which sees packets on the bridge, can
 //! translate that address back. No table of such connections is needed: if the container has a socket with the

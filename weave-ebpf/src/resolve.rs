@@ -1,4 +1,5 @@
-//! Address resolution: ARP (RFC 826) and IPv6 neighbour discovery (RFC 4861).
+//! Suppression of flooding for ARP (RFC 826) and IPv6 neighbour discovery (RFC 4861): learns which MAC address owns
+//! each IP address, and decides whether a request is answered on this host, sent to the owner alone, or flooded.
 //!
 //! A request for the owner of an address would be flooded to all hosts. If the owner is known, this host answers
 //! (`answer.rs`). The asking kernel does not trust the answer for long: while it sends packets to the owner, it soon asks

@@ -1,4 +1,5 @@
-//! The TAP between the BPF programs and userspace, which carries frames by sleeve (wire.md 6).
+//! Programs at the TAP device of sleeve, the userspace overlay (wire.md 6): hand frames for other peers to the daemon,
+//! and deliver the frames that the daemon has received.
 //!
 //! A program that sends a frame by sleeve stores the peers in `skb->priority`, as in a VNI, and marks the frame in
 //! `skb->tc_index`. At the TAP they become the prefix that userspace reads. Frames that userspace writes have the short

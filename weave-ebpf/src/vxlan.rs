@@ -1,4 +1,5 @@
-//! The collect-metadata VXLAN device: the bridge's port to the overlay.
+//! Programs at the kernel's VXLAN device (in collect-metadata mode), the bridge's port to the overlay: deliver or relay
+//! the frames that the kernel has decapsulated, and send frames from the bridge to other peers.
 
 use aya_ebpf::bindings::{BPF_F_TUNINFO_IPV6, bpf_tunnel_key};
 use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;

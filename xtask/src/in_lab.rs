@@ -1,4 +1,5 @@
-//! Project commands that run weave. `main.rs` builds and starts this program for them.
+//! Entry point of `xtask-lab`, the program behind the `cargo xtask` commands that depend on weave, such as `demo`,
+//! `lab`, `bench`, `sim` and `soak`. `main.rs` builds and starts it when one of them is called.
 
 mod bench;
 mod demo;

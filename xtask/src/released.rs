@@ -1,5 +1,5 @@
-//! Release builds for measurements. This program is built for release as well, because it sends, receives and relays
-//! the traffic.
+//! Restart of an xtask command as a release build, for measurements: builds weave and this program for release, then
+//! runs the same command again. This program must be optimised too, because it sends, receives and relays the traffic.
 
 use std::process::Command;
 

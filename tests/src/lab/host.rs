@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::{Container, Options, Underlay, firewalld, host_firewall, netns, sweep, underlay};
+use crate::endpoints::Endpoint;
 use crate::process::{self, Background, LIMIT, Output};
 
 /// Virtual host: a network namespace with its own folders for runtime files, data and BPF pins.
@@ -468,6 +469,14 @@ impl Host {
         ensure!(addresses.len() == 1, "attach printed {addresses:?}");
         let address = addresses.first().copied().context("attach printed no address")?;
         Ok((container, address))
+    }
+
+    /// Returns the result of [`Self::attached`] as an [`Endpoint`].
+    ///
+    /// # Errors
+    /// If the container cannot be created or attached.
+    pub fn endpoint(&self, name: &str) -> Result<Endpoint> {
+        self.attached(name).map(Endpoint::from)
     }
 
     /// Waits until `status connections` shows exactly `count` connections whose line contains `state`, for example

@@ -86,6 +86,8 @@ fn the_chart_renders_to_the_manifest() {
                 .ok()
         };
         run(&["lint", "--strict"])?;
+
+        // With default values, the chart renders to weave.yaml, apart from empty lines and Helm's comments.
         let rendered = run(&["template"])?;
         let lines = rendered
             .lines()
@@ -95,6 +97,8 @@ fn the_chart_renders_to_the_manifest() {
             rendered == std::fs::read_to_string(contrib("weave.yaml"))?,
             "weave.yaml should be:\n{rendered}"
         );
+
+        // Changed values appear in the manifest, and the port follows `WEAVE_HTTP_ADDR`.
         let changed = run(&[
             "template",
             "--set=env.WEAVE_HTTP_ADDR=127.0.0.1:7000,env.CONN_LIMIT=9,passwordSecret=s",

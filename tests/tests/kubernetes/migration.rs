@@ -55,6 +55,8 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
         cluster.apply(&[network_policy("only-new", only_new)])?;
         // The old DaemonSet ignores policies, so the new one finds pods without any rules of weave.
         ping(&old, &web)?;
+
+        // The new pods of the DaemonSet, one on each node, no longer have the container `weave-npc`.
         step("apply the manifest", || cluster.install_weave())?;
         eventually("the end of the old containers", || {
             let names = cluster
@@ -62,6 +64,8 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
             ensure!(names == "weave weave", "the containers are {names}");
             Ok(())
         })?;
+
+        // The rules and sets of Weave Net are removed. Those of Kubernetes, Docker and other programs remain.
         for host in cluster.lab().hosts() {
             eventually("the removal of the old rules", || {
                 let (rules, sets) = (
@@ -86,15 +90,21 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
                 Ok(())
             })?;
         }
+
+        // A new pod gets an unused address from the range that was configured in the old DaemonSet.
         let [new] = cluster.run_pods([pod_spec("new", "h1")])?;
         ensure!(
             new.ip != old.ip && new.ip.to_string().starts_with("10.40.1."),
             "the new pod has {}",
             new.ip
         );
+
+        // The policy now applies to the old pods: only `new` may connect to `web`.
         check_blocked(&old, web.address())?;
         ping(&web, &old)?;
         reach(&new.netns, service(cluster, "web", json!({}))?, &web)?;
+
+        // Weave Net's usual command for the status still works.
         let status = cluster.kubectl(
             "--namespace=kube-system exec daemonset/weave-net -c weave -- /home/weave/weave --local status",
         )?;
@@ -103,6 +113,8 @@ fn the_manifest_replaces_the_daemon_set_of_weave_net() {
     });
 }
 
+/// Installs weave's manifest with parts of Weave Net's DaemonSet added, network policies off (`EXPECT_NPC=0`), and an
+/// address range that the administrator has set with `kubectl set env`.
 fn install_old(cluster: &Cluster) -> Result<()> {
     let mut read = cluster.client("kubectl")?;
     read.args(["create", "--dry-run=client", "--output=json", "-f"])
@@ -127,7 +139,7 @@ fn install_old(cluster: &Cluster) -> Result<()> {
         let items = daemons.pointer_mut(&format!("/spec/template/spec/{list}"));
         items.and_then(Value::as_array_mut).context(list)?.push(item);
     }
-    // No pod starts before its service account exists, so that all of them have the variable.
+    // The service account is created last. No pod can start before it exists, so all pods get `IPALLOC_RANGE`.
     cluster.apply(&[daemons])?;
     cluster
         .kubectl("--namespace=kube-system set env daemonset/weave-net -c weave IPALLOC_RANGE=10.40.1.0/24")?;

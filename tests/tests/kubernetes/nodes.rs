@@ -29,6 +29,8 @@ fn addresses_of_removed_nodes_are_given_out_again() {
         step("remove the node", || {
             remove(cluster, &[h3])?;
             wait_one_ring(cluster, &[h1, h2])?;
+
+            // A pod on another node can request the address that the removed node's pod had.
             let mut successor = pod_spec("heir", "h2");
             successor["metadata"]["annotations"] = json!({"weave.works/ip": leaves.ip});
             let [successor] = cluster.run_pods([successor])?;
@@ -74,7 +76,7 @@ fn remove(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
     hosts.iter().try_for_each(|host| cluster.power_off(host))?;
     for name in hosts.iter().map(|host| host.name()) {
         cluster.kubectl(&format!("delete node/{name}"))?;
-        // Kubernetes would wait a minute before it deletes them.
+        // Kubernetes would wait a minute before it deletes the node's pods.
         cluster.kubectl(&format!("delete pods --all-namespaces --force --grace-period=0 --ignore-not-found --field-selector=spec.nodeName={name}"))?;
     }
     Ok(())
@@ -101,6 +103,8 @@ fn wait_one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
             );
         }
         ensure!(rings.len() == 1, "{rings:?}");
+
+        // The peer list must be weave's only annotation. Any other would be a leftover lock for the removal of a peer.
         let list = cluster.get("--namespace=kube-system configmap/weave-net")?["metadata"]["annotations"]
             .to_string();
         let is_exact =

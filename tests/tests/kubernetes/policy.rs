@@ -76,11 +76,12 @@ fn policies_apply_to_pods_and_services() {
         step("all is open without a policy", || db.expect(&[&near, &far], &[]))?;
         step("ingress follows the labels of pods", || {
             let mut spec = pods("name", "web");
+            // The TCP port with the name `web`, and all UDP ports.
             let ports = json!([{"port": "web"}, {"protocol": "UDP"}]);
             spec["ingress"] = json!([{"from": [pods("role", "client")], "ports": ports}]);
             cluster.apply(&[network_policy("ingress", spec)])?;
             web.expect(&[], &[&near, &far])?;
-            // Probes of the kubelet come from the pod's own node.
+            // The pod's own node is always admitted, because the kubelet's probes come from there.
             reach(cluster.lab().host(2)?.netns(), web.pod.address(), &web.pod)?;
             cluster.kubectl("label pod/far role=client")?;
             web.expect(&[&far], &[&near])?;

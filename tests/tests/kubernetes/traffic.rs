@@ -91,6 +91,7 @@ fn check_fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> 
     rule("-D")
 }
 
+/// Checks that pods and nodes reach the Service at `address`, and that the server sees the pods' own addresses.
 fn check_cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
     for client in clients {
         ensure!(
@@ -119,16 +120,21 @@ fn check_cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: 
             Ok(socket.recv(&mut [0])?)
         })?;
     }
+
+    // The nodes reach the Service, and so does the pod behind it (hairpin).
     for host in cluster.lab().hosts() {
         reach(host.netns(), address, web)?;
     }
     reach(&web.netns, address, web).context("hairpin")?;
+
+    // A Service without pods refuses connections.
     let empty = service(cluster, "empty", json!({}))?;
     wait_refused("a Service without pods", || {
         request_tcp(&clients[0].netns, empty, ATTEMPT)
     })
 }
 
+/// Waits until `attempt` fails with "connection refused", as opposed to a timeout.
 fn wait_refused<T>(what: &str, attempt: impl Fn() -> Result<T>) -> Result<()> {
     eventually(&format!("a refusal from {what}"), || {
         let error: io::Error = attempt().err().context("it has answered")?.downcast()?;
@@ -137,6 +143,7 @@ fn wait_refused<T>(what: &str, attempt: impl Fn() -> Result<T>) -> Result<()> {
     })
 }
 
+/// Checks that pods and an outside client reach the NodePort on every node, and the hostPort on the server's node.
 fn check_node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     let (lab, outside) = (cluster.lab(), cluster.lab().underlay());
     let port: u16 = cluster
@@ -154,6 +161,8 @@ fn check_node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()>
             reach(from, address.into(), web)?;
         }
     }
+
+    // With the policy `Local`, the server sees the outside client's own address.
     cluster.kubectl(r#"patch service/web --patch={"spec":{"externalTrafficPolicy":"Local"}}"#)?;
     eventually("the address of the outside client", || {
         for port in [port, HOST_PORT] {
@@ -170,6 +179,7 @@ fn check_update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Po
         .iter()
         .flat_map(|client| [address, web.address()].map(|to| client.udp_to(to)));
     let sockets: Vec<UdpSocket> = pairs.collect::<Result<_>>()?;
+    // This TCP connection stays idle during the update, and must still work afterwards.
     let (_, idle) = request_tcp(&clients[0].netns, address, LIMIT)?;
     let daemons = || -> BTreeSet<i32> {
         cluster
@@ -219,6 +229,7 @@ fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
                 .count(),
         )
     };
+    // Waits until the node has one interface and one address for each pod, plus the address of its bridge.
     let has_pods = |count: usize| {
         eventually(&format!("the addresses and interfaces of {count} pods"), || {
             let found = (ipam(host)?.active_ips, ports()?);
@@ -230,6 +241,8 @@ fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
         })
     };
     has_pods(1)?;
+
+    // The daemon is killed in the middle of attaching eight pods.
     let names: Vec<String> = (0..8).map(|number| format!("new{number}")).collect();
     cluster.apply(&names.iter().map(|name| pod_spec(name, "h3")).collect::<Vec<_>>())?;
     wait_for_without_backoff("the first new interface", LIMIT, || {
@@ -238,6 +251,8 @@ fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
     for pid in host.daemon_pids() {
         weave_tests::process::signal(pid, libc::SIGKILL);
     }
+
+    // All pods start with distinct addresses.
     let mut addresses = BTreeSet::from([cluster.pod("c3")?.ip]);
     for name in &names {
         let pod = cluster.pod(name)?;
@@ -245,6 +260,8 @@ fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
         ping(&pod, web)?;
     }
     has_pods(1 + names.len())?;
+
+    // Deleting them releases all their addresses and interfaces.
     cluster.kubectl(&format!("delete pods --wait=false {}", names.join(" ")))?;
     has_pods(1)
 }

@@ -43,6 +43,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+/// Returns the key of an object in [`State::documents`].
 fn key(kind: &Value, metadata: &Value) -> String {
     format!(
         "{}/{}/{}",
@@ -78,7 +79,8 @@ pub fn steps(file: &Value, prefix: &str) -> impl Iterator<Item = Step> {
         })
 }
 
-/// Reads a step's matrices: a row for each source, a column for each destination. `.` is allowed, `-` is not probed.
+/// Reads a step's matrices: a row for each source, a column for each destination. `.` is allowed, `X` is blocked, `-`
+/// is not probed. IPv6 uses the matrices in `expect6` if the step has them, else those of IPv4.
 fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
     let mut cells = Vec::new();
     for (family, matrices) in [&step["expect"], step.get("expect6").unwrap_or(&step["expect"])]
@@ -105,8 +107,10 @@ fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
 
 /// Model of a cluster, to which the actions of a case are applied.
 struct Cluster<'a> {
+    /// Initial cluster, as described in the file of cases.
     start: &'a Value,
     state: State,
+    /// Deleted pods, whose addresses a new pod may take over.
     deleted: BTreeMap<String, Pod>,
     /// Last part of the addresses of the most recently created pod.
     serial: u8,
@@ -139,6 +143,7 @@ impl<'a> Cluster<'a> {
         self.state.documents.insert(format!("Namespace/{name}"), object);
     }
 
+    /// Creates or replaces a pod. If `labels` is null, the existing pod keeps its labels.
     fn set_pod(&mut self, name: &str, labels: &Value, addresses: [IpAddr; 2]) {
         let mut labels: Labels =
             serde_json::from_value(labels.clone()).unwrap_or_else(|_| self.state.pods[name].labels.clone());
@@ -155,7 +160,8 @@ impl<'a> Cluster<'a> {
         self.state.pods.insert(name.to_owned(), Pod { labels, addresses });
     }
 
-    /// Replaces the placeholders for addresses.
+    /// Replaces the placeholders in an object: `${ip4:POD}` and `${ip6:POD}` by a pod's address, `${NAME}` by that
+    /// field of the initial cluster.
     fn fill(&self, object: &Value) -> Value {
         let mut filled = object.to_string();
         while let Some((before, rest)) = filled.split_once("${") {

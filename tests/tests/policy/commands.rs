@@ -22,6 +22,7 @@ spec:
     - port: 8080
 ";
 
+/// Calls `text` until its result contains `wanted`.
 fn wait_text(wanted: &str, text: impl Fn() -> Result<String>) -> Result<()> {
     wait_for(wanted, LIMIT, || {
         let text = text()?;
@@ -30,6 +31,7 @@ fn wait_text(wanted: &str, text: impl Fn() -> Result<String>) -> Result<()> {
     })
 }
 
+/// Returns the standard output and standard error of `weave policy list`.
 fn list(host: &Host) -> Result<String> {
     let output = host.weave(&["policy", "list"])?;
     Ok(output.stdout + &output.stderr)
@@ -40,6 +42,8 @@ fn denials_are_explained_counted_and_logged() {
     Plan::mesh(2).test("pol-why", |lab| {
         let ([client, outsider, server], one, two) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         let listener = server.listen(8080)?;
+
+        // A file with an invalid port in its second document is refused as a whole, with the line of the error.
         let bad = format!(
             "{ALLOW_WEB}---\n{}",
             ALLOW_WEB.replace("allow-web", "second").replace("8080", "80800")
@@ -51,11 +55,14 @@ fn denials_are_explained_counted_and_logged() {
         );
         ensure!(list(one)?.starts_with("No policies"));
 
+        // In audit mode, a forbidden connection works and is reported by `policy watch`.
         let watch = two.spawn(&["weave-ctl", "policy", "watch"])?;
         run_with_file(one, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
         wait_text(&format!("audit TCP {}:", outsider.ip), || {
             outsider.connect(&listener).and_then(|_| watch.printed())
         })?;
+
+        // Once enforced, denials appear in `policy watch`, in the log (in Weave Net's format) and in the metrics.
         ensure!(
             run_with_file(one, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n"
         );
@@ -76,6 +83,8 @@ fn denials_are_explained_counted_and_logged() {
             metrics,
         )?;
 
+        // `policy check` explains the verdict on every host, and exits with 0 if allowed and 2 if denied. It would
+        // print "the kernel decides otherwise" if the BPF programs disagreed with the explanation.
         for (from, port, code, reason) in [
             (
                 &client,
@@ -112,6 +121,8 @@ fn denials_are_explained_counted_and_logged() {
                 );
             }
         }
+
+        // `policy show` lists a container's rules, and `policy check` refuses an unknown container.
         let shown = one.weave(&["policy", "show", &server.container.id()])?.ok()?;
         ensure!(
             shown.contains("allow 8080/tcp from containers with app=client in namespace default"),
@@ -123,6 +134,7 @@ fn denials_are_explained_counted_and_logged() {
                 .contains("no attached container")
         );
 
+        // `apply` warns if an enforced policy is changed to audit mode, and if its selector matches no container.
         let weakened =
             run_with_file(one, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
         ensure!(
@@ -130,12 +142,15 @@ fn denials_are_explained_counted_and_logged() {
             "{weakened}"
         );
         run_with_file(one, &["apply"], ALLOW_WEB)?.ok()?;
+
+        // `attach` warns if a container loses a label.
         let moved = one.weave(&["attach", "--namespace=shop", &client.container.id()])?;
         ensure!(
             moved.success() && moved.stderr.contains("no longer has app=client"),
             "{moved}"
         );
 
+        // Any host can delete the policy, which lifts the restriction. Deleting it again fails.
         two.weave(&["policy", "delete", "allow-web"])?.ok()?;
         outsider.connect(&listener)?;
         ensure!(
@@ -155,20 +170,26 @@ fn a_folder_publishes_and_withdraws_its_documents() {
             dir.path().join("web.yaml"),
             format!("--policy-dir={}", dir.path().display()),
         );
+
+        // A file in the folder is published to the other host.
         std::fs::write(&file, ALLOW_WEB)?;
         one.launch(&[&option])?;
         two.launch(&[&one.address().to_string()])?;
         wait_text("web.yaml on h1", || list(two))?;
 
+        // An invalid edit is reported, and the last valid version stays in force.
         std::fs::write(&file, ALLOW_WEB.replace("- from", "- form"))?;
         wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || list(one))?;
         ensure!(
             list(one)?.contains("web.yaml on h1"),
             "a mistake has withdrawn the document"
         );
+
+        // Removing the file withdraws the document.
         std::fs::remove_file(&file)?;
         wait_text("No policies", || list(two))?;
 
+        // A document from `policy apply` overrides the one with the same name in the folder.
         std::fs::write(
             &file,
             format!("{ALLOW_WEB}---\n{}", ALLOW_WEB.replace("allow-web", "second")),
@@ -179,6 +200,9 @@ fn a_folder_publishes_and_withdraws_its_documents() {
             "overridden NetworkPolicy default/allow-web in web.yaml on h1",
             || list(one),
         )?;
+
+        // A file that is removed while the daemon is stopped is withdrawn at the next launch. The applied document
+        // stays.
         one.weave(&["stop"])?.ok()?;
         std::fs::remove_file(&file)?;
         one.launch(&[&option, &two.address().to_string()])?;

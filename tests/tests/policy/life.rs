@@ -48,7 +48,8 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
             server.connect(&outsider.listen(90)?)?,
             client.connect(&server.listen(81)?)?,
         );
-        // The ports of these two suggest the wrong direction.
+        // The port numbers of these two suggest the wrong direction: an incoming connection to a port in the ephemeral
+        // range, and an outgoing one from a privileged port.
         let high_port = client.connect(&high)?;
         drop(high);
         let low_port = server.inside(|| {
@@ -57,6 +58,8 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
             socket.connect_timeout(&far.local_addr()?.into(), LIMIT)?;
             Ok([socket.into(), far.accept()?.0])
         })?;
+
+        // An ingress policy resets the incoming connections that it forbids, and leaves outgoing ones alone.
         let [_, mut ingress] = only_between("client", "server", 80);
         ingress["spec"]["policyTypes"] = json!(["Ingress"]);
         apply(host, &[ingress])?;
@@ -66,9 +69,12 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
         policy::exchange(&low_port)?;
         policy::exchange(&outgoing)?;
 
+        // Restricting egress as well resets the server's outgoing connection.
         apply(host, &only_between("client", "server", 80))?;
         check_reset(outgoing)?;
         policy::exchange(&allowed)?;
+
+        // Attaching the client again keeps its connection, unless it loses the label that the policy allows.
         host.attach(&client.container, &[])?;
         policy::exchange(&allowed)?;
         host.attach(&client.container, &["--label=app=other"])?;
@@ -81,12 +87,16 @@ fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
     Plan::mesh(1).test("pol-atomic", |lab| {
         let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let by_label = only_between("client", "server", 80);
-        // Each change renumbers identities and rule sets.
+        // Two equivalent policies, by label and by address. Each switch between them renumbers identities and rule
+        // sets.
         let mut by_address = by_label.clone();
         by_address[1]["spec"]["ingress"][0]["from"] =
             json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("{}/32", outsider.ip)]}}]);
         apply(host, &by_label)?;
         let (good, bad, echo) = (client.udp(0)?, outsider.udp(0)?, server.udp(80)?);
+
+        // While one thread switches policies and restarts the daemon, every allowed packet must be echoed. The
+        // forbidden packet is sent first, so the server would receive it first if it passed.
         std::thread::scope(|scope| {
             let changing = scope.spawn(|| {
                 (0..8).try_for_each(|_| apply(host, &by_address).and_then(|()| apply(host, &by_label)))?;
@@ -120,7 +130,9 @@ fn a_reused_address_does_not_inherit_permissions() {
         let listener = server.listen(80)?;
         client.connect(&listener)?;
         host.detach(&client.container, &[])?;
-        // The same namespace gets a port with the same name again.
+
+        // The address goes first to the same network namespace, whose port gets the same name again, then to a new
+        // container. Both are denied until they have the label.
         for container in [client.container, host.container("next")?] {
             let cidr = format!("{}/12", client.ip);
             host.attach(&container, &[&cidr])?;
@@ -149,6 +161,8 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
                 .connect(listener)
                 .and_then(|_| outsider.cannot_connect(listener))
         };
+
+        // The policy stays enforced without the daemon, and new containers are refused.
         lab.hosts()
             .iter()
             .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
@@ -159,15 +173,19 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
             .fails_with(1)?;
         ensure!(refused.contains("network policy needs the daemon"), "{refused}");
 
+        // A new daemon, now without the fast path, enforces the policy and keeps existing connections.
         let peer = lab.host(1)?.address().to_string();
         host.launch(&["--no-fastdp", &peer])?;
         check_enforced(&listener)?;
         policy::exchange(&long_lived)?;
         drop(long_lived);
 
+        // The daemon repairs each kind of damage: policy switched off, filters removed, bridge port deleted. `policy
+        // check` exits with 2 for a denial.
         let [from, to] = [outsider.ip.to_string(), format!("{}:80", server.ip)];
         let is_denied = || Ok((host.weave(&["policy", "check", &from, &to])?.code == 2).then_some(()));
         let settings = weave_overlay::policy::pins::dir(host.bpf_dir()).join("POLICY");
+        // Zero the `Settings` entry (generation and flags), which clears `ENABLED` and lets all packets pass.
         let switch_off = format!(
             "bpftool map update pinned {} key 0 0 0 0 value 0 0 0 0 0 0 0 0",
             settings.display()
@@ -188,7 +206,8 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
             check_enforced(&listener)?;
         }
 
-        // A reboot, after which no other host answers.
+        // The stored policy is enforced after a reboot, even if no other host answers. Removing the pinned BPF objects
+        // simulates the reboot.
         lab.host(1)?.kill_daemon()?;
         host.detach(&server.container, &[])?;
         host.kill_daemon()?;
@@ -197,6 +216,8 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
         listener = App::attach(host, "server2")?.listen(80)?;
         App::attach(host, "client2")?.connect(&listener)?;
         App::attach(host, "stranger2")?.cannot_connect(&listener)?;
+
+        // `reset` removes the pinned BPF objects.
         host.weave(&["reset", "--force"])?.ok()?;
         ensure!(!host.bpf_dir().exists());
         Ok(())
@@ -210,6 +231,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
         .test("pol-nobpf", |lab| {
             let host = lab.host(1)?;
             host.launch(&[])?;
+
+            // The policy is accepted with a warning.
             let applied = policy::run_with_file(
                 host,
                 &["apply"],
@@ -219,6 +242,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
                 applied.success() && applied.stderr.contains("cannot enforce"),
                 "{applied}"
             );
+
+            // A container that the policy selects is refused and gets no bridge port. Others can be attached.
             let db = host.container("db")?;
             let refused = host
                 .weave(&["attach", "--label=app=db", &db.id()])?
@@ -229,6 +254,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
             );
             ensure!(port(host).is_err());
             App::attach(host, "web")?;
+
+            // `status` and `doctor` report the problem.
             for command in ["status", "doctor"] {
                 let text = host.weave(&[command])?.stdout;
                 ensure!(
@@ -236,6 +263,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
                     "{text}"
                 );
             }
+
+            // The daemon must not mistake a container for one whose interface needs repair.
             let log = host.log();
             ensure!(!log.contains("had lost its interface"), "{log}");
             Ok(())
@@ -250,6 +279,8 @@ fn labels_come_from_docker_and_from_cni() {
         let pod = host.container("db")?;
         let world = World::start(host)?;
         world.launch(&[])?;
+
+        // `db` gets its label from the CNI configuration. It accepts only app=web from the namespace `shop`.
         let runtime = Runtime::new(host)?;
         let mut config = runtime::config("1.0.0");
         config["args"] = json!({"cni": {"labels": [{"key": "app", "value": "db"}]}});
@@ -257,18 +288,22 @@ fn labels_come_from_docker_and_from_cni() {
         let peer = json!({"podSelector": {"matchLabels": {"app": "web"}}, "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}});
         apply(host, &[network_policy("db", "db", json!({"ingress": [{"from": [peer]}]}))])?;
 
+        // Docker's labels count whether a container is attached by the proxy, the plugin or `weave attach`. Its
+        // namespace is the Compose project, unless `weave.namespace` overrides that.
         let (web, project) = ("--label=app=web", "--label=com.docker.compose.project=shop");
         let engine = &world.engine;
         world.run_detached("proxied", &[web, project, "--label=password=very secret"])?;
         world.run_detached("elsewhere", &[web, project, "--label=weave.namespace=other"])?;
-        engine.run_with("box", &["--name=plugged", "--network=weave", web, project])?;
+        engine.run_with("box", &["--name=plugin", "--network=weave", web, project])?;
         engine.run_with("box", &["--name=attached", web, "--label=weave.namespace=shop"])?;
         engine.attach("attached")?;
         let ping = |name| engine.docker(&["exec", name, "ping", "-c", "1", "-W", "1", &db]);
-        for name in ["proxied", "plugged", "attached"] {
+        for name in ["proxied", "plugin", "attached"] {
             wait_for(name, LIMIT, || ping(name)?.ok().map(Some))?;
         }
         ensure!(!ping("elsewhere")?.success());
+
+        // `policy show` lists the label `app`, but must not reveal the value of the label `password`.
         let shown = engine.weave(&["policy", "show", "shop/proxied"])?.ok()?;
         ensure!(shown.contains("app=web") && !shown.contains("secret"), "{shown}");
         Ok(())

@@ -1,4 +1,5 @@
-//! The `e2e-` cases with real containers on two hosts, on each path that a packet can take into a container.
+//! Tests of network policy with real containers on two hosts. They run the cases in tests/netpol whose names begin with
+//! `e2e-`, and check which connections work within a host, over the fast path and over sleeve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -62,21 +63,26 @@ fn received(socket: &UdpSocket, step: u8) -> impl Iterator<Item = ([u8; 12], Soc
         let (len, from) = socket.recv_from(&mut buffer).ok()?;
         Some((*buffer[..len].last_chunk::<12>()?, from))
     };
+    // A probe is the last 12 bytes, as a raw IPv4 socket also returns the IP header. See `send` for its layout.
     std::iter::from_fn(next).filter(move |(probe, _)| probe[0] == 200 && probe[4] == step)
 }
 
+/// Containers that represent the pods of the current step.
 struct Cluster<'a> {
     lab: &'a Lab,
     state: State,
     sockets: BTreeMap<IpAddr, Sockets>,
+    /// Number of `attach` commands so far, which makes container names unique.
     created: usize,
 }
 
 impl Cluster<'_> {
+    /// Returns the host of a pod, chosen by a checksum of its name so that pods are spread over both hosts.
     fn host_of(&self, pod: &str) -> Result<&Host> {
         self.lab.host(1 + pod.bytes().map(usize::from).sum::<usize>() % 2)
     }
 
+    /// Detaches the pods that are gone or have new addresses, then attaches those that are new or changed.
     fn change_pods(&mut self, wanted: &State) -> Result<()> {
         let cidrs = |[ipv4, ipv6]: [IpAddr; 2]| vec![format!("{ipv4}/16"), format!("{ipv6}/64")];
         let run = |host: &Host, command, args: Vec<String>, container: &Container| {
@@ -136,6 +142,7 @@ impl Cluster<'_> {
         Ok(())
     }
 
+    /// Changes pods and documents to `wanted`. Documents are applied on the first host and deleted on the second.
     fn change_to(&mut self, wanted: State) -> Result<()> {
         self.change_pods(&wanted)?;
         policy::apply(
@@ -163,6 +170,7 @@ impl Cluster<'_> {
         let forbidden = expected.values().filter(|is_allowed| !**is_allowed).count() as u64;
         let drops = policy::denied(self.lab)? + forbidden;
         let (mut arrived, mut working, mut streams) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+        // A forbidden packet ends the wait at once (inner `Err`). Missing packets and drops are retried (outer `Err`).
         wait_for("all verdicts", LIMIT, || {
             for (ip, sockets) in &self.sockets {
                 let open = expected
@@ -224,13 +232,15 @@ impl Cluster<'_> {
     }
 }
 
+/// Sends a probe for one cell. For TCP, starts a connection unless one is already pending or established.
 fn send(
     sockets: &Sockets,
     cell @ (from, to, port): Cell,
     step: u8,
     streams: &mut BTreeMap<Cell, TcpStream>,
 ) -> Result<()> {
-    // Common header of SCTP (RFC 9260 section 3.1), with the step as its tag.
+    // The probe has the form of an SCTP common header (RFC 9260 section 3.1), also over UDP. Byte 0 (in the source
+    // port) marks it as a probe, byte 3 is the destination port, and byte 4 (in the verification tag) is the step.
     let probe = [200, 0, 0, port.number as u8, step, 0, 0, 0, 0, 0, 0, 0];
     match port.protocol {
         TCP if streams
@@ -244,9 +254,10 @@ fn send(
     Ok(())
 }
 
+/// Runs all `e2e-` cases on two hosts, once their connection in `status connections` contains `overlay`.
 fn run(name: &str, plan: Plan, overlay: &str) {
     plan.test(name, |lab| {
-        // The cases have addresses of their own.
+        // The cases assign fixed addresses, so keep the allocation range apart from them.
         lab.launch_all(&["--ipalloc-range=10.48.0.0/16"])?;
         lab.hosts()
             .iter()
@@ -271,6 +282,7 @@ fn run(name: &str, plan: Plan, overlay: &str) {
                 .and_then(|()| cluster.check(number, &expected))
                 .context(name)?;
         }
+        // Make sure that the cases ran: their initial cluster alone has nine pods.
         ensure!(cluster.created > 9);
         Ok(())
     });

@@ -65,7 +65,8 @@ impl Kernel {
         Ok(world)
     }
 
-    /// Checks all cells of all cases, and returns the number of steps.
+    /// Checks all cells of all cases, and returns the number of steps. In each direction, the verdict of the BPF
+    /// program must also agree with the rule evaluation in user space.
     fn check(&mut self, file: &Value) -> Result<usize> {
         let mut count = 0;
         for step in cases::steps(file, "") {
@@ -114,6 +115,8 @@ impl Kernel {
             }
             count += 1;
         }
+
+        // The probes were dry runs, which must not change counters, flows or samples.
         let counters = &mut self.0.counters;
         let counted: u64 = counters
             .denied()
@@ -127,6 +130,7 @@ impl Kernel {
         Ok(count)
     }
 
+    /// Returns whether a frame passes a port. This is not a dry run, so the programs remember its flow.
     fn passes(&mut self, ifindex: u32, direction: Direction, bytes: Vec<u8>) -> bool {
         let frame = TestFrame {
             ifindex,
@@ -141,11 +145,13 @@ impl Kernel {
 #[test]
 fn all_cells_of_all_cases_have_the_expected_verdict() {
     with_kernel("pol-cases", |kernel| {
+        // cases.json has 259 cases, each with at least one step.
         ensure!(kernel.check(&cases::recorded())? >= 259);
         Ok(())
     });
 }
 
+/// Generates 350 cases of 3 to 9 policies each. The oracle is netpol/evaluate.py, an independent implementation.
 #[test]
 fn two_thousand_random_policies_agree_with_the_oracle() {
     with_kernel("pol-random", |kernel| {
@@ -162,6 +168,7 @@ fn two_thousand_random_policies_agree_with_the_oracle() {
     });
 }
 
+/// Interface indexes that [`Kernel::enforce`] gives to the pods of [`pair`].
 const CLIENT: u32 = 100;
 const SERVER: u32 = 101;
 
@@ -189,6 +196,7 @@ fn pair() -> State {
     }
 }
 
+/// Returns the Ethernet frame that begins a flow (a SYN for TCP). Addresses are given as `IP:PORT`.
 fn packet(protocol: u8, from: &str, to: &str) -> Vec<u8> {
     first_frame(protocol, from.parse().unwrap(), to.parse().unwrap())
 }
@@ -203,15 +211,19 @@ fn patched(mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
 fn unusual_frames_do_not_get_around_the_rules() {
     with_kernel("pol-odd", |kernel| {
         kernel.enforce(&pair())?;
+        // Offsets in a frame: EtherType at 12, IPv4 header at 14 (total length at 16), transport header at 34.
         let udp = |port| packet(UDP, "10.0.0.1:40000", &format!("10.0.0.2:{port}"));
+        // Sets the IPv4 identification and the fragment offset field, in which 0x2000 is "more fragments".
         let fragment =
             |frame, id: u8, offset: u16| patched(frame, 18, [[0, id], offset.to_be_bytes()].as_flattened());
         let with_options = |port| {
-            // The options look like the allowed port.
+            // 0x46 declares a header of 24 bytes. Its four bytes of options look like UDP ports, with the allowed port
+            // 80.
             let payload = [&udp(80)[34..38], &udp(port)[34..]].concat();
             patched(frame(UDP, ip("10.0.0.1"), ip("10.0.0.2"), &payload), 14, &[0x46])
         };
         let behind_headers = |count: usize, port| {
+            // IPv6 destination options headers (protocol 60), each with 80 where UDP has its destination port.
             let headers = [
                 [60, 0, 0, 80, 0, 0, 0, 0].repeat(count - 1),
                 vec![UDP, 0, 0, 80, 0, 0, 0, 0],
@@ -224,16 +236,19 @@ fn unusual_frames_do_not_get_around_the_rules() {
                 &[&headers, &udp(port)[34..]].concat(),
             )
         };
+        // TCP segment that belongs to no connection. Byte 47 has the flags.
         let stray = |flags| patched(packet(TCP, "10.0.0.1:80", "10.0.0.2:81"), 47, &[flags]);
         let cases = [
             ("allowed port", udp(80), true),
             ("other port", udp(81), false),
             ("other protocol", packet(SCTP, "10.0.0.1:1", "10.0.0.2:80"), false),
+            // Protocol 47 is GRE.
             ("tunnel", packet(47, "10.0.0.1:1", "10.0.0.2:80"), false),
             ("IPv4 options", with_options(80), true),
             ("port in IPv4 options", with_options(81), false),
             (
                 "port in the padding of a short packet",
+                // The total length of 22 ends the packet before its destination port.
                 patched(udp(80), 16, &[0, 22]),
                 false,
             ),
@@ -249,6 +264,11 @@ fn unusual_frames_do_not_get_around_the_rules() {
             ("port in an extension header", behind_headers(3, 81), false),
             ("too many extension headers", behind_headers(9, 81), false),
             (
+                "allowed port behind too many extension headers",
+                behind_headers(9, 80),
+                false,
+            ),
+            (
                 "IPv4 identity in IPv6",
                 packet(UDP, "[::ffff:10.0.0.1]:1", "[fd00::2]:80"),
                 false,
@@ -259,6 +279,7 @@ fn unusual_frames_do_not_get_around_the_rules() {
                 false,
             ),
             ("ARP", patched(udp(81), 12, &[8, 6]), true),
+            // Only multicast groups that a receiver has to join pass without a rule.
             ("multicast", packet(UDP, "10.0.0.9:1", "239.1.1.1:81"), true),
             ("all hosts", packet(UDP, "10.0.0.9:1", "224.0.0.1:81"), false),
             ("all nodes", packet(UDP, "[fd00::9]:1", "[ff02::1]:81"), false),
@@ -292,6 +313,7 @@ fn unusual_frames_do_not_get_around_the_rules() {
     });
 }
 
+/// Test frames belong to no socket, so the programs can recognise replies only by their table of flows.
 #[test]
 fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
     with_kernel("pol-flows", |kernel| {
@@ -300,7 +322,10 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
             kernel.enforce(&state)?;
             let client = format!("10.0.0.1:{port}");
             let request = packet(protocol, &client, "10.0.0.2:80");
+            // Byte 47 has the TCP flags; 0x10 is ACK.
             let reply = patched(packet(protocol, "10.0.0.2:80", &client), 47, &[0x10]);
+            // ICMP "fragmentation needed" (type 3, code 4) from a router, quoting the request's IP header and 8 more
+            // bytes.
             let error = frame(
                 ICMP,
                 ip("10.9.9.9"),
@@ -310,12 +335,15 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
             let arrive = |kernel: &mut Kernel| {
                 [&reply, &error].map(|frame| kernel.passes(CLIENT, Ingress, frame.clone()))
             };
+
+            // The reply and the error pass only after the request.
             ensure!(arrive(kernel) == [false; 2] && !kernel.passes(SERVER, Egress, reply.clone()));
             ensure!(
                 kernel.passes(CLIENT, Egress, request.clone()) && kernel.passes(SERVER, Ingress, request)
             );
             ensure!(arrive(kernel) == [true; 2] && kernel.passes(SERVER, Egress, reply.clone()));
 
+            // Without its labels, the server (the last pod) may no longer be contacted, so its replies are dropped.
             let mut forbidding = state.clone();
             forbidding.pods.last_entry().unwrap().get_mut().labels.clear();
             kernel.enforce(&forbidding)?;
@@ -324,6 +352,7 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
                 "a reply passes although its request is forbidden now"
             );
 
+            // Another container with the server's labels and address does not inherit the flow.
             let (name, server) = state.pods.pop_last().unwrap();
             state.pods.insert(name + "-next", server);
             kernel.enforce(&state)?;
@@ -336,6 +365,8 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
     });
 }
 
+/// A cluster policy denies ingress from all pods. Any pod can use a link-local source address, so that must be denied
+/// too.
 #[test]
 fn a_link_local_source_does_not_escape_a_denial_by_labels() {
     with_kernel("pol-local", |kernel| {
@@ -345,6 +376,7 @@ fn a_link_local_source_does_not_escape_a_denial_by_labels() {
             documents: [(String::new(), denial)].into(),
             ..pair()
         })?;
+        // The sources are the client, a link-local address, and an address outside the cluster.
         let passes = ["[fd00::1]:1", "[fe80::1]:1", "[fd00::9]:1"]
             .map(|from| kernel.passes(SERVER, Ingress, packet(UDP, from, "[fd00::2]:80")));
         ensure!(passes == [false, false, true]);

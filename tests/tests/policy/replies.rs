@@ -21,11 +21,13 @@ fn check_dropped(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> std::io::Re
     Ok(receiver.set_nonblocking(false)?)
 }
 
+/// Runs all scenarios with a client that may only reach port 80 of a server, and an outsider on the client's host.
 fn check_replies(lab: &Lab) -> Result<()> {
     let [client, outsider, server] = App::launch_trio(lab)?;
     let host = lab.host(2)?;
     apply(host, &only_between("client", "server", 80))?;
 
+    // While nothing listens, the client gets the server's TCP reset and its ICMP "port unreachable".
     let refused = client.inside(|| Ok(TcpStream::connect_timeout(&(server.ip, 80).into(), LIMIT)))?;
     ensure!(refused.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
     let connected = client.udp(0)?;
@@ -36,6 +38,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
             .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     );
 
+    // TCP connections work with SYN cookies forced (2), where the SYN-ACK has no socket, and with the default (1).
     let listener = server.listen(80)?;
     for cookies in ["net.ipv4.tcp_syncookies=2", "net.ipv4.tcp_syncookies=1"] {
         server.container.exec(&["sysctl", "-qwe", cookies])?.ok()?;
@@ -43,6 +46,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
     }
     outsider.cannot_connect(&listener)?;
 
+    // UDP replies pass to connected and unconnected sockets, and in fragments (9000 bytes).
     let (echo, mut buffer) = (server.udp(80)?, [0; 9000]);
     for (socket, size) in [(&connected, 1), (&client.udp(0)?, 1), (&client.udp(0)?, 9000)] {
         socket.set_read_timeout(Some(LIMIT / 60))?;
@@ -55,13 +59,14 @@ fn check_replies(lab: &Lab) -> Result<()> {
         })?;
     }
 
-    // The server's socket looks as if the client had sent a request.
+    // The server cannot fake a reply by connecting its socket to the client, which has sent no request.
     let victim = client.udp(5000)?;
     victim.connect((server.ip, 80))?;
     echo.connect((client.ip, 5000))?;
     check_dropped(lab, &victim, || echo.send(b"x"))?;
     drop(echo);
-    // The server's socket looks as if it had sent a request to the outsider.
+
+    // The outsider's packet is not a reply either, although the server's socket is connected to the outsider.
     let (waiting, forger) = (server.udp(80)?, outsider.udp(80)?);
     waiting.connect((outsider.ip, 80))?;
     check_dropped(lab, &waiting, || forger.send_to(b"x", (server.ip, 80)))?;
@@ -90,12 +95,13 @@ fn check_replies(lab: &Lab) -> Result<()> {
     );
     check_dropped(lab, &echo, || far.send_to(b"x", to))?;
 
-    // The firewall of an exposed host reassembles fragments, which must not make them the host's own.
+    // The firewall of an exposed host reassembles and refragments IPv6 packets. They must not then count as sent by the
+    // host, which would be allowed. ff02::1 is the all-nodes group, and 3000 bytes need fragments.
     let bind = |app: &App| app.inside(|| Ok(UdpSocket::bind("[::]:6000")?));
     let (all_nodes, caller) = (bind(&server)?, bind(&outsider)?);
     check_dropped(lab, &all_nodes, || caller.send_to(&[0; 3000], "[ff02::1]:6000"))?;
 
-    // A forged source address does not give a container's rights.
+    // Forging the client's source address does not give the outsider the client's permissions.
     outsider
         .container
         .exec(&["sysctl", "-qw", "net.ipv4.ip_nonlocal_bind=1"])?
@@ -105,10 +111,12 @@ fn check_replies(lab: &Lab) -> Result<()> {
         .exec(&["ip", "route", "add", "local", &client.ip.to_string(), "dev", "lo"])?
         .ok()?;
     let spoofed = outsider.inside(|| Ok(UdpSocket::bind((client.ip, 0))?))?;
+    // The second, unforged packet provides the denial to wait for, even if the forged one is dropped without a count.
     check_dropped(lab, &echo, || {
         spoofed.send_to(b"x", to).and(forger.send_to(b"x", to))
     })?;
 
+    // A server that is isolated for ingress only receives replies to its own pings, but cannot be pinged.
     apply(host, &[network_policy("server", "server", json!({}))])?;
     server.container.wait_ping(outsider.ip)?;
     outsider.container.no_ping(server.ip)
@@ -126,12 +134,14 @@ fn replies_pass_without_the_fast_path() {
         .test("pol-reply2", check_replies);
 }
 
+/// Opens 3000 TCP connections while UDP flows overrun a table of only 16 entries.
 #[test]
 fn tcp_does_not_need_the_table_of_flows() {
     let plan = Plan::mesh(2).options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
     plan.test("pol-many", |lab| policy::many_connections(lab, 3000));
 }
 
+/// The client's socket proves that the packets are replies, so they must not create entries in the table of flows.
 #[test]
 fn replies_to_a_connected_udp_socket_are_not_taken_for_requests() {
     Plan::mesh(1).test("pol-udp", |lab| {

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use weave_types::file;
 
 /// File name in the run directory. `weave reset` removes all files there whose names start with `weave`.
 const FILE_NAME: &str = "weave-launched.json";
@@ -31,9 +32,7 @@ impl Launched {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn write(&self, run_dir: &Path) -> io::Result<()> {
-        let new = run_dir.join(FILE_NAME).with_extension("new");
-        fs::write(&new, serde_json::to_vec(self)?)?;
-        fs::rename(new, run_dir.join(FILE_NAME))
+        file::replace(&run_dir.join(FILE_NAME), serde_json::to_vec(self)?)
     }
 
     /// Marks the daemon as starting. The bridge of the previous daemon stays in the file.

@@ -27,7 +27,7 @@ impl Daemon {
             return Ok(());
         };
         let used = |remote| match mesh.short_id_of(remote) {
-            Some(id) => datapath.take_traffic(id.get()),
+            Some(id) => datapath.take_sent_flag(id.get()),
             None => Ok(false),
         };
         let actions = self.neighbours.check_traffic(now, busy, used)?;

@@ -114,7 +114,7 @@ impl Daemon {
                     self.mesh_input(Input::NetworkChanged);
                 }
             }
-            Change::Address => {
+            Change::Address | Change::Lost => {
                 self.reconcile_soon();
                 self.close_stale_connections().await;
                 self.update_dns_addresses().await;
@@ -129,12 +129,6 @@ impl Daemon {
             }
             Change::Neighbour { ip, oif, mac } => {
                 self.forwarding.is_stale |= self.neighbours.on_neighbour(ip, oif, mac);
-            }
-            Change::Lost => {
-                self.reconcile_soon();
-                self.close_stale_connections().await;
-                self.update_dns_addresses().await;
-                self.deadlines.resolve = Now::ZERO;
             }
         }
     }
@@ -272,10 +266,10 @@ impl Daemon {
         let checked = identities.filter(|_| self.options.spoof_check);
         let macs = checked.map(|identity| identity.mac).collect();
         if let Ok(datapath) = &mut self.overlays.fastdp {
-            datapath.set_interfaces(&macs);
+            datapath.set_container_macs(&macs);
         }
         if let Ok(sleeve) = &self.overlays.sleeve {
-            sleeve.set_interfaces(macs);
+            sleeve.set_container_macs(macs);
         }
     }
 

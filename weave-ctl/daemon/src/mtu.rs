@@ -11,7 +11,7 @@ use weave_types::Now;
 use super::neighbours::{Neighbours, overlay_mtu, underlay_text};
 
 /// Minimum MTU, in bytes: every IPv4 host accepts packets of 576 bytes (RFC 791).
-const MIN_MTU: u32 = 576;
+pub(super) const MIN_MTU: u32 = 576;
 /// Delay before the MTU is raised after the last neighbour that needed a lower one is gone.
 const RAISE_DELAY: Duration = Duration::from_secs(30);
 

@@ -22,6 +22,7 @@ use weave_types::name::{PeerName, ShortId};
 use weave_types::socket_address::{is_link_local, zone};
 
 use super::esp::{ESP_LANES, FEATURE_ESP, cannot_encrypt};
+use super::mtu::MIN_MTU;
 
 /// Feature key: overlay MTU in bytes.
 pub(crate) const FEATURE_MTU: &str = "MTU";
@@ -37,8 +38,6 @@ pub(crate) const FEATURE_CIPHER: &str = "SleeveCipher";
 /// Value of [`FEATURE_CIPHER`] on processors with instructions for AES.
 pub(crate) const CIPHER_AES: &str = "aes-gcm";
 
-/// Minimum MTU accepted from a neighbour, in bytes (RFC 791).
-const MIN_MTU: u32 = 576;
 /// Maximum overhead of ESP for a packet that needs no padding, in bytes (wire.md 8.10).
 const ESP_OVERHEAD: u32 = 34;
 

@@ -377,48 +377,35 @@ impl Daemon {
         attrs
     }
 
+    /// Returns the learnt MAC addresses, sorted: those of the fast path, or those of sleeve if there is no fast path.
     fn macs(&self) -> Vec<weave_report::Mac> {
-        let Ok(datapath) = &self.overlays.fastdp else {
-            return self.sleeve_macs();
-        };
-        let entries = datapath.learnt_macs().unwrap_or_default();
-        let mut macs: Vec<weave_report::Mac> = entries
-            .into_iter()
-            .filter_map(|learnt| {
-                let owner = match learnt.peer {
-                    None => self.local.name,
-                    Some(id) => self.mesh.short_id_owner(ShortId::new(id.into())?)?,
-                };
-                let seen = SystemTime::now()
-                    .checked_sub(learnt.age)
-                    .unwrap_or(SystemTime::UNIX_EPOCH);
-                Some(weave_report::Mac {
-                    mac: mac_text(learnt.mac),
-                    name: owner.to_string(),
-                    nick_name: self.nickname(owner),
-                    last_seen: weave_types::calendar::rfc3339(seen),
-                })
-            })
-            .collect();
-        macs.sort_by(|a, b| a.mac.cmp(&b.mac));
-        macs
-    }
-
-    /// Returns the MAC table of sleeve, which learns addresses if there is no BPF.
-    fn sleeve_macs(&self) -> Vec<weave_report::Mac> {
-        let Ok(engine) = &self.overlays.sleeve else {
-            return Vec::new();
-        };
         let now = SystemTime::now();
-        let macs = engine.macs().into_iter().map(|known| weave_report::Mac {
-            mac: mac_text(known.mac),
-            name: known.peer.to_string(),
-            nick_name: self.nickname(known.peer),
-            last_seen: weave_types::calendar::rfc3339(
-                now.checked_sub(known.age).unwrap_or(SystemTime::UNIX_EPOCH),
-            ),
-        });
-        let mut macs: Vec<weave_report::Mac> = macs.collect();
+        let entry = |mac, owner: PeerName, age| weave_report::Mac {
+            mac: mac_text(mac),
+            name: owner.to_string(),
+            nick_name: self.nickname(owner),
+            last_seen: weave_types::calendar::rfc3339(now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)),
+        };
+        let mut macs: Vec<weave_report::Mac> = match (&self.overlays.fastdp, &self.overlays.sleeve) {
+            (Ok(datapath), _) => {
+                let learnt = datapath.learnt_macs().unwrap_or_default();
+                let entries = learnt.into_iter().filter_map(|learnt| {
+                    let owner = match learnt.peer {
+                        None => self.local.name,
+                        Some(id) => self.mesh.short_id_owner(ShortId::new(id.into())?)?,
+                    };
+                    Some(entry(learnt.mac, owner, learnt.age))
+                });
+                entries.collect()
+            }
+            (_, Ok(engine)) => {
+                let known = engine.macs().into_iter();
+                known
+                    .map(|known| entry(known.mac, known.peer, known.age))
+                    .collect()
+            }
+            _ => Vec::new(),
+        };
         macs.sort_by(|a, b| a.mac.cmp(&b.mac));
         macs
     }

@@ -174,11 +174,11 @@ mod tests {
         .unwrap();
         let answered = Arc::new(AtomicU32::new(0));
         saver.save(changes(1), counting(&answered)).unwrap();
-        // The loop processes other events while nothing is released.
+        // The loop processes other events while the write is blocked.
         for _ in 0..10 {
             tokio::select! {
                 biased;
-                _ = saver.saved() => panic!("it is not on disk"),
+                _ = saver.saved() => panic!("saved() returned before the write had finished"),
                 () = tokio::task::yield_now() => {}
             }
             assert!(saver.is_busy() && answered.load(Ordering::SeqCst) == 0);
@@ -202,6 +202,10 @@ mod tests {
             let (pending, result) = saver.saved().await.unwrap();
             assert_eq!((pending.answers.len(), result.is_ok()), (1, works));
         }
-        assert_eq!(answered.load(Ordering::SeqCst), 0, "that is up to the loop");
+        assert_eq!(
+            answered.load(Ordering::SeqCst),
+            0,
+            "the event loop runs the callbacks, not the saver"
+        );
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct SocketPool {
 
 impl SocketPool {
     /// Creates a pool for queries to Docker's server in the container to which this socket belongs.
-    pub fn in_container(container: Arc<UdpSocket>) -> Self {
+    pub(crate) fn in_container(container: Arc<UdpSocket>) -> Self {
         Self {
             container: Some(container),
             ..Self::default()

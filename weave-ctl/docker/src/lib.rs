@@ -17,7 +17,7 @@ pub mod resolver;
 pub mod tls;
 pub mod wait_folders;
 
-pub use inspect::{DockerContainer, WAIT_PROGRAM};
+pub use inspect::DockerContainer;
 pub use lookup::{
     ContainerState, container_state, find_at, get_from_default_host, has_ended, kill, list_all_at, resolve,
     resolve_at,

@@ -1,4 +1,5 @@
-//! Protection of this peer's address ranges against wrong owners in other peers' IPAM rings.
+//! Defence of this peer's address ranges: when another peer's IPAM ring assigns one of them to someone else, decides
+//! whether that is a real takeover, to be accepted, or an error, to be corrected.
 //!
 //! Only an unreachable peer can lose ranges to a takeover. A peer that has been in contact with all other
 //! owners therefore rejects a change of ownership by publishing a newer entry, so that wrong information from

@@ -18,6 +18,7 @@ fn ip(text: &str) -> Address {
     text.parse::<std::net::Ipv4Addr>().unwrap().into()
 }
 
+/// Returns a ring entry: first address of the range, number of its owner, version, number of free addresses.
 fn entry(token: Address, owner: u64, version: u32, free: u32) -> Entry {
     let peer = peer(owner);
     Entry {
@@ -148,7 +149,7 @@ fn ownership_wraps_around() {
 }
 
 #[test]
-fn transfers_outrank_small_changes() {
+fn a_takeover_raises_versions_by_100() {
     let mut ring = ring(1, &[entry(0, 2, 4, 9), entry(50, 1, 3, 0), entry(60, 2, 0, 40)]);
     let moved = ring.transfer(peer(2), peer(1));
     assert_eq!(
@@ -215,7 +216,7 @@ fn invariants() {
     assert!(ring(1, &[entry(5, 1, 0, 0), entry(10, 1, 0, 95)]).check().is_ok());
 }
 
-/// Merges while all or none of the addresses are in use. Returns the error text.
+/// Merges while all or none of the addresses are in use. Returns whether the ring changed, or the error text.
 fn merge(ours: &mut Ring, theirs: &Ring, in_use: bool) -> Result<bool, String> {
     ours.merge(theirs, |_| in_use).map_err(|e| e.to_string())
 }
@@ -244,7 +245,7 @@ fn merge_errors() {
             name(3)
         ),
     );
-    // A Weave Net peer refuses the new owner, which `refused_by` predicts.
+    // Weave Net refuses a new owner for a range in use, which `refused_by` predicts. Our merge accepts it.
     let theirs = ring(2, &[entry(0, 3, 9, 50), entry(50, 2, 0, 50)]);
     let text = "Received update for IP range I own at 0.0.0.0 v2: incoming message says owner ";
     let unused = base.clone();

@@ -1,6 +1,7 @@
-//! IPv6 addresses in the topology that Weave Net 2 receives (wire.md 3.5.3). Weave Net 2 would dial them again and again
-//! without success. It skips a connection that the reporting peer has not dialled, if the address has more than one colon
-//! and no brackets. So IPv6 addresses are written as `ADDRESS/PORT`, with `>` in front if the reporting peer has dialled.
+//! Encoding of IPv6 addresses in topology gossip that stops Weave Net 2 from dialling them, which would always fail
+//! (wire.md 3.5.3). Weave Net 2 skips an inbound connection whose address has more than one colon and no brackets. So
+//! these connections are reported as inbound and written as `ADDRESS/PORT`, with `>` in front if they are really
+//! outbound.
 
 use std::net::{SocketAddr, SocketAddrV6};
 

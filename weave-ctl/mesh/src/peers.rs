@@ -145,7 +145,7 @@ impl Peers {
     }
 
     /// Adds a peer that has connected; has no effect if the peer is known.
-    pub fn add_connected(&mut self, mut peer: PeerSummary) -> Option<Effect> {
+    pub(crate) fn add_connected(&mut self, mut peer: PeerSummary) -> Option<Effect> {
         if self.is_full() || self.table.contains_key(&peer.name) {
             return None;
         }

@@ -21,7 +21,7 @@ const VETH_PREFIX: &str = "vethwe";
 /// Name prefix of VXLAN overlay ports.
 const VXLAN_PREFIX: &str = "vxlan-";
 /// Name of Weave Net's Open vSwitch datapath.
-const DATAPATH: &str = "datapath";
+pub(crate) const WEAVE_NET_DATAPATH: &str = "datapath";
 /// Maximum MTU of an Ethernet-like device, in bytes.
 pub(crate) const MAX_MTU: u32 = 65535;
 /// Size of the outer IPv6, UDP and VXLAN headers and the inner Ethernet header, in bytes.
@@ -87,7 +87,7 @@ pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetE
     let links = nl.links().await?;
     // A VXLAN device or datapath of weave, or the datapath of an earlier Weave Net.
     let is_fast = links.iter().any(|link| {
-        link.name == DATAPATH
+        link.name == WEAVE_NET_DATAPATH
             || devices::is_datapath(link)
             || link.is(&InfoKind::Vxlan) && link.master == Some(bridge.index)
     });

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use weave_common::policy::{FIRST_CLIENT_PORT, TCP, UDP};
 
-use super::{NetError, Netlink, Netns, namespaces};
+use super::{NetError, Netlink, Netns, namespaces, raw_netlink};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
@@ -18,8 +18,6 @@ const TCP_ESTABLISHED: u8 = 1;
 const TCP_SYN_SENT: u8 = 2;
 const TCP_TIME_WAIT: u8 = 6;
 const TCP_CLOSE_WAIT: u8 = 8;
-/// Size of `struct nlmsghdr`, in bytes.
-const HEADER_LEN: usize = 16;
 
 /// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
 type SocketId = [u8; 48];
@@ -110,12 +108,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 /// but only the end that connected counts its SYN among the acknowledged bytes. `None` if the counters are
 /// inconclusive.
 fn is_accepted(message: &[u8]) -> Option<bool> {
-    let mut attributes = message.get(72..)?;
-    while field(attributes, 2).map(u16::from_ne_bytes)? != INET_DIAG_INFO {
-        let len = usize::from(u16::from_ne_bytes(field(attributes, 0)?));
-        attributes = attributes.get(len.max(4).next_multiple_of(4)..)?;
-    }
-    let info = attributes.get(4..)?;
+    let info = raw_netlink::find(message.get(72..)?, INET_DIAG_INFO)?;
     let word = |bytes, at| field(bytes, at).map(u32::from_ne_bytes).map(i128::from);
     let long = |at| field(info, at).map(u64::from_ne_bytes).map(i128::from);
     let (queued, unacked_packets, not_sent) = (word(message, 60)?, word(info, 24)?, word(info, 144)?);
@@ -145,34 +138,21 @@ fn exchange(
         id,
     ]
     .concat();
-    let len = (HEADER_LEN + body.len()) as u32;
-    let request = [
-        &len.to_ne_bytes()[..],
-        &kind.to_ne_bytes(),
-        &(flags | NLM_F_REQUEST).to_ne_bytes(),
-        &[0; 8],
-        &body,
-    ];
-    socket.send_to(&request.concat(), &netlink_sys::SocketAddr::new(0, 0), 0)?;
+    let request = raw_netlink::request(kind, flags, 0, &body);
+    socket.send_to(&request, &netlink_sys::SocketAddr::new(0, 0), 0)?;
     let mut ids = Vec::new();
     loop {
         let (datagram, _) = socket.recv_from_full()?;
-        let mut rest = datagram.as_slice();
-        while let Some(([a, b, c, d, kind_0, kind_1, ..], body)) = rest.split_first_chunk::<HEADER_LEN>() {
-            if matches!(u16::from_ne_bytes([*kind_0, *kind_1]), NLMSG_DONE | NLMSG_ERROR) {
-                return match body.first_chunk().map_or(0, |code| -i32::from_ne_bytes(*code)) {
-                    // The socket was closed meanwhile, or the kernel lacks the address family.
-                    0 | libc::ENOENT | libc::ESTALE => Ok(ids),
-                    errno => Err(io::Error::from_raw_os_error(errno)),
-                };
+        for message in raw_netlink::messages(&datagram) {
+            match message.result() {
+                // A `struct inet_diag_msg` has the socket's ID at offset 4.
+                None => ids.extend(field(message.body, 4).map(|id| (id, is_accepted(message.body)))),
+                // The socket was closed meanwhile, or the kernel lacks the address family.
+                Some(Err(error)) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
+                    return Ok(ids);
+                }
+                Some(result) => return result.map(|()| ids),
             }
-            let len = u32::from_ne_bytes([*a, *b, *c, *d]) as usize;
-            let message = rest.get(HEADER_LEN..len).unwrap_or_default();
-            // A `struct inet_diag_msg` has the socket's ID at offset 4.
-            ids.extend(field(message, 4).map(|id| (id, is_accepted(message))));
-            rest = rest
-                .get(len.max(HEADER_LEN).next_multiple_of(4)..)
-                .unwrap_or_default();
         }
     }
 }

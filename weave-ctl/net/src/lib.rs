@@ -35,6 +35,7 @@ pub mod pair;
 pub mod pod;
 pub mod ps;
 pub mod range_change;
+pub mod raw_netlink;
 pub mod redirect;
 pub mod resolv_conf;
 pub mod restore_guard;

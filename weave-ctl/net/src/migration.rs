@@ -6,6 +6,7 @@ use std::time::Duration;
 use netlink_packet_route::link::InfoKind;
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkVeth};
 
+use super::bridge::WEAVE_NET_DATAPATH;
 use super::bridge::{MIN_PORT_MTU, is_port, set_max_mtu};
 use super::firewall::nft;
 use super::link::Link;
@@ -13,8 +14,6 @@ use super::openvswitch::{Client, devices};
 use super::xfrm::Xfrm;
 use super::{NetError, Netlink, bridge, driver};
 
-/// Name of Weave Net's Open vSwitch datapath.
-const DATAPATH: &str = "datapath";
 /// Bridge end of the veth pair through which Weave Net receives frames. While Weave Net does not run, frames to
 /// addresses that the bridge has learnt on this port are lost.
 const CAPTURE: &str = "vethwe-bridge";
@@ -32,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static str>, NetError> {
     let mut removed = Vec::new();
     if remove_datapath(nl).await? {
-        removed.push(DATAPATH);
+        removed.push(WEAVE_NET_DATAPATH);
         if let Err(error) = remove_ipsec(nl).await {
             tracing::warn!("IPsec settings of Weave Net 2 remain: {error}");
         }
@@ -81,7 +80,7 @@ async fn remove_ipsec(nl: &Netlink) -> Result<(), NetError> {
 
 /// Removes the datapath unless it has ports of other programs. Returns whether it was removed.
 async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
-    let Some(datapath) = nl.find_link(DATAPATH).await? else {
+    let Some(datapath) = nl.find_link(WEAVE_NET_DATAPATH).await? else {
         return Ok(false);
     };
     let ports = nl.ports(datapath.index).await?;
@@ -89,7 +88,7 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
     if datapath.is(&InfoKind::Bridge) || !ports.iter().all(is_weave_net) {
         return Ok(false);
     }
-    devices::change(nl, DATAPATH, Client::delete).await?;
+    devices::change(nl, WEAVE_NET_DATAPATH, Client::delete).await?;
     // The kernel deletes the VXLAN device of the datapath with a delay. Until then its UDP port is in use.
     let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
     for port in ports.iter().filter(|port| port.vxlan.is_some()) {
@@ -114,7 +113,7 @@ pub enum WeaveNetMode {
 pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result<WeaveNetMode, NetError> {
     let link = nl.link(bridge).await?;
     bridge::delete_vxlans(nl, &link).await?;
-    if !no_fastdp && devices::change(nl, DATAPATH, Client::create).await? {
+    if !no_fastdp && devices::change(nl, WEAVE_NET_DATAPATH, Client::create).await? {
         return Ok(WeaveNetMode::FastDatapath);
     }
     remove_datapath(nl).await?;

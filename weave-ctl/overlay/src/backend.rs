@@ -1,5 +1,5 @@
 //! Interface of the fast path's two back ends: BPF programs ([`crate::fastdp`]) and Open vSwitch ([`crate::ovs`]). Both
-//! carry out the tables of [`crate::forwarding`], and look the same to other hosts.
+//! forward according to the tables of [`crate::forwarding`], and look the same to other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub trait Backend: Send + Sync {
     fn set_short_id(&mut self, id: u16) -> Result<()>;
 
     /// Sets the MAC addresses of this host's containers, which no other peer may claim.
-    fn set_interfaces(&mut self, macs: &BTreeSet<Mac>);
+    fn set_container_macs(&mut self, macs: &BTreeSet<Mac>);
 
     /// Returns the next hops that an earlier daemon has left and that still carry traffic, by short ID.
     fn inherited_next_hops(&self) -> Result<BTreeMap<u32, NextHop>>;
@@ -81,15 +81,16 @@ pub trait Backend: Send + Sync {
     fn learnt_macs(&self) -> Result<Vec<LearntMac>>;
 
     /// Returns whether a frame has been sent to a neighbour since the last call.
-    fn take_traffic(&mut self, short_id: u16) -> Result<bool>;
+    fn take_sent_flag(&mut self, short_id: u16) -> Result<bool>;
 
-    /// Returns the traffic with a neighbour since the neighbour has had this short ID.
+    /// Returns a neighbour's traffic counters, counted since the neighbour got this short ID.
     fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic>;
 
     /// Returns the numbers of packets by verdict, with the names of [`weave_common::Counters`].
     fn verdicts(&self) -> Result<BTreeMap<&'static str, u64>>;
 
-    /// Returns the BPF programs, or the reason why there are none. With Open vSwitch they only check packets.
+    /// Returns the BPF programs, or the reason why there are none. With Open vSwitch they only validate sources and
+    /// enforce network policy.
     fn programs(&self) -> Result<&Datapath, &str>;
 
     /// Returns the BPF programs, if there are any.

@@ -115,14 +115,14 @@ impl Cluster {
 
     /// Returns whether the API server has listed all types since the start.
     #[must_use]
-    pub fn is_listed(&self) -> bool {
+    pub fn has_synced(&self) -> bool {
         self.listed.len() == Kind::ALL.len()
     }
 
     /// Returns whether the objects are known, from the API server or from the disk.
     #[must_use]
     pub fn is_known(&self) -> bool {
-        self.is_listed() || !self.objects.is_empty()
+        self.has_synced() || !self.objects.is_empty()
     }
 
     /// Applies an event. Returns a line for each object in it that cannot be read.
@@ -137,8 +137,8 @@ impl Cluster {
             .values()
             .filter_map(|object| object.as_ref().err().cloned())
             .collect();
-        let was_listed = self.is_listed();
-        let target = if was_listed {
+        let had_synced = self.has_synced();
+        let target = if had_synced {
             &mut self.objects
         } else {
             &mut self.staged
@@ -159,13 +159,13 @@ impl Cluster {
                 Err(why) => drop(self.problems.insert(key, why)),
                 Ok(object) if target.get(&key) == object.as_ref() => {}
                 Ok(object) => {
-                    self.changes.extend(was_listed.then(|| key.clone()));
+                    self.changes.extend(had_synced.then(|| key.clone()));
                     target.remove(&key);
                     target.extend(object.map(|object| (key, object)));
                 }
             }
         }
-        if self.is_listed() && !was_listed {
+        if self.has_synced() && !had_synced {
             let all = self.objects.keys().chain(self.staged.keys());
             self.changes = all
                 .filter(|key| self.objects.get(key) != self.staged.get(key))

@@ -38,7 +38,7 @@ pub struct FastDatapath {
     /// Repairs of BPF maps after changes by other programs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repairs: Vec<MapRepairs>,
-    /// Number of packets by verdict. Names that start with [`FastDatapath::DROP_PREFIX`] count dropped
+    /// Number of packets by verdict. Names that start with `drop_` count dropped
     /// packets.
     pub counters: BTreeMap<String, u64>,
 }

@@ -11,7 +11,7 @@ pub struct Sleeve {
     /// Reason why the overlay does not work on this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
-    /// Number of packets by verdict. Names that start with [`crate::FastDatapath::DROP_PREFIX`] count dropped
+    /// Number of packets by verdict. Names that start with `drop_` count dropped
     /// packets.
     pub counters: BTreeMap<String, u64>,
 }

@@ -115,7 +115,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
 
 async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
     let client = client.clone().without_waiting();
-    let asked = client.request_accepting("GET", "/report", &[], Some("application/json"));
+    let asked = client.request_report();
     match tokio::time::timeout(TIMEOUT, asked).await {
         Err(_) => (None, Answer::Timeout),
         Ok(Err(RequestError::Connect { source, .. })) if source.kind() == std::io::ErrorKind::TimedOut => {

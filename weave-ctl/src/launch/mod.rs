@@ -6,7 +6,7 @@ mod flags;
 mod options;
 mod other_flags;
 mod password;
-mod plugin;
+pub(super) mod plugin;
 mod proxy;
 mod spawn;
 mod start;

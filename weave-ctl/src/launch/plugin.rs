@@ -9,8 +9,8 @@ use super::flags::boolean;
 use crate::Env;
 
 /// Default names of the sockets, in Docker's folder for plugins.
-const SOCKET: &str = "weave.sock";
-const MESH_SOCKET: &str = "weavemesh.sock";
+pub(crate) const SOCKET: &str = "weave.sock";
+pub(crate) const MESH_SOCKET: &str = "weavemesh.sock";
 
 /// Flags of `weave launch` about the plugins.
 #[derive(Debug, Clone, Default, clap::Args)]

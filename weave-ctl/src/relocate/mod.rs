@@ -250,7 +250,7 @@ async fn transfer(mut session: Child, archive: &Archive) -> io::Result<()> {
 struct Archive(String);
 
 impl Archive {
-    /// Creates the file. From now on signals do not end this process, which would leave the container stopped.
+    /// Creates the file. From now on SIGINT and SIGHUP do not end this process, which would leave the container stopped.
     fn create(context: &Context) -> Result<Self, Failure> {
         for kind in [SignalKind::interrupt(), SignalKind::hangup()] {
             // The handler stays when the stream is dropped.

@@ -4,6 +4,7 @@ pub mod address;
 pub mod artifact;
 pub mod calendar;
 pub mod connection;
+pub mod file;
 pub mod ipv6_range;
 pub mod name;
 pub mod paths;

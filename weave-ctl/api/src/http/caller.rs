@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use tokio::net::{TcpStream, UnixStream};
+use weave_net::raw_netlink::{self, HEADER_LEN};
 
 /// Owner of the remote end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,12 +68,7 @@ fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     found
 }
 
-/// Size of the netlink request, including its header, in bytes.
-const REQUEST: usize = 72;
-/// Size of `struct nlmsghdr`, in bytes.
-const HEADER: usize = 16;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const NLM_F_REQUEST: u16 = 1;
 /// State of a listening socket, which the kernel returns if there is no connection from the port.
 const TCP_LISTEN: u8 = 10;
 
@@ -93,12 +89,7 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     } else {
         libc::AF_INET6
     };
-    let mut request = Vec::with_capacity(REQUEST);
-    request.extend((REQUEST as u32).to_ne_bytes());
-    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    request.extend(NLM_F_REQUEST.to_ne_bytes());
-    request.extend([0; 8]);
-    request.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    let mut request = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
     // Any state.
     request.extend(u32::MAX.to_ne_bytes());
     request.extend(from.port().to_be_bytes());
@@ -114,15 +105,15 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     // Any interface, no cookie.
     request.extend([0; 4]);
     request.extend([0xff; 8]);
-    request
+    raw_netlink::request(SOCK_DIAG_BY_FAMILY, 0, 0, &request)
 }
 
 fn parse_response(response: &[u8], port: u16) -> Option<u32> {
     let word = |at: usize| Some(u32::from_ne_bytes(*response.get(at..)?.first_chunk()?));
     let kind = u16::from_ne_bytes(*response.get(4..)?.first_chunk()?);
-    let state = *response.get(HEADER + 1)?;
-    let found_port = u16::from_be_bytes(*response.get(HEADER + 4..)?.first_chunk()?);
-    let (uid, inode) = (word(HEADER + 64)?, word(HEADER + 68)?);
+    let state = *response.get(HEADER_LEN + 1)?;
+    let found_port = u16::from_be_bytes(*response.get(HEADER_LEN + 4..)?.first_chunk()?);
+    let (uid, inode) = (word(HEADER_LEN + 64)?, word(HEADER_LEN + 68)?);
     let open = kind == SOCK_DIAG_BY_FAMILY && state != TCP_LISTEN && found_port == port && inode != 0;
     open.then_some(uid)
 }

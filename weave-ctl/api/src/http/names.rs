@@ -4,14 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, put};
 use serde::Serialize;
 use weave_dns::entry::{self, Id};
 use weave_dns::names::Filter;
 
-use super::params::Params;
+use super::params::{Params, wants_json};
 use super::reply;
 use super::routes::{RouteResult, internal, parse_ip};
 use crate::backend::{Backend, Call};
@@ -127,8 +127,7 @@ async fn remove<B: Backend>(backend: B, params: &Params, filter: Filter) -> Rout
 }
 
 async fn list<B: Backend>(State(backend): State<B>, headers: HeaderMap) -> RouteResult {
-    let wanted = |value: &header::HeaderValue| value.as_bytes() == b"application/json";
-    if !headers.get_all(header::ACCEPT).iter().any(wanted) {
+    if !wants_json(&headers) {
         return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
     }
     let names = backend.names().await?;

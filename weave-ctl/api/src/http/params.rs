@@ -4,14 +4,20 @@ use std::time::Duration;
 
 use axum::Form;
 use axum::extract::{FromRequest, Query, Request};
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{Method, StatusCode};
+use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
 
 use super::reply;
 
 /// Time limit for receiving a form.
 const FORM_TIME: Duration = Duration::from_secs(10);
+
+/// True if an `Accept` header is exactly `application/json`. Weave Net recognises no other form either.
+pub(super) fn wants_json(headers: &HeaderMap) -> bool {
+    let mut accepted = headers.get_all(ACCEPT).iter();
+    accepted.any(|v| v.as_bytes() == b"application/json")
+}
 
 /// Parameters in order; those of the form come first.
 pub(crate) struct Params(Vec<(String, String)>);

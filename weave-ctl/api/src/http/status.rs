@@ -2,12 +2,12 @@
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use axum::routing::get;
 use weave_report::Report;
 
-use super::params::Params;
+use super::params::{Params, wants_json};
 use super::reply;
 use super::routes::{RouteResult, bad_request, internal};
 use crate::backend::{Backend, Call};
@@ -45,12 +45,6 @@ pub(super) fn routes<B: Backend>() -> Router<B> {
         router = router.route(path, get(answer));
     }
     router
-}
-
-/// True if an `Accept` header is exactly `application/json`. Weave Net recognises no other form either.
-fn wants_json(headers: &HeaderMap) -> bool {
-    let mut accepted = headers.get_all(header::ACCEPT).iter();
-    accepted.any(|v| v.as_bytes() == b"application/json")
 }
 
 async fn status<B: Backend>(backend: B, page: Page, json: bool, aligned: bool) -> RouteResult {

@@ -240,7 +240,7 @@ impl Handle {
     pub(crate) async fn policy_enforced(&self) -> Result<(), BackendError> {
         loop {
             if self
-                .with_daemon(|daemon| daemon.policy.cluster.is_listed())
+                .with_daemon(|daemon| daemon.policy.cluster.has_synced())
                 .await?
             {
                 let warnings = self.events.ask(CallPhase::Started, |daemon, answer| {

@@ -25,24 +25,25 @@ impl Daemon {
         let (policy, is_kubernetes) = (&self.policy, self.options.policy.kubernetes);
         let mut problems = policy.folder_problems.clone().unwrap_or_default();
         problems.extend(policy.cluster.problems());
-        if is_kubernetes && !policy.cluster.is_listed() {
+        if is_kubernetes && !policy.cluster.has_synced() {
             problems.push(
                 "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
             );
         }
+        // An enforced policy may select containers whose labels are unknown.
         if policy.last_attempt.world.enforced_on(None).is_some() {
-            let closed = policy
+            let denied = policy
                 .ports
                 .iter()
                 .filter(|(_, port)| port.endpoint.is_none())
                 .filter_map(|(ifindex, port)| {
                     let why = policy.discovery.failures.get(&ifindex)?;
                     Some(format!(
-                        "the container at {} is closed, because its labels are unknown: {why}",
+                        "traffic of the container on interface {} is denied, because its labels are unknown: {why}",
                         port.name
                     ))
                 });
-            problems.extend(closed);
+            problems.extend(denied);
         }
         let report = Policy {
             documents: self.policies().count(),

@@ -1,5 +1,6 @@
-//! Reads the host's state for the plans of services, and carries the plans out: rules, relays, routes in containers and
-//! tracked connections.
+//! Port forwarding of `weave service`, as installed on this host. Reads the host's network state for the planner, then
+//! applies its plans: sets up NAT rules, userspace proxies and reply routes in containers, and deletes stale connection
+//! tracking entries.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

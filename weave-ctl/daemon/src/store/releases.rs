@@ -1,5 +1,5 @@
-//! Store files of earlier releases, which must open with their complete content. `testdata/` has one for each release that
-//! changed the format.
+//! Tests that the daemon's database files from earlier releases still load completely. `testdata/` has one file for
+//! each release that changed the format.
 #![allow(clippy::unwrap_used)]
 
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! WeaveDNS for containers on Docker networks of the weave drivers.
+//! DNS redirection for containers on Docker networks of the weave drivers: runs a WeaveDNS server in each container's
+//! network namespace, which answers in place of Docker's embedded DNS server.
 //!
 //! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine. A
 //! server of WeaveDNS in the container's network namespace answers in its place, and forwards unknown names to it:

@@ -86,9 +86,7 @@ impl Networks {
 }
 
 fn write(file: &Path, networks: &BTreeMap<String, bool>) -> io::Result<()> {
-    let new = file.with_extension("json.new");
-    std::fs::write(&new, serde_json::to_vec(networks)?)?;
-    std::fs::rename(new, file)
+    weave_types::file::replace(file, serde_json::to_vec(networks)?)
 }
 
 /// Option with an invalid value.

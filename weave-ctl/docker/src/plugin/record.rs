@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use weave_types::file;
 
 /// File name in the run directory.
 const FILE_NAME: &str = "weave-plugin.json";
@@ -33,9 +34,7 @@ impl PluginRecord {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn write(&self, run_dir: &Path) -> io::Result<()> {
-        let new = run_dir.join(FILE_NAME).with_extension("new");
-        fs::write(&new, serde_json::to_vec(self)?)?;
-        fs::rename(new, run_dir.join(FILE_NAME))
+        file::replace(&run_dir.join(FILE_NAME), serde_json::to_vec(self)?)
     }
 }
 

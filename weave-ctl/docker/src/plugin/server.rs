@@ -85,10 +85,10 @@ async fn handle_network_call<A: AddressBackend>(
         Err(error) => return bad_request(format!("Unable to decode JSON payload: {error}")),
     };
     if A::STANDBY && ["CreateNetwork", "CreateEndpoint", "Join"].contains(&call) {
-        return answer::<()>(Err(NOT_RUNNING.to_owned()));
+        return json_or_error::<()>(Err(NOT_RUNNING.to_owned()));
     }
     match call {
-        "CreateNetwork" => answer(
+        "CreateNetwork" => json_or_error(
             plugin
                 .create_network(&request.network_id, request.options.as_ref())
                 .map(|()| EmptyResponse {}),
@@ -102,7 +102,7 @@ async fn handle_network_call<A: AddressBackend>(
             options: request.options,
         }),
         "FreeNetwork" => json(&()),
-        "CreateEndpoint" => answer(plugin.create_endpoint(&request).await),
+        "CreateEndpoint" => json_or_error(plugin.create_endpoint(&request).await),
         "DeleteEndpoint" => {
             plugin.delete_endpoint(&request.endpoint_id).await;
             json(&EmptyResponse {})
@@ -111,7 +111,7 @@ async fn handle_network_call<A: AddressBackend>(
             err: "",
             value: serde_json::Map::new(),
         }),
-        "Join" => answer(plugin.join(&request).await),
+        "Join" => json_or_error(plugin.join(&request).await),
         // Leave
         _ => {
             plugin.leave(&request.endpoint_id);
@@ -152,10 +152,10 @@ async fn handle_ipam_call<A: AddressBackend>(plugin: &Plugin<A>, call: &str, bod
                 }
                 false => Pool::from_request(&request, default).map(|pool| pool.response()),
             });
-            answer(pool)
+            json_or_error(pool)
         }
-        "RequestAddress" => answer(ipam::request(backend, &request).await),
-        "ReleaseAddress" => answer(ipam::release(backend, &request).await.map(|()| EmptyResponse {})),
+        "RequestAddress" => json_or_error(ipam::request(backend, &request).await),
+        "ReleaseAddress" => json_or_error(ipam::release(backend, &request).await.map(|()| EmptyResponse {})),
         // ReleasePool
         _ => json(&EmptyResponse {}),
     }
@@ -165,7 +165,7 @@ fn json<T: Serialize>(value: &T) -> Response {
     respond(StatusCode::OK, value)
 }
 
-fn answer<T: Serialize>(result: Result<T, String>) -> Response {
+fn json_or_error<T: Serialize>(result: Result<T, String>) -> Response {
     match result {
         Ok(value) => json(&value),
         Err(err) => {

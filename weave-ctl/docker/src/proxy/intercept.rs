@@ -1,4 +1,5 @@
-//! Selects the requests and responses that the Docker API proxy changes (control.md 4.3).
+//! Interception of requests in the Docker API proxy: passes the bodies of create, start and exec requests through their
+//! rewriting modules, and adds the container's weave address to inspect responses (control.md 4.3).
 
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};

@@ -6,7 +6,7 @@ const FIRST_ID: i64 = 65;
 
 /// Encodes a stream that contains only one map of strings.
 #[must_use]
-pub fn encode_strings<K: AsRef<str>, V: AsRef<str>>(pairs: &[(K, V)]) -> Vec<u8> {
+pub(crate) fn encode_strings<K: AsRef<str>, V: AsRef<str>>(pairs: &[(K, V)]) -> Vec<u8> {
     fn string(text: &str) -> Value<'_> {
         Value::String(text.into())
     }

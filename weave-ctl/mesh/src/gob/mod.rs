@@ -13,7 +13,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 pub use decode::{Decoder, MAX_DEPTH, MAX_VALUES};
-pub use encode::{Encoder, encode_strings};
+pub use encode::Encoder;
+pub(crate) use encode::encode_strings;
 pub use encode::{Fields, put_uint};
 pub(crate) use record::{Field, RecordReader};
 

@@ -20,7 +20,9 @@ use crate::link::Link;
 use crate::{NetError, Netlink, Netns, bandwidth, underlay};
 
 /// Family and name of the nftables table.
-const TABLE: &str = "inet weave";
+const TABLE: &str = "weave";
+/// Address family of the table: IPv4 and IPv6.
+const FAMILY: &str = "inet";
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default routes. No packets are sent
 /// to these addresses.
 const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
@@ -94,16 +96,7 @@ pub fn dropped_packets(shown: &str) -> u64 {
 /// # Errors
 /// If the kernel refuses.
 pub async fn clear(ns: &Netns) -> Result<(), NetError> {
-    match nft::run_script(ns, delete_table()).await {
-        // Without `nft` the table cannot exist.
-        Err(NetError::NoProgram(_)) => Ok(()),
-        other => other,
-    }
-}
-
-/// Returns a script that deletes the table, whether or not it exists.
-fn delete_table() -> String {
-    format!("add table {TABLE}\ndelete table {TABLE}\n")
+    nft::remove_table(ns, FAMILY, TABLE).await
 }
 
 /// Names of the interfaces through which packets of other hosts arrive.
@@ -195,8 +188,8 @@ fn script_text(ports: &Ports, external: &External) -> String {
         )
     };
     [
-        delete_table(),
-        format!("table {TABLE} {{\n"),
+        nft::delete_table(FAMILY, TABLE),
+        format!("table {FAMILY} {TABLE} {{\n"),
         chain(
             "to_host",
             &format!("iifname {{ {with_vrfs} }} return\n{from_behind}counter drop\n"),

@@ -3,15 +3,13 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::{SocketAddr, protocols::NETLINK_GENERIC};
 
-/// Size of the netlink header in bytes: length, type, flags, sequence number, port.
-const HEADER_LEN: usize = 16;
+use crate::raw_netlink::{self, Message, find_array};
+
 /// Size of the receive buffer in bytes: a frame of 64 KiB, and its metadata.
 const BUFFER_SIZE: usize = 80 << 10;
-/// Bits of an attribute's type that are not flags.
-const TYPE_MASK: u16 = 0x3fff;
 
 /// Generic netlink family that resolves the names of all other families.
 const CONTROL: u16 = 16;
@@ -33,11 +31,7 @@ impl Attributes {
     /// Appends an attribute, whose value has at most 65531 bytes.
     #[must_use]
     pub fn with(mut self, kind: u16, value: impl AsRef<[u8]>) -> Self {
-        let value = value.as_ref();
-        self.0.extend(((4 + value.len()) as u16).to_ne_bytes());
-        self.0.extend(kind.to_ne_bytes());
-        self.0.extend_from_slice(value);
-        self.0.resize(self.0.len().next_multiple_of(4), 0);
+        raw_netlink::push_attribute(&mut self.0, kind, value.as_ref());
         self
     }
 
@@ -51,26 +45,6 @@ impl AsRef<[u8]> for Attributes {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
-}
-
-/// Returns the value of the first attribute of this type.
-#[must_use]
-pub fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let [low, high, kind @ ..] = *attributes.first_chunk::<4>()?;
-        let length = usize::from(u16::from_ne_bytes([low, high]));
-        let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes(kind) & TYPE_MASK == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-}
-
-/// Returns the first `N` bytes of the first attribute of this type.
-#[must_use]
-pub fn find_array<const N: usize>(attributes: &[u8], wanted: u16) -> Option<[u8; N]> {
-    find(attributes, wanted)?.first_chunk().copied()
 }
 
 /// Socket in the network namespace of the thread that has opened it.
@@ -115,43 +89,26 @@ impl Socket {
         mut read: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
-        let (body, sequence) = (parts.concat(), self.sequence.to_ne_bytes());
-        let length = ((HEADER_LEN + body.len()) as u32).to_ne_bytes();
-        let flags = NLM_F_REQUEST | if is_dump { NLM_F_DUMP } else { NLM_F_ACK };
-        let (family, flags) = (family.to_ne_bytes(), flags.to_ne_bytes());
-        self.socket.send(
-            &[&length[..], &family, &flags, &sequence, &[0; 4], &body].concat(),
-            0,
-        )?;
+        let sequence = self.sequence;
+        let flags = if is_dump { NLM_F_DUMP } else { NLM_F_ACK };
+        self.socket
+            .send(&raw_netlink::request(family, flags, sequence, &parts.concat()), 0)?;
         loop {
             // The kernel has already replied when `send` returns, so there is nothing to wait for.
-            for (header, body) in self.receive()?.filter(|(header, _)| header[8..12] == sequence) {
-                if !matches!(
-                    u16::from_ne_bytes([header[4], header[5]]),
-                    NLMSG_ERROR | NLMSG_DONE
-                ) {
-                    read(body);
-                    continue;
+            for message in self.receive()?.filter(|message| message.sequence == sequence) {
+                match message.result() {
+                    Some(result) => return result,
+                    None => read(message.body),
                 }
-                return match body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code)) {
-                    0.. => Ok(()),
-                    code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
-                };
             }
         }
     }
 
-    /// Returns header and body of the messages in the next datagram, without waiting for one.
-    pub(super) fn receive(&mut self) -> io::Result<impl Iterator<Item = (&[u8; HEADER_LEN], &[u8])>> {
+    /// Returns the messages in the next datagram, without waiting for one.
+    pub(super) fn receive(&mut self) -> io::Result<impl Iterator<Item = Message<'_>>> {
         self.buffer.clear();
         self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
-        let mut rest = self.buffer.as_slice();
-        Ok(std::iter::from_fn(move || {
-            let length = u32::from_ne_bytes(*rest.first_chunk()?) as usize;
-            let message = rest.get(..length)?.split_first_chunk()?;
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-            Some(message)
-        }))
+        Ok(raw_netlink::messages(&self.buffer))
     }
 }
 
@@ -165,6 +122,7 @@ impl AsFd for Socket {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::raw_netlink::find;
 
     #[test]
     fn attributes() {

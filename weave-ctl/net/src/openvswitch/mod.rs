@@ -7,8 +7,10 @@ pub mod genl;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use genl::{Attributes, Socket, find, find_array};
+use genl::{Attributes, Socket};
 use weave_types::sockopt;
+
+use crate::raw_netlink::{find, find_array};
 
 /// Netlink families, in the order of [`FAMILIES`].
 #[derive(Clone, Copy)]
@@ -320,7 +322,7 @@ impl Upcalls {
             .0
             .receive()?
             .next()
-            .and_then(|(_, body)| body.get(HEADERS_LEN..));
+            .and_then(|message| message.body.get(HEADERS_LEN..));
         Ok([PACKET_KEY, PACKET_FRAME].map(|kind| find(upcall.unwrap_or_default(), kind).unwrap_or_default()))
     }
 }

@@ -4,12 +4,13 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NlasIterator};
+use netlink_packet_core::NLM_F_DUMP;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use super::Protocol;
 use super::rules::Frontend;
+use crate::raw_netlink::{self, find, find_array};
 use crate::{NetError, Netns};
 
 const IPCTNL_MSG_CT_GET: u16 = 0x101;
@@ -23,8 +24,6 @@ const CTA_PROTO_NUM: u16 = 1;
 const ENDS: [[u16; 3]; 2] = [[1, 3, 2], [2, 4, 3]];
 /// `struct nfgenmsg`, which precedes the attributes, for all address families.
 const ALL_FAMILIES: [u8; 4] = [0; 4];
-/// Length of `struct nlmsghdr` in bytes.
-const HEADER: usize = 16;
 
 /// Tracked TCP connection or UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,44 +50,28 @@ fn sweep(is_stale: impl Fn(Flow) -> bool) -> io::Result<()> {
     send(&lister, IPCTNL_MSG_CT_GET, NLM_F_DUMP, &ALL_FAMILIES)?;
     loop {
         let (datagram, _) = lister.recv_from_full()?;
-        let mut rest = datagram.as_slice();
-        while let Ok(message) = NetlinkBuffer::new_checked(rest) {
-            let entry = message.payload();
-            match message.message_type() {
-                NLMSG_DONE => return Ok(()),
-                NLMSG_ERROR => {
-                    let code = entry
-                        .first_chunk()
-                        .map_or(libc::EIO, |code| i32::from_ne_bytes(*code));
-                    return Err(io::Error::from_raw_os_error(code.saturating_abs()));
-                }
-                // The entry identifies itself. No reply is read: the flow may have ended meanwhile.
-                _ if flow(entry).is_some_and(&is_stale) => send(&deleter, IPCTNL_MSG_CT_DELETE, 0, entry)?,
-                _ => {}
+        for message in raw_netlink::messages(&datagram) {
+            if let Some(result) = message.result() {
+                return result;
             }
-            rest = rest
-                .get((HEADER + entry.len()).next_multiple_of(4)..)
-                .unwrap_or_default();
+            if flow(message.body).is_some_and(&is_stale) {
+                // The entry identifies itself. No reply is read: the flow may have ended meanwhile.
+                send(&deleter, IPCTNL_MSG_CT_DELETE, 0, message.body)?;
+            }
         }
     }
 }
 
-fn send(socket: &Socket, kind: u16, flags: u16, payload: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(HEADER + payload.len()).map_err(io::Error::other)?;
-    let parts: [&[u8]; 5] = [
-        &length.to_ne_bytes(),
-        &kind.to_ne_bytes(),
-        &(NLM_F_REQUEST | flags).to_ne_bytes(),
-        &[0; 8],
-        payload,
-    ];
-    socket.send(&parts.concat(), 0).map(drop)
+fn send(socket: &Socket, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
+    socket
+        .send(&raw_netlink::request(kind, flags, 0, body), 0)
+        .map(drop)
 }
 
 fn flow(entry: &[u8]) -> Option<Flow> {
     let attributes = entry.get(ALL_FAMILIES.len()..)?;
-    let (protocol, client, frontend) = tuple(attribute(attributes, CTA_TUPLE_ORIG)?)?;
-    let (_, destination, seen) = tuple(attribute(attributes, CTA_TUPLE_REPLY)?)?;
+    let (protocol, client, frontend) = tuple(find(attributes, CTA_TUPLE_ORIG)?)?;
+    let (_, destination, seen) = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
     Some(Flow {
         frontend: (frontend, protocol),
         destination,
@@ -99,31 +82,19 @@ fn flow(entry: &[u8]) -> Option<Flow> {
 /// Returns protocol, source and destination of one direction.
 fn tuple(attributes: &[u8]) -> Option<(Protocol, SocketAddr, SocketAddr)> {
     let (ips, ports) = (
-        attribute(attributes, CTA_TUPLE_IP)?,
-        attribute(attributes, CTA_TUPLE_PROTO)?,
+        find(attributes, CTA_TUPLE_IP)?,
+        find(attributes, CTA_TUPLE_PROTO)?,
     );
-    let number = attribute(ports, CTA_PROTO_NUM)?;
+    let number = find(ports, CTA_PROTO_NUM)?;
     let protocol = Protocol::ALL
         .into_iter()
         .find(|protocol| number == [*protocol as u8])?;
     let [source, destination] = ENDS.map(|[ipv4, ipv6, port]| {
-        let ip = match attribute(ips, ipv4) {
+        let ip = match find(ips, ipv4) {
             Some(bytes) => IpAddr::from(*bytes.first_chunk::<4>()?),
-            None => IpAddr::from(*attribute(ips, ipv6)?.first_chunk::<16>()?),
+            None => IpAddr::from(find_array::<16>(ips, ipv6)?),
         };
-        Some(SocketAddr::new(
-            ip,
-            u16::from_be_bytes(*attribute(ports, port)?.first_chunk()?),
-        ))
+        Some(SocketAddr::new(ip, u16::from_be_bytes(find_array(ports, port)?)))
     });
     Some((protocol, source?, destination?))
-}
-
-/// Returns the value of an attribute, which follows four bytes of length and kind.
-fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let found = NlasIterator::new(attributes)
-        .map_while(Result::ok)
-        .find(|found| found.kind() == kind)?;
-    let length = usize::from(found.length());
-    found.into_inner().get(4..length)
 }

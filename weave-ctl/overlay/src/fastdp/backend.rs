@@ -29,7 +29,7 @@ impl Backend for Datapath {
     }
 
     /// The programs know these addresses from [`Datapath::set_source`].
-    fn set_interfaces(&mut self, _: &BTreeSet<Mac>) {}
+    fn set_container_macs(&mut self, _: &BTreeSet<Mac>) {}
 
     fn inherited_next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
         Ok(Self::inherited_next_hops(self)?)
@@ -57,8 +57,8 @@ impl Backend for Datapath {
         Ok(macs.collect())
     }
 
-    fn take_traffic(&mut self, short_id: u16) -> Result<bool> {
-        Ok(Self::take_traffic(self, short_id)?)
+    fn take_sent_flag(&mut self, short_id: u16) -> Result<bool> {
+        Ok(Self::take_sent_flag(self, short_id)?)
     }
 
     fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic> {

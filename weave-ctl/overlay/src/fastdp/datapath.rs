@@ -589,8 +589,8 @@ impl Datapath {
     }
 
     /// Returns whether a frame has been sent to a neighbour since the last call.
-    pub fn take_traffic(&mut self, short_id: u16) -> Result<bool, DatapathError> {
-        Ok(self.maps.take_traffic(short_id.into())?)
+    pub fn take_sent_flag(&mut self, short_id: u16) -> Result<bool, DatapathError> {
+        Ok(self.maps.take_sent_flag(short_id.into())?)
     }
 
     /// Returns the traffic with a neighbour since the neighbour has had this short ID.

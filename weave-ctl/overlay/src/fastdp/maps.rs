@@ -235,7 +235,7 @@ impl Maps {
     }
 
     /// Returns whether a frame has been sent to a neighbour since the last call.
-    pub fn take_traffic(&mut self, short_id: u32) -> Result<bool, MapsError> {
+    pub fn take_sent_flag(&mut self, short_id: u32) -> Result<bool, MapsError> {
         let used = self.traffic.get(&short_id, 0).map_err(failed("TRAFFIC"))? != 0;
         if used {
             self.traffic.set(short_id, 0, 0).map_err(failed("TRAFFIC"))?;

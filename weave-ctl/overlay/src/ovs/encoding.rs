@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use weave_common::{DECRYPTED_MARK, VXLAN_PRIORITY};
 use weave_net::openvswitch::LOCAL_PORT;
-use weave_net::openvswitch::genl::{Attributes, find, find_array};
+use weave_net::openvswitch::genl::Attributes;
+use weave_net::raw_netlink::{find, find_array};
 
 use super::rules::{Decision, GROUPS, Ingress, Key, Outer, Peers, SHORT_ID_MASK, Tunnel};
 use crate::sleeve::packet::ETH_LEN;

@@ -210,7 +210,7 @@ impl Flows {
         self.revalidate(self.flows.keys().copied().collect(), usize::MAX);
     }
 
-    pub(super) fn set_interfaces(&mut self, macs: &BTreeSet<Mac>) {
+    pub(super) fn set_container_macs(&mut self, macs: &BTreeSet<Mac>) {
         let earlier = std::mem::replace(&mut self.rules.interfaces, macs.clone());
         for mac in earlier.symmetric_difference(macs) {
             let is_remote = self.rules.macs.get(mac).is_some_and(|known| known.peer.is_some());

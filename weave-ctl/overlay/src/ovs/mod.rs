@@ -155,9 +155,9 @@ impl Backend for OpenVswitch {
         kernel.write().context(CANNOT_WRITE)
     }
 
-    fn set_interfaces(&mut self, macs: &BTreeSet<Mac>) {
+    fn set_container_macs(&mut self, macs: &BTreeSet<Mac>) {
         let mut kernel = lock(&self.kernel);
-        kernel.flows.set_interfaces(macs);
+        kernel.flows.set_container_macs(macs);
         let _repeated_later = kernel.write();
     }
 
@@ -234,7 +234,7 @@ impl Backend for OpenVswitch {
         Ok(macs.collect())
     }
 
-    fn take_traffic(&mut self, short_id: u16) -> Result<bool> {
+    fn take_sent_flag(&mut self, short_id: u16) -> Result<bool> {
         let kernel = &mut *lock(&self.kernel);
         let (sent, id) = (&mut kernel.flows.statistics.sent, short_id.into());
         // Traffic counts as going on until the counters are read again.

@@ -1,5 +1,5 @@
-//! File with the next hops behind the kernel's flows. The next daemon keeps those flows until it has connections of its
-//! own. A line has short ID, flags, neighbour, MTU, remote address with port, and local address.
+//! State file with the next hop to each peer, so that a restarted daemon can keep the kernel's Open vSwitch flows until
+//! it has reconnected. Each line has short ID, flags, neighbour, MTU, remote address with port, and local address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,9 +20,7 @@ pub(super) fn write(path: &Path, hops: &BTreeMap<u32, NextHop>) -> io::Result<()
         );
         format!("{id} {} {} {} {remote} {local}\n", hop.flags, hop.via, hop.mtu)
     });
-    let partial = path.with_extension("new");
-    fs::write(&partial, lines.collect::<String>())?;
-    fs::rename(partial, path)
+    weave_types::file::replace(path, lines.collect::<String>())
 }
 
 /// Returns the next hops that can be read. Traffic to other peers pauses until they are connected.

@@ -66,7 +66,7 @@ fn flows() -> Flows {
     let mut flows = Flows::default();
     flows.set_short_id(OWN);
     flows.set_tables(&tables());
-    flows.set_interfaces(&[mac(OWN)].into());
+    flows.set_container_macs(&[mac(OWN)].into());
     flows
 }
 
@@ -260,7 +260,7 @@ proptest! {
         for (step, a, b) in steps {
             now += MAX_IDLE / 8;
             match step {
-                0 => flows.set_interfaces(&[mac(a)].into()),
+                0 => flows.set_container_macs(&[mac(a)].into()),
                 OWN => drop(flows.on_miss(now, local(mac(a), mac(b)), 100)),
                 PLAIN | ENCRYPTED => drop(flows.on_miss(now, vxlan(step, mac(a), mac(b), |_| ()), 100)),
                 4 => flows.expire(now),

@@ -341,8 +341,8 @@ impl Engine {
 
     /// Sets the MAC addresses of this host's containers. Frames of other peers with these source addresses
     /// are dropped.
-    pub fn set_interfaces(&self, macs: BTreeSet<Mac>) {
-        self.macs.set_interfaces(macs);
+    pub fn set_container_macs(&self, macs: BTreeSet<Mac>) {
+        self.macs.set_container_macs(macs);
     }
 
     /// Removes the MAC addresses of a peer.

@@ -43,7 +43,7 @@ type Shard = HashMap<Mac, Entry>;
 pub(crate) struct Macs {
     shards: [RwLock<Shard>; SHARDS],
     /// Addresses of containers' interfaces on this host.
-    interfaces: RwLock<BTreeSet<Mac>>,
+    container_macs: RwLock<BTreeSet<Mac>>,
 }
 
 /// Error: a peer has sent a frame with the source address of a container on this host.
@@ -54,8 +54,8 @@ impl Macs {
     /// Learns the source address of a frame from the bridge. Returns the previous location if the address was
     /// elsewhere.
     ///
-    /// The address moves here at once (wire.md 12.8): frames that the daemon writes to the bridge do not come
-    /// back, so that a frame seen there was sent from this host.
+    /// The address becomes local at once (wire.md 12.8): the daemon never reads back its own frames, so every frame
+    /// from the bridge was sent on this host.
     pub(crate) fn learn_local(&self, mac: Mac, now: Now) -> Option<Location> {
         self.learn(mac, Location::Local, now).ok().flatten()
     }
@@ -77,11 +77,11 @@ impl Macs {
     }
 
     /// Sets the addresses of containers' interfaces on this host.
-    pub(crate) fn set_interfaces(&self, macs: BTreeSet<Mac>) {
-        if *self.interfaces() == macs {
+    pub(crate) fn set_container_macs(&self, macs: BTreeSet<Mac>) {
+        if *self.container_macs() == macs {
             return;
         }
-        self.interfaces
+        self.container_macs
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .clone_from(&macs);
@@ -96,8 +96,8 @@ impl Macs {
         }
     }
 
-    fn interfaces(&self) -> RwLockReadGuard<'_, BTreeSet<Mac>> {
-        self.interfaces.read().unwrap_or_else(PoisonError::into_inner)
+    fn container_macs(&self) -> RwLockReadGuard<'_, BTreeSet<Mac>> {
+        self.container_macs.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the location of an address, if known. Multicast addresses have none.
@@ -116,7 +116,7 @@ impl Macs {
         self.retain(|entry| entry.location != Location::Peer(peer));
     }
 
-    /// Returns all addresses in order, with the time at which each was last seen, rounded to minutes.
+    /// Returns all addresses in order, with the time at which each was last seen, which may be up to a minute out of date.
     #[must_use]
     pub(crate) fn list(&self) -> Vec<(Mac, Location, Now)> {
         let mut list = Vec::new();
@@ -140,7 +140,7 @@ impl Macs {
         if known.is_some_and(|e| e.location == location && now.saturating_sub(e.last_seen) < REFRESH) {
             return Ok(None);
         }
-        if location != Location::Local && self.interfaces().contains(&mac) {
+        if location != Location::Local && self.container_macs().contains(&mac) {
             return Err(Spoofed);
         }
         let mut shard = self.write(mac);
@@ -212,14 +212,14 @@ mod tests {
         let macs = Macs::default();
         // The address was learnt before the container's interface was known.
         macs.learn_remote(MAC, peer(1), at(0)).unwrap();
-        macs.set_interfaces([MAC].into());
+        macs.set_container_macs([MAC].into());
         assert_eq!(macs.learn_remote(MAC, peer(1), at(1)), Err(Spoofed));
         assert_eq!(macs.lookup(MAC), None);
         macs.learn_local(MAC, at(2));
         assert_eq!(macs.learn_remote(MAC, peer(1), at(3)), Err(Spoofed));
         assert_eq!(macs.lookup(MAC), Some(Location::Local));
         // The container is gone, and may have moved to another host.
-        macs.set_interfaces(BTreeSet::new());
+        macs.set_container_macs(BTreeSet::new());
         assert_eq!(macs.learn_remote(MAC, peer(1), at(4)), Ok(Some(Location::Local)));
     }
 

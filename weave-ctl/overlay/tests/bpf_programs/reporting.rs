@@ -10,7 +10,7 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let via = fixture.maps.peers().unwrap()[&THEIR_ID].via;
-    assert!(!fixture.maps.take_traffic(via).unwrap(), "no traffic yet");
+    assert!(!fixture.maps.take_sent_flag(via).unwrap(), "no traffic yet");
     for turn in ["at first", "after a check"] {
         for _ in 0..3 {
             let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
@@ -19,8 +19,8 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
         let event = events.next().and_then(|item| Heartbeat::read(&item));
         assert_eq!(event, Some(Heartbeat::traffic(via)), "{turn}");
         assert!(events.next().is_none(), "once only");
-        assert!(fixture.maps.take_traffic(via).unwrap());
-        assert!(!fixture.maps.take_traffic(via).unwrap());
+        assert!(fixture.maps.take_sent_flag(via).unwrap());
+        assert!(!fixture.maps.take_sent_flag(via).unwrap());
     }
     // A frame for a local container is not traffic to a neighbour.
     let packet = vxlan(

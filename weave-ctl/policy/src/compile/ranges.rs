@@ -1,4 +1,5 @@
-//! Policy decisions for port ranges, and their division into prefixes. Ports are values of [`Port::index`].
+//! Port ranges in the policy compiler: works out which decision applies to each range of ports, and splits the ranges
+//! into bit prefixes for the longest-prefix-match BPF map. Ports are values of [`Port::index`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
