@@ -24,8 +24,7 @@ fn dig(host: &Host, args: &str) -> Result<String> {
 
 /// Returns only the answers to a query, sorted.
 fn short(host: &Host, args: &str) -> Result<Vec<String>> {
-    let text = dig(host, &format!("+short {args}"))?;
-    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    let mut lines = short_in_order(host, args)?;
     lines.sort_unstable();
     Ok(lines)
 }

@@ -136,7 +136,7 @@ impl Daemon {
         if self.deadlines.reconcile <= now {
             self.reconcile().await;
         }
-        self.write_pending().await;
+        self.write_pending();
         self.retry_after_failure().await?;
         self.resolve_if_due().await
     }

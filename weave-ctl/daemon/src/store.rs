@@ -356,14 +356,12 @@ impl Store {
     }
 
     /// Saves updates of any keys atomically, delayed if the disk fails.
-    pub(crate) fn save_updates(&self, updates: &Updates) -> Result<(), StoreError> {
-        let write = |(key, value): (&String, &Option<Value>)| {
-            let value = value.as_ref().map(|value| self.json(value)).transpose()?;
-            Ok((key.clone(), value))
-        };
-        let writes: Vec<Write> = updates.iter().map(write).collect::<Result<_, StoreError>>()?;
-        self.commit_or_delay(writes);
-        Ok(())
+    pub(crate) fn save_updates(&self, updates: &Updates) {
+        let encode = |value: &Value| value.to_string().into_bytes();
+        let writes = updates
+            .iter()
+            .map(|(key, value)| (key.clone(), value.as_ref().map(encode)));
+        self.commit_or_delay(writes.collect());
     }
 
     /// Saves the exposed addresses of the bridge.

@@ -128,24 +128,20 @@ fn import_legacy(stored: &mut Stored, store: &Store, data_dir: &Path, name: Peer
     for (flag, value) in found.flags {
         store.set_flag(&flag, &value)?;
     }
-    import_legacy_names(stored, store, data_dir, name)
+    import_legacy_names(stored, store, data_dir, name);
+    Ok(())
 }
 
 /// Imports WeaveDNS names from a report of Weave Net 2, if present.
-fn import_legacy_names(
-    stored: &mut Stored,
-    store: &Store,
-    data_dir: &Path,
-    name: PeerName,
-) -> anyhow::Result<()> {
+fn import_legacy_names(stored: &mut Stored, store: &Store, data_dir: &Path, name: PeerName) {
     let file = legacy::names::FILE_NAME;
     let names = match legacy::names::find(data_dir, name) {
         Ok(Some(names)) => names,
-        Ok(None) => return Ok(()),
+        Ok(None) => return,
         // The names are optional and can be registered again.
         Err(error) => {
             tracing::warn!("cannot import names: {file} is not the output of 'weave report' ({error})");
-            return Ok(());
+            return;
         }
     };
     tracing::info!("Taking over {} names from {file}", names.len());
@@ -156,10 +152,9 @@ fn import_legacy_names(
             &found.hostname,
         );
         let update = (name_key(&key), Some(serde_json::Value::Bool(true)));
-        store.save_updates(&[update].into())?;
+        store.save_updates(&[update].into());
         stored.names.insert(key, true);
     }
-    Ok(())
 }
 
 /// Initial peers, and whether this start is a restart.

@@ -89,7 +89,7 @@ fn fill(store: &Store) -> Stored {
         (name_key("a b"), Some(json!(true))),
         (name_key("c"), None),
     ];
-    store.save_updates(&Updates::from(updates)).unwrap();
+    store.save_updates(&Updates::from(updates));
     Stored {
         services: Vec::new(),
         remembered,
