@@ -352,7 +352,9 @@ fn flows_outlive_the_daemon_and_are_repaired() {
             );
             while_frozen(first, || {
                 dpctl(first, "del-flows")?;
-                (0..3000).try_for_each(|_| sender.send([2; 6], &frame))
+                // The kernel refuses a frame with ENOBUFS while its backlog queue is full.
+                let send = || sender.send([2; 6], &frame).map(Some);
+                (0..3000).try_for_each(|_| wait_for("room for a frame", LIMIT, send))
             })?;
             wait_report(first, "the repair after an overflow", |_, ovs| {
                 ovs.overflows > 0 && ovs.lost > 0 && ovs.repairs > 1
