@@ -20,10 +20,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// host long before the limit of 60 s without a message (wire.md 12.5). The remote's kernel answers, so Weave
 /// Net needs no support for this.
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle time before the first keepalive probe, and the interval between probes. The third probe would
-/// coincide with the end of [`USER_TIMEOUT`].
+/// Idle time before the first keepalive probe.
 pub(super) const PROBE_AFTER: Duration = Duration::from_secs(4);
-const PROBE_EVERY: Duration = Duration::from_secs(3);
+/// Interval between unanswered probes. Six fit into [`USER_TIMEOUT`]: at 5 % packet loss, all six fail once in a million
+/// times, two once in a hundred.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
 const BACKLOG: i32 = 1024;
 
 /// Round-trip time as measured by the kernel (`TCP_INFO`); `None` before the first measurement.
