@@ -14,8 +14,9 @@ use super::{Context, Outcome, note, out};
 /// Maximum time that a command waits until names are resolved, and the interval of checks.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time until the mesh notices that a host is dead.
-const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(20);
+/// Maximum time until the mesh notices that a host is dead, with a margin. The TCP timeout of 10 s begins again if a
+/// message is sent just before its end, and the other peers then have to report the loss.
+const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(30);
 /// Time limit for a live peer to accept a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of addresses tried.

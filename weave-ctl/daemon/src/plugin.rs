@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 use weave_api::http::addresses::AddressCalls as _;
 use weave_api::http::{Listener, serve};
 use weave_docker::plugin::container_dns::ContainerDns;
@@ -120,7 +121,7 @@ pub(super) async fn check(options: &LaunchOptions) -> anyhow::Result<()> {
     if !options.plugin.as_ref().is_some_and(needs_docker) || options.docker_api.is_empty() {
         return Ok(());
     }
-    let checked = tokio::time::timeout(DOCKER_TIMEOUT, network::check(&options.docker_api)).await;
+    let checked = timeout(DOCKER_TIMEOUT, network::check(&options.docker_api)).await;
     let why = match checked {
         Ok(Ok(())) => return Ok(()),
         Ok(Err(why)) => why,
@@ -285,20 +286,8 @@ impl Service {
             needs_standby,
             standby.clone(),
         ));
-        let time_limit = if inherited::is_awaited() {
-            SHORT_NETWORK_TIMEOUT
-        } else {
-            NETWORK_TIMEOUT
-        };
-        if let Some(watcher) = &self.watcher
-            && tokio::time::timeout(time_limit, watcher.ensure_network_if_docker_answers())
-                .await
-                .is_err()
-        {
-            tracing::warn!(
-                "Docker is slow to create the network \"{}\"; continuing without waiting",
-                network::NAME
-            );
+        if let Some(watcher) = &self.watcher {
+            wait_for_network(watcher.clone()).await;
         }
         Ok(RunningPlugin {
             service: self,
@@ -307,6 +296,22 @@ impl Service {
             standby,
             files,
         })
+    }
+}
+
+/// Has Docker create the network `weave`, and waits for that for a limited time.
+async fn wait_for_network(watcher: ContainerWatcher<Handle>) {
+    // The task outlives the wait: Docker would finish a cancelled request, and the next one would collide with it.
+    let creating = tokio::spawn(async move { watcher.ensure_network_if_docker_answers().await });
+    let name = network::NAME;
+    let message = format!("Docker is slow to create the network \"{name}\"; continuing without waiting");
+    if inherited::is_awaited() {
+        if timeout(SHORT_NETWORK_TIMEOUT, creating).await.is_err() {
+            // Docker often needs longer while the host boots.
+            tracing::info!("{message}");
+        }
+    } else if timeout(NETWORK_TIMEOUT, creating).await.is_err() {
+        tracing::warn!("{message}");
     }
 }
 

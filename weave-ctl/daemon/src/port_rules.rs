@@ -97,7 +97,8 @@ impl PortRules {
         let Some(script) = installed.script.clone() else {
             return;
         };
-        if mesh_ports::list(self.nl.ns(), false).await != installed.listed {
+        // Nothing was listed if the rules were deleted right after their installation.
+        if installed.listed.is_none() || mesh_ports::list(self.nl.ns(), false).await != installed.listed {
             let what = "the firewall rules that protect the mesh ports had been changed".to_owned();
             repairs.add("rules", what, self.reinstall(&mut installed, script).await);
         }

@@ -121,7 +121,12 @@ pub(super) async fn prepare(
             "Could not start proxy: no Docker at {}: {why}",
             options.docker_api
         ),
-        Err(_) => None,
+        Err(why) => {
+            if is_awaited() {
+                tracing::info!("the Docker API proxy starts as soon as Docker answers: {why}");
+            }
+            None
+        }
     };
     Ok(Some(Prepared {
         endpoint,

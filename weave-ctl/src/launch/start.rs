@@ -135,7 +135,8 @@ fn run_in_foreground(options: LaunchOptions) -> Outcome {
         let _ = std::env::set_current_dir("/");
     }
     let result = weave_daemon::run(options);
-    drop(lock);
+    // The lock must last until the process ends, because a thread may still have the database or a port open.
+    std::mem::forget(lock);
     result.map_err(|e| Failure::new(1, format!("FATA: {e:#}")))
 }
 

@@ -213,6 +213,8 @@ fn quoted(word: &str, in_command: bool) -> String {
 /// Exit status and last log lines of a daemon that did not start.
 pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     let code = property("ExecMainStatus").parse().ok();
+    // The journal may not have stored the daemon's last line yet.
+    let _ = Command::new("journalctl").arg("--sync").output();
     let journal = Command::new("journalctl")
         .args([
             "--no-pager",
@@ -282,6 +284,8 @@ pub(super) fn stop(disable: bool) -> bool {
     if let Err(error) = ended {
         note(&format!("WARNING: weave may be started again: {error}"));
     }
+    // A daemon that failed while it was being stopped would leave the service in the state "failed".
+    let _ = systemctl(&["reset-failed", SERVICE]);
     remove_files();
     if enabled && disable && !ours && io::stderr().is_terminal() {
         note("NOTE: weave no longer starts at boot. To undo this, run 'systemctl enable --now weave'.");
