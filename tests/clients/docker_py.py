@@ -1,9 +1,10 @@
-# What people do with docker-py, in one go; each outcome is printed as one line. Arguments: the client's address, and
-# "attached" if each container is to have an interface of weave's.
+# Runs the common operations of docker-py and prints one line for each outcome. Arguments: the address of Docker's API,
+# and "attached" if each container must have a weave interface.
 import io
 import sys
 import tarfile
 import threading
+import time
 
 import docker
 
@@ -38,6 +39,14 @@ def start(name, command=SLEEP, **options):
     container.start()
     container.reload()
     return container
+
+
+def wait_for_log(container, text):
+    """Docker writes a container's output to its log some time after it has sent it to attached clients."""
+    end = time.monotonic() + 120
+    while text not in container.logs():
+        assert time.monotonic() < end, (container.name, text)
+        time.sleep(0.05)
 
 
 def error(call, *args, **options):
@@ -96,11 +105,14 @@ def streams():
         received += stream.recv(100)
     say("attached", received)
     stream.close()
+    wait_for_log(container, b"hello")
     say("logs", container.logs())
     container.remove(force=True)
     terminal = client.containers.run("box", ["sh", "-c", "echo terminal"], tty=True, remove=True, network_mode="none")
     say("terminal", terminal)
-    script = "for n in 1 2 3; do echo $n; done; while [ ! -e /go ]; do busybox usleep 20000; done; echo gone"
+    # The container ends only after its last line was read, as Docker 20.10 may drop that line from a followed log.
+    wait = "while [ ! -e /{} ]; do busybox usleep 20000; done".format
+    script = f"for n in 1 2 3; do echo $n; done; {wait('go')}; echo gone; {wait('end')}"
     container = start("logs", ["sh", "-c", script])
     follow = container.logs(stream=True, follow=True)
     first = b""
@@ -108,7 +120,11 @@ def streams():
         first += next(follow)
     say("first lines", first)
     container.put_archive("/", archive(go=""))
-    say("last lines", b"".join(follow))
+    last = b""
+    while b"\n" not in last:
+        last += next(follow)
+    container.put_archive("/", archive(end=""))
+    say("last lines", last + b"".join(follow))
     say("ended", container.wait()["StatusCode"], container.logs(tail=1))
     container.remove()
     try:

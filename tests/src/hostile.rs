@@ -31,6 +31,10 @@ const ATTACKER_ADDRESSES: u8 = 16;
 const SILENT_CONNECTIONS: usize = 16;
 /// Maximum memory usage of a daemon during the attack, in MB.
 const MEMORY_LIMIT: f64 = 400.0;
+/// Number of forged messages that an attack must exceed.
+const MIN_MESSAGES: u64 = 20;
+/// Number of random packets that an attack must exceed.
+const MIN_DATAGRAMS: u64 = 1000;
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Configuration of a test run.
@@ -154,7 +158,7 @@ impl Hostile {
         let panicked = |_| anyhow!("an attacking thread panicked");
         let (messages, datagrams) = (attacks.0.map_err(panicked)??, attacks.1.map_err(panicked)??);
         ensure!(
-            messages > 20 && datagrams > 1000,
+            messages > MIN_MESSAGES && datagrams > MIN_DATAGRAMS,
             "the attack was too weak: {messages} messages, {datagrams} packets"
         );
         Ok((messages, datagrams))
@@ -183,6 +187,11 @@ fn check_recovery(members: &[&Host], containers: &[(Container, Ipv4Addr)]) -> Re
     Ok(())
 }
 
+/// Returns whether an attack continues: until `end`, and on a busy machine until it has sent enough.
+fn goes_on(end: Instant, has_sent_enough: bool) -> bool {
+    Instant::now() < if has_sent_enough { end } else { end + LIMIT }
+}
+
 fn name(number: u64) -> Result<PeerName> {
     PeerName::from_u64(number).context("the peer name is invalid")
 }
@@ -197,7 +206,7 @@ async fn send_forged_messages(
     let mut random = Random::new(seed);
     let mut silent = Vec::new();
     let mut sent = 0;
-    while Instant::now() < end {
+    while goes_on(end, sent > MIN_MESSAGES) {
         let (victim, _) = victims[random.below(victims.len() as u64) as usize];
         let from = attacker_addresses[random.below(attacker_addresses.len() as u64) as usize];
         let to = SocketAddr::from((victim, PORT));
@@ -316,7 +325,7 @@ fn send_random_packets(seed: u64, victims: &[(Ipv4Addr, PeerName)], end: Instant
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     let mut random = Random::new(seed + 1);
     let mut sent = 0;
-    while Instant::now() < end {
+    while goes_on(end, sent > MIN_DATAGRAMS) {
         let (victim, _) = victims[random.below(victims.len() as u64) as usize];
         let port = if random.chance(50) {
             SLEEVE_PORT

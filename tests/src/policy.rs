@@ -260,8 +260,8 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
         let host = lab.host(1 + number % 2)?;
         let container = host.container(&format!("c{number}"))?;
         let socket = netns::inside(container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-        let addresses = std::thread::scope(|scope| {
-            let attaching = scope.spawn(|| host.attach(&container, &["--label=app=client"]));
+        let attached = std::thread::scope(|scope| {
+            let attaching = scope.spawn(|| host.weave(&["attach", "--label=app=client", &container.id()]));
             while !attaching.is_finished() {
                 // Fails as long as there is no interface.
                 let _ = socket.send_to(b"x", (outsider.ip, 81));
@@ -269,9 +269,21 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
             }
             attaching.join().ok().context("attach has panicked")?
         })?;
-        socket.send_to(b"x", allowed[number % 2].local_addr()?)?;
+        let server = allowed[number % 2].local_addr()?;
+        let is_confirmed = !attached.stderr.contains("has not confirmed");
+        let address: IpAddr = attached.ok()?.trim().parse()?;
+        // `attach` waits only three seconds for a busy host, and then warns that it may still have the old rules.
+        if !is_confirmed {
+            let [from, to] = [address.to_string(), server.to_string()];
+            wait_for("the rules on the server's host", LIMIT, || {
+                let server_host = [lab.hosts().len(), 1][number % 2];
+                let check = lab.host(server_host)?.weave(&["policy", "check", &from, &to])?;
+                Ok(check.success().then_some(()))
+            })?;
+        }
+        socket.send_to(b"x", server)?;
         socket.send_to(b"x", (outsider.ip, 81))?;
-        Ok((*addresses.first().context("no address")?).into())
+        Ok(address)
     };
     for batch in Vec::from_iter(0..count).chunks(CONCURRENCY) {
         let started: Result<BTreeSet<IpAddr>> = std::thread::scope(|scope| {

@@ -97,10 +97,12 @@ fn results_have_the_form_of_their_version() {
             .call("ADD", &container, "eth0", &config("7.0.0"))?
             .error()?;
         ensure!(code == 1, "{code}");
-        runtime
-            .run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?
-            .ok()?;
-        Ok(())
+
+        // STATUS answers "not available" if the daemon needs more than a second.
+        wait_for("the status", LIMIT, || {
+            let status = runtime.run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?;
+            status.ok().map(|_| Some(()))
+        })
     });
 }
 

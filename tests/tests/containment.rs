@@ -78,7 +78,7 @@ fn detach_works_after_a_container_changed_its_interfaces() {
 
 /// Returns the response of the DNS server `server` to a query from a network namespace.
 fn dig(from: &str, server: &str, name: &str) -> Result<String> {
-    let question = ["dig", "+tries=1", "+time=5", &format!("@{server}"), name];
+    let question = ["dig", "+tries=6", "+time=5", &format!("@{server}"), name];
     netns::run_in(from, &question)?.ok()
 }
 

@@ -153,7 +153,12 @@ fn attached_docker_containers_have_dns_names() {
 
         // Reverse lookups work with both C libraries.
         for resolver in [&["getent", "hosts"][..], &["musl"]] {
-            let text = world.exec("cat", &[resolver, &[&a.to_string()]].concat())?;
+            // The C libraries give up after a few seconds without an answer.
+            let text = wait_for("an answer to the reverse lookup", LIMIT, || {
+                world
+                    .exec("cat", &[resolver, &[&a.to_string()]].concat())
+                    .map(Some)
+            })?;
             ensure!(text.contains("ant.weave.local"), "{resolver:?}: {text}");
         }
 

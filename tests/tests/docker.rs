@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Lab, Plan};
-use weave_tests::process::wait_for;
+use weave_tests::process::{LIMIT, wait_for};
 
 #[test]
 fn docker_containers_can_be_attached() {
@@ -23,9 +23,10 @@ fn docker_containers_can_be_attached() {
         );
         other.wait_ping(address)?;
         let target = other_address.to_string();
-        engine
-            .docker(&["exec", "web", "ping", "-c", "1", &target])?
-            .ok()?;
+        wait_for("a ping response from the other host", LIMIT, || {
+            let pinged = engine.docker(&["exec", "web", "ping", "-c", "1", "-W", "1", &target])?;
+            pinged.ok().map(Some)
+        })?;
 
         // `ps` prints the short ID, or the name that was given.
         let short = id.get(..12).context("docker run printed no ID")?;
@@ -116,6 +117,11 @@ fn the_address_of_a_removed_container_is_released() {
             engine.attach("web")? == address,
             "the container has another address after a restart"
         );
+
+        // The daemon pauses up to 20 s between its attempts to reach Docker, which must not count for the limit below.
+        wait_for("the subscription to Docker's events", LIMIT, || {
+            Ok(host.log().contains("running containers of Docker").then_some(()))
+        })?;
 
         // The address of a removed container is released and allocated again.
         engine.docker(&["rm", "--force", "web"])?.ok()?;

@@ -192,8 +192,12 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
     let before = addresses()?.context("the container plain is not attached")?;
     ensure!(before.len() == 2, "attach printed {printed:?}, ps {before:?}");
     engine.docker(&["restart", "--time", "0", "plain"])?.ok()?;
-    let after = wait_for("plain to be attached again", CONTAINER_LIMIT, addresses)?;
-    ensure!(after == before, "{after:?} after a restart, {before:?} before");
+    // The daemon adds the addresses one after the other.
+    wait_for("plain to be attached again", CONTAINER_LIMIT, || {
+        let after = addresses()?.unwrap_or_default();
+        ensure!(after == before, "{after:?} after a restart, {before:?} before");
+        Ok(Some(()))
+    })?;
 
     // A detached address does not return after a restart.
     engine.weave(&["detach", "10.32.99.7/16", "plain"])?.ok()?;

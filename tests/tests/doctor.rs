@@ -157,7 +157,9 @@ fn doctor_explains_why_no_daemon_runs() {
         std::fs::write(&data, good)?;
 
         // It names the process (this test) that occupies the daemon's port for peers.
-        let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:6783")?))?;
+        let taken = wait_for("the killed daemon to release its port", LIMIT, || {
+            netns::inside(host.netns(), || Ok(Some(TcpListener::bind("0.0.0.0:6783")?)))
+        })?;
         let (what, _) = wait_finding(host, "port-taken")?;
         ensure!(
             what.contains("TCP port 6783") && what.contains(&std::process::id().to_string()),

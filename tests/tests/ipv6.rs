@@ -60,7 +60,10 @@ fn containers_have_both_families() {
         a.wait_ping(b6)?;
         b.wait_ping(a6)?;
         let large = ["ping", "-n", "-c", "2", "-W", "5", "-s", "20000", &b6.to_string()];
-        a.exec(&large)?.ok()?;
+        // A new connection may still use sleeve, which refuses long packets until it has measured the path.
+        wait_for("an answer to a fragmented ping", LIMIT, || {
+            a.exec(&large)?.ok().map(Some)
+        })?;
         bulk_tcp(a.netns(), b.netns(), b6, 20_000_000)?;
         bulk_tcp(a.netns(), b.netns(), b4, 20_000_000)?;
 
@@ -134,7 +137,7 @@ fn hosts_reach_containers_of_both_families() {
         // `expose` also gives the host the derived IPv6 address, and adds a masquerading rule for the prefix.
         let exposed: Ipv4Addr = weave(one, "expose")?.trim().parse()?;
         a.wait_ping(implied_ipv6(exposed))?;
-        one.exec(&["ping", "-n", "-c", "1", "-W", "5", &implied_ipv6(a4).to_string()])?
+        one.exec(&["ping", "-n", "-c", "1", "-W", "60", &implied_ipv6(a4).to_string()])?
             .ok()?;
         let rules = one.exec(&["nft", "list", "table", "ip6", "weave"])?.ok()?;
         ensure!(

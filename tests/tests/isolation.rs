@@ -110,6 +110,8 @@ fn frames_with_forged_addresses_are_dropped() {
         one.attach(&red, &["10.2.2.99/24"])?;
         red.wait_ping(blue2)?;
         one.detach(&red, &["10.2.2.99/24"])?;
+        // The daemon learns of the detach from the kernel, and handles that before it answers a request.
+        one.weave(&["status"])?.ok()?;
         run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         red.no_ping(blue2)?;
         run_ip(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;

@@ -5,6 +5,7 @@ use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6};
 use weave_tests::lab::{Lab, Plan};
+use weave_tests::process::{LIMIT, wait_for};
 
 #[test]
 fn the_programs_load_and_carry_traffic() {
@@ -14,24 +15,32 @@ fn the_programs_load_and_carry_traffic() {
         for log in [second.log(), first.log()] {
             ensure!(!log.contains("cannot load"), "{log}");
         }
-        first.wait_connections(1, "established fastdp")?;
-        second.wait_connections(1, "established fastdp")?;
+        first.wait_connection_to(second, &["established fastdp"])?;
+        second.wait_connection_to(first, &["established fastdp"])?;
 
         // The BPF programs carry TCP traffic, as their counters show.
         let ends = attach_all(lab)?;
         let (one, two) = first_and_last(&ends)?;
         one.container.wait_ping(two.ip)?;
-        bulk_tcp_both_ways(one, two, 200_000)?;
         let maps = Maps::open(first.bpf_dir())?;
-        let counters = maps.counters()?;
-        ensure!(counters.encap > 0 && counters.decap > 0, "{counters:?}");
+        // Late heartbeats can move a whole transfer to sleeve on a slow machine. A failed transfer is not repeated.
+        wait_for("a transfer on the fast path", LIMIT, || {
+            let transfer = bulk_tcp_both_ways(one, two, 200_000);
+            let counters = maps.counters()?;
+            let is_counted = counters.encap > 0 && counters.decap > 0;
+            ensure!(is_counted || transfer.is_err(), "{counters:?}");
+            Ok(Some(transfer))
+        })??;
         println!("FEATURE redirect_peer: yes");
 
         one.container.wait_ping(implied_ipv6(two.ip))?;
 
         // The VXLAN packet keeps the user ID of a local sender, and must pass although that user is not root.
         first.weave(&["expose"])?.ok()?;
-        first.ping_as_nobody(two.ip)?;
+        // ping gives up at once if ARP gets no answer within three seconds.
+        wait_for("a ping response for an unprivileged user", LIMIT, || {
+            first.ping_as_nobody(two.ip).map(Some)
+        })?;
 
         // The remaining features are optional, and are only reported.
         let status = first.weave(&["status"])?.ok()?;

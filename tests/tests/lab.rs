@@ -84,12 +84,11 @@ fn removing_a_lab_kills_its_processes() {
             "the removed lab left a namespace or folder"
         );
         // The process is gone, or is a zombie (state `Z`) that its parent has not reaped yet.
-        let state = std::fs::read_to_string(format!("/proc/{}/stat", pids.first().unwrap_or(&0)));
-        ensure!(
-            state.is_err() || state.is_ok_and(|s| s.contains(") Z ")),
-            "the process still runs"
-        );
-        Ok(())
+        // A dying process leaves its namespace before it becomes a zombie.
+        wait_for("the process to end", LIMIT, || {
+            let state = std::fs::read_to_string(format!("/proc/{}/stat", pids.first().unwrap_or(&0)));
+            Ok((state.is_err() || state.is_ok_and(|s| s.contains(") Z "))).then_some(()))
+        })
     });
 }
 
@@ -250,9 +249,19 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
             for number in part * 100..(part + 1) * 100 {
                 sender.send_to(&number.to_be_bytes(), target)?;
             }
-            while receiver.recv(&mut buffer).is_ok() {
-                numbers.push(u32::from_be_bytes(buffer));
-            }
+            // A marker ends each group, because silence may also mean that the relay is stalled.
+            let marker = 2000 + part;
+            wait_for("the end of a group of packets", LIMIT, || {
+                sender.send_to(&marker.to_be_bytes(), target)?;
+                while receiver.recv(&mut buffer).is_ok() {
+                    match u32::from_be_bytes(buffer) {
+                        number if number == marker => return Ok(Some(())),
+                        number @ ..2000 => numbers.push(number),
+                        _ => {}
+                    }
+                }
+                Ok(None)
+            })?;
         }
 
         // Of 2,000 packets, about 5 % are lost, 5 % duplicated and 10 % reordered. The ranges allow for chance.

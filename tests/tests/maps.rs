@@ -37,7 +37,12 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
         }
         Ok(entries)
     };
-    let expected = read(&map)?;
+    // A late heartbeat moves the connection to sleeve for a moment, and the entries of that moment do not return.
+    let expected = wait_for(&format!("stable entries of {name}"), LIMIT, || {
+        let entries = read(&map)?;
+        host.wait_connections(1, "established fastdp")?;
+        Ok((read(&map)? == entries).then_some(entries))
+    })?;
     ensure!(!expected.is_empty(), "{name} is empty");
     let original: Vec<_> = map.entries()?;
 
@@ -57,8 +62,10 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
             );
             Ok(Some(()))
         })?;
-        let count = repaired(host, name)? - before;
-        ensure!(count > 0, "no repairs of {name} were counted");
+        // Any update of a map repairs it, but only the periodic check counts the repairs.
+        wait_for(&format!("repairs of {name} to be counted"), LIMIT, || {
+            Ok((repaired(host, name)? > before).then_some(()))
+        })?;
     }
     Ok(())
 }
@@ -87,7 +94,7 @@ fn the_daemon_repairs_its_bpf_maps() {
         let mut maps = Maps::open(host.bpf_dir())?;
         maps.set_config(Default::default())?;
         wait_for("a repair of the settings", LIMIT, || {
-            Ok((maps.config()?.short_id != 0).then_some(()))
+            Ok((maps.config()?.short_id != 0 && repaired(host, "CONFIG")? > 0).then_some(()))
         })?;
         ensure!(repaired(host, "CONFIG")? == 1);
         one.container.wait_ping(two.ip)?;

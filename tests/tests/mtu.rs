@@ -24,9 +24,12 @@ fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
 
 /// Checks that `doctor` does not mistake a small MTU for a firewall that blocks packets.
 fn no_firewall_finding(host: &Host) -> Result<()> {
-    let printed = host.weave(&["doctor"])?.stdout;
-    ensure!(!printed.contains("firewall"), "{printed}");
-    Ok(())
+    // `doctor` also suspects a firewall until the peers' reports of their established connections have arrived.
+    wait_for("doctor to suspect no firewall", LIMIT, || {
+        let printed = host.weave(&["doctor"])?.stdout;
+        ensure!(!printed.contains("firewall"), "{printed}");
+        Ok(Some(()))
+    })
 }
 
 #[test]
@@ -128,8 +131,12 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
         ensure!(block.dropped()? > 0, "the firewall dropped nothing");
         check_all_sizes(&one.container, two)?;
         check_all_sizes(&two.container, one)?;
-        let printed = first.weave(&["doctor"])?.stdout;
-        ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
+        // The finding is absent while a late heartbeat keeps the connection on sleeve.
+        wait_for("doctor to report the path MTU", LIMIT, || {
+            let printed = first.weave(&["doctor"])?.stdout;
+            ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
+            Ok(Some(()))
+        })?;
 
         // The MTU of one host's interface falls. Its kernel knows this, and the peer is informed.
         lab.set_mtu(second, 1300)?;

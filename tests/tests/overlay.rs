@@ -162,6 +162,10 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
+        // The pings below are not repeated, so they must not depend on a daemon that may be stalled.
+        for host in lab.hosts() {
+            host.wait_connections(1, "established fastdp")?;
+        }
         let (first, last) = first_and_last(&ends)?;
         let (one, two, target) = (&first.container, &last.container, &last.ip);
 
@@ -202,6 +206,10 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
+        // The pings below are not repeated, so they must not depend on a daemon that may be stalled.
+        for host in lab.hosts() {
+            host.wait_connections(1, "established fastdp")?;
+        }
         let [one, two] = ends.as_slice() else {
             anyhow::bail!("the lab does not have two hosts")
         };

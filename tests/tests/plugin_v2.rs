@@ -27,6 +27,15 @@ fn address(engine: &Engine, container: &str) -> Result<String> {
         .to_owned())
 }
 
+/// Waits until `target` answers a ping from a container.
+fn wait_ping(engine: &Engine, container: &str, target: &str) -> Result<()> {
+    wait_for(&format!("{container} to reach {target}"), LIMIT, || {
+        let pinged = engine.docker(&["exec", container, "ping", "-c", "1", "-W", "1", target])?;
+        pinged.ok().map(Some)
+    })
+    .map(drop)
+}
+
 #[test]
 fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
     Plan::mesh(2).test("pluginv2", |lab: &Lab| {
@@ -64,7 +73,10 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
                     .unwrap_or_else(|_| bail!("a thread that enables the plugin panicked"))
             })
         })?;
-        let status = lab.host(1)?.weave(&["status"])?.ok()?;
+        // Docker waits for the plugin's socket only, which exists before the daemon is ready.
+        let status = wait_for("the daemon in the plugin", LIMIT, || {
+            lab.host(1)?.weave(&["status"])?.ok().map(Some)
+        })?;
         ensure!(status.contains("Service: plugin (v2)\n"), "{status}");
         // The managed plugin learns from Docker which hosts are in the swarm.
         lab.host(2)?.wait_connections(1, "established")?;
@@ -94,12 +106,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         let [(id, _), (_, target)] = found.as_slice() else {
             unreachable!()
         };
-        wait_for("a ping response from the other host", LIMIT, || {
-            one.docker(&["exec", id, "ping", "-c", "1", "-W", "1", target])?
-                .ok()
-                .map(Some)
-        })?;
-        Ok(())
+        wait_ping(one, id, target)
     });
 }
 
@@ -159,29 +166,19 @@ fn the_container_image_runs_the_daemon() {
             engine.run(name, "none")?;
             addresses.push(weave(&["attach", name])?.trim().to_owned());
         }
-        engine
-            .docker(&[
-                "exec",
-                "first",
-                "ping",
-                "-c",
-                "1",
-                addresses.last().context("no container was attached")?,
-            ])?
-            .ok()?;
+        wait_ping(
+            &engine,
+            "first",
+            addresses.last().context("no container was attached")?,
+        )?;
 
         // The network plugin and `weave expose` also work from the daemon's container.
         engine.run("third", "weave")?;
-        engine
-            .docker(&[
-                "exec",
-                "third",
-                "ping",
-                "-c",
-                "1",
-                addresses.first().context("no container was attached")?,
-            ])?
-            .ok()?;
+        wait_ping(
+            &engine,
+            "third",
+            addresses.first().context("no container was attached")?,
+        )?;
         weave(&["expose"])?;
         Ok(())
     });

@@ -135,6 +135,11 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ip(host.netns(), "address add fd17::1/64 dev anyname nodad")?;
         ip(bridged.netns(), "address add fd17::2/64 dev eth0 nodad")?;
         ip(bridged.netns(), "route add default via fd17::1")?;
+        // The daemon replaces its rules for the new network card, which resets the counters that `doctor` reads.
+        wait_for("eth9 in the daemon's rules", LIMIT, || {
+            let rules = host.exec(&["nft", "list", "table", "inet", "weave"])?.ok()?;
+            Ok(rules.contains("\"eth9\"").then_some(()))
+        })?;
 
         // No forwarded packet reaches the other host's ports for peers. Containers cannot reach their own host's
         // either.

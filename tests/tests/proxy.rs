@@ -354,7 +354,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     })?;
 
     // `logs --follow` shows each line at once. The container prints its second line only when `/go` exists.
-    let script = "echo ready; while [ ! -e /go ]; do busybox usleep 20000; done; echo gone";
+    // It keeps running afterwards: its end would kill `touch`, and could make Docker 20.10 drop the last line.
+    let script = "echo ready; while [ ! -e /go ]; do busybox usleep 20000; done; echo gone; sleep 100000";
     let ticker = [
         "run", "--detach", "--name", "ticker", "box", "busybox", "sh", "-c", script,
     ];
@@ -370,6 +371,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         Ok((logs.printed()? == "ready\ngone\n").then_some(()))
     })?;
     // A followed log ends with the container.
+    world.docker(&["kill", "ticker"])?.ok()?;
+    logs.finish(LIMIT)?.ok()?;
     let follow = world.docker(&["logs", "--follow", "ticker"])?.ok()?;
     ensure!(follow == "ready\ngone\n", "{follow}");
     Ok(())

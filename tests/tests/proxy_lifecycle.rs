@@ -17,6 +17,8 @@ use weave_tests::proxied::World;
 const RELEASE_LIMIT: Duration = Duration::from_secs(120);
 /// Subnet with 14 addresses, for short-lived containers.
 const SMALL_SUBNET: &str = "WEAVE_CIDR=net:10.32.200.0/28";
+/// Subnet for the container `kept` alone, so that no other one takes its address after the 30 s.
+const KEPT_SUBNET: &str = "WEAVE_CIDR=net:10.32.202.0/28";
 /// Subnet for all other containers of these tests.
 const OTHER_SUBNET: &str = "WEAVE_CIDR=net:10.32.201.0/28";
 
@@ -94,12 +96,13 @@ fn check_paused_containers(world: &World<'_>) -> Result<()> {
 /// Checks that the daemon catches up after it was frozen (SIGSTOP) while containers were started, killed and removed
 /// without the proxy: all that still run must be attached.
 fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
-    let (engine, host) = (&world.engine, world.engine.host());
+    let host = world.engine.host();
     // The mount and the entry point `/w/w` make a container look as if it had been created through the proxy.
     let wait = format!("{}:/w:ro", host.data_dir().join("wait/w").display());
     for n in 0..6 {
         world.run_detached(&format!("old{n}"), &["--network", "none"])?;
     }
+    let mut shell = host.command("sh")?;
     let daemons = host.daemon_pids();
     daemons.iter().for_each(|pid| signal(*pid, libc::SIGSTOP));
     // Only old0 to old3 (restarted) and newa0 to newa9 survive this script. The others are killed or removed.
@@ -113,7 +116,7 @@ fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
             wait
             case $n in [0-3]) docker kill newb$n ;; [4-9]) docker rm --force newb$n ;; esac
         done"#;
-    let done = engine.host().exec(&["sh", "-c", script, "sh", &wait]);
+    let done = process::run(shell.args(["-c", script, "sh", &wait]), 3 * LIMIT);
     daemons.iter().for_each(|pid| signal(*pid, libc::SIGCONT));
     done?.ok()?;
     for name in (0..4)
@@ -160,9 +163,8 @@ fn addresses_follow_the_life_of_containers() {
     Plan::mesh(1).test("proxylife", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
         world.launch(&[])?;
-        for name in ["witness", "kept"] {
-            world.run_detached(name, &["--env", OTHER_SUBNET])?;
-        }
+        world.run_detached("witness", &["--env", OTHER_SUBNET])?;
+        world.run_detached("kept", &["--env", KEPT_SUBNET])?;
         let kept = world.cidr("kept")?;
         world.docker(&["stop", "--time", "0", "kept"])?.ok()?;
         check_restart_policy(&world)?;

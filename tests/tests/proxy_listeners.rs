@@ -38,10 +38,14 @@ fn check_commands_through_proxy(world: &World<'_>) -> Result<()> {
     ] {
         let mut command = world.engine.command(&weave)?;
         command.env("DOCKER_HOST", &proxy).args(args);
-        let shown = process::run(&mut command, LIMIT)?.ok()?;
-        ensure!(shown.contains(part), "{args:?}: {shown}");
-        let direct = world.engine.weave(args)?.ok()?;
-        ensure!(shown == direct, "{args:?}: {shown} instead of {direct}");
+        // The counters in `status` may change between the two commands.
+        wait_for("the same output with and without the proxy", LIMIT, || {
+            let shown = process::run(&mut command, LIMIT)?.ok()?;
+            ensure!(shown.contains(part), "{args:?}: {shown}");
+            let direct = world.engine.weave(args)?.ok()?;
+            ensure!(shown == direct, "{args:?}: {shown} instead of {direct}");
+            Ok(Some(()))
+        })?;
     }
     Ok(())
 }

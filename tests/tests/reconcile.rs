@@ -148,7 +148,11 @@ fn the_daemon_repairs_changes_of_the_host() {
             ensure!(now.iter().any(|line| line.starts_with("\"weave\"  1316")), "{now:#?}");
             Ok(Some(()))
         })?;
-        let before = host_state(host)?;
+        // The repair may still be in progress, so the expected state is derived from the original one.
+        let with_new_mtu = |line: &String| {
+            if line.starts_with("\"weave\" ") { "\"weave\"  1316 true".to_owned() } else { line.clone() }
+        };
+        let before = pair.before.iter().map(with_new_mtu).collect();
         let pair = Pair { before, ..pair };
         pair.wait_repaired("a change of the MTU")?;
 

@@ -116,8 +116,12 @@ fn a_peer_whose_name_resolves_later_is_connected() {
             let targets = first.weave(&["status", "targets"])?.ok()?;
             // Scripts read the target as it was given; `doctor` explains the problem.
             ensure!(targets == "two.test\n", "{targets}");
-            let findings = first.weave(&["doctor"])?.stdout;
-            ensure!(findings.contains("target-unresolved"), "{findings}");
+            // The launch does not wait for a slow lookup, and `doctor` reports only lookups that have ended.
+            wait_for("the finding about the name", RETRY_LIMIT, || {
+                let findings = first.weave(&["doctor"])?.stdout;
+                ensure!(findings.contains("target-unresolved"), "{findings}");
+                Ok(Some(()))
+            })?;
             if !again {
                 first.kill_daemon()?;
             }

@@ -123,6 +123,22 @@ fn requested_address(frame: &[u8]) -> Option<IpAddr> {
     }
 }
 
+/// Asks for the address `unknown`, and returns the addresses that `bystander` was asked for up to that request.
+fn requests_up_to_marker(
+    requester: &DualStack<'_>,
+    bystander: &Sender,
+    unknown: IpAddr,
+) -> Result<Vec<IpAddr>> {
+    ensure!(!requester.pings(unknown)?);
+    // The requests go on, because they use sleeve after a late heartbeat, and then bypass the bystander's device.
+    let _ping = requester.container.spawn(&["ping", "-n", &unknown.to_string()])?;
+    let mut received = Vec::new();
+    while received.last() != Some(&unknown) {
+        received.extend(requested_address(&bystander.receive()?));
+    }
+    Ok(received)
+}
+
 /// Launches all daemons and waits for a full mesh on the fast path.
 fn launch(lab: &Lab) -> Result<()> {
     lab.launch_all(&[])?;
@@ -139,23 +155,22 @@ fn requests_for_a_known_address_are_not_flooded() {
         let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
         // The third host has no container, so it receives only requests that are flooded.
         let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
-        for (target, unknown, [answered, to_owner]) in [
+        for (target, [first_marker, second_marker], [answered, to_owner]) in [
             (
                 owner.ipv4.into(),
-                IpAddr::from([10, 2, 1, 99]),
+                [IpAddr::from([10, 2, 1, 98]), IpAddr::from([10, 2, 1, 99])],
                 ["arp_answered", "arp_to_owner"],
             ),
             (
                 owner.ipv6.into(),
-                "fd01::99".parse()?,
+                ["fd01::98".parse()?, "fd01::99".parse()?],
                 ["ns_answered", "ns_to_owner"],
             ),
         ] {
             requester.wait_pings(target)?;
             // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
             // earlier flooded request for `target`.
-            ensure!(!requester.pings(unknown)?);
-            while requested_address(&bystander.receive()?) != Some(unknown) {}
+            requests_up_to_marker(&requester, &bystander, first_marker)?;
 
             // Requests for a known address are answered locally or sent only to the owner's host.
             let before = [
@@ -181,11 +196,7 @@ fn requests_for_a_known_address_are_not_flooded() {
             );
 
             // Up to a second marker, the third host receives no request for `target`.
-            ensure!(!requester.pings(unknown)?);
-            let mut received = Vec::new();
-            while received.last() != Some(&unknown) {
-                received.extend(requested_address(&bystander.receive()?));
-            }
+            let received = requests_up_to_marker(&requester, &bystander, second_marker)?;
             ensure!(!received.contains(&target), "another host was asked for {target}");
         }
         Ok(())
@@ -206,27 +217,29 @@ fn an_address_that_moved_unnoticed_is_found() {
         let mut owners = Hash::<[u8; 16], [u8; 16]>::open(requester.host.bpf_dir(), "OWNERS")?;
         let before = owners.entries()?;
         netns::destroy(old.container.netns())?;
-        let new = DualStack::new(lab.host(3)?, "new", 2)?;
-        // Restore the stale entries, as if the new container's announcement had been lost.
-        for address in [old.ipv4.to_ipv6_mapped(), old.ipv6] {
-            let entry = before.iter().find(|(key, _)| *key == address.octets());
-            let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
-            owners.set(*key, Some(*owner))?;
-        }
+        DualStack::new(lab.host(3)?, "new", 2)?;
 
         // Requests go to the old owner first, but the new one is found in the end.
-        requester.forget_neighbours()?;
-        for (target, counter) in [
-            (IpAddr::from(new.ipv4), "arp_to_owner"),
-            (new.ipv6.into(), "ns_to_owner"),
+        for (address, counter) in [
+            (old.ipv4.to_ipv6_mapped(), "arp_to_owner"),
+            (old.ipv6, "ns_to_owner"),
         ] {
-            let asked = read_counter(requester.host, counter)?;
-            // The kernel may first use an outdated answer of its own host, which it checks within seconds.
-            requester.wait_pings(target)?;
-            ensure!(
-                read_counter(requester.host, counter)? > asked,
-                "the old owner was not asked first"
-            );
+            let entry = before.iter().find(|(key, _)| *key == address.octets());
+            let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
+            // The check is repeated, because an announcement that uses sleeve may arrive late and correct the entry.
+            wait_for("a request to the old owner", LIMIT, || {
+                // Restore the stale entry, as if the new container's announcement had been lost.
+                owners.set(*key, Some(*owner))?;
+                requester.forget_neighbours()?;
+                let asked = read_counter(requester.host, counter)?;
+                // The kernel may first use an outdated answer of its own host, which it checks within seconds.
+                requester.wait_pings(address.to_canonical())?;
+                ensure!(
+                    read_counter(requester.host, counter)? > asked,
+                    "the old owner was not asked first"
+                );
+                Ok(Some(()))
+            })?;
         }
         Ok(())
     });

@@ -164,25 +164,40 @@ fn a_failed_first_start_is_not_retried() {
 
         // Take the port between a crash and the restart. The supervisor keeps trying, and commands report this.
         host.weave(&["launch", "--name", "::1"])?.ok()?;
-        signal(daemon_pid(host)?, libc::SIGKILL);
+        // The supervisor is paused meanwhile, or its next daemon could get the port first.
+        let paused = supervisor(host).context("no supervisor runs")?;
+        let daemon = daemon_pid(host)?;
+        signal(paused, libc::SIGSTOP);
+        signal(daemon, libc::SIGKILL);
         let taken =
             wait_for_without_backoff("the port of the killed daemon", LIMIT, || Ok(take_port().ok()))?;
+        signal(paused, libc::SIGCONT);
         wait_for_without_backoff("a failed restart", LIMIT, || {
             let log = host.log();
             Ok((log.matches("the daemon has ended unexpectedly").count() >= 2).then_some(()))
         })?;
-        let message = host.weave(&["status"])?;
-        ensure!(
-            !message.success() && message.stderr.contains("weave container is restarting."),
-            "{message}"
-        );
-        let message = host.weave(&["launch"])?.fails_with(1)?;
-        ensure!(message.contains("created, paused, or restarting"), "{message}");
-        let doctor = host.weave(&["doctor"])?.stdout;
-        ensure!(
-            doctor.contains("restarting") && doctor.contains("6783"),
-            "{doctor}"
-        );
+        // Each attempt holds the daemon's lock for a moment, in which the commands report a running daemon.
+        wait_for("status to report the restarts", LIMIT, || {
+            let message = host.weave(&["status"])?;
+            ensure!(
+                !message.success() && message.stderr.contains("weave container is restarting."),
+                "{message}"
+            );
+            Ok(Some(()))
+        })?;
+        wait_for("launch to report the restarts", LIMIT, || {
+            let message = host.weave(&["launch"])?.fails_with(1)?;
+            ensure!(message.contains("created, paused, or restarting"), "{message}");
+            Ok(Some(()))
+        })?;
+        wait_for("doctor to report the restarts", LIMIT, || {
+            let doctor = host.weave(&["doctor"])?.stdout;
+            ensure!(
+                doctor.contains("restarting") && doctor.contains("6783"),
+                "{doctor}"
+            );
+            Ok(Some(()))
+        })?;
 
         // The restart succeeds once the port is free.
         drop(taken);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_both_ways, first_and_last, flush_neighbour_table, wait_all_pings,
+    attach_all, bulk_tcp_both_ways, first_and_last, flush_neighbour_table, wait_all_pings, wait_answers,
     wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
@@ -66,9 +66,12 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
     let pattern: String = PAYLOAD.bytes().map(|byte| format!("{byte:02x}")).collect();
     let address = two.ip.to_string();
     #[rustfmt::skip]
-    let words = ["ping", "-n", "-c", "50", "-i", "0.02", "-s", "200", "-p", &pattern, &address];
-    one.container.exec(&words)?.ok()?;
-    capture.finish(LIMIT)?.ok()
+    let words = ["ping", "-n", "-i", "0.02", "-s", "200", "-p", &pattern, &address];
+    // The pings last until the capture is full, because a stalled daemon sends many of them in one packet.
+    let ping = one.container.spawn(&words)?;
+    let seen = capture.finish(LIMIT)?.ok()?;
+    wait_answers(&ping, 1)?;
+    Ok(seen)
 }
 
 /// Text in the payload of captured pings.

@@ -53,6 +53,10 @@ fn check_switch(
     // Reading the gap resets it, so that the next reading covers only the switch.
     let _gap_before = stream.longest_gap();
     let logged: Vec<usize> = switching.iter().map(|(host, _)| host.log().len()).collect();
+    // A late heartbeat may have moved a host to sleeve already, and then the block would cause no change to log.
+    for (host, other) in switching {
+        host.wait_connection_to(other, &[fast])?;
+    }
 
     // While the fast path is blocked, traffic moves to sleeve, and the status shows why.
     let block = block(first, second)?;

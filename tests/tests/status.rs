@@ -96,11 +96,15 @@ fn status_pages_json_metrics_and_watch() {
             sent.context("the metric does not exist")
         };
         here.wait_ping(there)?;
-        let before = encap()?;
-        here.exec(&["ping", "-c", "5", "-i", "0.2", &there.to_string()])?
-            .ok()?;
-        let after = encap()?;
-        ensure!(after >= before + 5.0, "{before} {after}");
+        // The check is repeated, because some packets use sleeve after a late heartbeat.
+        wait_for("five pings in the metrics", LIMIT, || {
+            let before = encap()?;
+            here.exec(&["ping", "-c", "5", "-i", "0.2", &there.to_string()])?
+                .ok()?;
+            let after = encap()?;
+            ensure!(after >= before + 5.0, "{before} {after}");
+            Ok(Some(()))
+        })?;
         check_traffic_metrics([first, second], [&here, &there_container], there)?;
         wait_for("packets of sleeve in the metrics", LIMIT, || {
             let count = |direction: &str| {
@@ -211,7 +215,12 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     })?;
 
     // Each line of the summary equals the value that a Go template extracts from the report.
-    let text = first.weave(&["status"])?.ok()?;
+    // The second host reports its end of the connection by gossip, which may arrive after the name.
+    let text = wait_for("both ends of the connection in the summary", LIMIT, || {
+        let text = first.weave(&["status"])?.ok()?;
+        ensure!(text.contains("(with 2 established connections)"), "{text}");
+        Ok(Some(text))
+    })?;
     for (label, format, after) in [
         ("Name", "{{.Router.Name}}({{.Router.NickName}})", "\n"),
         ("Targets", "{{len .Router.Targets}}", "\n"),

@@ -13,6 +13,12 @@ fn start_ping(from: &Container, to: Ipv4Addr) -> Result<Background> {
     from.spawn(&["ping", "-n", "-i", "0.05", &to.to_string()])
 }
 
+/// Waits until both hosts use the fast path. A new connection may begin on sleeve, which ends with its daemon.
+fn wait_fast_path(first: &Host, second: &Host) -> Result<()> {
+    first.wait_connections(1, "established fastdp")?;
+    second.wait_connections(1, "established fastdp")
+}
+
 #[test]
 fn killed_daemons_lose_no_packets_and_are_replaced() {
     Plan::mesh(2).test("killed", |lab: &Lab| {
@@ -266,6 +272,7 @@ fn the_fast_path_works_without_tcx() {
         // The filters outlive the daemon, and a new daemon replaces them without losing a packet.
         let ping = start_ping(&one, target)?;
         wait_answers(&ping, 5)?;
+        wait_fast_path(first, second)?;
         first.kill_daemon()?;
         wait_answers(&ping, 10).context("traffic stopped without the daemon")?;
         launch_without_tcx(first, &[])?;
@@ -296,6 +303,7 @@ fn an_upgrade_loses_no_packets() {
         let ping = start_ping(&one, target)?;
         wait_answers(&ping, 5)?;
         for host in [first, second] {
+            wait_fast_path(first, second)?;
             host.weave(&["stop", "--keep-traffic"])?.ok()?;
             wait_answers(&ping, 10).context("traffic stopped between the two versions")?;
             host.launch(&[&first.address().to_string()])?;

@@ -28,6 +28,26 @@ fn service_state(systemd: &Systemd<'_>) -> Result<String> {
     Ok(shown)
 }
 
+/// Waits until `target` answers a ping from a container.
+fn wait_ping(systemd: &Systemd<'_>, container: &str, target: &str) -> Result<()> {
+    wait_for(&format!("{container} to reach {target}"), LIMIT, || {
+        let pinged = docker(
+            systemd,
+            &["exec", container, "ping", "-c", "1", "-W", "1", target],
+        )?;
+        pinged.ok().map(Some)
+    })
+    .map(drop)
+}
+
+/// Waits for Docker's network `weave`. The service reports readiness without it if Docker needs more than a second.
+fn wait_network(systemd: &Systemd<'_>) -> Result<()> {
+    wait_for("the Docker network weave", LIMIT, || {
+        docker(systemd, &["network", "inspect", "weave"])?.ok().map(Some)
+    })
+    .map(drop)
+}
+
 /// Checks that all features work within the restrictions of the service.
 fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     // The Docker API proxy attaches a container and rewrites its `/etc/hosts`.
@@ -49,24 +69,17 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     docker(systemd, &[&held[..], &SLEEP].concat())?.ok()?;
     let plain = ["run", "--detach", "--network", "none", "--name", "plain"];
     docker(systemd, &[&plain[..], &SLEEP].concat())?.ok()?;
+    wait_network(systemd)?;
     let networked = ["run", "--detach", "--network", "weave", "--name", "networked"];
     docker(systemd, &[&networked[..], &SLEEP].concat())?.ok()?;
     let address = systemd.weave(&["attach", "--rewrite-hosts", "plain"])?.ok()?;
     for from in ["held", "networked"] {
-        docker(
-            systemd,
-            &["exec", from, "ping", "-c", "1", "-W", "5", address.trim()],
-        )?
-        .ok()?;
+        wait_ping(systemd, from, address.trim())?;
     }
 
     // `expose` makes the host reachable and adds its masquerading rule.
     let address = systemd.weave(&["expose"])?.ok()?;
-    docker(
-        systemd,
-        &["exec", "held", "ping", "-c", "1", "-W", "5", address.trim()],
-    )?
-    .ok()?;
+    wait_ping(systemd, "held", address.trim())?;
     let rules = systemd.run(&["nft", "list", "table", "ip", "weave"])?.ok()?;
     ensure!(rules.contains("masquerade"), "{rules}");
 
@@ -185,6 +198,7 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
         ensure!(!links.contains(ours), "reset leaves {links}");
     }
     systemd.systemctl(&["start", "weave"])?;
+    wait_network(systemd)?;
     let networked = [
         "run",
         "--rm",
@@ -212,7 +226,17 @@ fn the_systemd_service_starts_restarts_and_stops() {
         systemd.systemctl(&["start", "weave"])?;
         // All services are available as soon as systemd reports that the unit has started.
         let status = systemd.weave(&["status"])?.ok()?;
-        ensure!(status.contains("Service: proxy"), "{status}");
+        if !status.contains("Service: proxy") {
+            // The only exception is a slow Docker, for which the service does not wait.
+            wait_for("the proxy after a slow answer of Docker", LIMIT, || {
+                let (log, status) = (systemd.log()?, systemd.weave(&["status"])?.ok()?);
+                ensure!(
+                    log.contains("as soon as Docker answers: no answer") && status.contains("Service: proxy"),
+                    "{status}{log}"
+                );
+                Ok(Some(()))
+            })?;
+        }
         check_features(&systemd)?;
         check_restart(&systemd)?;
         check_stop(&systemd)

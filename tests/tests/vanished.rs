@@ -46,7 +46,12 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         host.weave(&["dns-add", &first.id(), "-h", "first.weave.local"])?
             .ok()?;
         netns::destroy(first.netns())?;
-        host.weave(&["dns-remove", &first.id()])?.ok()?;
+        // The command waits 5 s for the kernel to remove the interface, which may take longer on a busy machine.
+        wait_for("the interface to be removed", LIMIT, || {
+            let output = host.weave(&["dns-remove", &first.id()])?;
+            Ok((!output.stderr.contains("a process still uses")).then_some(output))
+        })?
+        .ok()?;
         ensure!(host.weave(&["dns-lookup", "first"])?.ok()?.trim().is_empty());
         ensure!(host.detach(&first, &[])? == [address]);
         wait_free(host, &[&first.id()])?;

@@ -199,9 +199,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_truncated_answer_is_retried_over_tcp() {
-        let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        // A port that is free for one transport may be in use for the other.
+        let (tcp, udp) = loop {
+            let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            match UdpSocket::bind(tcp.local_addr().unwrap()).await {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+                udp => break (tcp, udp.unwrap()),
+            }
+        };
         let server = udp.local_addr().unwrap();
-        let tcp = TcpListener::bind(server).await.unwrap();
         tokio::spawn(async move {
             let mut buffer = [0; 512];
             let (length, from) = udp.recv_from(&mut buffer).await.unwrap();

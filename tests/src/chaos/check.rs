@@ -312,7 +312,7 @@ pub fn logs(lab: &Lab) -> Result<()> {
         let log = host.log();
         let bad: Vec<&str> = log
             .lines()
-            .filter(|line| line.contains("panicked") || line.contains(" ERROR "))
+            .filter(|line| line.contains("panicked") || line.starts_with("ERRO: "))
             .take(10)
             .collect();
         ensure!(bad.is_empty(), "the log of {}: {bad:#?}", host.name());

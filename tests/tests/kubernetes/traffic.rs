@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_tests::kubernetes::{Cluster, OUTSIDE, Pod, eventually, pod_spec, request_tcp, request_udp};
+use weave_tests::policy::receive_sender_address;
 use weave_tests::process::{LIMIT, wait_for_without_backoff};
 
 use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
@@ -205,7 +206,7 @@ fn check_update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Po
                         socket.peer_addr()
                     )
                 };
-                socket.recv(&mut [0]).with_context(lost)?;
+                receive_sender_address(socket).with_context(lost)?;
             }
             thread::sleep(Duration::from_millis(5));
         }

@@ -1,5 +1,7 @@
 //! `weave policy` and the policy folder, as a user sees them.
 
+use std::io::Write as _;
+
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_tests::lab::{Host, Plan};
@@ -178,7 +180,11 @@ fn a_folder_publishes_and_withdraws_its_documents() {
         wait_text("web.yaml on h1", || list(two))?;
 
         // An invalid edit is reported, and the last valid version stays in force.
-        std::fs::write(&file, ALLOW_WEB.replace("- from", "- form"))?;
+        // The file is not truncated first, because the daemon would take an empty file for a valid edit.
+        std::fs::File::options()
+            .write(true)
+            .open(&file)?
+            .write_all(ALLOW_WEB.replace("- from", "- form").as_bytes())?;
         wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || list(one))?;
         ensure!(
             list(one)?.contains("web.yaml on h1"),

@@ -135,7 +135,16 @@ fn a_reused_address_does_not_inherit_permissions() {
         // container. Both are denied until they have the label.
         for container in [client.container, host.container("next")?] {
             let cidr = format!("{}/12", client.ip);
-            host.attach(&container, &[&cidr])?;
+            let attached = host.weave(&["attach", &cidr, &container.id()])?;
+            ensure!(attached.success(), "{attached}");
+            // `attach` waits only three seconds for a busy host, and then warns that it may still have the old rules.
+            if attached.stderr.contains("has not confirmed") {
+                let [from, to] = [client.ip.to_string(), format!("{}:80", server.ip)];
+                wait_for("the rules on the server's host", LIMIT, || {
+                    let check = lab.host(2)?.weave(&["policy", "check", &from, &to])?;
+                    Ok((check.code == 2).then_some(()))
+                })?;
+            }
             let next = App {
                 container,
                 ip: client.ip,

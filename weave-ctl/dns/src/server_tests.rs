@@ -392,6 +392,11 @@ async fn dead_upstream_server_does_not_delay_clients() {
     stream.write_all(&frame(&query("b.example.", 1))).unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
     assert!(live.queried_labels().len() >= 21 && live.queried_labels().contains(&"tcp b".to_owned()));
+    // No client has waited for the thread of the dead server.
+    let started = std::time::Instant::now();
+    while started.elapsed() < TIMEOUT && dead.queried_labels().is_empty() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
     assert!(!dead.queried_labels().is_empty(), "the dead server was asked too");
     assert_eq!(server.handle().counts().forwarded, 21);
     server.stop().await;
@@ -638,6 +643,11 @@ async fn one_client_cannot_exhaust_the_server() {
     }
     let refused = receive(&greedy);
     assert_eq!(refused.metadata.response_code, ResponseCode::ServFail);
+    // The kernel drops all queries while the flood fills the server's socket. An answer shows that the flood was read.
+    let (probe, local) = (client(to), query("seven.weave.local.", 1).to_vec().unwrap());
+    probe.set_read_timeout(Some(TIMEOUT / 600)).unwrap();
+    let is_answered = (0..600).any(|_| probe.send(&local).and_then(|_| probe.recv(&mut [0; 512])).is_ok());
+    assert!(is_answered, "no answer after the flood");
     let connections: Vec<TcpStream> = (0..300).map(|_| connect(to)).collect();
     // A client with another address.
     let socket = UdpSocket::bind(loopback(43, 0)).unwrap();

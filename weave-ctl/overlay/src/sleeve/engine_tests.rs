@@ -477,6 +477,11 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
                 "frames without short ID have no VLAN tag"
             );
         }
+        // The worker counts packets after it has sent them.
+        a.wait_for("two packets", |a| {
+            a.engine.counters().sent_packets >= before.sent_packets + 2
+        })
+        .await;
         let after = a.engine.counters();
         assert_eq!(after.sent_packets - before.sent_packets, 2);
         assert_eq!(after.sent_batches - before.sent_batches, 1);
@@ -545,8 +550,12 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     .await
     .unwrap();
     a.assert_ping(&b, 56).await;
-    let counters = b.engine.counters();
-    assert!(counters.drop_malformed > 0 && counters.drop_forged > 0 && counters.drop_unknown_sender > 0);
+    // Another worker may have answered the ping.
+    b.wait_for("each kind of drop", |b| {
+        let counters = b.engine.counters();
+        counters.drop_malformed > 0 && counters.drop_forged > 0 && counters.drop_unknown_sender > 0
+    })
+    .await;
     assert!(b.events.lock().unwrap().iter().all(|(conn, _)| *conn == 1));
     assert_eq!(b.engine.error(), None);
 }
@@ -568,7 +577,9 @@ async fn unencrypted_data_from_another_address_is_dropped() {
     let moved = IpAddr::from([192, 0, 1, 7]);
     a.engine.update(1, state(moved));
     let (ok, _) = a.command("ping", "-c 1 -W 0.2 10.9.0.2").await;
-    assert!(!ok && b.engine.counters().drop_wrong_source > 0);
+    assert!(!ok);
+    b.wait_for("the drop", |b| b.engine.counters().drop_wrong_source > 0)
+        .await;
     // A heartbeat is accepted: the daemon learns the new address from the heartbeat.
     a.send(1, SpecialFrame::Heartbeat { conn_uid: 5 }).await.unwrap();
     let from = SocketAddr::new(moved, PORT);
@@ -844,7 +855,8 @@ async fn frames_are_relayed_to_the_fast_path() {
     a.set_mtu(1414).await;
     a.ip("neighbour replace 10.9.0.2 lladdr 02:00:00:00:00:02 dev sleeve")
         .await;
-    let (ok, text) = a.command("ping", "-M do -c 1 -w 10 -s 1300 10.9.0.2").await;
+    // `-W` sends one packet only. `-w` would send another one each second, which would be counted too.
+    let (ok, text) = a.command("ping", "-M do -c 1 -W 20 -s 1300 10.9.0.2").await;
     assert!(!ok && text.contains("mtu") && text.contains("1000"), "{text}");
     let counters = relay.engine.counters();
     assert_eq!((counters.too_big, counters.relayed_vxlan), (1, 3), "{text}");
