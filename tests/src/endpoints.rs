@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::lab::{Container, Host, Lab};
 use crate::process::{self, Background, LIMIT, Output};
-use crate::traffic::bulk_tcp;
+use crate::traffic::{bulk_tcp, bulk_tcp_with_callback};
 
 /// Attached container and its address.
 #[derive(Clone, Debug)]
@@ -80,6 +80,25 @@ pub fn bulk_tcp_both_ways(one: &Endpoint, two: &Endpoint, bytes: usize) -> Resul
         .context("the transfer to the second container failed")?;
     bulk_tcp(two.container.netns(), one.container.netns(), one.ip, bytes)
         .context("the transfer to the first container failed")
+}
+
+/// Sends `bytes` bytes over TCP in one direction, and calls `halfway` when half of them have arrived.
+///
+/// # Errors
+/// As [`bulk_tcp_with_callback`].
+pub fn bulk_tcp_between(
+    from: &Endpoint,
+    to: &Endpoint,
+    bytes: usize,
+    halfway: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
+    bulk_tcp_with_callback(
+        from.container.netns(),
+        to.container.netns(),
+        to.ip,
+        bytes,
+        halfway,
+    )
 }
 
 /// Sends three pings of `size` bytes, IP header included. `df` is the argument of ping's option `-M`: `do` sets the DF

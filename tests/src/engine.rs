@@ -4,6 +4,7 @@
 //! first process of the PID namespace is killed, the engine and all its containers end. The weave daemon has to be in
 //! the same PID namespace to find the containers' processes; [`Engine::launch`] starts it there.
 
+use std::fmt::Display;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -301,6 +302,19 @@ impl<'a> Engine<'a> {
         args.extend([image, "sleep", "100000"]);
         let id = self.docker(&args)?.ok()?;
         Ok(id.trim().to_owned())
+    }
+
+    /// Waits until `target`, an address or a name, answers a ping from a container.
+    ///
+    /// # Errors
+    /// If there is no response within the time limit.
+    pub fn wait_ping(&self, container: &str, target: impl Display) -> Result<()> {
+        let target = target.to_string();
+        let ping = ["exec", container, "ping", "-c", "1", "-W", "1", &target];
+        wait_for(&format!("{container} to reach {target}"), LIMIT, || {
+            self.docker(&ping)?.ok().map(Some)
+        })
+        .map(drop)
     }
 
     /// Runs `weave-ctl ARGS…` in the engine's namespaces.

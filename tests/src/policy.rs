@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use socket2::{Domain, SockRef, Socket, Type};
-use weave_report::Report;
 use weave_report::policy::Policy;
 
 use crate::lab::{Container, Host, Lab, netns};
@@ -66,8 +65,7 @@ pub fn apply(host: &Host, documents: &[Value]) -> Result<()> {
 
 /// Returns the policy section of the daemon's report.
 pub fn report(host: &Host) -> Result<Policy> {
-    let report: Report = serde_json::from_str(&host.weave(&["report"])?.ok()?)?;
-    Ok(report.policy.unwrap_or_default())
+    Ok(host.report()?.policy.unwrap_or_default())
 }
 
 /// Returns the number of packets that the hosts have denied.

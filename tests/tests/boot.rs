@@ -114,11 +114,6 @@ fn launch_clone(host: &Host, args: &[&str]) -> Result<()> {
         .map(drop)
 }
 
-fn peer_name(host: &Host) -> Result<String> {
-    let name = host.weave(&["report", "-f", "{{.Router.Name}}"])?.ok()?;
-    Ok(name.trim().to_owned())
-}
-
 /// The cloned host has run alone and attached a container before it joins. The host that the cluster knows must keep
 /// its peer name.
 #[test]
@@ -129,8 +124,11 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
         launch_clone(clone, &[])?;
         let (_, duplicate) = clone.attached("c3")?;
         launch_clone(known, &[])?;
-        let name = peer_name(known)?;
-        ensure!(name == peer_name(clone)?, "the hosts have different peer names");
+        let name = known.reported_name()?;
+        ensure!(
+            name == clone.reported_name()?,
+            "the hosts have different peer names"
+        );
         let (one, address) = known.attached("c1")?;
         ensure!(
             duplicate == address,
@@ -152,8 +150,14 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
                 Ok(text.contains(words).then_some(()))
             })?;
         }
-        ensure!(peer_name(known)? == name, "the known host has a new peer name");
-        ensure!(peer_name(clone)? != name, "two hosts have the same peer name");
+        ensure!(
+            known.reported_name()? == name,
+            "the known host has a new peer name"
+        );
+        ensure!(
+            clone.reported_name()? != name,
+            "two hosts have the same peer name"
+        );
 
         // Addresses of the cluster are not allocated a second time.
         let (three, third) = clone.attached("c4")?;

@@ -6,8 +6,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
 use weave_tests::engine::need;
-use weave_tests::lab::{Container, Host, Lab, Plan, netns};
-use weave_tests::load::{self, CONTROL};
+use weave_tests::lab::{Container, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Runs `ip` in the container once for each command in `script`. The commands are separated by `"; "`.
@@ -20,11 +19,6 @@ fn ip_commands(container: &Container, script: &str) -> Result<()> {
         netns::ip(&args)?;
     }
     Ok(())
-}
-
-/// Returns a page of the daemon's HTTP API.
-fn page(host: &Host, path: &str) -> Result<String> {
-    netns::inside(host.netns(), || load::get(CONTROL.parse()?, path, LIMIT))
 }
 
 #[test]
@@ -47,7 +41,7 @@ fn detach_works_after_a_container_changed_its_interfaces() {
         renaming.wait_ping(target)?;
         ensure!(one.detach(&renaming, &[])? == [address]);
         renaming.no_ping(target)?;
-        let owned = page(one, "/ip")?;
+        let owned = one.page("/ip")?;
         ensure!(!owned.contains(&renaming.id()), "{owned}");
         let (next, given) = one.attached("next")?;
         ensure!(

@@ -77,11 +77,6 @@ fn allocate_until_refused(host: &Host, prefix: &str) -> Result<usize> {
     anyhow::bail!("no allocation was refused")
 }
 
-/// Returns a page of the daemon's HTTP API.
-fn page(host: &Host, path: &str) -> Result<String> {
-    netns::inside(host.netns(), || load::get(CONTROL.parse()?, path, LIMIT))
-}
-
 fn wait_allocated(host: &Host, id: &str) -> Result<()> {
     wait_for("an address", LIMIT, || {
         let answer = allocate(host, id)?;
@@ -122,14 +117,14 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         // `status`, `doctor` and the metrics report the problem.
         ensure!(one.weave(&["status"])?.ok()?.contains("nothing can be saved"));
         ensure!(one.weave(&["doctor"])?.to_string().contains("not-saved"));
-        ensure!(page(one, "/metrics")?.contains("\nweave_disk_refuses 1\n"));
+        ensure!(one.page("/metrics")?.contains("\nweave_disk_refuses 1\n"));
 
         // The daemon starts with a full disk. It knows all confirmed allocations, and not the refused one.
         one.kill_daemon()?;
         one.launch(&["--resume"])?;
         one.wait_connections(1, "established")?;
         a.wait_ping(there)?;
-        let owned = page(one, "/ip")?;
+        let owned = one.page("/ip")?;
         let last = |number: usize| format!("\"x{number}\"");
         ensure!(
             allocated == 0 || owned.contains(&last(allocated - 1)),
@@ -184,7 +179,7 @@ fn allocations_resume_after_a_read_only_or_emptied_disk() {
         wait_allocated(host, "c")?;
         host.kill_daemon()?;
         host.launch(&["--resume"])?;
-        let owned = page(host, "/ip")?;
+        let owned = host.page("/ip")?;
         for id in [container.id().as_str(), "b", "c"] {
             ensure!(owned.contains(&format!("\"{id}\"")), "{id}: {owned}");
         }

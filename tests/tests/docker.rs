@@ -22,11 +22,7 @@ fn docker_containers_can_be_attached() {
             "attach by ID returned another address"
         );
         other.wait_ping(address)?;
-        let target = other_address.to_string();
-        wait_for("a ping response from the other host", LIMIT, || {
-            let pinged = engine.docker(&["exec", "web", "ping", "-c", "1", "-W", "1", &target])?;
-            pinged.ok().map(Some)
-        })?;
+        engine.wait_ping("web", other_address)?;
 
         // `ps` prints the short ID, or the name that was given.
         let short = id.get(..12).context("docker run printed no ID")?;

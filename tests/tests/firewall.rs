@@ -9,7 +9,7 @@ use weave_tests::endpoints::{both_families, implied_ipv6};
 use weave_tests::engine::{Engine, GATEWAY, need};
 use weave_tests::lab::firewalld::Firewalld;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, host_firewall, netns};
-use weave_tests::process::{LIMIT, Output, wait_for};
+use weave_tests::process::{LIMIT, wait_for};
 
 const PORT: u16 = 5997;
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 9, 9, 9);
@@ -17,14 +17,10 @@ const GROUP: Ipv4Addr = Ipv4Addr::new(239, 9, 9, 9);
 const BROADCAST: Ipv4Addr = Ipv4Addr::new(10, 47, 255, 255);
 const NAME: &str = "a.weave.local";
 
-fn sh(host: &Host, script: &str) -> Result<Output> {
-    host.exec(&["sh", "-ec", script])
-}
-
 /// Returns all firewall rules of the host, without packet counts.
 fn rules(host: &Host) -> Result<String> {
     let legacy = "for p in iptables-legacy ip6tables-legacy; do $p -S; done";
-    sh(host, &format!("nft -s list ruleset; {legacy}"))?.ok()
+    host.sh(&format!("nft -s list ruleset; {legacy}"))
 }
 
 /// Container that receives UDP packets.
@@ -153,7 +149,7 @@ impl Containers {
             .iter()
             .zip(host.both_families()?)
         {
-            sh(machine, &format!("ip route add {subnet} via {router}"))?.ok()?;
+            machine.sh(&format!("ip route add {subnet} via {router}"))?;
         }
         for receiver in &self.receivers {
             for gateway in both_families(self.exposed.parse()?) {
@@ -198,11 +194,7 @@ fn check_typical_firewall(name: &str, options: Options, connection: &str) {
 
         // It also restores them after a complete flush. The loop retries because `-X` fails if the daemon has restored
         // a rule since `-F`.
-        sh(
-            host,
-            "until iptables -F && iptables -X; do :; done; nft flush ruleset",
-        )?
-        .ok()?;
+        host.sh("until iptables -F && iptables -X; do :; done; nft flush ruleset")?;
         host_firewall::load(host.netns())?;
         site.check("after a flush")?;
 
@@ -244,13 +236,13 @@ fn firewall_with_legacy_iptables() {
         // does not report changes of legacy rules.
         let drop = "iptables-legacy -P FORWARD DROP; ip6tables-legacy -P FORWARD DROP; iptables-legacy -P INPUT DROP;
             iptables-legacy -A INPUT -i lo -j ACCEPT; iptables-legacy -A INPUT -i eth0 -j ACCEPT";
-        sh(host, drop)?.ok()?;
+        host.sh(drop)?;
         site.check("after Docker's start")?;
 
         // The daemon restores its rules after a flush. `-X` fails if it has restored one since `-F`, hence the loop.
-        sh(host, "until iptables-legacy -F && iptables-legacy -X; do :; done")?.ok()?;
-        sh(host, "iptables-legacy -A INPUT -i lo -j ACCEPT")?.ok()?;
-        sh(host, "iptables-legacy -A INPUT -i eth0 -j ACCEPT")?.ok()?;
+        host.sh("until iptables-legacy -F && iptables-legacy -X; do :; done")?;
+        host.sh("iptables-legacy -A INPUT -i lo -j ACCEPT")?;
+        host.sh("iptables-legacy -A INPUT -i eth0 -j ACCEPT")?;
         site.check("after a flush")?;
 
         // `reset` removes weave's chains and keeps the administrator's policy.
@@ -298,7 +290,7 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
             .stderr;
         for remedy in remedies {
             ensure!(printed.contains(&remedy), "{remedy} is missing: {printed}");
-            sh(host, &remedy)?.ok()?;
+            host.sh(&remedy)?;
         }
         site.check("after the suggested changes")?;
         site.check_routed(machine, "after the suggested changes")?;

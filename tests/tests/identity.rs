@@ -21,18 +21,12 @@ fn launch_with_default_name(host: &Host, args: &[&str]) -> Result<()> {
     host.weave(&all)?.ok().map(drop)
 }
 
-/// Returns the host's peer name.
-fn peer_name(host: &Host) -> Result<String> {
-    let name = host.weave(&["report", "-f", "{{.Router.Name}}"])?.ok()?;
-    Ok(name.trim().to_owned())
-}
-
 fn wait_renamed(host: &Host, from: &str) -> Result<String> {
     wait_for(
         &format!("a new peer name instead of {from} on {}", host.name()),
         LIMIT,
         || {
-            let name = peer_name(host)?;
+            let name = host.reported_name()?;
             Ok((!name.is_empty() && name != from).then_some(name))
         },
     )
@@ -43,7 +37,7 @@ fn the_cloned_host_without_containers_is_renamed() {
     Plan::mesh(2).test("clones", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         launch_with_default_name(first, &[])?;
-        let shared = peer_name(first)?;
+        let shared = first.reported_name()?;
         let (one, address) = first.attached("c1")?;
 
         // The second host starts with the same peer name. It has no containers, so it takes a new name.
@@ -65,7 +59,7 @@ fn the_cloned_host_without_containers_is_renamed() {
         launch_with_default_name(second, &[&target])?;
         first.wait_connections(1, "established fastdp")?;
         ensure!(
-            (peer_name(first)?, peer_name(second)?) == (shared, other),
+            (first.reported_name()?, second.reported_name()?) == (shared, other),
             "peer names have changed"
         );
         two.wait_ping(address)?;
@@ -84,7 +78,7 @@ fn a_third_peer_detects_a_copied_data_directory() {
         let options = ["--no-discovery", &target];
         third.launch(&[])?;
         launch_with_default_name(first, &options)?;
-        let shared = peer_name(first)?;
+        let shared = first.reported_name()?;
         let (_, address) = first.attached("c1")?;
         first.weave(&["stop"])?.ok()?;
         copy(&first.data_dir(), &second.data_dir())?;
@@ -96,7 +90,7 @@ fn a_third_peer_detects_a_copied_data_directory() {
         launch_with_default_name(second, &options)?;
         wait_renamed(second, &shared)?;
         ensure!(
-            peer_name(first)? == shared,
+            first.reported_name()? == shared,
             "the host with the container was renamed"
         );
         third.wait_connections(2, "established fastdp")?;

@@ -297,19 +297,11 @@ fn docker_networks_have_both_families() {
                 .parse()
                 .with_context(|| format!("inspect printed {output:?}"))
         };
-        let ping = |engine: &Engine, name: &str, target: Ipv6Addr| {
-            wait_for(&format!("an answer from {target}"), LIMIT, || {
-                // An IPv4-mapped address is pinged over IPv4.
-                let target = target.to_canonical().to_string();
-                let pinged = engine.docker(&["exec", name, "ping", "-c", "1", "-W", "1", &target])?;
-                pinged.ok().map(Some)
-            })
-        };
 
         // Containers in the default network reach each other over IPv6.
         one.run_with("box", &["--net=weave", "--name=first"])?;
         two.run_with("box", &["--net=weave", "--name=second"])?;
-        ping(&one, "first", address(&two, "second", "weave")?)?;
+        one.wait_ping("first", address(&two, "second", "weave")?)?;
 
         // A network with IPv6 addresses of its own, on both hosts.
         for engine in [&one, &two] {
@@ -322,17 +314,17 @@ fn docker_networks_have_both_families() {
         let (c, d) = (address(&one, "third", "six")?, address(&two, "fourth", "six")?);
         ensure!(d == "fd00:2::77".parse::<Ipv6Addr>()?, "{d}");
         ensure!(c.segments()[..2] == [0xfd00, 2], "{c}");
-        ping(&one, "third", d)?;
-        ping(&two, "fourth", c)?;
+        one.wait_ping("third", d)?;
+        two.wait_ping("fourth", c)?;
 
         // The same containers, with IPv6 between the hosts.
         two.weave(&["stop"])?.ok()?;
         two.launch(&["--no-discovery", &lab.host(1)?.ipv6()?.to_string()])?;
         lab.host(1)?
             .wait_connection_to(lab.host(2)?, &["[2001:db8::2]", "established"])?;
-        ping(&one, "third", d)?;
+        one.wait_ping("third", d)?;
         let format = "{{.NetworkSettings.Networks.weave.IPAddress}}";
         let ipv4 = two.docker(&["inspect", "--format", format, "second"])?.ok()?;
-        ping(&one, "first", ipv4.trim().parse::<Ipv4Addr>()?.to_ipv6_mapped()).map(drop)
+        one.wait_ping("first", ipv4.trim().parse::<Ipv4Addr>()?)
     });
 }

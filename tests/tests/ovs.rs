@@ -4,8 +4,8 @@
 use std::net::UdpSocket;
 
 use anyhow::{Context, Result, ensure};
+use weave_report::FastDatapath;
 use weave_report::fastdp::{OpenVswitch, UNCHECKED};
-use weave_report::{FastDatapath, Report};
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{
     Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, ping_size,
@@ -55,17 +55,13 @@ fn wait_overlay(first: &Host, second: &Host, overlay: &str) -> Result<()> {
     second.wait_connection_to(first, &parts).map(drop)
 }
 
-fn report(host: &Host) -> Result<Report> {
-    Ok(serde_json::from_str(&host.weave(&["report"])?.ok()?)?)
-}
-
 /// Waits until Open vSwitch works and the daemon's report satisfies `holds`.
 fn wait_report(host: &Host, what: &str, holds: impl Fn(&FastDatapath, &OpenVswitch) -> bool) -> Result<()> {
     // This text is part of the errors "cannot write ..." and "cannot update ...", which must never have occurred.
     let log = host.log();
     ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
     wait_for(what, LIMIT, || {
-        let fast = report(host)?.fast_datapath.unwrap_or_default();
+        let fast = host.report()?.fast_datapath.unwrap_or_default();
         let ovs = fast.open_vswitch.as_ref().filter(|ovs| ovs.trouble.is_none());
         ensure!(ovs.is_some_and(|ovs| holds(&fast, ovs)), "{fast:?}");
         Ok(Some(()))
@@ -135,7 +131,7 @@ fn check_refused(
     verdict: &str,
 ) -> Result<()> {
     let (second, socket) = (lab.host(2)?, listen(two)?);
-    let peers = report(second)?.router.peers;
+    let peers = second.report()?.router.peers;
     let id = |nick| {
         peers
             .iter()

@@ -22,24 +22,6 @@ fn address(engine: &Engine, container: &str, network: &str) -> Result<Ipv4Addr> 
         .with_context(|| format!("inspect printed {printed:?}"))
 }
 
-fn ping(engine: &Engine, container: &str, target: Ipv4Addr) -> Result<()> {
-    let what = format!("{container} to reach {target}");
-    wait_for(&what, LIMIT, || {
-        let pinged = engine.docker(&[
-            "exec",
-            container,
-            "ping",
-            "-c",
-            "1",
-            "-W",
-            "1",
-            &target.to_string(),
-        ])?;
-        pinged.ok().map(Some)
-    })
-    .map(drop)
-}
-
 /// Waits until WeaveDNS on the host resolves `name` to exactly these addresses.
 fn wait_resolved(host: &Host, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
     let mut expected: Vec<String> = addresses.iter().map(Ipv4Addr::to_string).collect();
@@ -96,8 +78,8 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             address(&one, "first", "weave")?,
             address(&two, "second", "weave")?,
         );
-        ping(&one, "first", second)?;
-        ping(&two, "second", first)?;
+        one.wait_ping("first", second)?;
+        two.wait_ping("second", first)?;
         wait_resolved(lab.host(2)?, "first", &[first])?;
         for name in ["second", "db"] {
             wait_resolved(lab.host(1)?, name, &[second])?;
@@ -133,7 +115,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         wait_resolved(lab.host(2)?, "first", &[first])?;
         let listed = one.weave(&["ps"])?.ok()?;
         ensure!(listed.contains(&format!("{first}/12")), "ps printed {listed}");
-        ping(&two, "second", first)?;
+        two.wait_ping("second", first)?;
         // The address of a running container is not allocated to another one.
         one.run_with("box", &["--net=weave", "--name=third"])?;
         ensure!(
@@ -208,7 +190,7 @@ fn docker_networks_have_subnets_and_options() {
             let got = address(&engine, name, network)?;
             ensure!(got.to_string() == expected, "{name} has {got}");
         }
-        ping(&engine, "mesh-next", "10.40.1.1".parse()?)?;
+        engine.wait_ping("mesh-next", "10.40.1.1")?;
 
         // Only the network with the multicast option has a multicast route.
         let routes = |name: &str| engine.docker(&["exec", name, "ip", "route"])?.ok();
@@ -375,12 +357,8 @@ fn the_number_of_threads_does_not_grow_with_containers() {
 
         // Checking the first and the last container is enough to show that all can resolve names.
         for name in [&names[0], &names[COUNT - 1]] {
-            ping(&engine, name, address(&engine, "first", "weave")?)?;
-            wait_for("a container to resolve the name of another", LIMIT, || {
-                let found =
-                    engine.docker(&["exec", name, "ping", "-c", "1", "-W", "1", "first.weave.local"])?;
-                Ok(found.success().then_some(()))
-            })?;
+            engine.wait_ping(name, address(&engine, "first", "weave")?)?;
+            engine.wait_ping(name, "first.weave.local")?;
         }
 
         // The margin of 10 allows for threads that briefly work in a container's namespace or wait for a file.

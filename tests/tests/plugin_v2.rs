@@ -27,15 +27,6 @@ fn address(engine: &Engine, container: &str) -> Result<String> {
         .to_owned())
 }
 
-/// Waits until `target` answers a ping from a container.
-fn wait_ping(engine: &Engine, container: &str, target: &str) -> Result<()> {
-    wait_for(&format!("{container} to reach {target}"), LIMIT, || {
-        let pinged = engine.docker(&["exec", container, "ping", "-c", "1", "-W", "1", target])?;
-        pinged.ok().map(Some)
-    })
-    .map(drop)
-}
-
 #[test]
 fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
     Plan::mesh(2).test("pluginv2", |lab: &Lab| {
@@ -106,7 +97,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         let [(id, _), (_, target)] = found.as_slice() else {
             unreachable!()
         };
-        wait_ping(one, id, target)
+        one.wait_ping(id, target)
     });
 }
 
@@ -166,19 +157,11 @@ fn the_container_image_runs_the_daemon() {
             engine.run(name, "none")?;
             addresses.push(weave(&["attach", name])?.trim().to_owned());
         }
-        wait_ping(
-            &engine,
-            "first",
-            addresses.last().context("no container was attached")?,
-        )?;
+        engine.wait_ping("first", addresses.last().context("no container was attached")?)?;
 
         // The network plugin and `weave expose` also work from the daemon's container.
         engine.run("third", "weave")?;
-        wait_ping(
-            &engine,
-            "third",
-            addresses.first().context("no container was attached")?,
-        )?;
+        engine.wait_ping("third", addresses.first().context("no container was attached")?)?;
         weave(&["expose"])?;
         Ok(())
     });

@@ -49,13 +49,7 @@ fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
 /// Waits until the address in `cidr` answers a ping from a container.
 fn wait_reaches(world: &World<'_>, from: &str, cidr: &str) -> Result<()> {
     let address = cidr.split('/').next().context("an empty address was given")?;
-    wait_for(&format!("{from} to reach {address}"), LIMIT, || {
-        let pinged = world
-            .engine
-            .docker(&["exec", from, "ping", "-c", "1", "-W", "1", address])?;
-        pinged.ok().map(Some)
-    })
-    .map(drop)
+    world.engine.wait_ping(from, address)
 }
 
 /// Checks that a container keeps its address when its process is killed from outside Docker and its restart policy

@@ -7,23 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use weave_tests::endpoints::{Endpoint, connection_address};
 use weave_tests::lab::firewall::SLEEVE_PORT;
-use weave_tests::lab::{Host, Lab, Options, Plan, netns};
+use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::random::Random;
+use weave_tests::sleeve::{ENCRYPTED, cases};
 use weave_tests::traffic::{Stream, bulk_tcp};
-
-const PASSWORD: &str = "correct horse battery staple";
-const PLAIN: &str = "established sleeve";
-const ENCRYPTED: &str = "established encrypted sleeve";
-
-/// Returns two cases, without and with a password: name of the lab, options, and state in `status connections`.
-fn cases(name: &str) -> [(String, Options, &'static str); 2] {
-    let plain = Options::new().no_fastdp();
-    [
-        (name.to_owned(), plain.clone(), PLAIN),
-        (format!("{name}-sealed"), plain.password(PASSWORD), ENCRYPTED),
-    ]
-}
 
 /// Returns the bytes of the host's peer name, as in packets of sleeve.
 fn peer_bytes(host: &Host) -> Result<Vec<u8>> {

@@ -4,26 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{
-    Endpoint, attach_all, bulk_tcp_both_ways, connection_address, first_and_last, wait_all_pings,
-    wait_large_ping,
+    Endpoint, attach_all, bulk_tcp_between, bulk_tcp_both_ways, connection_address, first_and_last,
+    wait_all_pings, wait_large_ping,
 };
 use weave_tests::impair::{Impairments, Relay};
 use weave_tests::lab::{Lab, Options, Plan, netns};
+use weave_tests::sleeve::{ENCRYPTED, PASSWORD, PLAIN, cases};
 use weave_tests::soak::Soak;
-use weave_tests::traffic::bulk_tcp_with_callback;
-
-const PASSWORD: &str = "correct horse battery staple";
-const PLAIN: &str = "established sleeve";
-const ENCRYPTED: &str = "established encrypted sleeve";
-
-/// Returns two cases, without and with a password: name of the lab, options, and state in `status connections`.
-fn cases(name: &str) -> [(String, Options, &'static str); 2] {
-    let plain = Options::new().no_fastdp();
-    [
-        (name.to_owned(), plain.clone(), PLAIN),
-        (format!("{name}-sealed"), plain.password(PASSWORD), ENCRYPTED),
-    ]
-}
 
 /// Launches all daemons, attaches a container on each host, and waits until all connections have the given state.
 fn launch_and_attach(lab: &Lab, state: &str) -> Result<Vec<Endpoint>> {
@@ -70,16 +57,10 @@ fn sleeve_adapts_to_a_smaller_path_mtu_without_notification() {
 
             // Halfway through a transfer, the path starts to drop long packets without sending ICMP errors.
             let mut block = None;
-            bulk_tcp_with_callback(
-                one.container.netns(),
-                two.container.netns(),
-                two.ip,
-                16 << 20,
-                || {
-                    block = Some(lab.drop_longer_than(1300)?);
-                    Ok(())
-                },
-            )?;
+            bulk_tcp_between(one, two, 16 << 20, || {
+                block = Some(lab.drop_longer_than(1300)?);
+                Ok(())
+            })?;
             wait_large_ping(&one.container, two.ip)?;
             let dropped = block.context("the firewall rule was not added")?.dropped()?;
             ensure!(dropped > 0, "the firewall dropped no packets");
@@ -97,18 +78,12 @@ fn sleeve_adapts_to_a_smaller_mtu_of_the_interface() {
             bulk_tcp_both_ways(one, two, 1 << 20)?;
 
             // Halfway through a transfer, the MTU of both underlay interfaces shrinks.
-            bulk_tcp_with_callback(
-                one.container.netns(),
-                two.container.netns(),
-                two.ip,
-                16 << 20,
-                || {
-                    for host in lab.hosts() {
-                        netns::ip(&["-n", host.netns(), "link", "set", "eth0", "mtu", "1300"])?;
-                    }
-                    Ok(())
-                },
-            )?;
+            bulk_tcp_between(one, two, 16 << 20, || {
+                for host in lab.hosts() {
+                    netns::ip(&["-n", host.netns(), "link", "set", "eth0", "mtu", "1300"])?;
+                }
+                Ok(())
+            })?;
             wait_large_ping(&one.container, two.ip)?;
             bulk_tcp_both_ways(one, two, 1 << 20)
         });

@@ -8,12 +8,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::heartbeat;
 use weave_tests::endpoints::{
-    attach_all, connection_address, first_and_last, longest_ping_gap, wait_all_pings,
+    attach_all, bulk_tcp_between, connection_address, first_and_last, longest_ping_gap, wait_all_pings,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Block, Host, Lab, Options, Plan, netns};
 use weave_tests::process::{self, LIMIT};
-use weave_tests::traffic::{Stream, bulk_tcp_with_callback};
+use weave_tests::traffic::Stream;
 
 const PING_INTERVAL: Duration = Duration::from_millis(20);
 const FAST: &str = "established fastdp";
@@ -183,31 +183,19 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
 
         // VXLAN is blocked halfway through the first transfer.
         let mut block = None;
-        bulk_tcp_with_callback(
-            one.container.netns(),
-            two.container.netns(),
-            two.ip,
-            64 << 20,
-            || {
-                block = Some(lab.block_vxlan(first, second)?);
-                Ok(())
-            },
-        )
+        bulk_tcp_between(one, two, 64 << 20, || {
+            block = Some(lab.block_vxlan(first, second)?);
+            Ok(())
+        })
         .context("the transfer failed on the change to sleeve")?;
         first.wait_connection_to(second, &[SLEEVE])?;
 
         // The block is lifted halfway through the second transfer.
         let mut lifted = Ok(());
-        bulk_tcp_with_callback(
-            one.container.netns(),
-            two.container.netns(),
-            two.ip,
-            64 << 20,
-            || {
-                lifted = block.take().map_or(Ok(()), Block::unblock);
-                Ok(())
-            },
-        )
+        bulk_tcp_between(one, two, 64 << 20, || {
+            lifted = block.take().map_or(Ok(()), Block::unblock);
+            Ok(())
+        })
         .context("the transfer failed on the return to the fast path")?;
         lifted?;
         first.wait_connection_to(second, &[FAST])?;

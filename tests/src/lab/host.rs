@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+use weave_report::Report;
 
 use super::{Container, Options, Underlay, firewalld, host_firewall, netns, sweep, underlay};
 use crate::endpoints::Endpoint;
+use crate::load::{self, CONTROL};
 use crate::process::{self, Background, LIMIT, Output};
 
 /// Virtual host: a network namespace with its own folders for runtime files, data and BPF pins.
@@ -311,6 +313,31 @@ impl Host {
         let mut all = vec!["weave-ctl"];
         all.extend(args);
         self.exec(&all)
+    }
+
+    /// Returns the daemon's report, from `weave-ctl report`.
+    ///
+    /// # Errors
+    /// If the command fails, or its output cannot be parsed.
+    pub fn report(&self) -> Result<Report> {
+        Ok(serde_json::from_str(&self.weave(&["report"])?.ok()?)?)
+    }
+
+    /// Returns the peer name that the daemon uses, which may differ from [`Host::peer_name`].
+    ///
+    /// # Errors
+    /// If the daemon does not respond.
+    pub fn reported_name(&self) -> Result<String> {
+        let name = self.weave(&["report", "-f", "{{.Router.Name}}"])?.ok()?;
+        Ok(name.trim().to_owned())
+    }
+
+    /// Returns a page of the daemon's HTTP API.
+    ///
+    /// # Errors
+    /// As [`load::get`].
+    pub fn page(&self, path: &str) -> Result<String> {
+        netns::inside(self.netns(), || load::get(CONTROL.parse()?, path, LIMIT))
     }
 
     /// Runs `weave-ctl launch` with the host's peer name, its nickname, its [`Options`], and `args`. The daemon is not

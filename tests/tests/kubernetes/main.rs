@@ -63,12 +63,8 @@ fn ping(from: &Pod, to: &Pod) -> Result<()> {
     eventually(&format!("{} to reach {}", from.name, to.name), once).map(drop)
 }
 
-fn report(host: &Host) -> Result<weave_report::Report> {
-    Ok(serde_json::from_str(&host.weave(&["report"])?.ok()?)?)
-}
-
 fn ipam(host: &Host) -> Result<Ipam> {
-    report(host)?.ipam.context("no address allocation")
+    host.report()?.ipam.context("no address allocation")
 }
 
 #[test]

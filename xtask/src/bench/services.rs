@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
 use weave_tests::echo::Server;
-use weave_tests::lab::{Container, Lab, Options, Plan, netns};
+use weave_tests::endpoints::Endpoint;
+use weave_tests::lab::{Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 use super::paths;
@@ -37,8 +38,6 @@ pub struct Arguments {
     built: bool,
 }
 
-type Attached = (Container, Ipv4Addr);
-
 /// Prints the measurements. Fails if one misses its goal.
 pub fn run(arguments: &Arguments) -> Result<()> {
     if !arguments.debug && !ensure_release_build_as_root(arguments.built)? {
@@ -55,7 +54,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let mut others = Vec::new();
     for (path, host) in ["local", "fast path", "sleeve"].into_iter().zip(lab.hosts()) {
         host.wait_connections(2, "established")?;
-        others.push((path, host.attached("other")?));
+        others.push((path, host.endpoint("other")?));
     }
     lab.host(1)?.wait_connection_to(lab.host(2)?, &["fastdp"])?;
     let deviation = limits(&lab, &others, arguments)?;
@@ -71,15 +70,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Returns the largest relative deviation from a limit.
-fn limits(lab: &Lab, others: &[(&str, Attached)], arguments: &Arguments) -> Result<f64> {
+fn limits(lab: &Lab, others: &[(&str, Endpoint)], arguments: &Arguments) -> Result<f64> {
     heading("Bandwidth limits, Mbit/s");
     println!(
         "| limit | path | direction | TCP payload | with headers | deviation |\n|---|---|---|---|---|---|"
     );
-    let (limited, mut worst) = (lab.host(1)?.attached("limited")?, 0.0_f64);
+    let (limited, mut worst) = (lab.host(1)?.endpoint("limited")?, 0.0_f64);
     for rate in &arguments.rates {
         lab.host(1)?
-            .attach(&limited.0, &["--rate", &format!("{rate}mbit")])?;
+            .attach(&limited.container, &["--rate", &format!("{rate}mbit")])?;
         for (path, other) in others {
             for (direction, from, to) in [("out", &limited, other), ("in", other, &limited)] {
                 let (payload, frames) = transfer(from, to, arguments.seconds)?;
@@ -96,10 +95,10 @@ fn limits(lab: &Lab, others: &[(&str, Attached)], arguments: &Arguments) -> Resu
 }
 
 /// Returns the rate of one TCP stream in Mbit/s, without and with headers.
-fn transfer(from: &Attached, to: &Attached, seconds: u32) -> Result<(f64, f64)> {
-    from.0.wait_ping(to.1)?;
+fn transfer(from: &Endpoint, to: &Endpoint, seconds: u32) -> Result<(f64, f64)> {
+    from.container.wait_ping(to.ip)?;
     // In reverse mode the receiver measures, so that no data in buffers count.
-    let server = from.0.spawn(&["iperf3", "--server", "--one-off"])?;
+    let server = from.container.spawn(&["iperf3", "--server", "--one-off"])?;
     wait_for("iperf3", LIMIT, || {
         Ok(netns::listens(server.pid(), PORT).then_some(()))
     })?;
@@ -109,11 +108,11 @@ fn transfer(from: &Attached, to: &Attached, seconds: u32) -> Result<(f64, f64)> 
         "--reverse",
         "--omit=1",
         "--client",
-        &from.1.to_string(),
+        &from.ip.to_string(),
         "--time",
         &seconds.to_string(),
     ];
-    let result: Value = serde_json::from_str(&to.0.exec(&client)?.ok()?)?;
+    let result: Value = serde_json::from_str(&to.container.exec(&client)?.ok()?)?;
     let number = |path| result.pointer(path).and_then(Value::as_f64).context(path);
     let payload = number("/end/sum_received/bits_per_second")? / 1e6;
     Ok((
@@ -123,20 +122,20 @@ fn transfer(from: &Attached, to: &Attached, seconds: u32) -> Result<(f64, f64)> 
 }
 
 /// Moves an address from host to host, and returns the longest time until the clients on all hosts had an answer.
-fn moves(lab: &Lab, clients: &[(&str, Attached)]) -> Result<Duration> {
+fn moves(lab: &Lab, clients: &[(&str, Endpoint)]) -> Result<Duration> {
     heading("Moves: from the start of attach until clients on all hosts have an answer");
     let mut host = lab.host(1)?;
     let (container, address) = host.attached("mover")?;
     let _server = Server::start(container.netns(), PORT, "mover")?;
     let mut slowest = Duration::ZERO;
     for next in lab.hosts().iter().cycle().skip(1).take(6) {
-        for (_, (client, _)) in clients {
-            client.wait_ping(address)?;
+        for (_, client) in clients {
+            client.container.wait_ping(address)?;
         }
         host.detach(&container, &[])?;
         let mut waiting = Vec::new();
-        for (_, (client, _)) in clients {
-            let socket = netns::inside(client.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        for (_, client) in clients {
+            let socket = netns::inside(client.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
             waiting.push(std::thread::spawn(move || first_answer(&socket, address)));
         }
         let start = Instant::now();
