@@ -89,7 +89,7 @@ impl Channel for TestChannel {
     fn encode(&mut self, _: i64, data: &GossipData) -> Vec<u8> {
         numbers(data).iter().flat_map(|n| n.to_be_bytes()).collect()
     }
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, _: &str) {
         self.gone.push(peer);
     }
 }

@@ -257,7 +257,7 @@ impl Channel for Names {
         Some(self)
     }
 
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, _: &str) {
         self.forget(peer);
     }
 }

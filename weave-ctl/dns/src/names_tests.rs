@@ -164,7 +164,7 @@ fn deleted_names_are_not_answered() {
         },
     );
     assert_eq!(names.reverse(ip(1)).map(Id::hostname), Some("One.weave.local."));
-    names.on_peer_removed(&mut out, peer(1));
+    names.on_peer_removed(&mut out, peer(1), "");
     assert_eq!(origins(&names), []);
     assert_eq!(names.reverse(ip(1)).map(Id::hostname), Some("zwei.weave.local."));
     assert_eq!(names.reverse(ip(2)), None);
@@ -290,7 +290,7 @@ fn entries_per_peer_are_limited() {
         Err(NameError::TooMany(MAX_PER_ORIGIN))
     );
     for origin in [1, 100].into_iter().chain(10..20) {
-        names.on_peer_removed(&mut out, peer(origin));
+        names.on_peer_removed(&mut out, peer(origin), "");
     }
     assert_eq!(names.size(), MAX_PER_ORIGIN);
 }
@@ -372,6 +372,6 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
     assert_eq!(ours.names().count(), 1);
     assert!(theirs.take_changes().is_empty());
     assert_eq!(theirs.remove(&mut out, &Filter::default()), 0);
-    ours.on_peer_removed(&mut out, peer(1));
+    ours.on_peer_removed(&mut out, peer(1), "");
     assert!(ours.ipv6_ranges().is_empty());
 }

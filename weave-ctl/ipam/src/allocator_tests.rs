@@ -743,13 +743,25 @@ fn nicknames_follow_the_topology() {
     net.at(0, |a, out| a.on_gossip(out, &state.encode(UNIX)).map(|_| ()))
         .unwrap();
     assert_eq!(net.allocators[0].peers.nicknames.len(), 8);
-    net.allocators[0].on_peer_removed(&mut net.out, peer(2));
+    net.allocators[0].on_peer_removed(&mut net.out, peer(2), "");
     assert_eq!(net.allocators[0].peers.nicknames.len(), 7);
     assert_eq!(net.allocators[0].peers.nicknames[&peer(0)], "host1");
     net.allocate(1, "a", "10.2.0.0/16");
     net.gossip();
     let names: Vec<PeerName> = net.allocators[1].peers.nicknames.keys().copied().collect();
     assert!(names.contains(&peer(0)) && names.contains(&peer(1)));
+}
+
+#[test]
+fn an_owner_that_leaves_before_it_has_gossiped_keeps_its_nickname() {
+    let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
+    let mut allocator = Allocator::new(config(0, "10.2.0.0/16", seeds), None);
+    let mut out = FakeContext::default();
+    allocator.on_peer_removed(&mut out, peer(1), "short-lived");
+    // A later record without a nickname does not erase it.
+    allocator.on_peer_removed(&mut out, peer(1), "");
+    let entries = allocator.report(&out).entries;
+    assert_eq!(entries[1].nickname, "short-lived");
 }
 
 /// Processes the recorded messages of three Weave Net peers during vote, allocation, claims and donations.

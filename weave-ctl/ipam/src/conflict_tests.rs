@@ -332,6 +332,6 @@ fn clock_offsets_of_neighbours_are_reported() {
         [(peer(1), 3600)]
     );
     assert_eq!(net.status(0).clock_skew[0].seconds, 3600);
-    net.allocators[0].on_peer_removed(&mut FakeContext::default(), peer(1));
+    net.allocators[0].on_peer_removed(&mut FakeContext::default(), peer(1), "");
     assert_eq!(net.allocators[0].clock_skew().count(), 0);
 }

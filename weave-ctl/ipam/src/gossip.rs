@@ -314,10 +314,13 @@ impl Channel for Allocator {
         (!self.ring.is_empty() && merged).then_some(self)
     }
 
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, nickname: &str) {
         self.peers.clock_offsets.remove(&peer);
         self.on_peer_unreachable(peer);
-        if peer != self.config.name && !self.ring.owns(peer) {
+        if self.ring.owns(peer) {
+            // `rmpeer` needs the nickname, which an owner that left soon after joining may not have gossiped.
+            self.learn_nickname(peer, nickname);
+        } else if peer != self.config.name {
             self.peers.nicknames.remove(&peer);
         }
     }

@@ -59,6 +59,13 @@ impl Allocator {
             .map(|(peer, seconds)| (*peer, *seconds))
     }
 
+    /// Stores a nickname from the topology, where an empty one means "not known yet".
+    pub(super) fn learn_nickname(&mut self, peer: PeerName, nickname: &str) {
+        if !nickname.is_empty() {
+            self.learn_nicknames(BTreeMap::from([(peer, nickname.to_owned())]));
+        }
+    }
+
     pub(super) fn learn_nicknames(&mut self, received: BTreeMap<PeerName, String>) {
         for (name, nickname) in received {
             let room = self.peers.nicknames.len() < MAX_NICKNAMES || self.peers.nicknames.contains_key(&name);

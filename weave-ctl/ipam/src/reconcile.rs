@@ -143,9 +143,7 @@ impl Reconcile for Allocator {
 
     fn on_digest(&mut self, neighbour: PeerName, nickname: &str, (theirs, ours): (i64, i64)) {
         self.record_clock(neighbour, theirs, ours);
-        if !nickname.is_empty() {
-            self.learn_nicknames(BTreeMap::from([(neighbour, nickname.to_owned())]));
-        }
+        self.learn_nickname(neighbour, nickname);
     }
 }
 

@@ -153,5 +153,5 @@ impl Channel for TakeoverChannel {
         data.downcast_ref::<Vec<u8>>().cloned().unwrap_or_default()
     }
 
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, _: PeerName) {}
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &str) {}
 }

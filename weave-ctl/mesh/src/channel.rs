@@ -127,8 +127,9 @@ pub trait Channel {
     fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
         None
     }
-    /// Handles the removal of a peer from the topology (wire.md 4.2.6).
-    fn on_peer_removed(&mut self, out: &mut dyn ChannelContext, peer: PeerName);
+    /// Handles the removal of a peer from the topology (wire.md 4.2.6). `nickname` is the last one that the
+    /// topology had for the peer; empty if it had none.
+    fn on_peer_removed(&mut self, out: &mut dyn ChannelContext, peer: PeerName, nickname: &str);
 }
 
 /// Channels of one peer, by name. Messages on unknown channels are relayed (see `relayed_channels`).

@@ -429,7 +429,7 @@ impl Mesh {
             self.out.push(Output::PeerRemoved(peer.name));
             for name in &names {
                 self.with_channel(call, name, |channel, context| {
-                    channel.on_peer_removed(context, peer.name)
+                    channel.on_peer_removed(context, peer.name, &peer.nickname)
                 });
             }
         }

@@ -338,7 +338,7 @@ impl Channel for PolicyChannel {
     }
 
     /// Containers outlive their host's daemon, and so do their records.
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, _: PeerName) {}
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &str) {}
 }
 
 impl Reconcile for PolicyChannel {

@@ -113,7 +113,7 @@ impl Channel for TestChannel {
         let text = data.downcast_ref::<Vec<u8>>().unwrap();
         [text.as_slice(), unix_now.to_string().as_bytes()].concat()
     }
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName) {
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, _: &str) {
         self.received.push((peer, b"gone".to_vec()));
     }
 }
