@@ -54,7 +54,7 @@ fn launch_fails_if_a_port_is_in_use() {
     });
 }
 
-/// Another name server uses port 53, as on many hosts. It matters only if `--dns-listen-address` was given.
+/// Another name server uses port 53, as on many hosts. The launch fails only if `--dns-listen-address` was given.
 #[test]
 fn launch_succeeds_beside_another_name_server() {
     Plan::mesh(1).test("dnsport", |lab: &Lab| {
@@ -108,7 +108,7 @@ fn launch_refuses_invalid_options() {
 }
 
 #[test]
-fn launch_fails_without_a_readable_password_file() {
+fn launch_fails_if_the_password_file_is_missing_or_empty() {
     Plan::mesh(1).test("password", |lab: &Lab| {
         let host = lab.host(1)?;
         let empty = host.run_dir().join("../empty");

@@ -67,7 +67,7 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
             format!("detach {}", container.id()),
         );
         let no_interface = format!("detach 10.9.9.9/24 {}", container.id());
-        // `weave:allids` lists all containers: here one, with an IPv4 and an IPv6 address.
+        // `weave:allids` lists all containers: here one, with an IPv4 address (…/12) and an IPv6 address (fd77:…).
         let all = host.weave(&["ps", "weave:allids"])?.ok()?;
         ensure!(all.lines().count() == 1 && all.contains("/12 fd77:"), "{all}");
         check(
@@ -164,7 +164,7 @@ fn commands_find_the_daemon_without_options() {
             start.elapsed()
         );
 
-        // A launch without the earlier bridge name is refused. `reset` finds the renamed bridge without options.
+        // A launch without the earlier bridge name is refused. `reset` finds that bridge without options.
         host.weave(&["stop"])?.ok()?;
         let message = host.weave(&["launch"])?.fails_with(1)?;
         ensure!(message.contains("--weave-bridge wv"), "{message}");
@@ -179,7 +179,7 @@ fn commands_find_the_daemon_without_options() {
     });
 }
 
-/// Creates a container on Docker's bridge, with Docker's rule that translates addresses of packets leaving the bridge.
+/// Creates a bridge like Docker's, with its masquerading rule, and a container on it.
 fn attach_to_docker_bridge(host: &Host, number: u8) -> Result<(Container, Ipv4Addr)> {
     let container = host.container("docker")?;
     let (on_host, inside) = (host.netns(), container.netns());

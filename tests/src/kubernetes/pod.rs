@@ -1,5 +1,5 @@
-//! Pods, and servers and clients in their network namespaces. These run as threads of the test, which takes far less
-//! time than `kubectl exec`.
+//! Pods, and servers and clients in their network namespaces. The servers and clients run as threads of the test,
+//! which takes far less time than `kubectl exec`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -36,7 +36,7 @@ pub struct Reply {
     pub client: IpAddr,
 }
 
-/// Returns a sleeping pod on a node. Its label `name` is its name, and [`PORT`] is called `web`.
+/// Returns the manifest of an idle pod on `node`, with the label `name=NAME` and with [`PORT`] named `web`.
 pub fn pod_spec(name: &str, node: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"name": name}},
@@ -78,7 +78,7 @@ impl Cluster<'_> {
                 .host_named(pod["spec"]["nodeName"].as_str().unwrap_or_default())?;
             let all = fs::read_dir(format!("/proc/{}/root/run/netns", init_pid(host)?))?.flatten();
             let has_address = |path: &String| {
-                // A namespace without any address may allow each bind, but has no route.
+                // In a namespace without addresses, `bind` may succeed for any address, but `connect` fails.
                 netns::inside(path, || Ok(UdpSocket::bind((ip, 0))?.connect((ip, PORT))?)).is_ok()
             };
             let netns = all
@@ -110,7 +110,8 @@ impl Pod {
         Ok(socket)
     }
 
-    /// Answers each connection and datagram with a line for [`Reply`], followed by an echo, until this process ends.
+    /// Starts threads that answer each connection and datagram with the line that [`Reply`] parses, and then echo the
+    /// data. They run until this process ends.
     ///
     /// # Errors
     /// If the port is in use.

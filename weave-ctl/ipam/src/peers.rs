@@ -13,7 +13,7 @@ use super::message::{MAX_NICKNAME, MAX_NICKNAMES};
 pub(super) struct Peers {
     /// Nicknames, including that of this peer.
     pub(crate) nicknames: BTreeMap<PeerName, String>,
-    /// Clock offset of each neighbour, in seconds.
+    /// Each neighbour's clock minus this host's, in seconds. The limit for nicknames also bounds this table.
     pub(crate) clock_offsets: BTreeMap<PeerName, i64>,
 }
 
@@ -32,8 +32,8 @@ impl Peers {
 }
 
 impl Allocator {
-    /// Adds the nicknames of ring owners from the topology. Reconciliation omits the nicknames of owners
-    /// whose entries have not changed.
+    /// Looks up in the topology the nicknames of the peers that own addresses. Gossip omits the nicknames of owners
+    /// whose ring entries have not changed.
     pub(super) fn learn_owner_nicknames(&mut self, out: &dyn ChannelContext) {
         let owners = self.ring.owners().into_iter();
         let named = owners.filter_map(|peer| Some((peer, out.nickname(peer)?)));
@@ -52,7 +52,7 @@ impl Allocator {
     }
 
     /// Returns the clock offset of each neighbour in seconds, as of its latest gossip.
-    pub(crate) fn clock_skew(&self) -> impl Iterator<Item = (PeerName, i64)> {
+    pub(crate) fn clock_offsets(&self) -> impl Iterator<Item = (PeerName, i64)> {
         self.peers
             .clock_offsets
             .iter()

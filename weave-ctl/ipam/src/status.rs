@@ -91,7 +91,7 @@ impl Allocator {
             conflicts: self.report_conflicts(out.now()),
             lost: self.report_lost(out.now()),
             clock_skew: self
-                .clock_skew()
+                .clock_offsets()
                 .map(|(peer, seconds)| weave_report::ClockSkew {
                     peer: peer.to_string(),
                     nickname: self.peers.nickname(peer),

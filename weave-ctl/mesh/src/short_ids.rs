@@ -15,7 +15,7 @@ struct Slot {
     owner: Option<PeerName>,
     /// Other peers that claim the same short ID.
     others: BTreeSet<PeerName>,
-    used: bool,
+    ever_owned: bool,
 }
 
 /// Consequences of a change of the table.
@@ -23,9 +23,9 @@ struct Slot {
 pub(crate) struct Effect {
     /// The short ID has a new owner, or none, or its first one.
     pub(crate) changed: bool,
-    /// A mapping that may be in use is no longer valid: Weave Net deletes its flows in this case.
+    /// The short ID had another owner before, so forwarding state that was cached for it is out of date.
     pub(crate) invalidate: bool,
-    /// Peer that must give up its short ID to one with a lower name.
+    /// Peer that should pick a new short ID: it has lost this one, or a peer with a lower name claims it.
     pub(crate) displaced: Option<PeerName>,
 }
 
@@ -83,8 +83,8 @@ impl ShortIds {
                 }
             }
             None => {
-                let invalidate = slot.used;
-                slot.used = true;
+                let invalidate = slot.ever_owned;
+                slot.ever_owned = true;
                 slot.owner = Some(peer);
                 Effect {
                     changed: true,

@@ -32,7 +32,7 @@ pub struct FastPath {
     pub vxlan_ifindex: u32,
     /// Maximum inner IP packet size, in bytes.
     pub mtu: u32,
-    /// The kernel's fragments would be lost ([`NextHop::NARROW`]). Packets longer than `mtu` are left to
+    /// The path drops IP fragments of VXLAN packets ([`NextHop::NARROW`]). Packets longer than `mtu` are left to
     /// userspace, which fragments them.
     pub narrow: bool,
     /// Packets in both directions must be protected by ESP.
@@ -80,8 +80,8 @@ pub struct View {
     pub floods: BTreeMap<PeerName, Tree>,
     /// Name of this host.
     pub own_name: Option<PeerName>,
-    /// Peers without a connection to this host whose own topology record still lists one. Most likely their
-    /// daemon is dead and their kernel still forwards.
+    /// Peers that are no longer connected to this host, but whose last topology record still lists that connection.
+    /// Most likely their daemon is dead and their kernel still forwards.
     pub orphans: BTreeSet<PeerName>,
 }
 
@@ -173,6 +173,7 @@ impl Forwarding {
             .collect();
         let orphans = view.orphans.iter().filter_map(|name| view.short_id_of(name));
         let orphans: BTreeSet<u32> = orphans.filter(|id| self.was_direct(*id)).collect();
+        // An orphan that was reached directly counts as vanished, even if a relay offers a route.
         self.retain_vanished(now, view, &routed.difference(&orphans).copied().collect());
         for (id, retained) in &self.retained {
             tables.peers.insert(*id, retained.hop);
@@ -211,11 +212,11 @@ impl Forwarding {
         self.usable.get(&id).or(retained).is_some_and(|hop| hop.via == id)
     }
 
-    /// Retains the next hops of peers that no longer have a route, and removes those of peers that have one
-    /// again.
-    fn retain_vanished(&mut self, now: Now, view: &View, routed: &BTreeSet<u32>) {
+    /// Retains the next hops of peers that are not in `live`. Removes those that have expired, or whose peer is in
+    /// `live` again.
+    fn retain_vanished(&mut self, now: Now, view: &View, live: &BTreeSet<u32>) {
         for (id, hop) in std::mem::take(&mut self.usable) {
-            if !routed.contains(&id) && survives_daemon(&hop) {
+            if !live.contains(&id) && survives_daemon(&hop) {
                 self.retained.entry(id).or_insert(RetainedNextHop {
                     hop,
                     until: now + RETENTION,
@@ -223,7 +224,7 @@ impl Forwarding {
             }
         }
         self.retained
-            .retain(|id, retained| !routed.contains(id) && retained.until > now && *id != view.own_id);
+            .retain(|id, retained| !live.contains(id) && retained.until > now && *id != view.own_id);
     }
 
     fn floods(&self, view: &View, routed: &BTreeSet<u32>) -> BTreeMap<u32, FloodHops> {
@@ -250,9 +251,12 @@ impl Forwarding {
             if origin == view.own_id {
                 // A vanished neighbour still receives this host's broadcasts: no other peer relays them, and
                 // the neighbour does not send them back.
-                let alone =
+                let is_vanished_neighbour =
                     |id: &u32, retained: &RetainedNextHop| retained.hop.via == *id && !routed.contains(id);
-                let retained = self.retained.iter().filter(|(id, retained)| alone(id, retained));
+                let retained = self
+                    .retained
+                    .iter()
+                    .filter(|(id, retained)| is_vanished_neighbour(id, retained));
                 hops.extend(retained.filter_map(|(id, _)| u16::try_from(*id).ok()));
             }
             let mut entry = FloodHops {

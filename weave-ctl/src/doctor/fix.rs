@@ -60,6 +60,7 @@ async fn post(context: &Context, path: &str, peer: &str) -> Result<String, Strin
 async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let nl = Netlink::current().await?;
     let (link, bridge) = (nl.link(port).await?, nl.link(bridge).await?);
+    // The hairpin mode is kept. For an interface outside any bridge, it is on if a container is at its other end.
     let hairpin = link.port.map_or(port.starts_with(HOST_END), |port| port.hairpin);
     bridge::reset_container_port(&nl, &link, &bridge, hairpin).await?;
     Ok(String::new())

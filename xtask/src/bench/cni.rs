@@ -121,7 +121,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     println!("{}", super::machine()?);
-    let lab = super::paths::use_release_build(Plan::mesh(3)).build("bench-cni")?;
+    let lab = super::paths::for_benchmark(Plan::mesh(3)).build("bench-cni")?;
     lab.host(1)?.launch(&[])?;
     let reference = json!({
         "cniVersion": "1.0.0", "name": "reference", "type": "bridge", "isDefaultGateway": true, "hairpinMode": true,

@@ -81,7 +81,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     let machine = super::machine()?;
     println!("{machine}");
-    let lab = super::paths::use_release_build(Plan::mesh(2)).build("bench-dns")?;
+    let lab = super::paths::for_benchmark(Plan::mesh(2)).build("bench-dns")?;
     let (host, other) = (lab.host(1)?, lab.host(2)?);
     let folder = host.data_dir();
     fs::create_dir_all(&folder)?;

@@ -42,7 +42,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     println!("{}", super::machine()?);
     heading(&format!("{} neighbours", arguments.peers));
     let start = Instant::now();
-    let lab = super::paths::use_release_build(Plan::mesh(arguments.peers + 1)).build("bench-metrics")?;
+    let lab = super::paths::for_benchmark(Plan::mesh(arguments.peers + 1)).build("bench-metrics")?;
     let (scraped, others) = lab.hosts().split_first().context("no hosts")?;
     scraped.launch(&["--docker-api="])?;
     // Registered before other peers join, which would have to receive each change.

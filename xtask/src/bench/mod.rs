@@ -52,17 +52,17 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
     println!("{:.2} s [{:.2}, {:.2}]", launch.median, launch.min, launch.max);
 
     let plain = Plan::mesh(2).without_firewall().build("bench-plain")?;
-    let ours = paths::use_release_build(Plan::mesh(2)).build("bench-ours")?;
-    let line = paths::use_release_build(Plan::line(3)).build("bench-line")?;
+    let ours = paths::for_benchmark(Plan::mesh(2)).build("bench-ours")?;
+    let line = paths::for_benchmark(Plan::line(3)).build("bench-line")?;
     let no_fastdp = Options::new().no_fastdp();
-    let ipv6 = |plan: Plan, name| paths::use_release_build(plan.underlay(Underlay::Ipv6)).build(name);
+    let ipv6 = |plan: Plan, name| paths::for_benchmark(plan.underlay(Underlay::Ipv6)).build(name);
     let plain6 = ipv6(Plan::mesh(2), "bench-plain6")?;
     let ours6 = ipv6(Plan::mesh(2), "bench-ours6")?;
     let line6 = ipv6(Plan::line(3), "bench-line6")?;
     let sleeve6 = ipv6(Plan::mesh(2).options(no_fastdp.clone()), "bench-sleeve6")?;
     let sealed = no_fastdp.clone().password("correct horse battery staple");
-    let sleeve = paths::use_release_build(Plan::mesh(2).options(no_fastdp)).build("bench-sleeve")?;
-    let sealed = paths::use_release_build(Plan::mesh(2).options(sealed)).build("bench-sealed")?;
+    let sleeve = paths::for_benchmark(Plan::mesh(2).options(no_fastdp)).build("bench-sleeve")?;
+    let sealed = paths::for_benchmark(Plan::mesh(2).options(sealed)).build("bench-sealed")?;
     let mut paths = vec![
         paths::native("native", &plain)?,
         paths::kernel_vxlan(&plain)?,
@@ -72,7 +72,7 @@ pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
         paths::weave("sleeve, password", &sealed, "established encrypted sleeve")?,
     ];
     let with_password = Options::new().password("correct horse battery staple");
-    let esp = paths::use_release_build(Plan::mesh(2).options(with_password)).build("bench-esp")?;
+    let esp = paths::for_benchmark(Plan::mesh(2).options(with_password)).build("bench-esp")?;
     match esp.host(1)?.has_esp()? {
         true => paths.push(paths::weave(
             "weave, password",
@@ -205,7 +205,7 @@ fn write(
 /// Returns the seconds from the first launch until two containers reach each other. Hosts and containers exist
 /// before.
 fn launch_to_ping(attempt: usize) -> Result<f64> {
-    let lab = paths::use_release_build(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
+    let lab = paths::for_benchmark(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     let (one, two) = (first.container("c1")?, second.container("c2")?);
     let start = Instant::now();

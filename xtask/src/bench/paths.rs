@@ -33,7 +33,8 @@ pub fn kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
     Ok((first.container, second.container, second.address))
 }
 
-/// Creates the weave path between the first and the last host of the lab, once all connections are in `state`.
+/// Launches weave and creates the path between the first and the last host, once each of the two has a connection in
+/// `state`.
 pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
     let (first, last) = (lab.host(1)?, lab.host(lab.hosts().len())?);
     lab.launch_all(&[])?;
@@ -48,8 +49,8 @@ pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
     Path::new(name, one.netns(), two.netns(), address)
 }
 
-/// Changes the plan of a lab to use the release build.
-pub fn use_release_build(plan: Plan) -> Plan {
+/// Changes the plan of a lab for benchmarks: the release build, and no firewall on the hosts.
+pub fn for_benchmark(plan: Plan) -> Plan {
     // Firewall rules of the machine must not affect any path.
     plan.binary(target().join("release/weave-ctl")).without_firewall()
 }

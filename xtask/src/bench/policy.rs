@@ -39,7 +39,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     let (mut labs, mut ours, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
     for (rules, our_name, their_name) in SIZES {
-        let lab = |name| paths::use_release_build(Plan::mesh(2)).build(&format!("bench-{name}{rules}"));
+        let lab = |name| paths::for_benchmark(Plan::mesh(2)).build(&format!("bench-{name}{rules}"));
         let (weave_lab, plain_lab) = (lab("pol")?, lab("nft")?);
         ours.push(weave(our_name, &weave_lab, rules)?);
         theirs.push(nftables(their_name, &plain_lab, rules)?);

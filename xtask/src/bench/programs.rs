@@ -33,7 +33,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     // The kernel numbers programs in the order in which they are loaded.
     let last_foreign = loaded_programs().flatten().map(|program| program.id()).max();
-    let lab = paths::use_release_build(Plan::mesh(2)).build("bench-programs")?;
+    let lab = paths::for_benchmark(Plan::mesh(2)).build("bench-programs")?;
     let overlay = paths::weave("weave", &lab, "established fastdp")?;
     let native = paths::native("native", &lab)?;
     let statistics = enable_stats(Stats::RunTime)?;

@@ -47,7 +47,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let lab = if arguments.debug {
         plan
     } else {
-        paths::use_release_build(plan)
+        paths::for_benchmark(plan)
     }
     .build("bench-services")?;
     lab.launch_all(&[])?;

@@ -1,5 +1,5 @@
-//! Log messages of the BPF programs: dropped and relayed frames, with the reason. Only the programs of the
-//! debug object write these messages.
+//! Log messages of the BPF programs: dropped and relayed frames, with the reason. Only the debug build of
+//! the programs writes these messages.
 
 use std::io;
 

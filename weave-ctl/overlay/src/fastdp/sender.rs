@@ -6,13 +6,13 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use weave_types::sockopt;
 
-/// UDP sockets by local address. The source address must be that of the TCP connection.
+/// UDP sockets by local address. The source address must be that of the mesh connection (TCP) to the peer.
 #[derive(Debug, Default)]
 pub struct Sender {
     sockets: BTreeMap<IpAddr, UdpSocket>,
 }
 
-/// Maximum number of sockets. Peers can choose the local address, so that the number must be limited.
+/// Maximum number of sockets. A limit is needed, because peers decide which address of this host they connect to.
 const MAX_SOCKETS: usize = 64;
 
 impl Sender {

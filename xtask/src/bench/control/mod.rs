@@ -84,7 +84,7 @@ fn rates() -> Result<Vec<Row>> {
     for (addresses, connections) in [(1000, 1), (1000, 32), (10_000, 1), (10_000, 32)] {
         heading(&format!("{addresses} addresses, {connections} connections"));
         let name = format!("bench-rate{addresses}x{connections}");
-        let lab = super::paths::use_release_build(Plan::mesh(1)).build(&name)?;
+        let lab = super::paths::for_benchmark(Plan::mesh(1)).build(&name)?;
         let host = lab.host(1)?;
         let found = rates::measure(host, addresses, connections)?;
         println!("{found}");
@@ -138,7 +138,7 @@ fn three_peers() -> Result<Vec<Row>> {
     heading("Three peers");
     let mut seconds = Vec::new();
     for attempt in 0..3 {
-        let lab = super::paths::use_release_build(Plan::mesh(3)).build(&format!("bench-three{attempt}"))?;
+        let lab = super::paths::for_benchmark(Plan::mesh(3)).build(&format!("bench-three{attempt}"))?;
         let took = cluster::converge(&lab)?;
         println!("{took:.2} s to converge");
         seconds.push(took);
@@ -155,7 +155,7 @@ fn three_peers() -> Result<Vec<Row>> {
 
 fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
     heading(&format!("{peers} peers"));
-    let plan = super::paths::use_release_build(Plan::mesh(peers).options(Options::new()));
+    let plan = super::paths::for_benchmark(Plan::mesh(peers).options(Options::new()));
     let lab = plan.build("bench-many")?;
     let what = |text: &str| format!("{peers} peers: {text}");
     let seconds = cluster::converge(&lab)?;
