@@ -22,7 +22,8 @@ impl From<(Container, Ipv4Addr)> for Endpoint {
     }
 }
 
-/// Returns the IPv6 address that an address of the default range implies.
+/// Returns the IPv6 address that weave derives from an IPv4 address of the default range (10.32.0.0/12): the default
+/// IPv6 prefix, followed by the 20 host bits.
 pub fn implied_ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let offset = u128::from(address.to_bits() & 0x000f_ffff);
     Ipv6Addr::from(0xfd77_6561_7665_0000_0000_0000_0000_0000 | offset)
@@ -33,7 +34,7 @@ pub fn both_families(address: Ipv4Addr) -> [IpAddr; 2] {
     [address.into(), implied_ipv6(address).into()]
 }
 
-/// Returns the one of [`both_families`] that has the family of `model`.
+/// Returns `address` if `model` is an IPv4 address, and otherwise the IPv6 address that `address` implies.
 pub fn in_family_of(model: IpAddr, address: Ipv4Addr) -> IpAddr {
     let [ipv4, ipv6] = both_families(address);
     if model.is_ipv4() { ipv4 } else { ipv6 }

@@ -26,8 +26,8 @@ pub const BRIDGE: &str = "docker0";
 pub const GATEWAY: &str = "172.17.0.1";
 /// Value of dockerd's option `--bridge` for an engine without a bridge.
 const NO_BRIDGE: &str = "none";
-/// Container runtime without the capability CAP_SYS_RESOURCE, which Docker gives to privileged containers, but which
-/// the lab may not have.
+/// Script that runs runc after removing the capability CAP_SYS_RESOURCE from the container's configuration. Docker
+/// gives it to privileged containers, but the lab itself may not have it.
 pub(crate) const RUNTIME: &str = r#"#!/bin/sh
 for arg; do
     case $last in --bundle | -b) file=$arg/config.json ;; --process | -p) file=$arg ;; esac

@@ -72,7 +72,7 @@ impl Sender {
     /// Returns the next frame that arrives at the interface.
     ///
     /// # Errors
-    /// If none arrives for a long time.
+    /// If none arrives within [`LIMIT`].
     pub fn receive(&self) -> Result<Vec<u8>> {
         let mut frame = vec![0; 1 << 16];
         let len = (&self.socket).read(&mut frame).context("waiting for a frame")?;
@@ -112,7 +112,7 @@ pub fn tagged(tags: &[u16], ethertype: u16, packet: &[u8]) -> Vec<u8> {
     rest
 }
 
-/// Returns an IPv4 packet that contains a UDP packet.
+/// Returns an IPv4 packet that contains a UDP packet without a checksum. `port` is both source and destination port.
 #[must_use]
 pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u8]>) -> Vec<u8> {
     let payload = payload.as_ref();
@@ -142,8 +142,8 @@ pub fn arp_request(mac: [u8; 6], source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> 
     packet
 }
 
-/// Returns an IPv6 packet with an ICMPv6 message, whose checksum is filled in. Its hop limit is that of neighbour
-/// discovery.
+/// Returns an IPv6 packet with an ICMPv6 message, whose checksum is filled in. The hop limit is 255, as neighbour
+/// discovery requires.
 #[must_use]
 pub fn icmpv6(source: Ipv6Addr, target: Ipv6Addr, message: &[u8]) -> Vec<u8> {
     let len = (message.len() as u16).to_be_bytes();

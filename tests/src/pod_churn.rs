@@ -55,7 +55,7 @@ fn change_namespaces(host: &Host, verb: &str, pods: &[Container]) -> Result<()> 
     host.exec(&args.collect::<Vec<_>>())?.ok().map(drop)
 }
 
-/// Starts and ends `rounds` times [`BATCH`] pods. Returns the daemon's resources after each round.
+/// Starts and ends [`BATCH`] pods in each of `rounds` rounds. Returns the daemon's resources after each round.
 ///
 /// # Errors
 /// If a call fails, or if interfaces, addresses, map entries, files or file descriptors are left.
@@ -63,7 +63,7 @@ pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
     let host = runtime.host();
     let daemon = *host.daemon_pids().first().context("no daemon runs")?;
     let inventory = || host.sh(INVENTORY);
-    // The first pod would do this.
+    // The first pod would expose the host, which must not count as a leak.
     host.weave(&["expose"])?.ok()?;
     let (before, descriptors) = (inventory()?, sample(daemon)?.descriptors);
     let count_files = || -> Result<usize> {
@@ -74,7 +74,7 @@ pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
     let mut usages = Vec::new();
     for round in 0..rounds {
         let pods = create(host, BATCH)?;
-        // No attachment has the identity of an earlier one.
+        // Each round uses another interface name, so that no attachment can reuse a leftover of an earlier one.
         let call = |command, pod: &Container| {
             runtime
                 .call(command, pod, &format!("eth{round}"), &config("1.0.0"))?

@@ -1,5 +1,5 @@
-//! Helpers for network policy on virtual hosts, and its two load tests, which the suite runs small and `cargo xtask
-//! soak` large.
+//! Helpers for network policy on virtual hosts, and two load tests of it. The test suite runs them with small counts,
+//! `cargo xtask soak` with large ones.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -126,7 +126,8 @@ impl App {
         Ok(Self { container, ip })
     }
 
-    /// Launches two hosts with a `client`, an outsider (`stranger`) beside it, and a `server`, which reach each other.
+    /// Launches all hosts, and returns three containers: `client` and an outsider (`stranger`) on the first host, and
+    /// `server` on the last. Waits until all of them reach the server, and all hosts know their labels.
     pub fn launch_trio(lab: &Lab) -> Result<[Self; 3]> {
         lab.launch_all(&[])?;
         let (first, last) = (lab.host(1)?, lab.host(lab.hosts().len())?);
@@ -185,7 +186,8 @@ fn connect(listener: &TcpListener) -> Result<[TcpStream; 2]> {
     Ok(ends)
 }
 
-/// Waits for a packet, and returns its sender. Sockets with a timeout are interrupted when a child process ends.
+/// Waits for a packet, and returns its sender. The call is repeated after EINTR, which sockets with a timeout return
+/// when a child process ends.
 pub fn receive_sender_address(socket: &UdpSocket) -> std::io::Result<SocketAddr> {
     match socket.recv_from(&mut [0]) {
         Err(error) if error.kind() == ErrorKind::Interrupted => receive_sender_address(socket),
@@ -247,7 +249,8 @@ pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
 }
 
 /// Attaches `count` containers to two hosts, several at a time. Each tries a forbidden port all the while, and sends
-/// one allowed packet to the other host the moment it is attached. All of those arrive, and nothing else.
+/// one allowed packet to the other host the moment it is attached. Checks that all allowed packets arrive, and no
+/// forbidden one.
 pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
     const CONCURRENCY: usize = 8;
     let [_, outsider, far] = App::launch_trio(lab)?;

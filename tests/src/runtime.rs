@@ -128,7 +128,7 @@ impl<'a> Runtime<'a> {
     /// Runs a plugin with these variables.
     ///
     /// # Errors
-    /// If it cannot be started, or prints no JSON.
+    /// If it cannot be started, or prints anything other than JSON.
     pub fn run(&self, plugin: &str, variables: &[(&str, &str)], config: &Value) -> Result<Answer> {
         self.execute(plugin, &[], variables, config)
     }
@@ -149,8 +149,8 @@ impl<'a> Runtime<'a> {
         config: &Value,
     ) -> Result<Answer> {
         let program = self.bin.join(plugin);
-        // The thread enters the host instead of the child, which then needs no `fork`. With many threads, copying this
-        // process takes longer than a plugin.
+        // The child inherits the host's network namespace from the thread that spawns it. Entering the namespace in the
+        // child would require `fork`, which in a process with many threads takes longer than running the plugin.
         let mut command = Command::new(&program);
         command
             .env("WEAVE_RUN_DIR", self.host.run_dir())
@@ -207,7 +207,7 @@ impl<'a> Runtime<'a> {
         Ok((container, address(&result)?))
     }
 
-    /// Names of the requests that wait for the daemon.
+    /// Returns the file names of the requests that the plugin has saved while no daemon ran.
     ///
     /// # Errors
     /// If the folder cannot be read.

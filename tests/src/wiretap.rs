@@ -96,7 +96,8 @@ impl Wiretap {
 }
 
 impl CaptureSummary {
-    /// Reads a pcap file: a header of 24 bytes, then frames with 16 bytes each in front. The last may be incomplete.
+    /// Reads a pcap file: a header of 24 bytes, then the frames, each behind a header of 16 bytes whose bytes 8..12 are
+    /// the captured length. The last frame may be incomplete.
     fn read(file: &[u8]) -> Self {
         let (mut summary, mut rest) = (Self::default(), file.get(24..).unwrap_or_default());
         while let Some((&[.., a, b, c, d, _, _, _, _], after)) = rest.split_first_chunk::<16>()
@@ -115,7 +116,8 @@ impl CaptureSummary {
     }
 }
 
-/// Returns the IP protocol of a frame and the first word of its header; `None` for later fragments.
+/// Returns the IP protocol of a frame and the first four bytes behind the IP header, read as big-endian: the SPI of
+/// ESP, or both ports of UDP. `None` for frames without IP, and for IPv4 fragments other than the first.
 fn transport(frame: &[u8]) -> Option<(i32, u32)> {
     let (protocol, header) = match *frame.get(12..24)? {
         [0x08, 0, .., flags, 0, _, protocol] if flags & 0x1f == 0 => (protocol, 34),

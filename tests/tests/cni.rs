@@ -98,7 +98,7 @@ fn results_have_the_form_of_their_version() {
             .error()?;
         ensure!(code == 1, "{code}");
 
-        // STATUS answers "not available" if the daemon needs more than a second.
+        // STATUS answers "not available" if the daemon needs more than a second, so the call is repeated.
         wait_for("the status", LIMIT, || {
             let status = runtime.run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?;
             status.ok().map(|_| Some(()))

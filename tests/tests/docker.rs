@@ -114,7 +114,8 @@ fn the_address_of_a_removed_container_is_released() {
             "the container has another address after a restart"
         );
 
-        // The daemon pauses up to 20 s between its attempts to reach Docker, which must not count for the limit below.
+        // The daemon pauses up to 20 s between its attempts to reach Docker, so the time limit for the release below
+        // starts only once it is connected.
         wait_for("the subscription to Docker's events", LIMIT, || {
             Ok(host.log().contains("running containers of Docker").then_some(()))
         })?;

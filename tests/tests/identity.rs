@@ -85,7 +85,8 @@ fn a_third_peer_detects_a_copied_data_directory() {
 
         // The copy, which has no containers, takes a new name and does not allocate the first host's address again.
         launch_with_default_name(first, &options)?;
-        // The host that joins the cluster earlier keeps the name, even if it has no containers.
+        // The first host must be connected before the copy starts: the host that joins the cluster earlier keeps the
+        // name, whichever of them has containers.
         first.wait_connections(1, "established")?;
         launch_with_default_name(second, &options)?;
         wait_renamed(second, &shared)?;

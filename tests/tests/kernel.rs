@@ -23,7 +23,8 @@ fn the_programs_load_and_carry_traffic() {
         let (one, two) = first_and_last(&ends)?;
         one.container.wait_ping(two.ip)?;
         let maps = Maps::open(first.bpf_dir())?;
-        // Late heartbeats can move a whole transfer to sleeve on a slow machine. A failed transfer is not repeated.
+        // On a slow machine, late heartbeats can move a whole transfer to sleeve (the userspace overlay), so transfers
+        // are repeated until the counters rise. A failed transfer ends the test at once.
         wait_for("a transfer on the fast path", LIMIT, || {
             let transfer = bulk_tcp_both_ways(one, two, 200_000);
             let counters = maps.counters()?;

@@ -201,7 +201,7 @@ fn size_limits_of_paths() {
             !udp_reaches(first, second, SLEEVE_PORT, 5000)?,
             "a fragmented packet arrived"
         );
-        // TCP works only if segmentation offload is off; longer segments would be dropped.
+        // The limit applies only to UDP, so TCP still works.
         bulk_tcp(first.netns(), second.netns(), second.address(), 1 << 20)?;
         block.unblock()?;
 

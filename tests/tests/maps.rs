@@ -20,7 +20,8 @@ fn repaired(host: &Host, map: &str) -> Result<u64> {
 }
 
 /// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired them. `KEY` and
-/// `VALUE` are sizes in bytes. `changes` is the range of each value that the BPF programs write, which is not compared.
+/// `VALUE` are sizes in bytes. `changes` are the bytes of each value that the BPF programs write; these bytes are not
+/// compared.
 fn check_repairs<const KEY: usize, const VALUE: usize>(
     host: &Host,
     name: &'static str,
@@ -37,7 +38,8 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
         }
         Ok(entries)
     };
-    // A late heartbeat moves the connection to sleeve for a moment, and the entries of that moment do not return.
+    // A late heartbeat moves the connection to sleeve (the userspace overlay) for a moment. Entries read during that
+    // moment would never be restored, so they are read until they are stable on the fast path.
     let expected = wait_for(&format!("stable entries of {name}"), LIMIT, || {
         let entries = read(&map)?;
         host.wait_connections(1, "established fastdp")?;

@@ -131,7 +131,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
         ensure!(block.dropped()? > 0, "the firewall dropped nothing");
         check_all_sizes(&one.container, two)?;
         check_all_sizes(&two.container, one)?;
-        // The finding is absent while a late heartbeat keeps the connection on sleeve.
+        // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
+        // not report the path MTU meanwhile.
         wait_for("doctor to report the path MTU", LIMIT, || {
             let printed = first.weave(&["doctor"])?.stdout;
             ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");

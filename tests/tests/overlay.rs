@@ -162,7 +162,7 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        // The pings below are not repeated, so they must not depend on a daemon that may be stalled.
+        // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
         for host in lab.hosts() {
             host.wait_connections(1, "established fastdp")?;
         }
@@ -206,7 +206,7 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        // The pings below are not repeated, so they must not depend on a daemon that may be stalled.
+        // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
         for host in lab.hosts() {
             host.wait_connections(1, "established fastdp")?;
         }

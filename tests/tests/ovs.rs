@@ -33,7 +33,8 @@ fn has_open_vswitch(host: &Host) -> bool {
     host.sh("genl ctrl get name ovs_datapath").is_ok()
 }
 
-/// Launches all hosts, waits until each has a fast path to the next, and returns a container on each.
+/// Launches all hosts, waits until each has a fast path to the next, and returns a container on each. Skips the test if
+/// the kernel lacks Open vSwitch.
 fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
     let lacking = Unsupported::new("needs Open vSwitch: cargo xtask test --kernel 6.1 ovs");
     ensure!(has_open_vswitch(lab.host(1)?), lacking);

@@ -137,8 +137,8 @@ fn check_commands(world: &World<'_>) -> Result<()> {
     world.docker(&["create", "--name", "second", "again"])?.ok()?;
     ensure!(world.inspect("second", "{{.Config.Entrypoint}}")? == "[/w/w busybox echo entry]");
 
-    // A request without an API version is intercepted too, and its integers are kept exactly. 9007199254740993 is 2^53
-    // + 1, which a 64-bit floating-point number cannot represent.
+    // A request without an API version is intercepted too, and its integers are kept exactly. A 64-bit floating-point
+    // number cannot represent 9007199254740993 (2^53 + 1).
     let (status, body) = world.post(
         "/containers/create?name=raw",
         r#"{"Image":"both","HostConfig":{"Memory":67108865,"Unknown":9007199254740993}}"#,

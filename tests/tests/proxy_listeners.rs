@@ -88,7 +88,8 @@ fn check_environment(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Named sockets of a service manager.
+/// Listening sockets that a service manager would pass to the daemon, under the names `local` (Unix) and `remote`
+/// (TCP).
 struct Sockets {
     unix: UnixListener,
     tcp: TcpListener,

@@ -69,7 +69,8 @@ impl Pair<'_> {
         output.ok().map(drop).with_context(|| script.to_owned())
     }
 
-    /// Waits until the host has its original state, and checks a packet that has to pass the bridge.
+    /// Waits until the host has its original state, and pings the other host's container. The neighbour table is
+    /// flushed first, so that the address has to be resolved again.
     fn wait_repaired(&self, after: &str) -> Result<()> {
         wait_for(
             &format!("the original state of the host after: {after}"),

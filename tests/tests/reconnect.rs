@@ -10,7 +10,7 @@ use weave_tests::process::{Output, wait_for};
 /// Longer than the maximum pause between connection attempts to a peer that was lost recently.
 const RETRY_LIMIT: Duration = Duration::from_secs(60);
 
-/// Replaces the host's address on its first segment, as a DHCP server would.
+/// Replaces the addresses of the host's `eth0` by `172.30.0.<last>`, as DHCP might, and returns the new address.
 fn move_to(host: &Host, last: u8) -> Result<String> {
     let address = format!("172.30.0.{last}");
     host.exec(&["ip", "address", "flush", "dev", "eth0"])?.ok()?;
@@ -65,7 +65,7 @@ fn hosts_reconnect_after_address_changes() {
         first.launch(&[])?;
         joined(2)?;
 
-        // Forgotten peers are not dialled. The other two hosts are stopped at the same time, so neither can announce
+        // Forgotten peers are not dialled. The first and the second host are both stopped, so that neither can announce
         // the other to the third.
         let targets = third.weave(&["status", "targets"])?.ok()?;
         third
@@ -81,7 +81,8 @@ fn hosts_reconnect_after_address_changes() {
     });
 }
 
-/// Runs a command with separate files `/etc/hosts` and `/etc/resolv.conf`, without a name server.
+/// Runs a command with a private `/etc/hosts` and `/etc/resolv.conf`. The caller must create both files in the parent
+/// of the host's run directory.
 fn with_names(host: &Host, command: &[&str]) -> Result<Output> {
     let files = host.run_dir().join("..");
     let mount = format!(

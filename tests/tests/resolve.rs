@@ -130,7 +130,7 @@ fn requests_up_to_marker(
     unknown: IpAddr,
 ) -> Result<Vec<IpAddr>> {
     ensure!(!requester.pings(unknown)?);
-    // The requests go on, because they use sleeve after a late heartbeat, and then bypass the bystander's device.
+    // Keep asking: after a late heartbeat, requests use sleeve for a while and bypass the bystander's VXLAN device.
     let _ping = requester.container.spawn(&["ping", "-n", &unknown.to_string()])?;
     let mut received = Vec::new();
     while received.last() != Some(&unknown) {
@@ -232,7 +232,8 @@ fn an_address_that_moved_unnoticed_is_found() {
                 owners.set(*key, Some(*owner))?;
                 requester.forget_neighbours()?;
                 let asked = read_counter(requester.host, counter)?;
-                // The kernel may first use an outdated answer of its own host, which it checks within seconds.
+                // The requester's host may first answer from the stale entry. The container's kernel verifies that
+                // answer within seconds, and then asks again.
                 requester.wait_pings(address.to_canonical())?;
                 ensure!(
                     read_counter(requester.host, counter)? > asked,

@@ -148,8 +148,8 @@ fn a_crashed_daemon_is_restarted_until_stop() {
     });
 }
 
-/// If the first start fails, the error is reported and there is no retry. After a successful start, the daemon is
-/// restarted until it succeeds.
+/// If the first start fails, the error is reported and there is no retry. After a crash of a running daemon, however,
+/// failed restarts are retried until one succeeds.
 #[test]
 fn a_failed_first_start_is_not_retried() {
     Plan::mesh(1).test("restart-fails", |lab: &Lab| {

@@ -374,8 +374,7 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
                 Ok(Some(()))
             })?;
 
-            // The container can reach itself through the exported port. `fetch[2..]` is the command without `timeout
-            // 5`.
+            // The container can reach itself through the exported port. `fetch[2..]` leaves out the time limit.
             let own_port = [&["exec", "web"], &fetch[2..]].concat();
             wait_for("the container to reach its own port", LIMIT, || {
                 engine.docker(&own_port)?.ok().map(Some)

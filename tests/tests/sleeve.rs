@@ -67,7 +67,8 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
     let address = two.ip.to_string();
     #[rustfmt::skip]
     let words = ["ping", "-n", "-i", "0.02", "-s", "200", "-p", &pattern, &address];
-    // The pings last until the capture is full, because a stalled daemon sends many of them in one packet.
+    // Ping until tcpdump has its 40 packets. A fixed number of pings might be too few, because a stalled daemon
+    // combines many pings into one packet.
     let ping = one.container.spawn(&words)?;
     let seen = capture.finish(LIMIT)?.ok()?;
     wait_answers(&ping, 1)?;

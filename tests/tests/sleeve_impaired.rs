@@ -171,12 +171,12 @@ fn sleeve_works_with_lost_reordered_and_duplicated_packets() {
 
 #[test]
 fn a_short_soak_test_finds_no_problem() {
-    // Both tests run at the same time, as in the long version (`cargo xtask soak`).
+    // The unencrypted and the encrypted test run at the same time, as in the long version (`cargo xtask soak`).
     std::thread::scope(|scope| {
         for (name, is_encrypted) in [("soak", false), ("soak-sealed", true)] {
             scope.spawn(move || {
                 let mut soak = Soak::new(is_encrypted, Duration::from_secs(15));
-                // The limit for memory growth is high, because buffers are still being filled.
+                // Allow 16 MB of memory growth instead of 4, because buffers are still filling up in such a short run.
                 soak.growth = 16.0;
                 soak.plan(Plan::mesh(2))
                     .test(name, |lab: &Lab| soak.run(lab).map(drop));

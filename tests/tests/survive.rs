@@ -13,7 +13,8 @@ fn start_ping(from: &Container, to: Ipv4Addr) -> Result<Background> {
     from.spawn(&["ping", "-n", "-i", "0.05", &to.to_string()])
 }
 
-/// Waits until both hosts use the fast path. A new connection may begin on sleeve, which ends with its daemon.
+/// Waits until both hosts use the fast path. A new connection may begin on sleeve, whose traffic stops when the daemon
+/// ends.
 fn wait_fast_path(first: &Host, second: &Host) -> Result<()> {
     first.wait_connections(1, "established fastdp")?;
     second.wait_connections(1, "established fastdp")

@@ -59,7 +59,7 @@ fn handshake_bytes(number: u64) -> Result<Vec<u8>> {
     Ok([HEADER.as_slice(), &[FLAG_PLAIN], &length, &features].concat())
 }
 
-/// Returns the memory usage of the daemon, in bytes.
+/// Returns the resident memory of the daemon, in bytes.
 fn memory(host: &Host) -> Result<usize> {
     let pid = host.daemon_pids().first().copied().context("no daemon runs")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

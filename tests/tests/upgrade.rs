@@ -1,7 +1,7 @@
 //! Data directories of earlier releases, with which the daemon must start and lose nothing (control.md 8.1, 8.6).
 //!
-//! `tests/data` has an archive for each release that changed a format. The folder `wait` is left out, because each
-//! daemon writes it again.
+//! `tests/data` has an archive for each release that changed a format. The folder `wait`, with the program that delays
+//! Docker containers until they are attached, is left out, because each daemon writes it again.
 
 use anyhow::ensure;
 use weave_tests::engine::Engine;

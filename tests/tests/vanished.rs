@@ -85,14 +85,14 @@ fn addresses_and_names_of_vanished_containers_are_released() {
             .ok()?;
         netns::destroy(second.netns())?;
 
-        // State after `attach` was killed before it created an interface, and the container has ended since.
+        // Simulate an `attach` that was killed before it created an interface, for a container that has ended since.
         let interrupted = "netns:interrupted";
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", &format!("/ip/{interrupted}"), LIMIT)
         })?;
 
-        // State after `attach` was killed while the container continues to run. The request names a process that no
-        // longer exists.
+        // Simulate an `attach` that was killed while the container continues to run: the parameter `attaching` names a
+        // process that no longer exists.
         let without_interface = host.container("unplugged")?;
         let gone = host.spawn(&["true"])?;
         let path = format!("/ip/{}?attaching={}", without_interface.id(), gone.pid());

@@ -1,7 +1,7 @@
 //! Keys and values of the maps of network policy (control.md 6).
 //!
 //! Ports, addresses and rules exist twice, in *banks* 0 and 1. The programs read the bank that [`Settings`] names. The
-//! controller writes the other one and then switches, so that each change takes effect at one moment.
+//! daemon writes the other bank and then switches, so that each change takes effect atomically.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -81,7 +81,7 @@ pub struct Settings {
 impl Settings {
     /// Policy documents exist. Without this flag all packets pass.
     pub const ENABLED: u32 = 1;
-    /// Ports without an entry in `POLICY_PORTS` are closed.
+    /// Packets of container interfaces without an entry in `POLICY_PORTS` are denied.
     pub const CLOSE_UNKNOWN: u32 = 2;
     /// Packets to multicast groups that a receiver has to join pass without a rule (control.md 6.7).
     pub const ALLOW_MULTICAST: u32 = 4;
@@ -104,7 +104,8 @@ pub struct PortRules {
     pub rule_sets: [u32; 2],
     /// ID of the container's network namespace in that of the host; negative if unknown.
     pub netns_id: i32,
-    /// Time until which flows may be older than the port's first rules, in seconds of the kernel's monotonic clock.
+    /// End of the grace period after the port got its first rules, in seconds of the kernel's monotonic clock; 0 for
+    /// none. Until then, a packet that looks like a reply to an earlier request is not remembered as a new request.
     pub grace_until_s: u32,
 }
 

@@ -297,7 +297,7 @@ pub(super) async fn detach(args: DetachArgs, context: &Context) -> Outcome {
     }
     addrs.extend(allocated.iter().copied().map(IpNetwork::from));
     if !allocated.is_empty() {
-        // Otherwise the container would be disconnected, but keep its addresses.
+        // If the daemon cannot save, it cannot release addresses: the container would be disconnected but keep them.
         check_can_save(&context.env.client()).await?;
     }
     if !addrs.is_empty() {

@@ -122,7 +122,7 @@ impl Client {
     }
 
     /// Sends a request with an `Accept` header. Waits for a daemon that starts, or that restarts because another host
-    /// has its name, so that units and scripts can attach containers at boot without checking first.
+    /// has its name, so that systemd units and scripts can attach containers at boot without checking first.
     pub async fn request_accepting(
         &self,
         method: &str,
@@ -190,7 +190,8 @@ impl Client {
         (!is_same).then_some(listens)
     }
 
-    /// Sends a POST request whose body is not a form.
+    /// Sends a POST request with a binary body, and maps the response like [`Self::call`]. Does not wait for a starting
+    /// daemon.
     pub async fn post(&self, path: &str, body: &[u8]) -> Result<String, Failure> {
         let body = (Bytes::copy_from_slice(body), "application/octet-stream");
         self.outcome(self.request_once("POST", path, Some(body), None).await)
@@ -300,7 +301,7 @@ impl Client {
     }
 }
 
-/// Returns whether the error is temporary if a daemon runs: it does not listen yet, or is restarting.
+/// Returns whether the answer could come from a daemon that does not listen yet or is restarting.
 fn is_starting(answer: &Result<Reply, RequestError>) -> bool {
     match answer {
         Err(RequestError::Connect { source, .. }) => {

@@ -50,7 +50,7 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, context: &Context) -> Outcom
     let mut server = endpoint(server.trim())
         .ok_or_else(|| failure(format!("\"{server}\" is not the address of a DNS server")))?;
     if server.ip().is_unspecified() {
-        // Another DNS server may listen at the loopback address.
+        // The bridge's address is preferred, because another DNS server may listen at the loopback address.
         let exposed = reachable("0.0.0.0", context).await.and_then(|ip| ip.parse().ok());
         server.set_ip(exposed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
@@ -164,7 +164,8 @@ pub(super) async fn dns_args(context: &Context) -> Outcome {
     }
 }
 
-/// Address of WeaveDNS for containers. If WeaveDNS listens at all addresses, this is an address of the bridge.
+/// Address of WeaveDNS for containers. If WeaveDNS listens at all addresses, this is the first address of the bridge,
+/// or `None` if the bridge has none.
 async fn reachable(address: &str, context: &Context) -> Option<String> {
     if !address.parse().is_ok_and(|a: IpAddr| a.is_unspecified()) {
         return Some(address.to_owned());

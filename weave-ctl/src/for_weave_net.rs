@@ -14,8 +14,8 @@ use weave_types::address::Cidr;
 use super::reset::{remove, warn_on_error, withdraw};
 use super::{Context, Failure, Outcome, note};
 
-/// Removes BPF programs, firewall rules and the standby process, but not the bridge and the interfaces of containers.
-/// The daemon must have exited.
+/// Removes BPF programs, firewall rules and the standby process that answers Docker in the daemon's absence, but not
+/// the bridge and the interfaces of containers. The daemon must have exited.
 pub(super) async fn prepare(context: &Context) -> Outcome {
     let (env, run_dir) = (&context.env, &context.env.paths.run_dir);
     standby::end(run_dir);
@@ -45,8 +45,8 @@ fn mark_outdated(data_dir: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Prints how to tell Weave Net 2 about addresses that it cannot find by itself, neither through Docker nor in its
-/// own data. It would allocate them a second time.
+/// Prints how to tell Weave Net 2 about addresses that it cannot find by itself, neither through Docker nor in its own
+/// data. Otherwise it would allocate them a second time.
 async fn print_unknown_addresses(context: &Context, nl: &Netlink) -> Outcome {
     let known = legacy::known_addresses(&context.env.paths.data_dir);
     let attached = ps::list_attached(nl, &context.env.bridge).await?;

@@ -72,7 +72,8 @@ fn script(shell: Shell) -> String {
     }
 }
 
-/// Command line with the names of the status pages, which only completion needs: the daemon itself checks them.
+/// Returns the definition of the command line with the names of the status pages added. Only completion needs the
+/// names, because the daemon validates them itself.
 fn complete() -> clap::Command {
     let pages = clap::builder::PossibleValuesParser::new(query::status_pages());
     Command::command().mut_subcommand("status", |status| {

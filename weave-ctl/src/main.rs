@@ -111,7 +111,8 @@ enum Command {
 }
 
 impl Command {
-    /// Returns whether the command works without this host's state, or already knows which host it is for.
+    /// Returns whether the command may run although Docker's client is set up for another machine: it does not depend
+    /// on this host's state, or it can only be meant for this host.
     fn skips_remote_docker_check(&self, env: &Env) -> bool {
         match self {
             Self::Launch(args) => args.is_daemon(env),
@@ -137,7 +138,8 @@ pub(crate) struct Ignored {
 /// Settings that every command needs.
 pub(crate) struct Context {
     pub env: Env,
-    /// Whether `--local` was given, which shortens some output.
+    /// Whether `--local` was given: the command runs even if Docker's client is set up for another machine, and
+    /// `version` omits its first line.
     pub local: bool,
 }
 

@@ -22,7 +22,8 @@ pub(super) struct MissingContainer {
     pub addrs: Vec<Cidr>,
 }
 
-/// Returns an address that an interface still has after [`CLEANUP_TIMEOUT`]; `None` as soon as there is none.
+/// Waits until no container's interface has any of the addresses, and then returns `None`. Returns an address that is
+/// still in use after [`CLEANUP_TIMEOUT`].
 async fn address_in_use(addrs: &[Cidr]) -> Result<Option<Cidr>, NetError> {
     let nl = Netlink::current().await?;
     let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
@@ -42,7 +43,7 @@ fn is_id_or_prefix(text: &str) -> bool {
 }
 
 impl MissingContainer {
-    /// Finds a missing container by the name that the user gave; `error` is the result of looking for the container.
+    /// Finds a missing container by the name that the user gave; `error` is the reason why the container was not found.
     /// Returns `None` if the error does not mean that the container is gone, or if the daemon cannot be reached.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use super::client::{Client, Reply, RequestError, segment};
 use super::owner::check_alive;
 use super::{Context, note};
 
-/// Names of one owner: a container, `weave:extern` or `weave:expose`.
+/// Names of one owner: a container, `weave:extern` (names that belong to no container) or `weave:expose` (this host).
 pub(super) struct Names {
     client: Client,
     path: String,
@@ -21,7 +21,7 @@ impl Names {
         Self::new(context, &container.id, container.docker.is_some())
     }
 
-    /// Names of `weave:extern` or `weave:expose`.
+    /// Names of the owner with this ID. The daemon does not ask Docker whether that owner is alive.
     pub fn for_owner(context: &Context, id: &str) -> Self {
         Self::new(context, id, false)
     }

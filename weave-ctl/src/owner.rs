@@ -45,7 +45,7 @@ impl Owners {
     }
 }
 
-/// Owner of addresses: a container or `weave:expose`.
+/// Owner of addresses: a container, or `weave:expose`, which stands for this host.
 pub(super) struct Owner {
     client: Client,
     id: String,
@@ -140,6 +140,7 @@ impl Owner {
             .await
         {
             Ok(reply) if reply.status == 404 => Ok(()),
+            // Success has status 204. Status 200 comes with the text "cancelled".
             Ok(reply) if reply.status == 200 => Err(Failure::new(1, reply.body)),
             Err(_) => Ok(()),
             response => self.client.outcome(response).map(drop),

@@ -16,8 +16,8 @@ use super::{Failure, Outcome, block_on, need_root, note};
 
 /// Name of the command. Only the plugin's entry point uses it, so the help does not mention it.
 pub(super) const COMMAND: &str = "plugin-v2-launch";
-/// File that exists if this plugin has already run with the peers that Docker reported. While Docker restarts, it
-/// cannot be asked for them.
+/// File that marks a restart: the daemon has already run with the swarm's hosts as its peers. It then uses the saved
+/// peers, because Docker does not answer while it restarts.
 const SENTINEL: &str = "/restart.sentinel";
 /// Time limit for Docker's information about the swarm.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -248,7 +248,8 @@ impl LabelArgs {
         self.namespace.is_some() || !self.label.is_empty()
     }
 
-    /// Returns the labels of a container; `None` if it keeps those that it has.
+    /// Returns the labels of a container; `None` if no option is given, so that it keeps its labels. Docker containers
+    /// always get Docker's labels, and the options are an error for them.
     pub(super) fn for_container(&self, container: &Resolved) -> Result<Option<Labels>, Failure> {
         let namespace = self
             .namespace
@@ -268,7 +269,8 @@ impl LabelArgs {
         }
     }
 
-    /// Waits until the rules of a container apply to its bridge port.
+    /// Sends a container's name and labels to the daemon, and waits until the container's rules apply to its bridge
+    /// port.
     pub(super) async fn admit(&self, context: &Context, container: &Resolved, port: String) -> Outcome {
         let (client, labels) = (context.env.client(), self.for_container(container)?);
         let response = client

@@ -84,7 +84,7 @@ pub(super) async fn addresses(context: &Context) -> Result<Option<Vec<String>>, 
     }
 }
 
-/// Replaces the wildcard address by the host at which clients reach Docker.
+/// Replaces the wildcard address by `PROXY_HOST`, or else by the host at which clients reach Docker.
 fn reachable(address: &str, docker: &DockerEnv) -> String {
     address.replace("0.0.0.0", &docker.proxy_host())
 }

@@ -56,6 +56,7 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
             Some((interfaces, shown)) if !interfaces.is_empty() => {
                 lines.extend(interfaces.iter().map(|i| line(&shown, i.mac, &i.addresses())));
             }
+            // A container that is not attached gets an empty line (cli.md 4.14).
             _ => lines.push('\n'),
         }
     }

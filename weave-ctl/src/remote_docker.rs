@@ -88,8 +88,8 @@ fn host(endpoint: &str) -> Option<&str> {
     Some(host).filter(|host| !host.is_empty())
 }
 
-/// Returns whether the host is another machine. A name that cannot be resolved counts as another machine, so that its
-/// commands never change this one.
+/// Returns whether the host is another machine. A name that cannot be resolved counts as another machine, so that a
+/// command for that name never changes the local host.
 fn is_other_machine(host: &str) -> bool {
     let found: Vec<IpAddr> = (host, 0).to_socket_addrs().map_or_else(
         |_| Vec::new(),

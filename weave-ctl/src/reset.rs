@@ -91,7 +91,8 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
         bridge::delete_vxlans(nl, &bridge).await?;
     }
     if let Ok(xfrm) = Xfrm::open(nl.ns()).await {
-        // The BPF programs still use a device that has lost its bridge.
+        // A VXLAN device that is no longer attached to the bridge was not deleted above, but the BPF programs still
+        // send through it.
         for (policy, _) in xfrm.policies().unwrap_or_default() {
             let device = nl.find_link(&vxlan_name(policy.remote.port())).await?;
             if let Some(device) = device.filter(|device| device.master.is_none()) {

@@ -112,7 +112,8 @@ async fn add(kind: Kind, new: &NewService, context: &Context) -> Outcome {
     Ok(())
 }
 
-/// Sends a service to the daemon, and prints its problems. Returns the daemon's report after the change.
+/// Sends a service to the daemon, and prints its problems. Before that, gives this host the addresses that it needs to
+/// reach the targets, as `weave expose` does. Returns the daemon's report after the change.
 async fn change<'a>(
     method: &str,
     mapping: &'a Mapping,
@@ -153,7 +154,8 @@ async fn change<'a>(
     Ok(report)
 }
 
-/// Returns the subnets in which this host needs an address: those of targets on this host, and at least one.
+/// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
+/// subnet, or the default subnet if the host would otherwise have no address.
 async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<AddressArg>, Failure> {
     let (nl, name) = (Netlink::current().await?, &context.env.bridge);
     let (_, exposed) = bridge::exposed(&nl, name).await?;

@@ -141,7 +141,8 @@ pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool
     Ok(restart::cancel(paths, true) || ended)
 }
 
-/// Ends the daemon and its supervisor, which would start it again.
+/// Ends the daemon and its supervisor, which would start it again. A daemon that still runs after `timeout` is killed.
+/// Returns whether either was running.
 async fn end_daemon(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
     let mut ended = supervisor::is_running(run_dir);
     supervisor::prevent_restart(run_dir);

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(30);
 /// Time limit for a live peer to accept a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of addresses tried.
+/// Maximum number of a peer's addresses that `rmpeer` probes.
 const MAX_ADDRESSES: usize = 8;
 
 /// Connect to more peers, retrying until the connections succeed
@@ -78,7 +78,7 @@ pub(super) async fn connect(args: ConnectArgs, context: &Context) -> Outcome {
     client.call("POST", "/connect", &form).await?;
     match warn_unresolved(&client, &args.peer).await {
         true => Ok(()),
-        // Weave Net's exit status (cli.md 4.7), although the daemon keeps retrying.
+        // The exit status is 1 as in Weave Net (cli.md 4.7), although the daemon keeps retrying.
         false => Err(super::Failure::silent(1)),
     }
 }
@@ -187,7 +187,8 @@ fn addresses(router: &Router, peer: &str) -> Option<BTreeSet<SocketAddr>> {
     let address_of = |link: &PeerConnection| {
         let mut address: SocketAddr = link.address.parse().ok()?;
         if !link.outbound {
-            // The peer dialled, so its port in the connection is not the one at which it listens.
+            // The peer dialled, so the connection has a temporary port. The peer is assumed to listen at the same port
+            // as this host.
             address.set_port(router.port);
         }
         Some(address)

@@ -73,8 +73,8 @@ fn paint(line: &str) -> String {
     line
 }
 
-/// Prints the page at an interval, until Ctrl-C or until standard output is closed. An error ends the command only
-/// the first time; later it is printed and the page tried again, because the daemon may be restarting.
+/// Prints the page at an interval, until Ctrl-C or until standard output is closed. An error ends the command only at
+/// the first attempt. Later errors are printed instead of the page, because the daemon may be restarting.
 pub async fn watch(
     terminal: Terminal,
     every: Duration,

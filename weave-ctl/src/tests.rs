@@ -276,7 +276,8 @@ async fn commands_wait_for_a_starting_daemon() {
     assert_eq!(call.await.unwrap(), "10.32.0.0/12");
 }
 
-/// Commands follow the daemon to its address. With another address in the environment, the error names the real one.
+/// Commands use the control address that the daemon has published. If the environment gives a wrong address, the error
+/// names the right one.
 #[tokio::test]
 async fn commands_find_a_daemon_at_another_address() {
     let control = control(&Double::new(golden::report("04-three-dns.h1"))).await;

@@ -40,7 +40,7 @@ fn arp(ctx: &TcContext, request: &EthHdr) -> bool {
     };
     let reply = ArpReply {
         eth: EthHdr {
-            // Linux trusts a reply to its own MAC address for longer than one to everybody.
+            // Linux soon verifies a broadcast reply with the owner, but would trust a unicast reply for longer.
             dst_addr: [0xff; 6],
             src_addr: mac,
             ether_type: request.ether_type,

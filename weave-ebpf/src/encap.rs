@@ -28,7 +28,7 @@ const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64
     | BPF_F_ADJ_ROOM_ENCAP_L4_UDP as u64
     | BPF_F_ADJ_ROOM_NO_CSUM_RESET as u64
     | ENCAP_L2_LEN;
-/// The same flags with the mark by which network cards recognise a tunnel that they can segment.
+/// The same flags, plus `ENCAP_L2_ETH`, by which network cards recognise a tunnel that they can segment.
 const FLAGS_FOR_OFFLOAD: u64 = FLAGS | BPF_F_ADJ_ROOM_ENCAP_L2_ETH as u64;
 
 /// Length of `bpf_tunnel_key` without the local address, in bytes: every kernel that has the helpers accepts it.
@@ -66,7 +66,7 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
     tunnel.send(ctx)
 }
 
-/// Overwrites `tunnel` with that for frames with the header `inner`. A return value would need the stack.
+/// Fills in `tunnel` for frames with the Ethernet header `inner`. Returning a new value would need stack space.
 #[inline(always)]
 pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
     (tunnel.mtu, tunnel.egress) = (hop.mtu, Egress::from_next_hop(hop));
@@ -125,7 +125,8 @@ impl Tunnel {
                 flags | I::ENCAP,
             )
         };
-        // Kernels before 5.13 (commit d01b59c9ae94) do not know the mark: they refuse and leave the frame as it is.
+        // Kernels before 5.13 (commit d01b59c9ae94) do not know `ENCAP_L2_ETH`: they refuse and leave the frame as it
+        // is.
         grow(FLAGS_FOR_OFFLOAD).or_else(|_| grow(FLAGS)).or(Err(NEXT))?;
         let Some(outer) = start_mut::<Outer<I>>(ctx) else {
             count!(drop_error);
@@ -142,7 +143,8 @@ impl Tunnel {
         let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
         outer.ip.complete(udp_len, hash);
         set_word(&mut outer.udp.len, 0, udp_len.to_be());
-        // The ephemeral range, from which the kernel chooses as well (RFC 7348 section 5).
+        // The source port is a hash of the flow in the ephemeral range, as with the kernel's VXLAN device (RFC 7348
+        // section 5).
         set_word(
             &mut outer.udp.src,
             0,
@@ -174,8 +176,8 @@ impl Egress {
         }
     }
 
-    /// Sends a VXLAN packet out of the underlay interface. Its outer Ethernet header is complete if the addresses are
-    /// known.
+    /// Sends a VXLAN packet out of the underlay interface. If the next hop's MAC addresses are unknown, the kernel
+    /// fills in the outer Ethernet header.
     #[inline(always)]
     pub fn send(&self, size: Size) -> i32 {
         count_sent(self.via, size);

@@ -62,7 +62,7 @@ pub unsafe extern "C" fn flood_copy(skb: *mut __sk_buff, neighbour: u32, origin:
         count!(&ctx, drop_no_route);
         return 0;
     };
-    // A neighbour that has just changed to sleeve gets the copy for sleeve.
+    // This neighbour has just changed to sleeve. It gets the one copy that all neighbours on sleeve share.
     if hop.flags & NextHop::SLEEVE != 0 {
         return 0;
     }

@@ -1,7 +1,7 @@
 //! Flow cache: the results of all look-ups for a pair of containers, so that most frames need no hash map.
 //!
 //! Each CPU has its own arrays, in which a hash of the headers selects one slot. A slot is valid only for the current
-//! value of `GENERATION`, which the controller and `learn.rs` replace after each change of a map. Network policy is never
+//! value of `GENERATION`, which the daemon and `learn.rs` replace after each change of a map. Network policy is never
 //! cached here.
 
 use aya_ebpf::btf_maps::PerCpuArray;

@@ -1,4 +1,4 @@
-//! Heartbeats of connections, which arrive as VXLAN packets (wire.md 8.6): the controller gets them as events.
+//! Heartbeats of connections, which arrive as VXLAN packets (wire.md 8.6): the daemon gets them as events.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -8,8 +8,9 @@ use crate::maps::{EVENTS, count, sender};
 use crate::packet::{DROP, ETH_LEN};
 use crate::receive::is_protected;
 
-/// Passes a heartbeat on to the controller. Its frame, which begins with `eth`, is behind `outer_len` bytes of outer
-/// headers. Its sender `outer_src` may be unknown, as the address of a peer may change: the controller decides.
+/// Passes a heartbeat on to the daemon. The heartbeat's frame begins with `eth`, after `outer_len` bytes of outer
+/// headers. An unknown source address `outer_src` is accepted here and left to the daemon, because the address of a
+/// peer may change.
 #[inline(always)]
 pub fn report(ctx: &TcContext, eth: &EthHdr, outer_len: u32, outer_src: Ipv6, (dst, src): (u32, u32)) -> i32 {
     if sender(&outer_src).is_some_and(|sender| !is_protected(ctx, sender)) {

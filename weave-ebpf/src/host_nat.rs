@@ -92,7 +92,7 @@ fn is_untranslated_payload<const N: usize>(
 ) -> Option<bool> {
     let ports: [u8; 4] = ctx.load(at).ok()?;
     match protocol {
-        // Echo messages are not translated, but errors may quote a translated packet.
+        // Echo messages are not translated, but errors may quote a translated packet. `ports[0]` is the ICMP type here.
         ICMP => return Some(matches!(ports[0], 0 | 8)),
         ICMPV6 => return Some(ports[0] >= 128),
         TCP if ctx.load::<u8>(at + TCP_FLAGS).ok()? & (SYN | ACK) == SYN => return Some(true),
@@ -108,8 +108,8 @@ fn is_untranslated_payload<const N: usize>(
     })
 }
 
-/// Returns whether the namespace has a socket for this tuple. Each protocol has its own copy of this function, because the
-/// verifier refuses an instruction that reads both types of socket.
+/// Returns whether the namespace has a connected socket for this tuple. Each protocol has its own copy of this
+/// function, because the verifier refuses an instruction that reads both types of socket.
 #[inline(never)]
 fn is_connected<const PROTOCOL: u8, const N: usize>(
     ctx: &TcContext,

@@ -44,8 +44,8 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
     is_limited
 }
 
-/// Learns that `address` is at peer `src`. Returns `false`, counted, if the address is invalid, if there is no such peer,
-/// or if the address belongs to a container on this host. Other addresses seen on this host may move.
+/// Learns that `address` is at peer `src`. Returns `false` and counts a drop if the address is invalid, if there is no
+/// such peer, or if the address belongs to a container on this host. Other addresses seen on this host may move.
 #[inline(always)]
 pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32) -> bool {
     if !is_valid_source(ctx, address) {

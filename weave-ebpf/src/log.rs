@@ -20,7 +20,7 @@ use crate::relay::is_vxlan_port;
 /// host and fill its disk.
 const MAX_MESSAGES: u32 = 20;
 
-/// Messages about one counter, in the second of the last one.
+/// Rate limit of one counter: the number of its messages during `second`.
 #[repr(C)]
 pub struct Messages {
     second: u32,
@@ -142,12 +142,12 @@ fn may_log(counter: u32) -> bool {
     }
 }
 
-/// Length of a description, in bytes, with the spaces behind it. The verifier would have to follow a loop for each byte of
-/// a text whose length it does not know.
+/// Length of a description, in bytes, including the spaces that pad it. The length is fixed, because the verifier would
+/// otherwise have to follow a loop for each byte.
 const REASON_LEN: usize = 120;
 
 /// Number of descriptions, with empty ones at the end: a power of two, so that a mask keeps an index within the table.
-/// The verifier does not always recognise a comparison.
+/// The verifier does not always recognise a comparison as a bounds check.
 const REASONS_LEN: usize = Counters::NAMES.len().next_power_of_two();
 
 /// Descriptions of the counters. Strings would be pointers, which constants of BPF programs cannot contain.

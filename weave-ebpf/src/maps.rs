@@ -54,7 +54,7 @@ pub static OWNERS: LruHashMap<Ipv6, Owner, { MAX_OWNERS as usize }> = LruHashMap
 #[btf_map]
 pub static COUNTERS: PerCpuArray<Counters, 1> = PerCpuArray::new();
 
-/// Flag for each neighbour, by short ID: 1 once a frame was sent to it. The controller resets it to 0.
+/// Flag for each neighbour, by short ID: 1 once a frame was sent to it. The daemon resets it to 0.
 #[btf_map]
 pub static TRAFFIC: Array<u32, { MAX_PEERS as usize }> = Array::new();
 
@@ -62,7 +62,7 @@ pub static TRAFFIC: Array<u32, { MAX_PEERS as usize }> = Array::new();
 #[btf_map]
 pub static NEIGHBOURS: PerCpuArray<NeighbourTraffic, { MAX_PEERS as usize }> = PerCpuArray::new();
 
-/// Events for the controller.
+/// Events for the daemon.
 #[btf_map]
 pub static EVENTS: RingBuf<Heartbeat, { EVENT_RING_SIZE as usize }> = RingBuf::new();
 
@@ -85,14 +85,14 @@ macro_rules! count {
 }
 pub(crate) use count;
 
-/// Returns the source addresses allowed at a port; `None` if any is.
+/// Returns the source addresses allowed at a port; `None` if the port is not checked.
 #[inline(always)]
 pub fn source(ifindex: u32) -> Option<&'static Source> {
     // SAFETY: as in `mac`.
     unsafe { SOURCES.get(ifindex) }
 }
 
-/// Returns the configuration; `None` only before the controller has written it.
+/// Returns the configuration; `None` only before the daemon has written it.
 #[inline(always)]
 pub fn config() -> Option<&'static Config> {
     CONFIG.get(0)
@@ -148,8 +148,8 @@ pub fn count_received(from: u32, size: Size) {
     }
 }
 
-/// Counts a frame that is sent to the neighbour `via`. The first one after a pause wakes the controller, which observes
-/// a path closely only while it is used.
+/// Counts a frame that is sent to the neighbour `via`. The first one after a pause wakes the daemon, which sends
+/// frequent heartbeats only while there is traffic.
 #[inline(always)]
 pub fn count_sent(via: u32, size: Size) {
     if let Some(traffic) = NEIGHBOURS.get_ptr_mut(via) {

@@ -1,5 +1,5 @@
 //! Outer headers of VXLAN packets between hosts, which have IPv4 or IPv6. Each function that handles them is compiled
-//! for both, so that a packet needs one decision only.
+//! for both, so that the IP version is tested only once for each packet.
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
@@ -101,7 +101,7 @@ impl OuterIp for Ipv4Hdr {
 
     #[inline(always)]
     fn is_udp(&self) -> bool {
-        // All but the "don't fragment" bit and the reserved one.
+        // A fragment has the flag "more fragments" or an offset.
         let is_fragment = self.frags[0] & 0x3f != 0 || self.frags[1] != 0;
         self.vihl == IPV4_NO_OPTIONS && self.proto == IpProto::Udp as u8 && !is_fragment
     }

@@ -47,7 +47,7 @@ pub fn is_group(mac: [u8; 6]) -> bool {
     mac[0] & 1 != 0
 }
 
-/// Returns a header without options with its checksum (RFC 1071).
+/// Fills in the checksum (RFC 1071) of an IPv4 header without options.
 #[inline(always)]
 pub fn with_checksum(mut ip: Ipv4Hdr) -> Ipv4Hdr {
     let word = |b: [u8; 2]| u32::from(u16::from_be_bytes(b));
@@ -99,7 +99,7 @@ pub fn pseudo_header(ip: &mut Ipv6Hdr) -> u32 {
     )
 }
 
-/// Returns the checksum for a sum of integers in memory order.
+/// Turns a sum from [`checksum_add`] into the bytes of a checksum field.
 #[inline(always)]
 pub fn checksum(sum: u32) -> [u8; 2] {
     (!fold(sum)).to_ne_bytes()
@@ -297,8 +297,8 @@ pub fn store<T>(ctx: &TcContext, value: &T) -> bool {
     }
 }
 
-/// Sends the frame into the container behind a host-side veth, without the host's network stack. This skips the port's
-/// filters, so network policy is applied here.
+/// Sends the frame into the container behind the port `ifindex`, without the host's network stack. This skips the
+/// port's filters, so network policy is applied here.
 #[inline(always)]
 pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
     if !policy::allows(ctx, ifindex, Direction::Ingress) {

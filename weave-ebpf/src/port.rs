@@ -23,7 +23,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     {
         return DROP;
     }
-    // Open vSwitch forwards the frame. The filters of network policy and of bandwidth limits come next.
+    // Without a VXLAN device, Open vSwitch forwards the frame. The filters of network policy and of bandwidth limits
+    // come next.
     if config.vxlan_ifindex == 0 {
         return NEXT;
     }

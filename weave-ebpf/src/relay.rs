@@ -8,8 +8,8 @@ use weave_common::{Config, Ipv6, NextHop, Sender};
 use crate::maps::{count, usable_next_hop};
 use crate::outer::{Outer, OuterIp, outer_eth};
 
-/// Returns the next hop towards peer `dst`, or `None`, counted, if the packet must be dropped. `sender` is the
-/// neighbour at `ip` that sent the packet with this `ttl`.
+/// Returns the next hop towards peer `dst`. Returns `None` and counts a drop if the packet cannot be relayed. `sender`
+/// is the neighbour at `ip` that sent the packet with this `ttl`.
 #[inline(always)]
 pub fn next_hop(ctx: &TcContext, sender: &Sender, ip: &Ipv6, ttl: u8, dst: u32) -> Option<&'static NextHop> {
     let Some(hop) = usable_next_hop(dst) else {

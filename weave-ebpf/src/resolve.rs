@@ -6,8 +6,7 @@
 //! the owner itself. If the address has moved, and this host has missed that, the next request goes to the owner alone;
 //! nobody answers it, and the one after it, a second later, is flooded.
 //!
-//! Always flooded are requests whether anybody has an address that the requester wants to use (RFC 5227, RFC 4862), and
-//! announcements.
+//! Probes for duplicate address detection (RFC 5227, RFC 4862) and announcements are always flooded.
 
 use core::mem::offset_of;
 
@@ -50,7 +49,7 @@ impl Message {
     /// Reads the message in a frame for which [`is_message`] is true.
     #[inline(always)]
     fn read(ctx: &TcContext, eth: &EthHdr) -> Option<Self> {
-        // An address has other owners in other VLANs.
+        // The same IP address may have a different owner in each VLAN.
         if has_vlan_tag(ctx) {
             return None;
         }
@@ -132,7 +131,8 @@ pub fn learn_owner(ctx: &TcContext, eth: &EthHdr) {
 
 /// Learns the owner of an address from a message that begins on this host. If it asks for an address whose owner is
 /// known, the owner's MAC address becomes the destination, in the frame and in `eth`. Returns true if this host should
-/// answer for the owner, with `may_answer` and only once before the owner itself is asked.
+/// answer for the owner. That requires `may_answer`, and happens only once after each message from the owner; the next
+/// request goes to the owner itself.
 #[inline(never)]
 pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
     let Some(message) = Message::read(ctx, eth) else {

@@ -40,7 +40,7 @@ pub fn send(ctx: &TcContext) -> Option<i32> {
     }
     let ip = match ether_type {
         ETH_P_IP => [0, u64::from(word::<u32, _>(start, IPV4_SOURCE)) << 32],
-        // With other protocols, source validation also depends on the payload.
+        // Only TCP and UDP are cached: for other IPv6 packets, source validation also depends on the payload.
         ETH_P_IPV6 if matches!(start[IPV6_NEXT], TCP | UDP) => {
             [word(start, IPV6_SOURCE), word(start, IPV6_SOURCE + 8)]
         }
@@ -79,7 +79,7 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let hop = usable_next_hop(peer).filter(|hop| hop.flags & (NextHop::SLEEVE | NextHop::ENCRYPTED) == 0)?;
     // Without a VXLAN device in the configuration, Open vSwitch forwards all frames.
     let (config, port) = (config().filter(|config| config.vxlan_ifindex != 0)?, ifindex(ctx));
-    // The source address is learnt, and its port has no bandwidth limit.
+    // The source address must have been learnt at this port recently, and the port must have no bandwidth limit.
     mac(eth.src_addr).filter(|from| {
         from.flags == MacEntry::LOCAL && from.ifindex == port && !learn::is_stale(config, from)
     })?;

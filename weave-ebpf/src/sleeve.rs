@@ -32,14 +32,14 @@ pub fn send(ctx: &TcContext, config: &Config, dst: u32, src: u32) -> i32 {
     redirect(config.sleeve_ifindex)
 }
 
-/// Sends a copy of a flood to userspace, for one neighbour or for all that are reached by sleeve. The frame itself keeps
-/// its content, but not its mark and priority.
+/// Sends a copy of a flood to userspace, for one neighbour or for all that are reached by sleeve. This overwrites
+/// `skb->priority` of the original frame, which the caller must restore.
 #[inline(always)]
 pub fn copy(ctx: &TcContext, neighbour: Option<u32>, origin: u32) -> bool {
     let Some(config) = config().filter(|config| config.sleeve_ifindex != 0) else {
         return false;
     };
-    // A flood for all has this host as its destination.
+    // This host's own short ID as the destination stands for all neighbours.
     set_priority(ctx, vni(neighbour.unwrap_or(config.short_id), origin));
     ctx.clone_redirect(config.sleeve_ifindex, 0).is_ok()
 }

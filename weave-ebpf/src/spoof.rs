@@ -54,7 +54,7 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
     }
     let claimed = match proto {
         ETH_P_IP => read::<[u8; 4]>(ctx, at + offset_of!(Ipv4Hdr, src_addr)),
-        // With addresses of other lengths no kernel accepts it.
+        // The address lengths need no check: no kernel accepts ARP with lengths other than those of Ethernet and IPv4.
         ETH_P_ARP => match ctx.load::<ArpHdr>(at) {
             Ok(arp) if arp.sha != source.mac => {
                 count!(ctx, drop_spoofed_mac);
@@ -69,7 +69,7 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         _ if is_vlan(proto) => None,
         _ => return true,
     };
-    // A packet that is too short, or has too many tags, to be read may have any address.
+    // A packet that is too short or has too many tags cannot be read, and is refused: it could have any address.
     let known = claimed.is_some_and(|ip| has_ip(source, ip));
     if !known {
         count!(ctx, drop_spoofed_ip);

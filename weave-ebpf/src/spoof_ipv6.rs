@@ -17,7 +17,7 @@ use crate::maps::count;
 const MAX_HEADERS: usize = 8;
 /// Minimum length of an extension header, and of an ICMPv6 message, in bytes.
 const MIN_HEADER: usize = 8;
-/// Number of options in a message of neighbour discovery. Ordinary ones have at most two.
+/// Number of options from which on a message of neighbour discovery is refused. Ordinary ones have at most two.
 const MAX_OPTIONS: usize = 4;
 
 pub const HOP_BY_HOP: u8 = IpProto::HopOpt as u8;
@@ -50,7 +50,8 @@ struct Start {
 
 const _: () = assert!(offset_of!(Start, source) == offset_of!(Ipv6Hdr, src_addr));
 
-/// Result of a check. Only `is_genuine` counts, as the programs that log frames have hardly any stack left.
+/// Result of a check. Only `is_genuine` updates the counters, because the debug build logs with each count and has
+/// hardly any stack left in the functions below it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Genuine,
@@ -115,7 +116,8 @@ fn check_payload(ctx: &TcContext, source: &Source, at: usize, ip: &Start, unspec
         if !matches!(next, ICMPV6 | HOP_BY_HOP | ROUTING | DESTINATION | FRAGMENT) {
             break;
         }
-        // In a fragment, receivers replace all that follows the packet's end by the next fragment.
+        // The header must lie within the IP packet: in a fragment, receivers replace any bytes after its end by the
+        // next fragment.
         let header = ctx.load::<[u8; 4]>(at).ok().filter(|_| at + MIN_HEADER <= end);
         let Some([after, len, offset, more]) = header else {
             return Verdict::SpoofedIp;
@@ -152,8 +154,8 @@ fn check_icmp(ctx: &TcContext, source: &Source, at: usize, unspecified: bool, is
         ROUTER_ADVERTISEMENT | REDIRECT => return Verdict::Router,
         ROUTER_SOLICITATION => at + Icmpv6Hdr::LEN,
         NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => {
-            // A solicitation without a source address asks whether anybody else has the container's new address
-            // (RFC 4862 section 5.4). About other addresses it would prevent their owners from using them.
+            // A solicitation without a source address asks whether anybody else has the container's new address (RFC
+            // 4862 section 5.4). Such a probe for another container's address would prevent the owner from using it.
             let is_own = kind == NEIGHBOUR_SOLICITATION && !unspecified
                 || ctx
                     .load::<Ipv6>(at + Icmpv6Hdr::LEN)

@@ -28,8 +28,9 @@ pub enum Fit {
     Refuse,
 }
 
-/// Returns whether userspace must relay a frame. Either the next hop is reached by sleeve, or the frame is longer than the narrow path
-/// to it carries, so that userspace must fragment or answer it. `outer` is the length of the headers around the frame.
+/// Returns whether userspace must relay a frame. Either the next hop is reached by sleeve, or the frame exceeds the MTU
+/// of a path on which the kernel must not fragment ([`NextHop::NARROW`]). `outer` is the length of the headers around
+/// the frame.
 #[inline(always)]
 pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextHop) -> bool {
     hop.flags & NextHop::SLEEVE != 0
@@ -124,7 +125,7 @@ struct Quotation<P, const REST: usize> {
     rest: [u8; REST],
 }
 
-/// Reads the quotation from the packet to `place`. `TcContext::load` would need the same space a second time.
+/// Reads the quotation from the packet to `place`. `TcContext::load` would need twice the stack space.
 #[inline(always)]
 fn quote<'a, T: Copy>(ctx: &TcContext, place: &'a mut MaybeUninit<T>) -> Option<&'a mut T> {
     let size = size_of::<T>() as u32;

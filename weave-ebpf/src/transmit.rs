@@ -42,6 +42,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
             None => {}
         }
     }
+    // Only the copies are sent; the original is dropped.
     count!(flood);
     flood::send_copies(ctx, config.short_id, flood::CHECKED, TTL);
     DROP
@@ -107,7 +108,7 @@ pub fn send_to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, or
     let is_ip = matches!(eth.ether_type, ETH_P_IP | ETH_P_IPV6);
     if from_port && is_ip && !fragment && hop.flags & NextHop::ENCRYPTED == 0 {
         match encap::send(ctx, eth, hop, vni(dst, config.short_id)) {
-            // The VXLAN device completes the frame's offloads first.
+            // The kernel has refused to add the headers. The VXLAN device, used below, can send such frames.
             NEXT => {}
             verdict => return verdict,
         }

@@ -74,7 +74,8 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
             }
         },
     };
-    // Answers to requests for an address, like ARP, are read behind the VXLAN device.
+    // The program at the VXLAN device handles neighbour discovery, from which it learns the owners of addresses, and
+    // frames that must pass the bridge for NAT.
     if resolve::is_message(ctx, &outer.inner, Outer::<I>::LEN as usize)
         || !host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, delivery.port)
     {
@@ -138,8 +139,8 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         if !can_relay_directly::<I>(hop)
             || too_big::is_for_userspace(ctx, &outer.inner, Outer::<I>::LEN as usize, hop)
         {
-            // By way of the VXLAN device, which changes between IPv4 and IPv6, reassembles fragments, merges segments,
-            // and leads to IPsec.
+            // The packet takes the host's stack and the VXLAN device, which can change between IPv4 and IPv6,
+            // reassemble fragments, merge segments, and use IPsec.
             count!(to_stack);
             return Break(NEXT);
         }

@@ -31,7 +31,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let Some(neighbour) = receive::sender(ctx, config, &ip, src) else {
         return DROP;
     };
-    // The mark must not influence routes and firewall rules for the inner packet.
+    // The mark of decrypted packets is cleared: it must not influence routes and firewall rules for the inner packet.
     ctx.set_mark(mark(ctx) & !neighbour.mark);
     if dst != config.short_id {
         let Some(hop) = relay::next_hop(ctx, neighbour, &ip, key.tunnel_ttl, dst) else {
@@ -80,6 +80,7 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
 /// Handles a frame that leaves through the device: one that already has a tunnel key, or one from the bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
+    // By this priority the firewall tells weave's VXLAN packets from those that a user has forged.
     set_priority(ctx, VXLAN_PRIORITY);
     if tc_index(ctx) == u32::from(ROUTED) {
         set_tc_index(ctx, 0);

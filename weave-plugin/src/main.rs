@@ -37,7 +37,7 @@ struct Call {
     /// `ADD`, `DEL`, … of CNI, or `setup`, `teardown`, … of netavark.
     command: String,
     is_netavark: bool,
-    /// Request for the daemon: variables, then standard input.
+    /// Request for the daemon: variables as `NAME=VALUE` with a NUL after each, one more NUL, then standard input.
     body: Vec<u8>,
 }
 
@@ -64,7 +64,8 @@ fn main() -> ExitCode {
 }
 
 impl Call {
-    /// Reads the call from arguments, environment and standard input; `None` if no runtime calls.
+    /// Reads the call from arguments, environment and standard input; `None` if the program was not started by a
+    /// runtime.
     fn read() -> io::Result<Option<Self>> {
         let args: Vec<_> = env::args_os().collect();
         let program = args.first().and_then(|path| Path::new(path).file_name());
@@ -107,7 +108,8 @@ impl Call {
         matches!(self.command.as_str(), "DEL" | "teardown")
     }
 
-    /// Asks the daemon. A daemon that is starting or stopping counts as absent: podman never repeats a failed DEL.
+    /// Asks the daemon. A daemon that is starting or stopping counts as absent, so that a DEL is saved for later:
+    /// podman never repeats a failed DEL.
     fn request(&self) -> io::Result<Response> {
         let response = daemon::request(&self.body)?;
         let is_postponed = self.is_detach() && response.body.contains(&format!("\"code\": {TRY_AGAIN}"));

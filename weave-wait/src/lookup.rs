@@ -40,7 +40,7 @@ pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
     Err(failed(NOT_FOUND))
 }
 
-/// Checks that a file is executable. The error is `None` if the file exists but is not.
+/// Checks that a file is executable. The error is `None` if the file exists but is not executable.
 fn check(file: &[u8]) -> Result<(), Option<io::Error>> {
     let meta = std::fs::metadata(Path::new(OsStr::from_bytes(file))).map_err(Some)?;
     if !meta.is_dir() && meta.permissions().mode() & 0o111 != 0 {

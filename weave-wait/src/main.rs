@@ -2,7 +2,8 @@
 //! executes the container's command (control.md 4.4).
 //!
 //! Mounted at `/w`. It must run in empty images, as any user and on a read-only file system, so it is static and uses
-//! only the kernel. The file `way` in its directory selects the condition: `nomcast`, `noop`, or no file.
+//! only the kernel. The file `way` in its directory selects what it waits for: the interface only (`nomcast`), nothing
+//! (`noop`), or the interface and its multicast route (no file).
 
 #![no_main]
 

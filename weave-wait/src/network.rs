@@ -141,6 +141,7 @@ fn next_message(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
 }
 
 fn is_multicast_route(route: &[u8]) -> bool {
+    // The attributes follow the 12 bytes of `struct rtmsg`.
     let mut rest = route.get(12..).unwrap_or_default();
     while let Some((kind, value, after)) = next_attribute(rest) {
         if kind == libc::RTA_DST && value == MULTICAST {

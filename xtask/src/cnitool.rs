@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use crate::shell::target;
 
-/// Script that builds `./cnitool`. With lists of its own, apt changes nothing on this machine.
+/// Script that builds `./cnitool`. It gives apt temporary package lists, so that nothing on this machine changes.
 const BUILD: &str = r#"
 tools=$PWD work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -120,7 +120,7 @@ fn iperf3(from: &Container, to: &Container, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Prints the first entries of all maps that have any. At least one map must show named fields.
+/// Prints the first entries of up to four maps that are not empty. At least one map must show named fields.
 fn show_maps(host: &Host) -> Result<()> {
     let mut pins = Vec::new();
     files(host.bpf_dir(), &mut pins)?;

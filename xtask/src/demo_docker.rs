@@ -52,7 +52,7 @@ impl<'a> Docker<'a> {
         self.engine.weave(args)?.ok()
     }
 
-    /// Returns a container with its address on the weave network.
+    /// Waits until a container has an address on the weave network, prints the address, and returns both.
     fn wait_for_address(&'a self, name: &str) -> Result<RunningContainer<'a>> {
         let address = wait_for(&format!("the address of {name}"), LIMIT, || {
             let inside = self

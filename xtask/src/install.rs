@@ -51,7 +51,7 @@ fn install_unit(name: &str, prefix: &Path) -> Result<()> {
     copy("644", &unit, &prefix.join("lib/systemd/system").join(name))
 }
 
-/// Directory of each shell's completions, and the file name for a command.
+/// Shells, each with the paths of its completion files below `share`.
 const COMPLETIONS: [(&str, &[&str]); 3] = [
     (
         "bash",
@@ -97,7 +97,8 @@ fn install_man_pages_and_completions(share: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Installs a file. `install` replaces the file as a whole, so a running daemon keeps its own.
+/// Installs a file. `install` creates a new file instead of overwriting the old one, so a running daemon is not
+/// affected.
 fn copy(mode: &str, from: &Path, to: &Path) -> Result<()> {
     let program = find("install").context("the program `install` (coreutils) is missing")?;
     let owned = to.ancestors().skip(1).find(|dir| dir.exists());

@@ -127,7 +127,8 @@ pub fn build() -> Result<()> {
     xtask::build::programs()
 }
 
-/// Builds weave and creates the hosts. Returns `None` if another process has run the whole command, as root.
+/// Builds weave and creates the hosts. Without root, runs the whole command again through sudo instead, and returns
+/// `None`.
 pub fn create(plan: Plan, built: bool) -> Result<Option<Lab>> {
     ensure!(
         !state_file().exists(),

@@ -41,8 +41,8 @@ const PACKAGES: [&str; 5] = [
     "etcd=3.4",
 ];
 
-/// Installs the programs and selects them for the lab. Without a source, an earlier selection remains; the first one is
-/// conda-forge if micromamba can install from there.
+/// Installs the programs and selects them for the lab. Without `source`, an earlier selection remains. If there is
+/// none, conda-forge is tried first, then Debian.
 pub fn run(source: Option<Source>) -> Result<()> {
     need_node_programs()?;
     let link = target().join("kubernetes");

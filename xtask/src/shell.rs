@@ -25,8 +25,8 @@ pub fn target() -> PathBuf {
 pub fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
-    // `cargo run` has set these for xtask. The build script of `ring` watches them, so that each change between `cargo
-    // build` and `cargo xtask` would rebuild all crates above it.
+    // `cargo run` has set these variables for xtask. The build script of `ring` watches them, so each switch between
+    // `cargo build` and `cargo xtask` would rebuild all crates that depend on `ring`.
     for (name, _) in env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"]
             .iter()
@@ -133,7 +133,8 @@ pub fn as_root(program: impl AsRef<Path>) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs this program again as root with other arguments. Returns false if it runs as root already.
+/// Runs this program again through sudo with `args`, and returns true once it has ended successfully. Returns false at
+/// once if this process is root already.
 pub fn rerun_as_root(args: &[String]) -> Result<bool> {
     if is_root() {
         return Ok(false);

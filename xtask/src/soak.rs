@@ -45,7 +45,8 @@ enum Part {
     Policy,
 }
 
-/// Runs the parts one after another, even if one has failed.
+/// Runs the parts one after another. The run continues after a failure of the sleeve part, but ends at any other
+/// failure.
 pub fn run(args: &Args) -> Result<()> {
     let minutes = args.minutes;
     ensure!(

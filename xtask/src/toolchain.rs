@@ -81,7 +81,8 @@ impl Compiler {
         })
     }
 
-    /// Returns the directory of the library's source, and the targets of symbolic links in that path.
+    /// Returns the directory of the standard library's source, and also its canonical path if symbolic links make that
+    /// differ.
     pub fn source(&self) -> Vec<PathBuf> {
         let path = self.sysroot.join("lib/rustlib/src/rust");
         let real = path.canonicalize().ok().filter(|real| *real != path);

@@ -19,7 +19,8 @@ use super::{Faults, Settings, Traffic, World, name};
 
 /// Maximum number of requests without a response at each peer.
 const MAX_REQUESTS: usize = 6;
-/// Number of client IDs of an ordinary peer, and of every eighth peer, which needs more addresses than its share.
+/// Number of client IDs at an ordinary peer (index 0), and at every eighth peer (index 1), which thus needs more
+/// addresses than its share.
 const CLIENT_IDS: [usize; 2] = [6, 40];
 /// Number of addresses for each peer, which is enough for all IDs and claims.
 const ADDRESSES_PER_PEER: usize = 32;
@@ -37,7 +38,7 @@ pub struct Cluster {
     pub world: World<Peer>,
     /// Record of all addresses.
     pub ledger: Rc<RefCell<AddressLedger>>,
-    /// Number of peers that create the first address ring or vote on it. These are the first ones.
+    /// Number of peers that create the first address ring or vote on it. They have the lowest indexes.
     pub founders: usize,
     /// Peers that each peer dials at launch.
     pub targets: Vec<Vec<usize>>,
@@ -177,7 +178,8 @@ impl Cluster {
         self.world.rng.random_range(0..peers)
     }
 
-    /// Starts a new process with the peer's previous disk, or with an empty one (`reset`).
+    /// Starts a new process with the peer's previous disk, or with an empty disk if `reset` is set. A peer that still
+    /// runs is crashed first.
     pub fn start(&mut self, node: usize, reset: bool) {
         if self.world.nodes[node].up {
             self.world.crash(node);
@@ -233,7 +235,8 @@ impl Cluster {
         self.before = (self.world.now, self.world.traffic.clone());
     }
 
-    /// Checks that no table has grown more than the number of peers explains.
+    /// Checks that no table has grown more than the number of peers explains, and that no connection was closed for an
+    /// unexpected reason.
     fn check_sizes(&self) -> Result<(), String> {
         let peers = self.world.nodes.len();
         let granted = self.ledger.borrow().granted as usize;
@@ -243,7 +246,7 @@ impl Cluster {
             let bounds = [
                 ("connections", mesh.connections, peers),
                 ("links", mesh.links, peers * peers),
-                // One target, and peers that are not connected.
+                // Up to two targets given at launch, plus the peers that are not connected.
                 ("targets", mesh.targets, peers + 2),
                 ("waiting items", mesh.waiting, 4 * peers),
                 ("messages", mesh.messages, 16 * peers),

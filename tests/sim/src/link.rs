@@ -24,8 +24,8 @@ const NOT_GOSSIP: [u8; 2] = [0, 7];
 /// Maximum delay of a message that later ones overtake, in milliseconds.
 const MAX_DELAY: u64 = 2000;
 
-/// Faults of gossip messages, in thousandths. Real TCP connections have no such faults, but the gossip protocol
-/// tolerates them.
+/// Probabilities of faults for each gossip message, in thousandths. Real TCP connections have no such faults, but the
+/// gossip protocol tolerates them.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Faults {
     /// Messages that are lost.

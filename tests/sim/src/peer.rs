@@ -145,7 +145,7 @@ impl Application for Peer {
 }
 
 impl World<Peer> {
-    /// Sends a client's request to a peer.
+    /// Sends a client's request to a peer. [`ClientRequest::Remove`] is only recorded; use [`Self::remove`] for it.
     pub fn send_request(&mut self, node: usize, operation: ClientRequest) {
         let now = self.now;
         self.act(node, |peer, out| {

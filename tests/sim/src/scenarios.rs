@@ -61,7 +61,8 @@ fn leave_and_return(cluster: &mut Cluster) {
     let mut reset = Vec::new();
     for &node in leaving {
         cluster.leaving[node] = true;
-        // Founding peers keep their data, because otherwise they would create a second address ring.
+        // The peers that created the first address ring keep their data, because with empty disks they would create a
+        // second ring.
         if node >= cluster.founders && cluster.world.rng.random() {
             cluster.ledger.borrow_mut().free_all(node);
             cluster.world.act(node, |peer, out| peer.ipam.depart(out));

@@ -27,7 +27,7 @@ pub struct Node<S> {
     pub up: bool,
     /// Number of its partition. Peers with different numbers cannot reach each other.
     pub group: usize,
-    /// Error of its clock, in seconds.
+    /// Error of its clock, in seconds; positive if the clock is ahead.
     pub skew: i64,
     /// Whether the peer behaves like Weave Net 2.
     pub is_weave_net: bool,
@@ -406,7 +406,8 @@ impl<S: Application> World<S> {
                 }
                 Output::Added { conn, remote, .. } => self.on_added(conn, remote),
                 Output::Close { conn, reason } => {
-                    // Digits are removed to group similar reasons.
+                    // The reason is cut off at its first digit, so that reasons that differ only in names or numbers
+                    // are counted together.
                     let end = reason.find(|c: char| c.is_ascii_digit()).unwrap_or(reason.len());
                     let text = reason.get(..end).unwrap_or_default().to_owned();
                     *self.closed.entry(text).or_default() += 1;

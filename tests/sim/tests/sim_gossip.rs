@@ -1,5 +1,5 @@
-//! Simulation of the gossip protocol between peers that reconcile their topology, and between them and peers that run
-//! Weave Net 2.
+//! Simulation of the gossip protocol between peers that reconcile their topology (compare digests instead of sending
+//! all of it), and between such peers and peers that run Weave Net 2.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::time::Duration;
@@ -12,7 +12,7 @@ use weave_sim::{Faults, Sent, Settings, Traffic, World as AnyWorld, name};
 
 type World = AnyWorld<TestChannels>;
 
-/// Kinds of messages in the traffic statistics: gossip message type and channel.
+/// Kinds of messages in the traffic statistics: tag (4 is gossip, 17 is reconciliation) and channel.
 const TOPOLOGY: (u8, &str) = (4, "topology");
 const RECONCILE: (u8, &str) = (17, "");
 

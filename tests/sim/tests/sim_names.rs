@@ -204,7 +204,7 @@ fn changes_of_names_spread_within_seconds() {
     }
 }
 
-/// These peers run with `--no-dns`, or do not know WeaveDNS.
+/// The three inner peers of a line of five have no WeaveDNS, as with `--no-dns`.
 #[test]
 fn peers_without_dns_relay_names() {
     let settings = Settings {

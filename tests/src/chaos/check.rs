@@ -228,7 +228,8 @@ fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
         .ok()?;
     // The counters of rules are omitted, because they grow.
     let rules = host.exec(&["nft", "--stateless", "list", "ruleset"])?.ok()?;
-    // Older kernels have no links, and a new port has none in its first seconds.
+    // The pinned BPF links of ports are counted instead of assuming one for each container: older kernels have no such
+    // links, and a new port has none in its first seconds.
     let mut pins = files(host.bpf_dir())?.0;
     for prefix in ["port-", "netkit-"] {
         let links = fs::read_dir(host.bpf_dir().join("links")).into_iter().flatten();
@@ -275,7 +276,7 @@ const MAX_DATABASE: u64 = 8 << 20;
 /// Checks that no resources have leaked. `before` and `after` contain the usage of each host at the start and now.
 ///
 /// # Errors
-/// If a host uses more than at the start.
+/// If a host uses more than at the start, beyond the tolerances for memory, descriptors, threads and the database.
 pub fn leaks(lab: &Lab, before: &[HostUsage], after: &[HostUsage]) -> Result<()> {
     for (host, (before, after)) in lab.hosts().iter().zip(before.iter().zip(after)) {
         check_leaks(before, after)

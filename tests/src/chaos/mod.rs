@@ -160,8 +160,8 @@ impl Chaos {
         })
     }
 
-    /// Returns the number of pings that were lost without a known fault. If `strict` is set, it has a limit for each
-    /// pair.
+    /// Returns the number of pings that were lost without a known fault. If `strict` is set, fails if a pair of hosts
+    /// has lost more than is tolerated.
     fn check_pings(&self, ping_results: &[PingResult], known_faults: &KnownFaults) -> Result<usize> {
         let mut total = 0;
         for ping in ping_results {

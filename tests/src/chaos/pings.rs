@@ -64,7 +64,7 @@ pub struct PingResult {
     pub pair: (usize, usize),
     /// Number of pings sent.
     pub sent: u32,
-    /// Times at which unanswered pings were sent.
+    /// Estimated times at which unanswered pings were sent, in seconds since 1970.
     pub lost: Vec<f64>,
 }
 
@@ -128,7 +128,7 @@ struct Fault {
     /// Time in seconds that the network may need to adapt, at the start and after the end of the fault.
     margin: f64,
     /// Whether packets can use another path during the fault. Then pings may be lost only while the path changes,
-    /// unless a daemon is not running that would have to change it.
+    /// unless a daemon that must change the path is not running.
     has_fallback_path: bool,
 }
 

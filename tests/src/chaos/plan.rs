@@ -26,7 +26,7 @@ pub enum Action {
     },
     /// Runs `reset`. The host leaves the cluster with its containers.
     Reset(usize),
-    /// Kills the daemon and runs `reset`. The other peers are not informed that the host has left.
+    /// Kills the daemon and runs `reset --force`. The other peers are not informed that the host has left.
     Lose(usize),
     /// Runs `rmpeer` for a lost host.
     Remove {

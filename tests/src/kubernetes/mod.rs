@@ -144,7 +144,8 @@ impl<'a> Cluster<'a> {
         self.spawn(host, &disk(host), include_str!("boot.sh"))
     }
 
-    /// Ends a node like a power failure: only its disk remains.
+    /// Ends a node like a power failure: only its disk remains. All interfaces of the host except `lo` and `eth0` are
+    /// deleted.
     ///
     /// # Errors
     /// If the node does not run.

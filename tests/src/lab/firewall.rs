@@ -192,7 +192,7 @@ impl Lab {
     /// As [`Lab::block_vxlan`].
     pub fn drop_longer_than(&self, bytes: u16) -> Result<Block> {
         self.disable_offloads()?;
-        // IPv6 counts the bytes behind its header of 40.
+        // The length field of IPv6 does not include the 40-byte header.
         let payload = bytes.saturating_sub(40);
         Block::new(
             self,

@@ -71,7 +71,7 @@ impl Host {
         netns::ip(&["-n", underlay, "link", "set", &port, "master", &bridge, "up"])?;
         for address in self.underlay.addresses(segment, self.number) {
             let cidr = underlay::to_cidr(address);
-            // The option is for IPv6: the address is used at once.
+            // `nodad` skips duplicate address detection, so that an IPv6 address can be used at once.
             netns::ip(&["-n", here, "address", "add", &cidr, "dev", &device, "nodad"])?;
         }
         netns::ip(&["-n", here, "link", "set", &device, "up"])?;

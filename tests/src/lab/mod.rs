@@ -115,7 +115,8 @@ impl Plan {
     /// # Errors
     /// With [`Unsupported`] if this process does not run as root, otherwise if the lab cannot be created.
     pub fn build(self, name: &str) -> Result<Lab> {
-        // The prefix of a lab must not begin with the prefix of another: removing that one would also remove this lab.
+        // Labs are removed by prefix, and a prefix ends with `-`. Without this replacement, removing the lab `a` would
+        // also remove the lab `a-b`.
         let name = name.replace('-', "_");
         let prefix = format!("{}{name}-", sweep::process_prefix(std::process::id()));
         Lab::build(self, prefix, false)
@@ -233,8 +234,8 @@ impl Lab {
 
     /// Launches the daemon on every host. Each host gets the address of the previous host as its peer.
     ///
-    /// The default for the first division of the address range is a vote of a majority of all hosts, because each
-    /// daemon knows only one peer when it starts. `args` can replace it by another `--ipalloc-init`.
+    /// Unless `args` contains `--ipalloc-init`, a majority of all hosts must vote on the first division of the address
+    /// range. The number of hosts is passed explicitly, because each daemon knows at most one peer when it starts.
     ///
     /// # Errors
     /// If a daemon does not start.

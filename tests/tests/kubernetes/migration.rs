@@ -1,5 +1,6 @@
 //! `kubectl apply` over the DaemonSet of Weave Net 2.8. The programs of Weave Net are not available to tests, so weave
-//! runs in a DaemonSet with their containers and volumes, and the test creates the rules that they leave behind.
+//! runs in a DaemonSet with Weave Net's containers and volumes, and the test creates the rules that Weave Net leaves
+//! behind.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};

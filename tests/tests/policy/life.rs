@@ -43,13 +43,13 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
         let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, outsider.listen(40000)?);
         let (allowed, forbidden) = (client.connect(&listener)?, outsider.connect(&listener)?);
-        // These listeners close once they have their connection.
+        // The listeners on ports 90 and 81 are dropped at once, so only the established connections remain.
         let (outgoing, other_port) = (
             server.connect(&outsider.listen(90)?)?,
             client.connect(&server.listen(81)?)?,
         );
-        // The port numbers of these two suggest the wrong direction: an incoming connection to a port in the ephemeral
-        // range, and an outgoing one from a privileged port.
+        // The port numbers of the next two connections suggest the wrong direction: an incoming connection to a port in
+        // the ephemeral range, and an outgoing one from a privileged port.
         let high_port = client.connect(&high)?;
         drop(high);
         let low_port = server.inside(|| {

@@ -207,7 +207,8 @@ impl Cluster<'_> {
         })?
     }
 
-    /// Answers probes. A UDP cell works once the reply has come back.
+    /// Reads all queued probes, echoes those over UDP, and accepts TCP connections. A UDP probe is added to `arrived`,
+    /// and to `working` once its echo has come back. An SCTP probe is added to `working` when it arrives.
     fn receive(&self, step: u8, arrived: &mut BTreeSet<Cell>, working: &mut BTreeSet<Cell>) -> Result<()> {
         let port = |protocol, probe: [u8; 12]| Port {
             protocol,

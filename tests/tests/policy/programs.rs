@@ -65,8 +65,8 @@ impl Kernel {
         Ok(world)
     }
 
-    /// Checks all cells of all cases, and returns the number of steps. In each direction, the verdict of the BPF
-    /// program must also agree with the rule evaluation in user space.
+    /// Checks each cell (source, destination and port of a connection) of all cases, and returns the number of steps.
+    /// In each direction, the verdict of the BPF program must also agree with the rule evaluation in user space.
     fn check(&mut self, file: &Value) -> Result<usize> {
         let mut count = 0;
         for step in cases::steps(file, "") {

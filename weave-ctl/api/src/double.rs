@@ -38,7 +38,7 @@ pub struct Inner {
     pub(crate) owned: Mutex<OwnedList>,
     pub(crate) dns: Option<DnsFacts>,
     pub(crate) names: Mutex<Vec<(Id, State)>>,
-    /// One line for each call that changes something.
+    /// One line for each recorded call. Most calls that only read are not recorded.
     pub(crate) calls: Mutex<Vec<String>>,
     /// Unblocks a waiting request: an allocation for the ID `forever`, or a wait for the ring.
     pub(crate) release: Notify,

@@ -47,7 +47,7 @@ impl Page {
     ];
 
     /// Renders the page, or returns `None` for a disabled component. `aligned` adapts the column widths for a terminal;
-    /// otherwise the text equals Weave Net's byte for byte.
+    /// otherwise the text has exactly Weave Net's format, apart from weave's additions.
     #[must_use]
     pub(crate) fn render(self, report: &Report, aligned: bool) -> Option<String> {
         let connections_page = if aligned { connections_aligned } else { connections };
@@ -424,7 +424,7 @@ fn reasons(c: &Connection) -> impl Iterator<Item = String> + '_ {
     REASONS.into_iter().filter_map(text)
 }
 
-/// Returns the other attributes except the name as `key=value`.
+/// Returns all attributes except `name` (the overlay) and those in [`REASONS`], as `key=value`.
 fn attributes(c: &Connection) -> impl Iterator<Item = String> + '_ {
     let shown = |key: &str| key != "name" && !REASONS.contains(&key);
     let attrs = c.attrs.iter().flatten().filter(move |(key, _)| shown(key));
@@ -477,7 +477,7 @@ fn connections(report: &Report) -> String {
     for c in &report.router.connections {
         let attrs: String = attributes(c).collect();
         let (arrow, state) = (arrow(c.outbound), c.state.as_str());
-        // Separated by a space, as Weave Net has no such attributes.
+        // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.
         let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
         let _ = writeln!(
             out,

@@ -37,8 +37,8 @@ impl Attachment {
         })
     }
 
-    /// Returns seven characters that identify the attachment in interface names of this host. The first one is a
-    /// letter, because numbers are process IDs there.
+    /// Returns seven characters that identify the attachment in interface names of this host. The first character is a
+    /// letter, so that the ID cannot equal a process ID, which other interface names contain.
     #[must_use]
     pub fn port_id(&self) -> String {
         let digest = Sha256::digest(self.to_string());
@@ -54,7 +54,8 @@ impl Attachment {
             .collect()
     }
 
-    /// Returns whether the attachment belongs to `network` and is missing in the list of all that exist.
+    /// Returns whether the attachment belongs to `network` and is missing from `valid`, the attachments that the
+    /// runtime still knows.
     #[must_use]
     pub fn is_left_over(&self, network: &str, valid: &[ValidAttachment]) -> bool {
         let is_match =

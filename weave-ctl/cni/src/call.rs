@@ -10,8 +10,8 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Parses variables of the form `NAME=VALUE`, each ended by a NUL byte, an empty one, and the input. Returns `None`
-    /// for anything else.
+    /// Parses a request body: any number of variables `NAME=VALUE`, each ended by a NUL byte, then one more NUL byte,
+    /// then the standard input. Returns `None` if the body is malformed.
     #[must_use]
     pub fn parse(mut body: &'a [u8]) -> Option<Self> {
         let mut variables = BTreeMap::new();

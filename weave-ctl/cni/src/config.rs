@@ -1,4 +1,5 @@
-//! Network configuration of a CNI plugin (control.md 5.3). A value `null` is the same as a missing one.
+//! Network configuration of a CNI plugin (control.md 5.3). A value `null` is the same as a missing one, except that a
+//! list of attachments is then empty.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,7 +44,7 @@ impl Config {
     }
 }
 
-/// Reads a list. Go writes an empty one as `null`.
+/// Reads a list of attachments. `null` counts as an empty list, because Go writes empty lists that way.
 fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
     Ok(Some(Option::deserialize(from)?.unwrap_or_default()))
 }
@@ -130,7 +131,7 @@ impl Config {
     }
 }
 
-/// Older form of [`RuntimeConfig`].
+/// Field `args` of the configuration: labels, and an older way than [`RuntimeConfig`] to choose addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct Args {
     pub(crate) cni: Option<CniArgs>,

@@ -53,7 +53,8 @@ struct NetworkOptions {
     static_mac: Option<String>,
 }
 
-/// Parses a call; `None` if it does not come from netavark.
+/// Parses a call; `None` if it does not come from netavark. `version` is weave's version, which the command `info`
+/// reports.
 #[must_use]
 pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniError>> {
     let parsed = match call.variable("NETAVARK_COMMAND") {
@@ -77,7 +78,8 @@ fn decode_error(error: &serde_json::Error) -> CniError {
     CniError::new(Code::Decode, format!("invalid request from netavark: {error}"))
 }
 
-/// Checks the configuration of a new network. Podman stores the answer.
+/// Checks the configuration of a new network, and returns it with podman's own address allocation and DNS turned off.
+/// Podman stores the result.
 fn create(input: &[u8]) -> Result<String, CniError> {
     let mut network: Map<String, Value> = serde_json::from_slice(input).map_err(|e| decode_error(&e))?;
     let subnets = network

@@ -78,7 +78,7 @@ impl Outcome {
     }
 
     fn add_lists(&self, object: &mut Map<String, Value>, version: Version) {
-        // Weave Net reported no interfaces, and some runtimes expect none from 0.3.0.
+        // Weave Net reported no interfaces, and some runtimes expect none in a result of version 0.3.0.
         let interface = self.interface.as_ref().filter(|_| version > Version::V0_3_0);
         let [mut interfaces, mut ips, mut routes] =
             ["interfaces", "ips", "routes"].map(|key| list(&self.previous, key));

@@ -39,7 +39,7 @@ pub struct Request {
     pub netns: String,
     /// Whether only an address is requested (`weave-ipam`).
     pub only_address: bool,
-    /// Addresses chosen by the user; allocated ones if empty.
+    /// Addresses chosen by the user. If the list is empty, weave allocates an address.
     pub addresses: Vec<ChosenAddress>,
     /// Ethernet address chosen by the user.
     pub mac: Option<String>,
@@ -69,7 +69,7 @@ impl Request {
 
     fn new(call: &Call<'_>, command: Command, config: Config, version: Version) -> Result<Self, CniError> {
         let only_address = call.variable("WEAVE_PROGRAM").ends_with("weave-ipam");
-        // `weave-ipam` receives the options of the plugin that calls it.
+        // `weave-ipam` receives the options of the plugin that calls it, which weave need not support.
         if !only_address {
             check_options(&config)?;
         }

@@ -11,7 +11,7 @@ use weave_types::Now;
 
 /// Limits for one class of sources.
 struct Quota {
-    /// Maximum number of concurrent handshakes. Each may hold as much memory as the largest features map.
+    /// Maximum number of concurrent handshakes. Each may buffer a features message of the maximum size.
     total: usize,
     /// Maximum number of concurrent handshakes from one source.
     per_source: usize,

@@ -97,7 +97,7 @@ struct Failed {
     why: String,
     /// Main process, if it waits to be attached.
     pid: Option<u32>,
-    /// Whether Docker did not answer, so that the type of container is unknown.
+    /// Whether Docker did not answer, in which case it is unknown whether the container needs to be attached.
     docker_unreachable: bool,
 }
 
@@ -140,7 +140,8 @@ impl Attacher {
                 for id in ids {
                     self.start_task(id, Mode::AlreadyRunning);
                 }
-                // The start and end events of these containers were missed.
+                // Clients of the proxy still wait for these containers, whose start events (and perhaps exits) were
+                // missed.
                 for id in self.context.tracker.started_with_clients() {
                     self.start_task(&id, Mode::Started);
                 }
@@ -202,8 +203,8 @@ impl Attacher {
         }
     }
 
-    /// Tries to attach a container until that succeeds or is impossible. Returns `None` if the container was started
-    /// again during a delay.
+    /// Tries to attach a container until that succeeds or is impossible. Kills a container that has just started and
+    /// waits in `/w/w`, but cannot be attached. Returns `None` if the container was started again during a delay.
     async fn attach(&self, id: &str, clients: &Clients, wake: &Notify, mode: Mode) -> Option<Outcome> {
         let mut delay = FIRST_DELAY;
         loop {
@@ -280,7 +281,7 @@ impl Attacher {
         let killed = if has_clients {
             weave_docker::kill(docker, id).await
         } else {
-            // Checked after the process was opened, so that a reused PID is not killed.
+            // `kill_if` opens the process before it asks Docker, so it never kills another process that reuses the PID.
             let is_still_running =
                 || async { weave_docker::container_state(docker, id).await == ContainerState::Running(pid) };
             let killed = process::kill_if(pid, is_still_running).await;
@@ -483,7 +484,8 @@ impl Attacher {
         }
     }
 
-    /// Claims a recorded address again, or allocates another one from the same subnet if it was allocated before.
+    /// Claims a recorded address again. If that fails, and weave rather than the user had chosen the address, allocates
+    /// another one from the same subnet.
     async fn reclaim_address(&self, id: &str, recorded: AttachedAddress) -> Result<IpNetwork, String> {
         match self.claim(id, recorded.cidr).await {
             Ok(()) => Ok(recorded.cidr),
@@ -505,7 +507,8 @@ impl Attacher {
         previous
     }
 
-    /// Claims an IPv4 address, or checks that an IPv6 address does not belong to one.
+    /// Claims an IPv4 address. For an IPv6 address, only checks that it is not one that weave derives from an IPv4
+    /// address, which another container may have. Does nothing if address allocation is off.
     async fn claim(&self, id: &str, address: IpNetwork) -> Result<(), String> {
         let handle = &self.context.handle;
         if !handle.ipam_enabled() {

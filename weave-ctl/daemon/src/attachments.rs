@@ -59,7 +59,7 @@ impl Attachments {
         Ok(())
     }
 
-    /// Removes addresses from the record of a container.
+    /// Removes addresses from the record of a container, and the whole record if no address remains.
     pub(crate) async fn detached(&self, id: &str, addrs: &[IpAddr]) -> Result<(), BackendError> {
         let mut all = self.all.lock().await;
         let Some(known) = all.get(id).cloned() else {

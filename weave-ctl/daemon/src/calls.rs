@@ -158,8 +158,9 @@ impl Daemon {
             for cidr in cidrs.iter().copied() {
                 let ipam = self.channels.ipam.as_ref();
                 let owner = ipam.and_then(|ipam| ipam.owner_of(cidr.addr));
-                // If the address is recorded for another owner, that is the same container under another ID (from Weave
-                // Net 2 or an API client), unless both are attached with this address.
+                // An address that is recorded for another owner normally belongs to the same container under another
+                // ID, given by Weave Net 2 or an API client. It is a real conflict only if both owners are attached
+                // with this address.
                 if let Some(owner) =
                     owner.filter(|owner| owner.id != *id && !has_address(&owner.id, cidr.addr))
                 {
@@ -183,8 +184,8 @@ impl Daemon {
         for (request, reply) in replies.into_iter().flatten() {
             match (waiting.ipam.remove(&request), reply) {
                 (Some(on_reply), reply) => waiting.answers.push(on_reply(reply)),
-                // In use: the Docker plugin has allocated the address for this container. Not saved: the claim is
-                // repeated later.
+                // Both errors are expected. `InUse`: the Docker plugin has allocated the address for this container.
+                // `NotSaved`: the claim is repeated when the disk works again.
                 (None, Reply::Failed(IpamError::InUse(_) | IpamError::NotSaved)) if request == NO_CLIENT => {}
                 (None, Reply::Failed(error)) if request == NO_CLIENT => {
                     tracing::warn!("cannot claim the address of an attached container: {error}");

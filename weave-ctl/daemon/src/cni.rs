@@ -164,7 +164,7 @@ impl Handle {
         };
         let subnet = self.subnet(request.config.ipam.as_ref())?;
         let ipam = request.config.ipam.as_ref();
-        // The bridge comes first, so that it has the same address on every start.
+        // The bridge gets its address before the container does, so that the gateway is the same on every start.
         let gateways = match ipam.and_then(|ipam| ipam.gateway) {
             None if ns.is_some() && routes::needs_gateway(ipam) => self.bridge_addresses(subnet).await?,
             configured => configured.into_iter().collect(),
@@ -197,8 +197,8 @@ impl Handle {
         attaching.await.unwrap_or_else(|error| Err(other_error(error)))
     }
 
-    /// Ends the reservation of a container that `weave move` restores, and holds back its packets. Does nothing for other
-    /// containers.
+    /// Frees the addresses that `weave move` has reserved for a container, so that the runtime can claim them, and
+    /// drops the incoming TCP and UDP packets of the container while it is restored. Does nothing for other containers.
     async fn receive_moved(&self, container: &str, ns: &Netns) -> Result<(), CniError> {
         let reservation = restore_guard::owner(container);
         if self
@@ -368,7 +368,8 @@ impl Handle {
         }
     }
 
-    /// Detaches a container and releases its addresses. Succeeds if there is nothing to do.
+    /// Detaches a container and releases its addresses. Succeeds if there is nothing to do. A failure to delete the
+    /// interface is only logged.
     async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
         let _lock = self.cni.locks.wait(&request.attachment).await;
         if !request.only_address
@@ -397,8 +398,9 @@ impl Handle {
     }
 
     async fn release(&self, attachment: &Attachment) -> Result<(), CniError> {
-        // Weave Net 2 recorded the container's ID alone, and named the interface after it. While that interface exists,
-        // the request concerns another one of the same container.
+        // Weave Net 2 used the container ID alone as the owner, and named the interface after its first 7 characters.
+        // While that interface exists, its addresses are kept: the request is about another interface of the same
+        // container.
         let old_port = pod::host_end(attachment.container.get(..7).unwrap_or(&attachment.container));
         for owner in [attachment.to_string(), attachment.container.clone()] {
             if owner == attachment.container && pod::exists(&self.cni.nl, &old_port).await.unwrap_or(false) {

@@ -20,7 +20,7 @@ impl Daemon {
         if self.storage.saver.is_busy() {
             return Ok(());
         }
-        // Messages are encoded before the changes are taken, so that they contain no unsaved change.
+        // Messages are encoded before the changes are taken, so that this save covers everything they contain.
         let pending = self.take_output();
         let ipam = self.channels.ipam.as_mut();
         let is_paused = ipam.as_ref().is_some_and(|ipam| ipam.is_read_only());

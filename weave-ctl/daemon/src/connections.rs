@@ -133,7 +133,7 @@ impl Connections {
             events,
             local_features,
             encryption,
-            // `::` includes IPv4.
+            // `--host ::` stands for all addresses, including IPv4, so it does not restrict the source address.
             host: host.filter(|host| *host != Ipv6Addr::UNSPECIFIED),
         }
     }
@@ -242,14 +242,14 @@ impl Connections {
         self.live.remove(&conn);
     }
 
-    /// Marks the peer as proven, which raises the memory limit for its messages.
+    /// Records that an overlay of the connection works, which raises the memory limit for the messages of its peer.
     pub(crate) fn mark_proven(&self, conn: ConnId) {
         if let Some(live) = self.live.get(&conn) {
             live.proven.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Returns whether the peer has not proven itself yet.
+    /// Returns whether the connection is open, but none of its overlays has carried frames yet.
     pub(crate) fn is_unproven(&self, conn: ConnId) -> bool {
         let live = self.live.get(&conn);
         live.is_some_and(|live| !live.proven.load(Ordering::Relaxed))

@@ -136,7 +136,7 @@ pub(crate) struct Daemon {
     pub(super) started: Instant,
     /// Number of consecutive starts after a crash.
     pub(super) restarts: u32,
-    /// Value of the BPF clock at the start, in seconds.
+    /// Value of the clock by which the BPF programs age MAC addresses when this daemon started, in seconds.
     pub(super) clock_base: u32,
     pub(super) deadlines: Deadlines,
     pub(super) failures: Failures,
@@ -159,7 +159,7 @@ fn open_ring(bpf_dir: &Path) -> anyhow::Result<AsyncFd<Ring>> {
         .context("cannot wait for heartbeats")
 }
 
-/// Waits until the ring buffer is readable; forever without one.
+/// Waits until the ring buffer is readable. Never completes if `ring` is `None`.
 async fn readable(ring: &mut Option<AsyncFd<Ring>>) -> io::Result<AsyncFdReadyMutGuard<'_, Ring>> {
     match ring {
         Some(ring) => ring.readable_mut().await,

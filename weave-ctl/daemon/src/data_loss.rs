@@ -70,7 +70,7 @@ impl Daemon {
         let path = self.options.paths.data_dir.join(MEMBER_FILE);
         let name = format!("{}\n", self.local.name);
         let is_current = std::fs::read_to_string(&path).is_ok_and(|text| text == name);
-        // A full disk may have room later.
+        // After a failure the next call tries again, as a full disk may have room by then.
         self.storage.member_file_written = is_current || std::fs::write(&path, name).is_ok();
     }
 

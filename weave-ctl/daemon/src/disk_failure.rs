@@ -50,8 +50,8 @@ impl Daemon {
         }
     }
 
-    /// Rolls the allocator back to the saved state, as after a crash. Other peers have not seen the newer state.
-    /// Pending calls are refused; the API repeats them, which separates those that need the disk from the others.
+    /// Rolls the allocator back to the saved state, as after a crash. This is safe because other peers have not seen
+    /// the newer state. All pending calls are refused; the API repeats them, and those that need no disk then succeed.
     fn roll_back(&mut self, pending: PendingOutput) -> anyhow::Result<()> {
         let on_disk = self.storage.store.load()?.ipam;
         let answers = self.answers();

@@ -153,7 +153,8 @@ impl Daemon {
         }
     }
 
-    /// Returns neighbours with their names, and whether they have the same password; none without a password.
+    /// Returns each neighbour with its name and how its password compares with that of this host. Empty if this host
+    /// has no password.
     fn neighbours_by_password(&self) -> impl Iterator<Item = (ConnId, String, PasswordMatch)> {
         let all = self.mesh.connections_status(self.now()).into_iter();
         all.filter_map(|status| {

@@ -15,7 +15,7 @@ use super::tunnels::Session;
 
 /// Feature key of peers that know the control messages 0x43 to 0x45 (wire.md 8.9).
 pub(crate) const FEATURE_ESP: &str = "ESP";
-/// Value of [`FEATURE_ESP`].
+/// Value of [`FEATURE_ESP`]. Flows to a neighbour are spread over several *lanes*, each with its own IPsec state.
 pub(crate) const ESP_LANES: &str = "lanes";
 /// First version of Linux in which BPF chooses the source address of a VXLAN device's packets (commit 26101f5ab6bd).
 const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
@@ -42,7 +42,8 @@ fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let by_route = || {
         let socket = UdpSocket::bind(if local.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-        // No packet is sent. The port is that of sleeve, which no policy matches.
+        // `connect` only looks up the route. It uses sleeve's port, one below that of VXLAN, because no IPsec policy
+        // matches that port.
         socket.connect((remote.ip(), remote.port().wrapping_sub(1)))?;
         socket.local_addr()
     };
@@ -78,8 +79,8 @@ impl Daemon {
         }
     }
 
-    /// Opens the tunnel of a new connection that has a session `key`, or removes an earlier one if it has none. Without a
-    /// tunnel, an encrypted connection has no fast path.
+    /// Opens the tunnel of a new connection. If `key` is `None`, the overlays are not encrypted, and an earlier tunnel
+    /// to the neighbour is removed instead. An encrypted connection whose tunnel cannot be opened falls back to sleeve.
     pub(super) async fn start_esp(&mut self, conn: ConnId, key: Option<SessionKey>) -> anyhow::Result<()> {
         let Some(neighbour) = self.neighbours.get(conn) else {
             return Ok(());
@@ -207,7 +208,7 @@ impl Daemon {
         let connected = self.neighbours.iter().map(|(_, neighbour)| neighbour);
         let connected = connected.filter(|n| n.is_encrypted() && n.switch.fastdp().is_some());
         let mut in_use: BTreeSet<SocketAddr> = connected.map(|n| n.vxlan_address()).collect();
-        // The kernel's map is authoritative, as the last update may have failed.
+        // The next hops are read from the kernel, because the daemon's last update of them may have failed.
         if let Ok(datapath) = &self.overlays.fastdp {
             let hops = datapath.next_hops()?;
             in_use.extend(

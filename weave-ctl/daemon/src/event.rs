@@ -66,7 +66,7 @@ pub(crate) enum Event {
     Heartbeat(weave_common::Heartbeat),
     /// A call from the API or a background task.
     Call(CallPhase, Call),
-    /// DNS names and peers have been written to disk.
+    /// A background write of DNS names, peers or network policy has finished.
     WritesDone,
     /// The initial peers are set.
     PeersSet,

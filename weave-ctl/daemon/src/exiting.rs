@@ -6,7 +6,9 @@
 use std::fs;
 use std::path::Path;
 
+/// Flag of an exiting thread in the field `flags` of `/proc/PID/stat`.
 const PF_EXITING: u64 = 0x4;
+/// Bit of SIGKILL in the masks of pending signals in `/proc/PID/status`.
 const SIGKILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
 
 /// Returns whether the process was killed or is exiting. A zombie without other threads counts as gone.

@@ -23,7 +23,7 @@ pub(crate) struct Exposure {
     traffic_rules: TrafficRules,
     /// Range that gives the bridge IPv6 addresses.
     ipv6: Option<Ipv6Range>,
-    /// Addresses without the IPv6 addresses that they imply.
+    /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
     list: Arc<Mutex<Vec<Exposed>>>,
     /// Address ranges of this host for which traffic from outside is not masqueraded (`--no-masq-local`).
     local: Arc<Mutex<Vec<Cidr>>>,
@@ -185,7 +185,8 @@ impl Exposure {
     /// Removes an address from the bridge, and the rules of its subnet unless another address needs them.
     ///
     /// # Errors
-    /// Same as [`Exposure::expose`].
+    /// Fails if the kernel or the disk refuses the change. If only the update of the firewall rules fails, the removal
+    /// of the address is not undone.
     pub(crate) async fn hide(&self, cidr: IpNetwork, events: &Events) -> Result<(), BackendError> {
         let mut list = self.list.lock().await;
         let new: Vec<Exposed> = list.iter().copied().filter(|e| e.cidr != cidr).collect();

@@ -8,7 +8,7 @@ use weave_types::Now;
 
 use super::core::Daemon;
 
-/// First and longest delay before a retry.
+/// Delay before the first retry. It doubles with each further failure, up to [`MAX_DELAY`].
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(60);
 

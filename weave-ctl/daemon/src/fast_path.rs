@@ -102,7 +102,7 @@ impl Start<'_> {
         Ok(Box::new(datapath))
     }
 
-    /// `no_bpf` is the reason why BPF does not work, if that is known already.
+    /// Starts the Open vSwitch back end. `no_bpf` is the reason why BPF does not work, if that is known already.
     async fn ovs(&self, no_bpf: Option<String>) -> Result<Box<dyn Backend>> {
         let client = Client::open(devices::DATAPATH)?;
         let adopts = self.nl.find_link(devices::DATAPATH).await?.is_some();
@@ -183,8 +183,8 @@ pub(super) async fn receive_vxlan(
     backend.add_vxlan(&name, link.index, port)
 }
 
-/// Returns whether the device for this port floods frames of unknown destination. Only one device may, or frames would
-/// be sent twice.
+/// Returns whether `port` is the VXLAN port of this host (the mesh port plus one). Only the device for that port floods
+/// frames of unknown destination; otherwise they would be sent twice.
 pub(super) fn is_main(options: &LaunchOptions, port: u16) -> bool {
     port == options.port.wrapping_add(1)
 }

@@ -65,7 +65,8 @@ pub(crate) async fn watch(
     }
 }
 
-/// Waits for a change. Returns `false` if the interval has passed and legacy iptables has to be checked.
+/// Waits until the rules may have changed. Returns `true` if all rules have to be checked, and `false` if only legacy
+/// iptables is due for its periodic check.
 async fn wait_for_change(subscription: Option<&Subscription>, traffic_rules: &TrafficRules) -> bool {
     let Some(subscription) = subscription else {
         tokio::time::sleep(INTERVAL).await;

@@ -19,8 +19,8 @@ use super::core::{BATCH, Daemon};
 use super::neighbours::{Actions, CIPHER_AES, FEATURE_CIPHER, Neighbour, NewConnection};
 
 impl Daemon {
-    /// Checks whether traffic on fast paths has stopped (if `busy`) or started (otherwise). BPF programs report the
-    /// start of traffic themselves; the check covers lost reports.
+    /// With `busy`, checks whether the fast paths with traffic have become idle; otherwise, whether the idle ones have
+    /// traffic again. The BPF programs report the start of traffic themselves, but a report may be lost.
     pub(super) fn check_traffic(&mut self, busy: bool) -> anyhow::Result<()> {
         let now = self.now();
         let (mesh, Ok(datapath)) = (&self.mesh, &mut self.overlays.fastdp) else {
@@ -127,7 +127,7 @@ impl Daemon {
                     if let Some(path) = neighbour.switch.fastdp() {
                         tracing::info!("Peer IP address changed to {}", path.remote());
                     }
-                    // Looked up at the end of this iteration.
+                    // The route to the new address is looked up at the end of this iteration of the event loop.
                     self.deadlines.resolve = Now::ZERO;
                     self.forwarding.is_stale = true;
                 }
@@ -307,7 +307,8 @@ impl Daemon {
         }
     }
 
-    /// Returns peers that report a connection with this host which this host does not have.
+    /// Returns the peers whose topology record still lists a connection to this host that has ended. Most likely their
+    /// daemon is dead, while their kernel still forwards.
     fn orphans(&self) -> BTreeSet<PeerName> {
         let peers = self.mesh.peers();
         peers

@@ -108,7 +108,8 @@ impl Handle {
         }
     }
 
-    /// Fails if `check` is set and Docker has no such running container.
+    /// Fails with [`BackendError::Cancelled`] if `check` is set and Docker says that the container is not running.
+    /// Succeeds if Docker is disabled or does not answer.
     pub(super) async fn ensure_alive(&self, id: &str, check: bool) -> Result<(), BackendError> {
         match &self.docker {
             Some(host) if check && weave_docker::has_ended(host, id).await => Err(BackendError::Cancelled),

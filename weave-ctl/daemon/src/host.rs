@@ -52,7 +52,8 @@ impl Daemon {
             } => {
                 self.on_port_deleted(index);
                 self.policy.ports.remove(index, self.started.elapsed());
-                // A reconciliation may have noticed the deletion first, and has then forgotten the port.
+                // The name is checked too, because a reconciliation that noticed the deletion first has already removed
+                // the port from `ports`.
                 if self.host.ports.remove(&index).is_some() || name.starts_with(HOST_END) {
                     self.update_claim();
                     self.host.lost.add(name, alias.as_deref(), bandwidth);
@@ -178,7 +179,7 @@ impl Daemon {
         let external = addresses
             .iter()
             .filter(|(index, ip)| !internal.contains(index) && !ip.is_loopback());
-        // `--host ::` includes IPv4.
+        // `--host ::` stands for all addresses, including IPv4.
         let sources: Vec<IpAddr> = match self.options.host.filter(|host| *host != Ipv6Addr::UNSPECIFIED) {
             Some(host) => vec![host],
             None => external.map(|(_, ip)| *ip).collect(),
@@ -290,7 +291,8 @@ impl Daemon {
         }
     }
 
-    /// Looks for attached containers in the background, whose addresses may be missing in the saved state.
+    /// Starts a background search for attached containers, because their addresses may be missing from the saved state.
+    /// The result arrives as [`Event::ContainersFound`].
     pub(super) fn find_attached(&mut self) {
         if self.channels.ipam.is_none() {
             return self.on_containers_found();

@@ -11,6 +11,7 @@ use weave_types::name::PeerName;
 
 use crate::store::Identity;
 
+/// Prefix of the hashed system IDs. It is that of Weave Net, so that a migrated host derives the same name.
 const SALT: &[u8] = b"9oBJ0Jmip-";
 
 /// Sources of the peer name, by descending priority.

@@ -42,8 +42,8 @@ impl AttachAttempts {
         attempt.announced = true;
     }
 
-    /// Assigns an address request to the process that announced it. An unannounced request comes from an API client,
-    /// whose addresses are kept.
+    /// Assigns an address request to the process that announced it. An unannounced request comes from an API client:
+    /// all attempts for that container are then forgotten, so that its addresses are never released as unused.
     pub(crate) fn on_request(&mut self, id: &str) {
         let mut attempts = self.0.iter_mut().filter(|((container, _), _)| container == id);
         match attempts.find(|(_, attempt)| attempt.announced) {

@@ -29,7 +29,7 @@ pub(super) async fn run(settings: Settings, handle: Handle, nl: Netlink) {
     let host = async {
         retry("give the bridge an address", || expose(&settings, &handle)).await;
         let _ = set_ready.send(());
-        // The old rules stay until the new ones apply.
+        // The firewall rules of Weave Net stay until this daemon enforces the network policies.
         if settings.policies && handle.policy_enforced().await.is_err() {
             return;
         }

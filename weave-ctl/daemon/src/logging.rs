@@ -15,7 +15,8 @@ use weave_types::calendar;
 
 use super::log_limit::LogLimiter;
 
-/// Formatter that suppresses frequently repeated lines, so that they do not fill the disk.
+/// Formatter that suppresses frequently repeated lines, so that they do not fill the disk. Debug lines are never
+/// suppressed.
 struct LineFormatter {
     limiter: Mutex<LogLimiter>,
     started: Instant,

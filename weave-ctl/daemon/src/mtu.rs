@@ -23,6 +23,7 @@ pub(crate) struct Mtu {
     /// Explanation for status and log.
     pub(crate) reason: String,
     auto: bool,
+    /// Whether sleeve encrypts packets, which makes its headers longer.
     sealed: bool,
     /// MTU without restrictions by neighbours, in bytes, with its reason.
     unrestricted: (u32, String),
@@ -104,7 +105,8 @@ impl Mtu {
         self.apply(now, needed)
     }
 
-    /// Applies the lowest MTU that a neighbour needs, in bytes, with its reason.
+    /// Applies `needed`, the lowest MTU that a neighbour needs, in bytes, with its reason. A lower MTU takes effect at
+    /// once, a higher one after [`RAISE_DELAY`]. Returns whether the MTU has changed.
     fn apply(&mut self, now: Now, needed: Option<(u32, String)>) -> bool {
         let needed = needed.map(|(bytes, from)| (bytes.max(MIN_MTU), format!("auto: {from}")));
         let (bytes, reason) = match needed.filter(|(bytes, _)| *bytes < self.unrestricted.0) {

@@ -55,7 +55,8 @@ impl Daemon {
                 self.with_names(|names, out| names.remove_stopped_containers(out, ids, is_docker_id));
                 self.forget_removed(|container| !ids.iter().any(|id| id == container));
             }
-            // Names registered by this daemon are newer than the first list of running containers.
+            // Only names from an earlier run are checked against the first list of running containers. Names that this
+            // daemon has registered may be newer than the list.
             ContainerEvent::Running { ids, first: true } => {
                 for id in self.take_ended_containers(ids) {
                     self.with_names(|names, out| names.remove_container(out, &id));
@@ -119,7 +120,8 @@ impl Daemon {
         for addr in changed.addrs {
             let hostname = names.reverse(addr).map(|id| id.hostname());
             zone.set_reverse(addr, hostname);
-            // All peers have the same range, unless `weave doctor` says otherwise.
+            // This host's IPv6 range is used for all addresses: peers should have the same one, and `weave doctor`
+            // reports those that do not.
             if let IpAddr::V4(addr) = addr
                 && let Some(implied) = implied(self.options.ipv6().as_ref(), addr)
             {

@@ -278,7 +278,7 @@ impl Neighbours {
         });
         // The accepting side learns the address from the first heartbeat (wire.md 6.5).
         let sleeve = refused(new.no_sleeve).map(|()| new.outbound.then_some(remote));
-        // A tunnel key has no field for the interface.
+        // A link-local address needs its interface, which the VXLAN device cannot select.
         let fastdp = match is_link_local(local.ip()) || is_link_local(remote.ip()) {
             true => Err("fastdp cannot use link-local addresses".to_owned()),
             false => fastdp,
@@ -387,8 +387,8 @@ impl Neighbours {
         with_conn(*conn, neighbour.switch.on_traffic(now, true))
     }
 
-    /// Checks whether traffic on the fast path has stopped (if `busy`) or started (otherwise). `used` returns whether
-    /// a peer was sent frames since its last call.
+    /// With `busy`, checks whether the fast paths with traffic have become idle; otherwise, whether the idle ones have
+    /// traffic again. `used` returns whether frames were sent to a peer since it was last called for that peer.
     pub(crate) fn check_traffic<E>(
         &mut self,
         now: Now,
@@ -541,7 +541,7 @@ impl Neighbours {
     }
 
     /// Returns the fast paths with a known route, for the forwarding tables. `local_mtu` is this host's overlay MTU in
-    /// bytes.
+    /// bytes; `vxlan` returns the index of the VXLAN device for a UDP port.
     pub(crate) fn fast_paths(
         &self,
         local_mtu: u32,
@@ -613,8 +613,8 @@ impl Neighbours {
             .collect()
     }
 
-    /// Returns the maximum inner packet size that all paths carry on either overlay, in bytes, with the narrowest
-    /// interface.
+    /// Returns the maximum inner packet size that all paths carry on either overlay, in bytes, with a description of
+    /// the interface that limits it. `sealed`: sleeve encrypts packets.
     #[must_use]
     pub(crate) fn narrowest(&self, sealed: bool) -> Option<(u32, String)> {
         self.by_conn

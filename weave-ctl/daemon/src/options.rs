@@ -211,7 +211,7 @@ pub struct PluginOptions {
     pub socket: Option<PathBuf>,
     /// Socket of the driver `weavemesh`.
     pub mesh_socket: Option<PathBuf>,
-    /// Whether multicast is routed, if running as a managed plugin (v2); `None` otherwise.
+    /// `Some` if the daemon runs as a managed plugin of Docker (v2); the value is whether multicast is routed.
     pub v2_multicast: Option<bool>,
 }
 

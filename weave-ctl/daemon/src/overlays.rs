@@ -35,7 +35,7 @@ pub(crate) struct Overlays {
 }
 
 impl Overlays {
-    /// Creates the bridge and its overlay ports.
+    /// Creates the bridge, removes the interfaces and rules of Weave Net 2, and starts both overlays.
     ///
     /// # Errors
     /// Fails if no overlay is available, or if the back end that `--datapath` names does not work.

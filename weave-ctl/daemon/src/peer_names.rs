@@ -149,9 +149,9 @@ async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>
     Ok(addresses)
 }
 
-/// Returns the address that answers first, if the name has both IPv4 and IPv6 addresses: one attempt after the other
-/// starts, IPv6 first, until one succeeds (RFC 8305). Returns `None` if none answers, or for names with one family, whose
-/// order is left to the name server.
+/// Dials the first IPv6 address and, shortly afterwards, the first IPv4 address, and returns the one that accepts the
+/// connection first (RFC 8305). Returns `None` if neither does, or if `found` has only one family: the order of the
+/// name server then applies.
 async fn first_to_answer(found: &[IpAddr], port: u16, from: Option<IpAddr>) -> Option<IpAddr> {
     let first_in_family = |ipv6: bool| found.iter().find(|ip| ip.is_ipv6() == ipv6).copied();
     let (ipv6, ipv4) = first_in_family(true).zip(first_in_family(false))?;

@@ -55,7 +55,7 @@ impl Daemon {
                 for notify in waiting {
                     notify(check_disk(&store));
                 }
-                // Starts the next write, if updates have arrived meanwhile.
+                // Wakes the loop, which starts the next write if updates have arrived meanwhile.
                 events.offer(Event::WritesDone);
             }));
         } else if pending.saving.is_none() && pending.updates.is_empty() {

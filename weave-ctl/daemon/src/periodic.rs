@@ -17,7 +17,8 @@ const CLOCK_STEP: Duration = Duration::from_secs(5);
 const REPAIR: Duration = Duration::from_secs(1);
 /// Interval at which old MAC addresses are deleted (wire.md 6.9).
 const SWEEP: Duration = Duration::from_secs(60);
-/// Delay of the first deletion, so that addresses adopted from an earlier daemon have time to be seen again.
+/// Delay of the first deletion, so that MAC addresses adopted from an earlier daemon have time to be seen again. It is
+/// one minute longer than their maximum age.
 const FIRST_SWEEP: Duration = Duration::from_secs(660);
 /// Interval at which all underlay routes are looked up, even without a netlink notification.
 const RESOLVE: Duration = Duration::from_secs(60);
@@ -141,7 +142,8 @@ impl Daemon {
         self.resolve_if_due().await
     }
 
-    /// Restores entries of the BPF maps that another program has changed.
+    /// Restores entries of the BPF maps that another program has changed. Also replaces one container's clsact filter
+    /// by a link, and checks whether idle fast paths have traffic again.
     fn repair_maps(&mut self, now: Now) -> anyhow::Result<()> {
         if let Some(datapath) = self.datapath()
             && let Err(error) = datapath.repair(now)

@@ -40,7 +40,8 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Permissions of the sockets: root and the group chosen by an administrator.
 const MODE: u32 = 0o660;
 
-/// Environment variable with the path of a file that the daemon creates, as a managed plugin, once its peers are set.
+/// Environment variable with the path of a file that the daemon creates once it has started. A managed plugin (v2)
+/// recognises a restart by this file.
 pub const RESTART_SENTINEL: &str = "WEAVE_RESTART_SENTINEL";
 
 /// Creates the file named by [`RESTART_SENTINEL`].
@@ -90,7 +91,7 @@ pub(super) struct Service {
     pub(crate) watcher: Option<ContainerWatcher<Handle>>,
     /// Record for `weave reset`, without sockets.
     record: PluginRecord,
-    /// Whether to start a standby process.
+    /// Whether to start a standby process, which answers Docker while the daemon is not running.
     standby: bool,
     run_dir: PathBuf,
     data_dir: PathBuf,
@@ -134,7 +135,8 @@ pub(super) async fn check(options: &LaunchOptions) -> anyhow::Result<()> {
     bail!("Unable to start docker client: {why}")
 }
 
-/// Opens the plugin's sockets. If that fails, a plugin that the user has not requested is disabled.
+/// Ends the standby process of an earlier daemon, and opens the plugin's sockets. If that fails, a plugin that the user
+/// has not requested is disabled.
 pub(super) fn listen(
     options: &mut LaunchOptions,
     inherited: &mut inherited::Sockets,
@@ -199,7 +201,7 @@ fn create_socket(path: &Path) -> anyhow::Result<UnixListener> {
 }
 
 impl Service {
-    /// Returns `None` if the plugin is disabled.
+    /// Creates the plugin; `None` if it is disabled.
     pub(super) fn new(
         options: &LaunchOptions,
         nl: &Netlink,

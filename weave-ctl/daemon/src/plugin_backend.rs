@@ -42,6 +42,7 @@ impl AddressBackend for Handle {
     }
 
     async fn release(&self, addr: Address) -> Result<(), String> {
+        // An address allocated for `ANONYMOUS` is recorded with its own text as the owner.
         let freed = self.free_all(Ipv4Addr::from(addr).to_string()).await;
         freed.map_err(|e| http_error_text("", &e))
     }

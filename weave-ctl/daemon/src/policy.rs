@@ -63,10 +63,11 @@ pub(crate) struct PolicyState {
     /// Latest attempt to enforce the policy.
     last_attempt: Attempt,
     is_enforcing: bool,
-    /// Time from which the documents count as known; `None` while the daemon starts.
+    /// Time at which the wait for a neighbour's documents ends; `None` while the daemon starts.
     known_from: Option<Now>,
     waiters: Vec<Waiter>,
-    /// Changes that are saved with the next tick, so that they do not slow down attaching while no policy exists.
+    /// Changes that are not queued for the disk yet. While no policy exists they wait for the next tick, so that saving
+    /// them does not slow down the attaching of containers.
     unsaved: store::Updates,
     /// Errors in the policy folder; `None` until it has been read.
     folder_problems: Option<Vec<String>>,
@@ -129,7 +130,8 @@ impl PolicyState {
         })
     }
 
-    /// Records a change of something that verdicts depend on.
+    /// Starts a new revision, so that the policy is enforced again. Called when anything that verdicts depend on has
+    /// changed.
     pub(super) fn touch(&mut self) {
         self.revision += 1;
     }

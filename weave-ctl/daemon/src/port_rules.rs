@@ -14,7 +14,7 @@ use weave_net::{NetError, Netlink};
 use super::repairs::Repairs;
 use crate::options::LaunchOptions;
 
-/// Installed rules. Clones share the same state.
+/// Firewall rules that protect the mesh ports. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct PortRules {
     nl: Netlink,

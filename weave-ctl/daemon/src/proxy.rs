@@ -27,7 +27,7 @@ use crate::options::{LaunchOptions, Run};
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same limit if a service manager waits for the daemon, as Docker may be waiting too.
 const SHORT_DOCKER_TIMEOUT: Duration = Duration::from_millis(500);
-/// First and longest delay between attempts to reach Docker.
+/// First delay between attempts to reach Docker. It doubles with each attempt, up to [`MAX_DELAY`].
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 

@@ -101,7 +101,8 @@ impl Daemon {
                         settled = attached.is_ok();
                         repairs.add("container", what, attached.map(drop));
                     } else if container.pid.is_none() {
-                        // Without a running process the PID in the name may belong to another one.
+                        // Only a named network namespace is reported. A container that was found by the PID in the
+                        // interface's name may be an unrelated process that has reused the PID.
                         let advice = format!("run weave attach ADDRESS {}", container.display);
                         repairs.add("container", what, Err(advice));
                     }

@@ -99,7 +99,7 @@ impl Daemon {
         pair::choose(&self.host.nl, bridge, self.reason_for_veth().is_none()).await
     }
 
-    /// Returns the reason why new containers get veth pairs instead of netkit pairs.
+    /// Returns the reason why new containers get veth pairs; `None` if they get netkit pairs.
     pub(crate) fn reason_for_veth(&self) -> Option<&'static str> {
         if self.options.no_netkit {
             Some("--no-netkit")
@@ -209,8 +209,8 @@ impl Daemon {
         repairs.add("overlay", format!("{TAP} {fault}"), result);
     }
 
-    /// Restores the host's interfaces of containers in the bridge. Interfaces that were never seen in a bridge are
-    /// recognised by name.
+    /// Restores the host ends of container interfaces as ports of the bridge. Interfaces that this daemon has never
+    /// seen in the bridge are recognised by name.
     async fn reconcile_containers(&mut self, now: Now, bridge: &Link, links: &[Link], repairs: &mut Repairs) {
         let mut any_restored = false;
         let mut misconfigured = std::mem::take(&mut self.host.misconfigured);

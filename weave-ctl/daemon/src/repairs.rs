@@ -30,7 +30,7 @@ pub(crate) struct Repairs(Vec<Repair>);
 struct Repair {
     /// Kind of item, for the counter.
     kind: &'static str,
-    /// Item and fault.
+    /// Description of what was wrong, such as "veth0 was down".
     fault: String,
     error: Option<String>,
 }

@@ -20,7 +20,8 @@ pub(super) struct SavedNames {
     restored: BTreeSet<String>,
 }
 
-/// Encodes a name as a key of the store. Only the container ID may contain spaces.
+/// Encodes a name for a key of the store as `ADDRESS HOSTNAME CONTAINER`, with the address in hexadecimal. Only the
+/// container ID may contain spaces.
 pub(super) fn encode(container: &str, addr: IpAddr, hostname: &str) -> String {
     let addr = match addr {
         IpAddr::V4(addr) => format!("{:08x}", u32::from(addr)),
@@ -62,7 +63,7 @@ impl Daemon {
             // Cannot fail: the table is new, so it is not full.
             let _ = self.with_names(|names, out| names.register_range(out, range));
         }
-        // These changes are already saved.
+        // The changes are discarded instead of saved, because the names have just come from the store.
         self.with_names(|names, _| names.take_changes());
     }
 

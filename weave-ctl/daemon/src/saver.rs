@@ -76,8 +76,8 @@ impl Saver {
             .context("the thread that saves changes has ended")
     }
 
-    /// Waits for the current save; forever if there is none. Cancel-safe. If the inner result is an error, none of the
-    /// changes may become visible to other peers.
+    /// Waits for the current save; never completes if there is none. Cancel-safe. If the inner result is an error, none
+    /// of the changes may become visible to other peers.
     ///
     /// # Errors
     /// Fails if the thread has ended.

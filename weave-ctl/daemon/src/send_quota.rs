@@ -8,7 +8,8 @@ use std::time::Duration;
 use weave_mesh::ConnId;
 use weave_types::Now;
 
-/// Maximum size of all unsent messages to unproven peers, in bytes. A message may start below this limit and exceed it.
+/// Limit for the total size of unsent messages to unproven peers, in bytes. A message is accepted as long as the total
+/// is below the limit, so the last one may exceed it.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum time for one message to be sent while other connections wait.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);

@@ -21,7 +21,7 @@ use crate::helper_process::HelperProcess;
 
 /// Hidden subcommand, called by the daemon only.
 pub const COMMAND: &str = "plugin-standby";
-/// Argument if systemd owns the sockets.
+/// Command-line argument that tells the standby process that systemd owns the sockets.
 const SYSTEMD: &str = "systemd";
 const STANDBY: HelperProcess = HelperProcess {
     process: c"weave-standby",

@@ -130,7 +130,7 @@ async fn start(
     signals: &mut Signals,
 ) -> anyhow::Result<ExitReason> {
     tracing::info!("weave  {}", weave_types::VERSION);
-    // A full disk must not prevent the start.
+    // A full disk must not prevent the start, so failed writes are delayed instead of refused.
     store.set_strict(false);
     write_launch_file(&options.paths.run_dir, Launched::begin);
     let nl = Netlink::current().await?;
@@ -156,7 +156,7 @@ async fn start(
         .as_ref()
         .is_some_and(|link| link.mtu != resources.mtu.bytes)
     {
-        // Containers attached by Weave Net, or with another MTU.
+        // Containers that Weave Net or an earlier daemon attached still have the old MTU.
         host::set_guest_mtu(&nl, &options.bridge, resources.mtu.bytes);
     }
 

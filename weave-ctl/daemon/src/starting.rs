@@ -9,8 +9,8 @@ use weave_types::Now;
 use super::core::Daemon;
 use super::event::{Call, CallPhase};
 
-/// Maximum time to wait for the first connection attempts. A peer with the same name may force this host to restart
-/// with another one.
+/// Maximum time to wait for the first connection attempts. Calls wait for them because a peer with the same name may
+/// force this host to restart under another name.
 const MAX_CONNECT_TIME: Duration = Duration::from_secs(2);
 /// Interval at which the connection attempts are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -29,7 +29,7 @@ impl Daemon {
     /// Runs a call now, or delays it until the start is complete.
     pub(super) fn receive_call(&mut self, when: CallPhase, call: Call) {
         match &mut self.calls.starting {
-            // Dropping a call beyond the limit reports to its client that the daemon does not answer.
+            // A call beyond the limit is dropped; its client then gets `BackendError::Stopping`.
             Some(starting) if when == CallPhase::Started => {
                 if starting.delayed.len() < MAX_PENDING {
                     starting.delayed.push(call);

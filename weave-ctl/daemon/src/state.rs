@@ -144,7 +144,7 @@ pub(crate) struct Dns {
     pub(crate) server: Option<weave_dns::server::Handle>,
     /// Peers with a unicast route, including this host; answers prefer their names.
     pub(crate) reachable: BTreeSet<PeerName>,
-    /// IPv6 addresses of the containers of each peer, as in the zone.
+    /// IPv6 range of the containers of each peer, from which the answers in the zone were derived.
     pub(crate) ipv6_ranges: BTreeMap<PeerName, Ipv6Range>,
     pub(crate) saved_names: SavedNames,
     /// Names that an earlier daemon saved: registered (`true`) or removed by the user. Empty once restored.

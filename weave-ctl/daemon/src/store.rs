@@ -139,7 +139,8 @@ pub struct Identity {
     /// Reason why the name was changed after a conflict.
     #[serde(default)]
     pub renamed: Option<String>,
-    /// Whether this host has belonged to an address ring under an earlier name. Such a host never founds another ring.
+    /// Whether this host has belonged to an address ring under an earlier name, or before it lost its data. Such a host
+    /// never founds another ring.
     #[serde(default)]
     pub had_ring: bool,
 }
@@ -474,7 +475,8 @@ impl Store {
 }
 
 impl Memory {
-    /// Returns the delayed writes, and those of `writes` that change anything.
+    /// Returns the delayed writes, which then no longer count as delayed, and those of `writes` that change anything.
+    /// Both lists are empty if `writes` changes nothing.
     fn effective(&mut self, writes: Vec<Write>) -> (Vec<Write>, Vec<Write>) {
         // The last write of each key takes precedence.
         let writes: BTreeMap<String, Option<Vec<u8>>> = writes.into_iter().collect();
@@ -489,7 +491,8 @@ impl Memory {
         (delayed.collect(), effective)
     }
 
-    /// Returns the complete content for a file that is opened again.
+    /// Returns the complete content for a file that is opened again. It includes the delayed changes, so these no
+    /// longer count as delayed.
     fn take_all(&mut self) -> Content {
         self.delayed.clear();
         self.all.clone()

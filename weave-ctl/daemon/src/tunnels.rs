@@ -83,7 +83,8 @@ impl Tunnels {
         tunnel.is_some_and(|tunnel| Policy::all(remote).all(|policy| tunnel.policies.contains_key(&policy)))
     }
 
-    /// Opens the tunnel of a new connection, and returns the keys to announce. Earlier keys stay in use until then.
+    /// Opens the tunnel of a new connection, and returns the message that announces its inbound keys. The keys of an
+    /// earlier connection stay in use until the new ones have been exchanged.
     pub(crate) fn open(
         &mut self,
         now: Now,
@@ -146,8 +147,9 @@ impl Tunnels {
         }
     }
 
-    /// Removes the tunnel to a neighbour with which this host now has an unencrypted connection. Returns whether there
-    /// was one. The next [`Tunnels::check`] deletes it in the kernel.
+    /// Removes the tunnel to a neighbour with which this host now has an unencrypted connection, unless another
+    /// connection still uses the tunnel. Returns whether it was removed. The next [`Tunnels::check`] deletes it in the
+    /// kernel.
     pub(crate) fn remove(&mut self, remote: SocketAddr) -> bool {
         let is_unused = self
             .tunnels
@@ -255,7 +257,7 @@ impl Session {
             };
             Ok((self.add_state(xfrm, Direction::In, remote, &key)?, key))
         };
-        // A random SPI is rarely in use, and practically never twice in a row.
+        // A random SPI (the ID of an IPsec state) is rarely in use already, so one retry is enough.
         let retry = |error: NetError| {
             if error.errno() == Some(libc::EEXIST) {
                 add()

@@ -99,7 +99,8 @@ impl Vanished {
     }
 }
 
-/// Returns whether the ID belongs to an owner that gets its addresses by `attach`.
+/// Returns whether an owner gets its addresses from `weave attach`: a named (`netns:`) or nameless (`netns-`) network
+/// namespace, or a Docker container.
 fn is_attachable(id: &str, is_container: bool) -> bool {
     id.starts_with("netns:") || id.starts_with("netns-") || is_container && is_docker_id(id)
 }
@@ -236,8 +237,8 @@ impl Daemon {
         });
     }
 
-    /// Releases containers that were checked. `attached` are the addresses of all container interfaces, `alive` the
-    /// containers that still have a process.
+    /// Releases the addresses and names of those containers in `ids` that have really vanished. `attached` are the
+    /// addresses of all container interfaces, `alive` the containers that still have a process.
     pub(super) fn release_vanished(
         &mut self,
         ids: &BTreeSet<String>,
@@ -246,7 +247,8 @@ impl Daemon {
     ) {
         for id in ids {
             let missing = self.containers.vanished.missing.get(id);
-            // A container that was not attached at start may be about to be attached.
+            // A Docker container that had no interface at the daemon's start may be about to be attached. It keeps its
+            // addresses, as Docker will report its end.
             let docker_knows = missing.is_some_and(|missing| missing.port.is_none())
                 && is_docker_id(id)
                 && self.containers.vanished.docker_has_reported;

@@ -47,8 +47,8 @@ impl LocalDomain {
         })
     }
 
-    /// Returns the settings for a server inside a container in which Docker runs a DNS server. Docker resolves
-    /// containers by any name, with or without dots, so `db.example.com` also stands for
+    /// Returns the settings for a server inside a container that also has Docker's DNS server. Docker allows dots in
+    /// the names of containers, so every name is tried in the local domain: `db.example.com` also stands for
     /// `db.example.com.weave.local`. Unknown names are forwarded to Docker's server.
     #[must_use]
     pub(crate) fn beside_docker(self) -> Self {
@@ -144,6 +144,7 @@ impl<R: Rng> ResponseBuilder<R> {
     ) -> Verdict {
         out.clear();
         let verdict = match client.access {
+            // For a client without full access, `Forward` is turned into a refusal below.
             Access::Denied => Verdict::Forward,
             Access::Full | Access::Local => self.answer_locally(request, zone, client, out),
         };

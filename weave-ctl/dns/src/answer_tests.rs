@@ -279,7 +279,7 @@ fn responses_fit_the_clients_limit() {
         if let Some(size) = size {
             let mut edns = Edns::new();
             edns.set_max_payload(size);
-            // The library replaces sizes that are too small.
+            // hickory raises sizes below 512, so the size is written into the encoded query below.
             asked.set_edns(edns);
         }
         let mut bytes = asked.to_vec().unwrap();

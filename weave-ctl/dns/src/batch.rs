@@ -50,8 +50,8 @@ impl Default for Batch {
 }
 
 impl Batch {
-    /// Blocks until a datagram arrives, then receives all that are queued. Datagrams too long for a query are
-    /// skipped.
+    /// Blocks until a datagram arrives, then receives up to [`MAX_BATCH`] queued datagrams. Datagrams too long for a
+    /// query are skipped.
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
         let mut headers = [const { MaybeUninit::<libc::mmsghdr>::zeroed() }; MAX_BATCH];
@@ -127,7 +127,8 @@ fn ip(address: libc::in_addr) -> Ipv4Addr {
     Ipv4Addr::from(address.s_addr.to_ne_bytes())
 }
 
-/// Sends responses. Those that the kernel does not accept at once are lost, as datagrams may be.
+/// Sends up to [`MAX_BATCH`] responses without blocking. Those that the kernel does not accept at once are dropped,
+/// which UDP allows.
 pub(crate) fn send<'a>(socket: &impl AsRawFd, answers: impl Iterator<Item = (Endpoints, &'a [u8])>) {
     let mut headers = [const { MaybeUninit::<libc::mmsghdr>::zeroed() }; MAX_BATCH];
     let mut addresses = [const { MaybeUninit::<libc::sockaddr_in>::zeroed() }; MAX_BATCH];

@@ -29,6 +29,7 @@ pub(crate) fn put_key(request: &[u8], tcp: bool, out: &mut Vec<u8>) -> bool {
     };
     out.push(tcp.into());
     out.extend(request.get(2..).unwrap_or_default());
+    // The key has one byte for the transport in place of the two bytes of the ID, so the name starts a byte earlier.
     let name = HEADER - 1..HEADER - 1 + question.name.len();
     if let Some(name) = out.get_mut(name) {
         name.make_ascii_lowercase();
@@ -48,7 +49,8 @@ struct Entry {
 #[derive(Default)]
 pub(crate) struct Cache {
     entries: HashMap<Key, Entry>,
-    /// Keys in order of insertion; some refer to entries that have been removed or replaced.
+    /// Keys in order of insertion, each with the serial number of its entry. The number reveals keys whose entry has
+    /// since been removed or replaced.
     order: VecDeque<(Key, u64)>,
     bytes: usize,
     number: u64,

@@ -20,7 +20,7 @@ pub(crate) struct Counters {
     dropped: AtomicU64,
 }
 
-/// Snapshot of the counters. Each query is in exactly one of them.
+/// Snapshot of the counters. Each query is counted exactly once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Counts {

@@ -70,7 +70,7 @@ impl Id {
             let (name, digits) = hostname.strip_suffix(IPV6_SUFFIX)?.rsplit_once('.')?;
             let addr = Ipv6Addr::from(u128::from_str_radix(digits, 16).ok()?);
             let id = Self::new(container, origin, addr.into(), &format!("{name}."))?;
-            // Each entry has only one form.
+            // Only the spelling that `wire_form` writes is accepted, so that an entry has only one form in messages.
             (id.wire_form().1 == hostname).then_some(id)
         };
         let ipv4 = || Self::new(container, origin, Ipv4Addr::from(addr).into(), hostname);
@@ -78,8 +78,9 @@ impl Id {
         ipv6.or_else(ipv4)
     }
 
-    /// Returns the address and the hostname in messages (control.md 2.8). Entries of Weave Net have no room for an IPv6
-    /// address, so it follows the hostname. Weave Net passes such entries on, and is never asked for that name.
+    /// Returns the address and the hostname in messages (control.md 2.8). Weave Net's format has no field for an IPv6
+    /// address, so the address is appended to the hostname in hexadecimal, and the address field is 0. Weave Net passes
+    /// such entries on as ordinary names, which no client asks for.
     pub(super) fn wire_form(&self) -> (Address, Cow<'_, str>) {
         match self.addr {
             IpAddr::V4(addr) => (addr.into(), Cow::Borrowed(&*self.hostname)),
@@ -114,7 +115,8 @@ impl Id {
         self.origin
     }
 
-    /// Returns the container ID, `weave:expose` or `weave:extern`.
+    /// Returns the container ID: `weave:expose` for the host's own address, `weave:extern` for a name without a
+    /// container.
     #[must_use]
     pub fn container(&self) -> &str {
         &self.container
@@ -177,6 +179,8 @@ impl State {
         self.tombstone == 0
     }
 
+    /// Returns the version in the form that peers compare during reconciliation. The tag is 0 for a live entry,
+    /// otherwise a non-zero hash of the deletion time.
     pub(super) fn stamp(self) -> Stamp {
         Stamp {
             // Version 0 of a stamp means that the entry does not exist.

@@ -13,7 +13,7 @@ use super::names::{Ids, MergeResult, Names, Received};
 
 /// Clock difference above which Weave Net rejects gossip (control.md 2.2), in seconds.
 const MAX_SKEW: u64 = 900;
-/// Clock difference from which on messages to Weave Net carry the receiver's time, in seconds.
+/// Clock difference, in seconds, above which messages to a Weave Net peer carry that peer's time, not the local time.
 const TOLERATED_SKEW: u64 = 300;
 /// Maximum number of remembered clocks.
 const MAX_CLOCKS: usize = 1000;
@@ -174,8 +174,8 @@ impl Names {
         Some(result)
     }
 
-    /// Remembers a neighbour's clock difference, also after a disconnect: the first message of the next connection
-    /// must already carry the right time.
+    /// Remembers a neighbour's clock minus the local clock, in seconds, unless the difference is tolerable. The value
+    /// outlives the connection: the first message of the next connection must already carry the right time.
     fn remember_clock(&mut self, neighbour: PeerName, skew: i64) {
         if skew.unsigned_abs() <= TOLERATED_SKEW {
             self.clocks.remove(&neighbour);
@@ -187,7 +187,8 @@ impl Names {
         self.clocks.insert(neighbour, skew);
     }
 
-    /// Logs unusable gossip. The connection stays open, as the next one would deliver the same.
+    /// Logs unusable gossip, at most once per [`WARN_INTERVAL`]. The connection stays open, because a new connection
+    /// would deliver the same gossip.
     pub(super) fn warn(&mut self, out: &dyn ChannelContext, what: &str) {
         let now = out.now();
         if self

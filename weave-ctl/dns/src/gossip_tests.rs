@@ -179,7 +179,8 @@ fn clock_differences_do_not_end_connections() {
     assert_eq!(names.entries().count(), 2);
     // The deletion is a minute old by the sender's clock.
     assert_eq!(names.age(&dead.0), Duration::from_secs(60));
-    // Weave Net would reject the local time, so it gets its own; other peers get the local time.
+    // The Weave Net peer would reject the local time, so messages to it carry the time of its own clock. Other peers
+    // get the local time.
     let time = |names: &mut Names, neighbour: Option<Neighbour>| {
         let data = names.full_state(&mut context()).unwrap();
         decode(&names.encode_for(neighbour.unwrap(), UNIX, &data))

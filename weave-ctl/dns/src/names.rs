@@ -133,7 +133,7 @@ pub struct Names {
     changed_answers: ChangedAnswers,
     /// Entries of this host that were registered or deleted since [`Names::take_changes`].
     local_changes: Ids,
-    /// Time of the latest call.
+    /// Time of the latest tick, merge or deletion; the age of tombstones is measured against it.
     latest: Now,
     next_sweep: Now,
     /// Time of the next attempt to free space.
@@ -144,7 +144,7 @@ pub struct Names {
     pub(super) clocks: BTreeMap<PeerName, i64>,
 }
 
-/// Returns the deletion time for a new tombstone.
+/// Returns the deletion time for a new tombstone, in Unix seconds. At least 1, because 0 marks a live entry.
 fn tombstone(out: &dyn ChannelContext) -> i64 {
     out.unix_now().max(1)
 }
@@ -180,7 +180,7 @@ impl Names {
         &self.domain
     }
 
-    /// Returns the names of all containers and users in storage order, tombstones included.
+    /// Returns the entries in storage order, with tombstones, but without those that announce a peer's IPv6 range.
     pub fn names(&self) -> impl Iterator<Item = (&Id, State)> {
         self.entries().filter(|(id, _)| !is_range(id))
     }
@@ -241,8 +241,8 @@ impl Names {
             .extend(theirs.map(|id| Arc::clone(id.lower())));
     }
 
-    /// Returns the fully qualified form of a name, or `None` if the name is outside the local domain (control.md
-    /// 2.3).
+    /// Returns the fully qualified form of a name, or `None` if the name is outside the local domain (control.md 2.3).
+    /// A name with a single label gets the local domain appended.
     pub fn qualify(&self, name: &str) -> Option<String> {
         let dotted = format!("{}.", name.strip_suffix('.').unwrap_or(name));
         let is_domain = dotted.eq_ignore_ascii_case(&self.domain);
@@ -537,7 +537,8 @@ impl Names {
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
         let id = match stored {
             Some((id, stored)) if state.is_later_than(stored.state) => {
-                // Other peers may have missed the deletion for just as long.
+                // A deletion that is news here may be news to other peers too, so its tombstone gets the full lifetime,
+                // whatever its age.
                 let late = stored.state.is_live() && !state.is_live();
                 self.set(&id, state, if late { now + TOMBSTONE_LIFE } else { expires });
                 result.merged.insert(Arc::clone(&id));

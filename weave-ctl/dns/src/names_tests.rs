@@ -368,7 +368,7 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
     let known = ours.ipv6_ranges();
     let implied = known[&peer(1)].implied("10.32.0.5/12".parse().unwrap()).unwrap();
     assert_eq!((known.len(), implied.ip().to_string()), (1, "fd77::5".to_owned()));
-    // No names of users: not listed, not saved, not removed with all others.
+    // The entry of a range is not an ordinary name: it is not listed, not saved, and not matched by a filter.
     assert_eq!(ours.names().count(), 1);
     assert!(theirs.take_changes().is_empty());
     assert_eq!(theirs.remove(&mut out, &Filter::default()), 0);

@@ -1,7 +1,7 @@
 //! Quota of a scarce resource, divided among clients so that no client can exhaust it.
 //!
-//! A client gets another slot only while more slots are free than it already has. So a single client gets at most
-//! half of them, two clients get a third each, and a new client always finds a free one.
+//! A client gets another slot only while more slots are free than it already has. So a single client gets at most half
+//! of the slots, two equally busy clients get a third each, and a new client is refused only if no slot is free.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;

@@ -61,7 +61,7 @@ pub(crate) struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// Reads the servers from a file; `None` for no servers.
+    /// Takes the servers from the file at `path`, which is read on first use. Without a path there are no servers.
     pub(crate) fn new(path: Option<PathBuf>, port: u16) -> Self {
         Self {
             path,

@@ -107,15 +107,15 @@ struct Listeners {
 /// Address of an interface and its subnet mask.
 pub(crate) type Subnet = (Ipv4Addr, Ipv4Addr);
 
-/// Networks that decide how much a client may ask.
+/// Networks that decide, by a client's address, which names the client may resolve.
 #[derive(Debug, Default)]
 pub(super) struct ClientNetworks {
     /// Addresses of the weave bridge.
     bridge: Vec<Subnet>,
     /// Other subnets with containers, on this host or another.
     containers: Vec<Subnet>,
-    /// True if all clients get the names of this cluster: a user who sets the listening address decides who reaches
-    /// it.
+    /// True if clients outside these subnets may resolve the names of this cluster too. Set if the user chose the
+    /// listening address, and with it who can reach the server.
     open: bool,
 }
 
@@ -126,7 +126,8 @@ impl ClientNetworks {
             u32::from(client) & u32::from(*mask) == u32::from(*address) & u32::from(*mask)
         };
         let subnet = self.bridge.iter().find(within).copied();
-        // The kernel drops packets from outside that carry an address of this host as source.
+        // A client with the server's own address is this host: the kernel drops packets from outside that have such a
+        // source address.
         let is_trusted = subnet.is_some()
             || client.is_loopback()
             || local_address == Some(client)
@@ -223,8 +224,9 @@ impl Handle {
     }
 
     /// Sets the address of Docker's bridge, the addresses of the weave bridge, and other subnets with containers.
-    /// Clients in a subnet of the weave bridge get addresses of the same subnet first. Without Docker, the server
-    /// listens on the loopback address for the host itself. Must be called inside a tokio runtime.
+    /// Clients in a subnet of the weave bridge get addresses of the same subnet first. With [`Listen::Follow`], starts
+    /// and stops listeners to match the addresses of both bridges; without Docker, the loopback address takes the place
+    /// of its bridge. Must be called inside a tokio runtime.
     pub async fn set_addresses(
         &self,
         docker: Option<Ipv4Addr>,

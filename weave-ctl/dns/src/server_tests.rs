@@ -392,7 +392,7 @@ async fn dead_upstream_server_does_not_delay_clients() {
     stream.write_all(&frame(&query("b.example.", 1))).unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
     assert!(live.queried_labels().len() >= 21 && live.queried_labels().contains(&"tcp b".to_owned()));
-    // No client has waited for the thread of the dead server.
+    // No client has waited for the dead server, so its thread may not have logged a query yet.
     let started = std::time::Instant::now();
     while started.elapsed() < TIMEOUT && dead.queried_labels().is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;

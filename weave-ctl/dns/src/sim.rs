@@ -90,7 +90,7 @@ struct Message {
 struct Peer {
     names: Names,
     is_weave_net: bool,
-    /// Difference of the peer's clock from the right time, in seconds.
+    /// Offset of the peer's clock from the right time, in seconds; positive if the clock is ahead.
     skew: i64,
     group: u8,
     known: BTreeSet<PeerName>,
@@ -117,7 +117,8 @@ impl World {
         let count = rng.random_range(2..6);
         let all: BTreeSet<PeerName> = (0..count).map(peer).collect();
         let weave_net_flags: Vec<bool> = (0..count).map(|_| rng.random_bool(0.2)).collect();
-        // The age of a tombstone from Weave Net depends on the clocks alone.
+        // Weave Net's messages carry no age for a tombstone. The age follows from the clocks, which must therefore
+        // roughly agree.
         let max_skew = if weave_net_flags.contains(&true) {
             400
         } else {

@@ -11,8 +11,8 @@ use tokio::net::UdpSocket;
 use super::upstream::IN_CONTAINER_ADDRESS;
 use weave_net::Netns;
 
-/// Time for which a socket may be reused. Creating a socket costs more than the rest of a query, and a short time
-/// with only one query per socket keeps the port unpredictable.
+/// Time for which a socket may be reused. Reuse pays, because creating a socket costs more than the rest of a query.
+/// The time is short and a socket serves one query at a time, so the port stays unpredictable.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of idle sockets.
 const MAX_IDLE: usize = 64;
@@ -24,7 +24,7 @@ pub(crate) struct PooledSocket {
     created: Instant,
 }
 
-/// Pool of sockets for queries of one DNS server.
+/// Pool of the sockets through which one WeaveDNS server queries its upstream servers.
 #[derive(Default)]
 pub(crate) struct SocketPool {
     /// Idle sockets, the last used at the end.
@@ -42,7 +42,7 @@ impl SocketPool {
         }
     }
 
-    /// Creates a socket for a query to that server.
+    /// Creates an unconnected socket for a query to `server`, in the container's network namespace if the pool has one.
     pub async fn open(&self, server: SocketAddr, kind: Type) -> io::Result<Socket> {
         let open = move || {
             let socket = Socket::new(Domain::for_address(server), kind, None)?;
@@ -58,7 +58,8 @@ impl SocketPool {
         Ok(socket)
     }
 
-    /// Returns an idle or new socket for a query to that server. It may still receive responses to earlier queries.
+    /// Returns an idle or new socket for a query to `server`. The socket may still receive responses to earlier
+    /// queries.
     pub(crate) async fn get(&self, server: SocketAddr) -> io::Result<PooledSocket> {
         if let Some(found) = self.take(server) {
             return Ok(found);

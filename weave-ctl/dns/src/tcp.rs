@@ -23,7 +23,7 @@ use super::quota::Quota;
 use super::server::Shared;
 use super::udp::forward_one;
 
-/// Maximum number of connections; further ones are closed.
+/// Maximum number of connections, of which one client gets at most half. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 256;
 /// Time after which a connection without a complete query is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -23,7 +23,8 @@ use super::counters::ForwardOutcome;
 use super::quota::Slot;
 use super::server::Shared;
 
-/// Maximum number of refusals per second: an attacker could direct more of them at a forged source address.
+/// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the source address of
+/// queries to flood a victim with responses.
 const MAX_REFUSALS: u32 = 100;
 /// Pause after a socket error, in case the error is permanent.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -99,6 +100,7 @@ pub(crate) struct Responder {
     responses: Vec<Vec<u8>>,
     endpoints: Vec<Endpoints>,
     key: Vec<u8>,
+    /// Start of the current second, and the number of refusals in it.
     refusals: (Instant, u32),
 }
 

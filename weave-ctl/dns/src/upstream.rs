@@ -25,11 +25,11 @@ use super::wire::{self, Query, Question, Reader, rcode};
 
 /// Time after which the next server is asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
-/// Time after which all servers are asked again, as datagrams may be lost.
+/// Time before each repeated query once all servers have been asked, as datagrams may be lost.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of repeated queries.
 const MAX_RETRIES: usize = 2;
-/// Time for which the server that answered last is asked alone at first.
+/// Time for which the server that answered last gets a head start of [`HEDGE_DELAY`] over the next server.
 const PREFER_FOR: Duration = Duration::from_secs(30);
 /// Timeout for connecting and sending over TCP.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -136,7 +136,8 @@ impl Upstream {
         reply.clone().flatten()
     }
 
-    /// Starts a query. Returns the slot if an identical query is in progress already.
+    /// Starts a query, and returns the receiver of its response. If an identical query is in progress already, returns
+    /// the receiver of that query, and hands `slot` back.
     fn start_query(
         self: &Arc<Self>,
         key: Key,
@@ -191,7 +192,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the first good response, or else the first one of any kind.
+    /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error response, or `None` if no
+    /// server answers in time.
     async fn query_servers(&self, request: &[u8], tcp: bool) -> Option<Vec<u8>> {
         let (servers, first_gap) = self.order();
         let count = servers.len();

@@ -43,9 +43,9 @@ pub struct Zone {
 }
 
 impl Zone {
-    /// Sets the live answers of a name (fully qualified, with trailing dot); an empty list removes the name. If
-    /// several answers have the same address, reachable and local ones take precedence. Invalid names (empty or too
-    /// long labels) are ignored.
+    /// Sets the live answers of a name (fully qualified, with trailing dot); an empty list removes the name. Of several
+    /// answers with the same address only one is kept, preferably a reachable one, then a local one. Invalid names
+    /// (empty or too long labels) are ignored.
     pub fn set(&mut self, name: &str, mut answers: Vec<Answer>) {
         let Some(mut name) = wire(name) else {
             return;

@@ -1,7 +1,8 @@
 //! Attachment attempts under way, and the clients of the Docker API proxy that wait for them. No I/O.
 //!
-//! The daemon attaches containers with the wait helper whenever they start (control.md 4.3). For each container there
-//! is at most one attempt at a time.
+//! Containers created through the proxy run the wait helper, which delays their command until they are attached. The
+//! daemon attaches them whenever they start (control.md 4.3). For each container there is at most one attempt at a
+//! time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-/// Time after the start of a container from which on its start event counts as lost.
+/// Time from the start of a container until Docker's start event counts as lost.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Result of an attachment; the error is a text for the client.
@@ -114,14 +115,15 @@ impl AttachTracker {
         }
     }
 
-    /// Returns the notification for a reader of Docker's events that pauses before it reconnects.
+    /// Returns the notification that makes the reader of Docker's events reconnect at once, because a client is about
+    /// to start a container.
     #[must_use]
     pub fn events_needed(&self) -> &Notify {
         &self.0.events_needed
     }
 
-    /// Begins an attempt for a container that has started. Returns what wakes the attempt from a pause, or `None` if
-    /// an attempt is already under way; that attempt is then repeated.
+    /// Begins an attempt for a container that has started. Returns the notification that wakes the attempt from a
+    /// pause, or `None` if an attempt is already under way; that attempt is then repeated.
     pub fn begin(&self, id: &str) -> Option<Arc<Notify>> {
         let mut table = self.lock();
         let entry = table.entries.entry(id.to_owned()).or_default();
@@ -139,7 +141,8 @@ impl AttachTracker {
         Some(wake)
     }
 
-    /// Assigns the clients that wait now to the attempt.
+    /// Removes and returns the clients that wait now, for the attempt to answer. Also clears the marks that the attempt
+    /// is paused or must be repeated.
     pub fn take_clients(&self, id: &str) -> Clients {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(id) else {

@@ -70,7 +70,8 @@ impl Attachment {
             .collect()
     }
 
-    /// Merges a later `weave attach` of the same container: adds its addresses and takes its options.
+    /// Merges a later `weave attach` of the same container: adds its addresses and takes its options. The earlier
+    /// bandwidth limits stay unless it sets new ones.
     #[must_use]
     pub fn merge(mut self, newer: Self) -> Self {
         let new = |kept: &AttachedAddress| self.addresses.iter().all(|known| known.cidr != kept.cidr);

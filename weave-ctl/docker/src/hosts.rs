@@ -30,8 +30,8 @@ fn resolve_host_gateway(host: &str, present: &str) -> Option<StaticHost> {
 }
 
 impl Hosts {
-    /// Combines the lines of `docker run --add-host` with those in `given`. Returns `None` if Docker reports no hosts
-    /// file.
+    /// Combines the lines of `docker run --add-host` with those in `given`, which replace lines for the same name.
+    /// Returns `None` if Docker reports no hosts file.
     #[must_use]
     pub fn for_container(container: &Resolved, given: &[StaticHost]) -> Option<Self> {
         let docker = container.docker.as_ref()?;

@@ -80,8 +80,8 @@ impl DockerContainer {
             .is_some_and(|program| program == WAIT_PROGRAM)
     }
 
-    /// True if `text` is the container's name, or its short or full ID. Docker also finds containers by any beginning
-    /// of their ID, which a name like `db` is by chance.
+    /// True if `text` is the container's name, or its short or full ID. Docker itself accepts any prefix of an ID, so a
+    /// name like `db` may match another container's ID by chance.
     #[must_use]
     pub fn has_name_or_id(&self, text: &str) -> bool {
         self.name == text || text.len() >= 12 && self.id.starts_with(text)

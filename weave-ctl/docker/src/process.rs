@@ -3,8 +3,8 @@
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
-/// Kills a process if `is_target` returns true. The process is held by a file descriptor meanwhile, so that its ID
-/// cannot pass to another process. A process that has ended is not an error.
+/// Kills a process if `is_target` returns true. The signal goes through a pidfd that is opened before the check, so it
+/// cannot hit another process that gets the same ID meanwhile. A process that has ended is not an error.
 ///
 /// # Errors
 /// The kernel's error.

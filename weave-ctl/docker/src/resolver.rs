@@ -12,14 +12,15 @@ use crate::container::Resolved;
 /// Address and domain of WeaveDNS, as the daemon reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WeaveDns {
-    /// Address that WeaveDNS listens on; may be unspecified.
+    /// Address that WeaveDNS listens on; 0.0.0.0 for all addresses.
     pub address: Ipv4Addr,
     /// Local domain.
     pub domain: String,
 }
 
 /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the container keeps its
-/// nameservers.
+/// nameservers. Does nothing, silently, if Docker does not manage the container's resolv.conf, or WeaveDNS has no
+/// address for containers.
 pub async fn add(
     nl: &Netlink,
     bridge: &str,

@@ -1,4 +1,5 @@
-//! Host folders with the wait helper, which the Docker API proxy mounts into containers at `/w` (control.md 4.4).
+//! Host folders with the wait helper, which the Docker API proxy mounts into containers at `/w` (control.md 4.4). The
+//! helper delays a container's command until the container is attached.
 //!
 //! The folders are in the data directory, not below /run: containers refer to them for life, Docker starts containers
 //! before weave when the host boots, and /run may be mounted `noexec`.
@@ -93,7 +94,7 @@ impl WaitFolders {
     }
 }
 
-/// Sets the mode only where it differs, which works on a read-only file system as well.
+/// Sets the mode only if it differs, so that a correct mode causes no error on a read-only file system.
 fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     if fs::metadata(path)?.permissions().mode() & 0o777 == mode & 0o777 {
         return Ok(());
@@ -101,8 +102,8 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// Writes a file unless its content and mode are already right: running containers share its inode. Keeps an old file
-/// if the disk is full.
+/// Writes a file unless its content and mode are already right: running containers share its inode. If writing fails
+/// for another reason than permissions (a full disk, for example), keeps an existing file and only logs a warning.
 fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let same = fs::read(path).is_ok_and(|old| old == content);
     if same && fs::metadata(path).is_ok_and(|meta| meta.permissions().mode() & 0o777 == mode) {

@@ -14,9 +14,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     };
     let mut all: Vec<i64> = ipam.clock_skew.iter().map(|skew| skew.seconds).collect();
     let others = all.len();
+    // The offsets are relative to this host's clock (positive: ahead), so its own offset is 0.
     all.push(0);
     all.sort_unstable();
-    // With an even count, the median closer to this host's clock is used: of two hosts, the other one is reported.
+    // Clocks are compared with their median. Of two middle values, the one closer to this host's clock is used, so in a
+    // cluster of two the other host is reported.
     let middle = |at: usize| all.get(at).copied().unwrap_or_default();
     let (low, high) = (middle((all.len() - 1) / 2), middle(all.len() / 2));
     let median = if low.unsigned_abs() <= high.unsigned_abs() {

@@ -1,4 +1,4 @@
-//! Checks of targets that cannot be reached, and of connections that fail.
+//! Checks of connections that fail, and of unreachable targets: peers given to `weave launch` or `weave connect`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -133,7 +133,7 @@ fn password_differs(text: String, why: &'static str) -> Finding {
 }
 
 /// Finding about a connection that the peer refused. `Some(None)` means that another check reports it, or that it is
-/// harmless; `None` that the peer did not answer.
+/// harmless; `None` that the error is no known refusal, for example because the peer did not answer.
 fn refused(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Option<Option<Finding>> {
     let (address, error) = (&connection.address, attempt.error.as_str());
     let text = format!("{address}: {error}");

@@ -48,9 +48,9 @@ pub struct HostFacts {
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
     pub blocking_chains: Vec<BlockingChain>,
-    /// Overlap of the allocation range with the host's routes.
+    /// Message about an overlap of the allocation range with the host's routes.
     pub overlap: Option<String>,
-    /// Overlap of the containers' IPv6 prefix with the host's routes.
+    /// Message about an overlap of the containers' IPv6 prefix with the host's routes.
     pub ipv6_overlap: Option<String>,
     /// Disk of the data directory.
     pub disk: Option<Disk>,

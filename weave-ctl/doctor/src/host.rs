@@ -94,7 +94,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     found
 }
 
-/// Checks the rules that protect the ports of peers from containers and users.
+/// Checks the firewall rules that keep containers and users of this host away from weave's TCP and UDP ports.
 fn port_rules(rules: &PortRules) -> Option<Finding> {
     match rules {
         PortRules::Unknown | PortRules::Dropped(0) => None,

@@ -25,12 +25,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             weave_common::OVERHEAD
         };
         let name = view.names.display(&remote.name);
-        // Weave Net peers force this MTU. It is not reported, as it ends when they are upgraded.
+        // Weave Net peers force their fixed MTU. That difference is not reported, as it ends when they are upgraded.
         let is_weave_net_mtu = |mtu: u32| ours.min(mtu) == WEAVE_NET_MTU;
         if let Some(mtu) = remote.mtu.filter(|mtu| *mtu != ours && !is_weave_net_mtu(*mtu)) {
             different.entry(mtu).or_default().push(name.clone());
         }
-        // Sleeve splits frames to fit the path.
+        // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
         if let Some(mtu) = remote
             .path_mtu
             .filter(|mtu| remote.overlay != "sleeve" && ours + overhead > *mtu)

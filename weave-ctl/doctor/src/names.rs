@@ -74,6 +74,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         if !collision.outcome.is_empty() {
             what.push_str(&format!(": {}", collision.outcome));
         }
+        // The daemon's text says "by itself" if one of the two hosts changes its name automatically.
         found.push(match collision.outcome.contains("by itself") {
             true => Finding::note("name-collision", what)
                 .why("the hosts are clones of each other; nothing needs to be done"),
@@ -112,7 +113,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         );
     }
     let mut ids: BTreeMap<u16, Vec<String>> = BTreeMap::new();
-    // Zero also means that the peer has no short ID.
+    // Zero is skipped, because the report also uses it for peers without a short ID.
     for peer in router.peers.iter().filter(|peer| peer.short_id != 0) {
         ids.entry(peer.short_id)
             .or_default()

@@ -1,4 +1,5 @@
-//! Checks of the address ring: conflicts, unreachable owners, and a first division of the range that is still pending.
+//! Checks of the address ring (the table of which peer owns which addresses): conflicts, unreachable owners, and a
+//! first division of the range that is still pending.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +64,7 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                     .run("weave-ctl doctor --fix, here")
                     .fix(Fix::Adopt { peer })
             }
-            // One repair solves all conflicts of a host.
+            // The adoption is offered with another finding, and solves this conflict too.
             Some(_) => finding,
             None if view.is_weave_net(&conflict.peer) => finding
                 .run(format!(
@@ -128,7 +129,7 @@ impl View<'_> {
 }
 
 /// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the other ring. In a
-/// tie, this host adopts if the other peer runs Weave Net, which has no command for it, or has the lower name.
+/// tie, this host adopts if the other peer has the lower name, or runs Weave Net, which cannot adopt a ring.
 fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
     let rings = ipam.conflicts.iter().filter(|conflict| !is_about_range(conflict));
     let conflicting: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();

@@ -93,7 +93,8 @@ fn summary(findings: &[Finding]) -> String {
     text
 }
 
-/// Formats the findings as a JSON object for scripts. Existing keys never change; new ones may be added.
+/// Formats the findings as a JSON object for scripts. `fixed` lists the repairs of `--fix`. Existing keys never change;
+/// new ones may be added.
 ///
 /// # Errors
 /// None in practice, as the object has only strings and numbers.

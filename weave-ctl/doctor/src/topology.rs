@@ -140,7 +140,8 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
     }
 }
 
-/// Error of the last attempt to reach a peer, found by the peer's addresses in the reports of other peers.
+/// Returns the error of the last attempt to reach a peer. Attempts have an address but no peer name, so they are
+/// matched against the addresses at which other peers are connected to that peer.
 fn error_to(view: &View<'_>, name: &str) -> Option<String> {
     let router = &view.report.router;
     let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());

@@ -8,6 +8,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut weave_net_peers = Vec::new();
     let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    // Only Weave Net's report lacks `process`, and that report does not say what the peers run.
     if view.report.process.is_none() {
         return found;
     }

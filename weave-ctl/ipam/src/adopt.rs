@@ -16,7 +16,7 @@ use super::ring::Ring;
 
 /// Time that the reply waits for addresses to be claimed back. The claims continue afterwards.
 const MAX_WAIT: Duration = Duration::from_secs(20);
-/// Maximum number of adoptions without a reply.
+/// Maximum number of adoptions that wait for their reply at the same time.
 const MAX_ADOPTIONS: usize = 16;
 
 /// Outcome of an adoption for the addresses in use on this host, each with its owner's ID.
@@ -67,7 +67,7 @@ impl Allocator {
         let found: Vec<&Conflict> = self.conflicts().filter(name).collect();
         let conflict = match (&found[..], peer) {
             ([one], _) => *one,
-            // Several peers with the same nickname or the same ring: any of them will do.
+            // Several peers match, but their rings stem from the same first division: any of them will do.
             ([one, rest @ ..], _) if rest.iter().all(|c| c.ring.seeds == one.ring.seeds) => *one,
             ([], Some(peer)) => {
                 return Err(format!(
@@ -109,7 +109,8 @@ impl Allocator {
         self.log_orphans("adopted another ring");
     }
 
-    /// Replies to the adoptions whose claims are decided, or whose time is over at `now`.
+    /// Replies to the adoptions whose claims are decided, or whose time is over at `now`. Without `now`, the time limit
+    /// is not checked.
     pub(super) fn finish_adoptions(&mut self, now: Option<Now>) {
         if self.pending.adoptions.is_empty() {
             return;

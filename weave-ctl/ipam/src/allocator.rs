@@ -137,8 +137,8 @@ impl Allocator {
         allocator
     }
 
-    /// Restores the saved state, if it belongs to this peer and allocation range. Returns the state as a
-    /// voter.
+    /// Restores the saved state, if it belongs to this peer and allocation range. Returns this peer's saved promises in
+    /// the vote on the first ring, if any.
     fn restore(&mut self, persisted: Persisted) -> Option<Voter> {
         self.saved = Saved::from_persisted(&persisted);
         let Persisted {
@@ -192,14 +192,15 @@ impl Allocator {
         self.saved.advance(self.config.name, &self.ring, owned, voter)
     }
 
-    /// Restores consistency after each operation: between ring and address space, and of the ring's free
-    /// counts.
+    /// Ends each operation: adjusts the address space to the ring, updates the ring's free counts, and replies to
+    /// completed adoptions.
     pub(super) fn finish(&mut self) {
         self.follow_ring();
         self.report_free();
         self.finish_adoptions(None);
     }
 
+    /// Writes the numbers of free addresses into this peer's ring entries, unless changes cannot be saved.
     pub(super) fn report_free(&mut self) {
         if self.lifecycle.read_only {
             return;
@@ -225,6 +226,8 @@ impl Allocator {
         }
     }
 
+    /// Rebuilds the address space from the ring and the addresses in use. Notes whether any of them are orphans: in use
+    /// on this host, but outside this peer's ranges.
     pub(super) fn rebuild(&mut self) {
         let name = self.config.name;
         self.space.clear();
@@ -248,7 +251,8 @@ impl Allocator {
             .collect()
     }
 
-    /// Retries pending operations and releases expired reservations. Must be called every 5 s.
+    /// Runs the periodic tasks, such as repeating the vote, retrying pending operations, and releasing the addresses of
+    /// dead containers. Must be called every 5 s.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         if self.bootstrap.ring_needed {
             self.propose(out);

@@ -629,8 +629,8 @@ fn state_survives_a_restart() {
     assert!(!allocator.has_ring());
 }
 
-/// Two of three voters decide. The second one remembers its promise after a restart, so the third one cannot
-/// reach a different decision with it.
+/// Two of three voters decide. The second one remembers its promise after a restart, so the second and the third cannot
+/// reach a different decision.
 #[test]
 fn a_restarted_voter_keeps_its_promise() {
     let mode = InitMode::Consensus(Some(3));
@@ -725,7 +725,7 @@ fn lost_ranges_are_not_allocated() {
     assert_eq!(net.allocators[0].our_ranges(), [cidr("10.2.0.128/25").range()]);
     assert_eq!(net.allocate(0, "b", "10.2.0.0/24"), some("10.2.0.128/24"));
     assert_eq!(net.allocate(0, "c", "10.2.0.0/25"), None);
-    // After the takeover back, container `c` gets an address at once.
+    // Once this peer has taken the range back, container `c` gets an address at once.
     net.out.known.insert(peer(1));
     assert_eq!(net.at(0, |a, out| a.take_over(out, peer(1))), 127);
     assert_eq!(net.answer(0), some("10.2.0.1/25"));

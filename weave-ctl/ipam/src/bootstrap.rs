@@ -1,9 +1,9 @@
 //! Vote on the first IPAM ring: which peers must take part, and when (control.md 1.11).
 //!
-//! Weave Net requires a majority of the peers named on the command line. In a chain or a star, that is too
-//! few: two peers without targets would each create a ring of their own, although a third peer connects them.
-//! Here, all peers in the topology must vote, except observers. Peers that do not answer (stopped, or without
-//! IP allocation) are left out after [`MAX_WAIT`]; from then on a majority of the voters is enough.
+//! Weave Net requires a majority of the peers named on the command line. In a chain or a star, that is too few: two
+//! peers without targets would each create a ring of their own, although a third peer connects them. Here, all peers in
+//! the topology must vote, except observers. Peers that do not answer (stopped, or without IP allocation) are left out
+//! after [`MAX_WAIT`]. After a further [`MAX_WAIT_FOR_MISSING`], a majority of the voters is enough.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,8 +26,9 @@ const MAX_WAIT_FOR_MISSING: Duration = Duration::from_secs(30);
 /// Interval between two checks whether the topology is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of voting rounds per second since 1970, far above the real number. A peer that claims a
-/// higher round, which would end the vote, is ignored; the limit exceeds any accepted claim a moment later.
+/// Growth of the highest accepted round number per second since 1970, far above the real rate. Higher rounds are
+/// ignored: a forged maximum could never be outbid, and would block the vote. As the limit keeps growing, any accepted
+/// round can be outbid a moment later.
 const ROUNDS_PER_SECOND: u64 = 1 << 20;
 
 /// Returns the highest round accepted at the current time.
@@ -110,7 +111,7 @@ impl Allocator {
         let last = last_round(out);
         let paxos = self.bootstrap.paxos.as_mut();
         if paxos.is_some_and(|paxos| paxos.update_until(nodes, last)) && !self.vote(out) {
-            // The other peers would otherwise continue without this peer.
+            // The vote is postponed. Tell the sender that this peer is a voter, or the others would decide without it.
             if let Some(sender) = sender {
                 self.send_state(out, sender);
             }

@@ -68,7 +68,7 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
     net.out.now += Duration::from_secs(40);
     net.gossip();
     assert_eq!(since(&net), 40);
-    // Only a Weave Net peer must not receive the conflicting ring again.
+    // Gossip is withheld only from a Weave Net peer with a conflicting ring.
     assert!(!net.allocators[0].wants_gossip(neighbour(1, true)));
     assert!(net.allocators[0].wants_gossip(neighbour(1, false)));
     assert!(net.allocators[0].wants_gossip(neighbour(2, true)));

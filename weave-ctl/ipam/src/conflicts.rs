@@ -18,8 +18,8 @@ use super::ring::{Ring, RingError};
 
 /// Maximum number of conflicts remembered.
 pub(crate) const MAX_CONFLICTS: usize = 16;
-/// Time that a conflict outlives the connection to its peer, which may have closed the connection because of
-/// it.
+/// Time that a conflict outlives the connection to its peer, which may have closed the connection because of the
+/// conflict.
 const EXPIRY: Duration = Duration::from_secs(600);
 
 /// Contradictions between this peer and others.
@@ -39,7 +39,7 @@ pub(crate) enum Kind {
     Range,
     /// Range in use by two owners.
     Entries,
-    /// Refusal of this peer's ring by a Weave Net peer, although its ring can be merged here.
+    /// A Weave Net peer refuses this peer's ring, although this peer can merge that peer's ring.
     Refused,
 }
 

@@ -25,10 +25,10 @@ pub(super) struct Containers {
 }
 
 impl Allocator {
-    /// Handles the death of a container. Its addresses stay reserved for 30 s.
+    /// Handles the death of a container. Its addresses stay reserved for 30 s, and its pending requests are cancelled.
     pub fn container_died(&mut self, out: &dyn ChannelContext, id: &str) {
         if self.owned.is_container(id) {
-            // Zero marks containers whose addresses are released without delay.
+            // The time must not be zero, which marks containers whose addresses are released without delay.
             self.containers
                 .dead
                 .insert(id.to_owned(), out.now().max(Duration::from_nanos(1)));

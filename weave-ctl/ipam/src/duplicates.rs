@@ -40,8 +40,8 @@ pub(super) struct Duplicates {
 }
 
 impl Allocator {
-    /// Announces the addresses in use on this host to all peers while some ring conflicts with this peer's,
-    /// or assigns some of these addresses to other peers.
+    /// Announces the addresses in use on this host to all peers, if another ring conflicts with this peer's, or if some
+    /// of the addresses lie in ranges of other peers. Also forgets expired duplicates.
     pub(super) fn announce_addresses(&mut self, now: Now) {
         let duplicates = &mut self.conflicts.duplicates;
         duplicates
@@ -64,7 +64,8 @@ impl Allocator {
         }
     }
 
-    /// Compares the addresses in use on `peer` with those on this host.
+    /// Compares the addresses in use on `peer` with those on this host, records the duplicates, and tells `peer` about
+    /// new ones.
     pub(super) fn on_addresses(&mut self, now: Now, peer: PeerName, addresses: Vec<(Ipv4Addr, String)>) {
         let mut reply = Vec::new();
         for (address, id) in addresses {

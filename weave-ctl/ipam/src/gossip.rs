@@ -221,6 +221,8 @@ impl Allocator {
         self.send_state(out, from);
     }
 
+    /// Takes a block of free addresses in `range` out of this peer's space, for another peer. Returns `None` if there
+    /// is nothing to give, or the ring has no room for more entries.
     fn donate(&mut self, range: Range) -> Option<Range> {
         // The requester uses neither the first nor the last address of a subnet. If a grant contained only
         // these, peers without free addresses would pass them back and forth for ever.
@@ -307,9 +309,9 @@ impl Channel for Allocator {
     }
 
     fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
-        // Without a ring there is nothing to reconcile, and votes are small. During a conflict, the full
-        // state shows when the conflict is over. If a Weave Net peer refuses this peer's ring, its gossip
-        // shows the end of the conflict, and its ring is already part of this peer's.
+        // The full state is sent instead of differences in two cases: without a ring, since votes are small, and during
+        // a conflict, since only the full state shows when the conflict is over. A refusal by a Weave Net peer is an
+        // exception: that peer's ring is already merged here, and its own gossip shows when the refusal ends.
         let merged = self.conflicts.rings.iter().all(|c| c.kind == Kind::Refused);
         (!self.ring.is_empty() && merged).then_some(self)
     }

@@ -102,9 +102,9 @@ impl Ring {
             }
             _ => false,
         };
-        // Entry that splits a range of this peer, although only this peer may do so.
+        // True for a received entry that splits a range of this peer, which only this peer may do.
         let splits_ours = |new: &Entry| keeps(new) && self.owner(new.token) == Some(us);
-        // The free count is recomputed after each merge.
+        // Takes such an entry over with a newer version. Its free count is recomputed after the merge.
         let corrected = |new: &Entry| Entry {
             peer: us,
             version: new.version.wrapping_add(1),
@@ -215,9 +215,9 @@ impl Ring {
                 // A new version, so that other peers do not keep the old entry with its excessive free count.
                 entry.change(entry.peer, distance);
             } else if policy != MergePolicy::WeaveNet {
-                // The owner has not received the new token yet. A Weave Net peer refuses the whole ring until
-                // the owner has. The refusal would never end if the owner in turn waited for a part of that
-                // ring.
+                // The owner has not received the new token yet, so its free count is too high. Weave Net refuses the
+                // whole ring until the owner corrects the count, which never happens if the owner in turn waits for a
+                // part of that ring.
                 entry.free = distance;
             }
         }

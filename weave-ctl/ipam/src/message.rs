@@ -273,7 +273,8 @@ fn decode_node(value: &Value<'_>) -> Result<Option<NodeId>, MessageError> {
     Ok(PeerName::from_u64(value.uint("Name")?).map(|name| NodeId { name, uid }))
 }
 
-/// Returns the inner error for a proposal without a valid proposer.
+/// Decodes a proposal. The inner result is `Ok(None)` for round 0 (no proposal), and an error if the proposer is
+/// invalid.
 fn decode_proposal(
     value: &Value<'_>,
     field: &'static str,

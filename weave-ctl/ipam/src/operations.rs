@@ -24,7 +24,7 @@ pub const EXPOSE: &str = "weave:expose";
 
 /// Maximum number of pending operations.
 pub const MAX_PENDING: usize = 65_536;
-/// Number of attempts after which a claim fails whose address belongs to an unreachable peer.
+/// Number of retries before a claim fails if its address belongs to an unreachable peer.
 const MAX_CLAIM_TRIES: u32 = 5;
 
 /// Result of a request.
@@ -218,7 +218,8 @@ impl Allocator {
         {
             let addr = own.addr;
             if self.is_orphan(addr) {
-                // The new owner of the address has not replied yet whether the address can stay in use.
+                // The address now lies in another peer's range, and that peer has not yet said whether it can stay in
+                // use.
                 return None;
             }
             self.containers.dead.remove(id);
@@ -403,7 +404,7 @@ impl Allocator {
         }
     }
 
-    /// Replies as soon as a ring exists.
+    /// Starts the creation of the first ring if necessary, and replies as soon as a ring exists or the daemon stops.
     pub fn prime(&mut self, out: &mut dyn ChannelContext, request: RequestId) {
         if self.lifecycle.stopping {
             self.outbox.reply(request, Reply::Done);
@@ -531,8 +532,7 @@ impl Allocator {
         Ok(())
     }
 
-    /// Returns an address to the free space. An address outside the allocation range is in no free space,
-    /// which is not an error.
+    /// Returns an address to the free space. Ignores addresses outside this peer's ranges.
     fn release(&mut self, addr: Address) {
         if let Err(error) = self.space.free(addr)
             && self.ring.owner(addr) == Some(self.config.name)

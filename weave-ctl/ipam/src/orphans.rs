@@ -59,7 +59,7 @@ impl Allocator {
             && self.ring.owner(addr) != Some(self.config.name)
     }
 
-    /// Returns all orphaned addresses, with their owners' IDs.
+    /// Returns all orphaned addresses, each with the ID of the container or other user on this host.
     pub(super) fn orphans(&self) -> Vec<(String, Cidr)> {
         if !self.orphans.exist {
             return Vec::new();
@@ -95,8 +95,9 @@ impl Allocator {
         }
     }
 
-    /// Handles an owner's refusal to return an address. Only the second refusal counts: at the first, the
-    /// owner may just have passed the address on, which its next message shows.
+    /// Handles an owner's refusal to return an address. The second refusal by the same owner removes the address from
+    /// its container's record and marks it as lost. The first one is not final: the owner may just have passed the
+    /// address on to another peer.
     pub(super) fn on_recovery_refused(&mut self, now: Now, owner: PeerName, addr: Address) {
         if !self.is_orphan(addr) {
             return;
@@ -133,7 +134,7 @@ impl Allocator {
         }
     }
 
-    /// Logs the number of orphaned addresses.
+    /// Logs the number of orphaned addresses, if there are any.
     pub(super) fn log_orphans(&self, why: &str) {
         let count = self.orphans().len();
         if count > 0 {

@@ -19,7 +19,7 @@ pub struct OwnedRecord {
 /// Address records of this host.
 #[derive(Debug, Default)]
 pub(super) struct Owned {
-    /// Records by age, so that listings are in order of allocation.
+    /// Records by sequence number, so that listings are in order of allocation.
     records: BTreeMap<u64, OwnedRecord>,
     by_id: HashMap<String, u64>,
     by_addr: HashMap<Address, u64>,

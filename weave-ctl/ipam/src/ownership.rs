@@ -21,7 +21,8 @@ use super::ring::{Entry, Ring, RingError};
 
 /// Time after the return of another owner in which that owner may still report a takeover.
 const ACCEPT_AFTER_RETURN: Duration = Duration::from_secs(40);
-/// Replaces [`ACCEPT_AFTER_RETURN`] at the start of this process: each new neighbour sends its whole state at once.
+/// Time in which takeovers are accepted after the start of this process, or after `rmpeer` has announced one. Shorter
+/// than [`ACCEPT_AFTER_RETURN`], because the new ring arrives at once in both cases.
 const ACCEPT_AFTER_START: Duration = Duration::from_secs(10);
 /// Time after the gain of a range in which its former owner can still claim the range.
 const RECENT_GAIN_PERIOD: Duration = Duration::from_secs(120);
@@ -119,7 +120,8 @@ impl Allocator {
         new.map(|(range, _)| range).collect()
     }
 
-    /// Returns the result of merging another peer's ring into this peer's, without applying it.
+    /// Returns the result of merging another peer's ring into this peer's, without applying it. Fails if the rings
+    /// contradict each other, or if a correction would exceed [`CORRECTION_RATE`].
     pub(super) fn try_merge(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
         let (us, merge_policy) = (self.config.name, self.merge_policy(out));

@@ -82,7 +82,8 @@ fn a_peer_that_claims_all_ranges_gets_none() {
     }
 }
 
-/// For a host that was unreachable during the attack, or that has data from before this protection existed.
+/// `rmpeer` is the remedy if the wrong entries were accepted, for example because the owner was unreachable during the
+/// attack.
 #[test]
 fn rmpeer_recovers_ranges_stolen_with_the_highest_version() {
     let mut net = net(2);
@@ -128,7 +129,7 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
             );
         }
     }
-    // Within the valid limit.
+    // A free count above the size of its range would make the ring invalid.
     ring.entries.iter_mut().for_each(|entry| entry.free = 0);
     ring
 }

@@ -13,7 +13,8 @@ use weave_types::name::PeerName;
 /// Maximum number of voters remembered. Each restart of a Weave Net peer creates a new one.
 pub(crate) const MAX_NODES: usize = 4096;
 
-/// Identity of a voter: a peer in one of its incarnations.
+/// Identity of a voter: a peer in one of its incarnations. A peer that restarts without a saved [`Voter`] is a new
+/// incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeId {
     pub(crate) name: PeerName,
@@ -139,7 +140,8 @@ impl Paxos {
         (self.quorum, self.needed) = (quorum, needed);
     }
 
-    /// Sets the reachable peers. Other peers get no part of the ring, and make room for new voters.
+    /// Sets the reachable peers; only they get a part of the ring. If the table of voters is half full, unreachable
+    /// voters are removed from it.
     pub(crate) fn set_reachable_peers(&mut self, present: BTreeSet<PeerName>) {
         if self.nodes.len() >= MAX_NODES / 2 {
             let us = self.us;
@@ -230,8 +232,8 @@ impl Paxos {
         changed
     }
 
-    /// Returns the value to accept if enough voters have promised this peer's proposal: the latest accepted
-    /// value, or a new one.
+    /// Returns the value to accept once a quorum has promised this peer's proposal: the latest value accepted in that
+    /// quorum, or else the list of the reachable voters (of all voters if none is reachable).
     fn choose(&self, promise: Proposal) -> Option<Accepted> {
         let promised = || self.nodes.iter().filter(|(_, c)| c.promise == Some(promise));
         if !self.is_quorum(promised().map(|(node, _)| node)) {
@@ -327,7 +329,7 @@ mod tests {
 
     #[test]
     fn equal_values_of_different_rounds_are_no_decision() {
-        // 1 accepts a value alone; 2 and 3 accept another one; then 3 continues with the value of 1.
+        // Voter 1 accepts a value alone; voters 2 and 3 accept another value; then voter 3 proposes the first again.
         let (p1, p2, p3) = (1, 2, 3);
         let proposal = |round, n| Proposal {
             round,

@@ -51,7 +51,7 @@ impl Allocator {
         }
     }
 
-    /// Returns the clock offset of each neighbour in seconds, as of its latest gossip.
+    /// Returns by how many seconds each neighbour's clock is ahead of this host's, as of its latest gossip.
     pub(crate) fn clock_offsets(&self) -> impl Iterator<Item = (PeerName, i64)> {
         self.peers
             .clock_offsets

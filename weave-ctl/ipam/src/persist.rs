@@ -113,7 +113,7 @@ impl Changes {
         }
     }
 
-    /// Applies the change set to `state`, which is `None` until the first change set, which has a head.
+    /// Applies the change set to `state`. An empty state (`None`) stays empty unless the change set has a head.
     pub fn apply(self, state: &mut Option<Persisted>) {
         if self.replaces_all {
             *state = None;
@@ -145,7 +145,7 @@ impl Changes {
 }
 
 impl Saved {
-    /// Returns the comparison state for loaded data.
+    /// Remembers loaded data as the state of the last save.
     pub(crate) fn from_persisted(persisted: &Persisted) -> Self {
         let Persisted {
             peer, ring, voter, ..
@@ -158,7 +158,7 @@ impl Saved {
         }
     }
 
-    /// Discards the loaded data.
+    /// Discards the loaded data: the next change set replaces everything that was saved.
     pub(crate) fn discard(&mut self) {
         *self = Self {
             replaces_all: true,
@@ -177,7 +177,7 @@ impl Saved {
     ) -> Option<Changes> {
         let entries = difference(&self.entries, &ring.entries);
         let voter_changed = voter != self.voter;
-        // A new head alone is not worth a save: without ring entries it has no meaning.
+        // Of the head, only changed seeds cause a save: name and range have no meaning without ring entries.
         let seeds_changed = self.head.as_ref().is_some_and(|h| h.seeds != ring.seeds);
         if !(self.replaces_all || seeds_changed || voter_changed) && entries.is_empty() && owned.is_empty() {
             return None;

@@ -33,7 +33,8 @@ impl Allocator {
             ..Self::new(self.config.clone(), saved)
         };
         undone.orphans.lost = take(&mut self.orphans.lost);
-        // The release of these containers' addresses was not saved, and no further event will trigger it.
+        // The undone changes had released the addresses of these containers, and Docker will not repeat the event.
+        // Marking the containers as dead releases the addresses again.
         let released = undone.owned.records();
         let released = released.filter(|r| r.is_container && self.owned.addresses_of(&r.id).is_empty());
         let released: Vec<String> = released.map(|r| r.id.clone()).collect();

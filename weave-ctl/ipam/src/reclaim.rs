@@ -34,8 +34,8 @@ const CANDIDATE_DELAY: Duration = Duration::from_secs(10);
 const DETECTION_DELAY: Duration = Duration::from_secs(6);
 /// Pause before a failed proposal is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Time that enough other owners must be reachable before allocation resumes: their decisions have arrived by
-/// then.
+/// Time for which enough other owners must be reachable before allocation resumes, so that news of a takeover can
+/// arrive first.
 const RESUME_DELAY: Duration = Duration::from_secs(40);
 /// Replaces [`RESUME_DELAY`] at the start of this process, when each new neighbour sends its whole state at once.
 const RESUME_DELAY_AT_START: Duration = Duration::from_secs(10);
@@ -165,8 +165,8 @@ impl Allocator {
         }
     }
 
-    /// Returns by how much the absence of `peer` exceeds the limit. Only time in contact with a majority
-    /// counts.
+    /// Returns by how much the absence of `peer` exceeds `--reclaim-after`; `None` if it is shorter. Only time in which
+    /// this peer was in contact with a majority of the owners counts.
     fn excess_absence(&self, now: Now, peer: PeerName) -> Option<Duration> {
         let after = self.takeovers.automatic.after?;
         let since = self.takeovers.automatic.majority_since?;
@@ -302,9 +302,9 @@ impl Allocator {
         self.take_over(out, peer);
     }
 
-    /// Allocates an address in `range`: the lowest free one, outside the ranges taken over if possible. Those
-    /// are allocated from the top, because their former owner may still be running and has allocated from the
-    /// bottom.
+    /// Allocates an address in `range`: the lowest free one outside the ranges taken over from other peers. Ranges
+    /// taken over are used last and from the top, because their former owner may still be running and allocates from
+    /// the bottom.
     pub(super) fn take_address(&mut self, range: Range) -> Option<u32> {
         let (first, last) = self.split_by_takeover(range);
         let first = first.into_iter().find_map(|part| self.space.allocate(part));
@@ -315,7 +315,8 @@ impl Allocator {
         })
     }
 
-    /// Removes a block of free addresses from `range`, to be given to another peer.
+    /// Removes a block of free addresses from `range`, to be given to another peer. Avoids ranges that were taken over,
+    /// if possible.
     pub(super) fn take_free_block(&mut self, range: Range) -> Option<Range> {
         let (first, _) = self.split_by_takeover(range);
         let most = first.into_iter().max_by_key(|part| self.space.count_free(*part));

@@ -1,11 +1,11 @@
 //! Reconciliation of the IPAM ring between neighbours ([`weave_mesh::reconcile`]): only entries that differ are
 //! sent.
 //!
-//! The key of an entry is its token; its stamp consists of version, owner and free count. A merge must never
-//! see a part of a grant. The records for a neighbour are therefore always all entries that the neighbour
-//! lacks or has in an older version, taken from one state of the ring and sent in one message. Merging these
-//! gives the same result as merging the whole ring. Without a ring, and if seeds or range differ, the full
-//! state is sent as to Weave Net peers.
+//! The key of an entry is its token (first address); its stamp, which neighbours compare, consists of version, owner
+//! and free count. A grant of addresses to another peer changes several entries, and a merge must never see only some
+//! of them. The records for a neighbour are therefore always all entries that the neighbour lacks or has in an older
+//! version, taken from one state of the ring and sent in one message. Merging these gives the same result as merging
+//! the whole ring. Without a ring, or if seeds or range differ, the full state is sent, as to Weave Net peers.
 //!
 //! ```text
 //! number of owners | for each: name (6 bytes), nickname

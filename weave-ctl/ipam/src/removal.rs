@@ -107,7 +107,7 @@ impl Allocator {
         }
     }
 
-    /// Returns the peer to take over from, `None` if it owns nothing.
+    /// Returns the peer to take over from; `None` if `text` names no other peer that owns addresses.
     fn check_removal(
         &mut self,
         out: &dyn ChannelContext,
@@ -189,7 +189,7 @@ impl Allocator {
         self.finish();
     }
 
-    /// Completes the takeovers without objections.
+    /// Completes the takeovers to which no peer has objected in time.
     fn finish_removals(&mut self, out: &mut dyn ChannelContext) {
         let now = out.now();
         for Removal { request, peer, .. } in self.takeovers.manual.take(|r| r.until <= now) {

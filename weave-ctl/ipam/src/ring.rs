@@ -354,7 +354,8 @@ impl Ring {
         moved
     }
 
-    /// Updates the free counts of this peer's entries. Returns whether one changed.
+    /// Updates the free counts of this peer's entries, and raises the versions of those that change. Returns whether
+    /// any changed.
     pub(crate) fn report_free(&mut self, mut count: impl FnMut(Range) -> u32) -> bool {
         let mut changed = false;
         for index in 0..self.entries.len() {

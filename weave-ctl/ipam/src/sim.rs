@@ -145,7 +145,7 @@ struct World {
     next_request: RequestId,
     /// Whether messages are lost, reordered and duplicated, and peers crash.
     chaos: bool,
-    /// Probability of a crash before, and again after, the changes of a step are saved.
+    /// Probability of a crash before, and again after, the changes of a step are saved; also of a full disk.
     crash: f64,
     /// Probability that a partition event changes the partitions.
     split: f64,
@@ -228,7 +228,7 @@ impl World {
             uid,
             ..node.config.clone()
         };
-        // Through the serialised form, like a real store.
+        // The state passes through its serialised form, as in a real store.
         let disk = serde_json::to_vec(&node.disk).unwrap();
         let persisted: Option<Persisted> = serde_json::from_slice(&disk).unwrap();
         assert_eq!(persisted, node.disk);

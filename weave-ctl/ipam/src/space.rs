@@ -78,8 +78,8 @@ impl RangeSet {
     }
 }
 
-/// Cache of free counts for disjoint ranges that are queried after each operation. The cost of an operation
-/// thus does not depend on fragmentation.
+/// Cache of the number of free addresses in disjoint ranges: end and count of each range, by its start. The counts are
+/// needed after each operation, and counting anew would be slow in a fragmented space.
 #[derive(Debug, Default, Clone)]
 struct Counts(BTreeMap<Address, (Address, u32)>);
 

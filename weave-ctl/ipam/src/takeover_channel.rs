@@ -1,6 +1,6 @@
-//! Mesh channel for messages about takeovers, duplicate addresses and peers that have left. Weave Net peers
-//! relay the channel without reading it (wire.md 4.1). On the IPAM channel, the same messages would block
-//! them.
+//! Mesh channel for messages about takeovers, duplicate addresses and peers that have left. Weave Net peers relay the
+//! channel without reading it (wire.md 4.1). The IPAM channel cannot carry these messages, because an unknown kind of
+//! message there makes a Weave Net peer hang.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;

@@ -39,7 +39,7 @@ fn deliver_takeover_messages(net: &mut Net) {
     }
 }
 
-/// Runs the ticks of all connected peers.
+/// Lets `seconds` pass: every 5 s all connected peers tick and exchange their takeover messages.
 fn run_for(net: &mut Net, seconds: u64) {
     for _ in 0..seconds / 5 {
         net.out.now += Duration::from_secs(5);

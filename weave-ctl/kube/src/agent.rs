@@ -1,5 +1,6 @@
-//! Kubernetes agent, which keeps the peers in sync with the nodes: it connects to the nodes, lists this peer,
-//! reports the node's network as available, and takes over the addresses of deleted nodes (control.md 5.6).
+//! Kubernetes agent, which keeps the peers in sync with the nodes: it connects to the nodes, adds this peer to the
+//! cluster's peer list, reports the node's network as available, and takes over the addresses of deleted nodes
+//! (control.md 5.6).
 
 use std::time::Duration;
 
@@ -21,11 +22,12 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Range of the delay before unfinished work continues, in seconds. It is random, so that few nodes compete.
 const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 
-/// Reason why the daemon must start again: it waits for the IPAM ring of other nodes, none of which is left.
+/// Reason why the daemon must restart: it waits for the IPAM ring, but all nodes that had the ring were deleted.
 #[derive(Debug)]
 pub struct RingIsLost;
 
-/// Runs the agent; no error ends it. `host_ready` completes when the ring exists and pods can use the network.
+/// Runs the agent until the ring is lost; errors are retried. `host_ready` completes when the ring exists and pods can
+/// use the network.
 pub async fn run(
     api: Api,
     settings: &Settings,
@@ -154,7 +156,7 @@ impl<B: Backend> Agent<'_, B> {
         let Some(Entry { peer, node }) = found.filter(|_| waited) else {
             return Ok(());
         };
-        // The watch of the nodes may lag behind that of the list.
+        // The node may be so new that only the peer list shows it yet, so the API server is asked directly.
         if !node.is_empty() && self.api.get(NODES, &node).await?.is_some() {
             return Ok(());
         }

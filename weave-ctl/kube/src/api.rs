@@ -114,7 +114,8 @@ pub(crate) fn status(error: &anyhow::Error) -> Option<u16> {
     }
 }
 
-/// Returns the cause of an error for the log. The library repeats the cause at each level.
+/// Returns the cause of an error for the log. The whole chain of a `kube` error would repeat the same text at each
+/// level.
 pub(crate) fn cause(error: &anyhow::Error) -> String {
     match error.downcast_ref() {
         Some(kube::Error::Api(status)) => status.message.clone(),

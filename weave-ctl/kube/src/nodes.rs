@@ -41,7 +41,8 @@ impl Nodes {
         self.0.get(name).is_some_and(|node| node.has_network)
     }
 
-    /// Returns the addresses of all nodes except `own`. A deleted machine's Node may still have the same address.
+    /// Returns the addresses of all nodes, except the address of the node `own`. Addresses are compared instead of
+    /// names, because the Node object of a deleted machine may still have the same address.
     pub(crate) fn peers_of(&self, own: &str) -> Vec<String> {
         let own = self.0.get(own).and_then(|node| node.address);
         let addresses = self.0.values().filter_map(|node| node.address);
@@ -57,7 +58,7 @@ fn parse(object: &Value) -> (String, Node) {
         let all = object["status"][list].as_array().into_iter().flatten();
         all.filter(move |item| item["type"] == kind)
     };
-    // IPv4 is preferred, because Weave Net has nothing else.
+    // IPv4 is preferred, because Weave Net peers do not support IPv6.
     let address = |kind| {
         let all = items("addresses", kind).filter_map(|item| item["address"].as_str()?.parse().ok());
         all.min_by_key(IpAddr::is_ipv6)

@@ -19,7 +19,8 @@ const PEERS: &str = "kube-peers.weave.works/peers";
 pub(crate) struct Entry {
     #[serde(rename = "PeerName")]
     pub(crate) peer: String,
-    /// Name of the node; empty if the node has started again without the data of this peer.
+    /// Name of the node; empty if the peer was separated from its node ([`PeerList::make_orphans`]), for example
+    /// because the node has started again without the peer's data.
     #[serde(rename = "NodeName")]
     pub(crate) node: String,
 }
@@ -72,7 +73,8 @@ impl PeerList {
         self.entries.iter().filter(|entry| !nodes.contains(&entry.node))
     }
 
-    /// Makes a peer the only one of its node. Returns whether the list has changed.
+    /// Adds a peer as the only one of its node: earlier peers of that node lose their node name, and a lock on the peer
+    /// is removed. Returns whether the list has changed.
     pub(crate) fn register(&mut self, own: &Entry) -> bool {
         let related = |entry: &&Entry| entry.peer == own.peer || entry.node == own.node;
         if self.entries.iter().filter(related).eq([own]) {
@@ -92,7 +94,8 @@ impl PeerList {
         }
     }
 
-    /// Returns a peer whose addresses the peer `own` may take over. `reachable`: peers in the topology, with `own`.
+    /// Returns a peer whose addresses the peer `own` may take over: it has no node, is unreachable, and is not locked
+    /// by another member. `reachable` contains the peers in the topology, including `own`.
     pub(crate) fn reclaimable(
         &self,
         own: &str,

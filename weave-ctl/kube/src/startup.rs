@@ -1,5 +1,5 @@
 //! Decisions before the daemon of a node starts: its peers, whether its saved data are still valid, and whether it may
-//! create an IPAM ring. They keep a cluster that is scaled to zero and back from getting two rings.
+//! create an IPAM ring. These decisions prevent a second ring in a cluster that is scaled to zero nodes and back.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ pub async fn prepare(api: &Api, settings: &Settings, local: LocalState, warn: im
 }
 
 async fn attempt(api: &Api, settings: &Settings, local: LocalState) -> Result<Start> {
-    // In this order, the node of each listed peer is found unless it was deleted.
+    // The peer list is read before the nodes, so a listed peer's node is missing only if it was really deleted.
     let before = api.peer_list().await?;
     let nodes = Nodes::new(&api.list(NODES, "").await?.0);
     let own = &settings.node;
@@ -82,7 +82,8 @@ fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalS
     let is_new = !(local.has_pods || local.has_data && list.has_node(own));
     let ring_exists = list.members(nodes).any(|entry| entry.node != own);
     if is_new {
-        // Before a new ring is created, the data of all deleted nodes become invalid: they may return with the old one.
+        // Earlier peers of this node are obsolete. If a new ring is to be created, so are all other peers: a deleted
+        // node that returns must discard its old ring.
         list.make_orphans(|node| node == own || !ring_exists);
     }
     Start {

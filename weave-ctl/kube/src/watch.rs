@@ -152,7 +152,8 @@ impl Watch {
                 }
             }
             anyhow::ensure!(self.resource.optional, "the API server does not know this kind");
-            // A starting server denies custom kinds for a moment, which must not delete their objects.
+            // A starting API server briefly answers 404 for custom kinds. After the first list, the kind therefore
+            // counts as missing only at the second 404, so that its objects are not dropped by mistake.
             if std::mem::replace(&mut is_confirmed, true) {
                 return Ok(Vec::new());
             }

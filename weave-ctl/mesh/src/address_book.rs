@@ -14,10 +14,9 @@ const MAX_ADDRESSES: usize = 3;
 /// Time after which an absent peer is forgotten, in seconds: 14 days.
 const RETENTION: i64 = 14 * DAY;
 const DAY: i64 = 24 * 3600;
-/// Time after which an absent peer is forgotten that is known only from other peers, which may have invented
-/// it.
+/// Replaces [`RETENTION`] for a peer that is known only from other peers, which may have invented it.
 const INDIRECT_RETENTION: i64 = DAY;
-/// Resolution of the time at which a peer was last seen, in seconds: each change is written to disk.
+/// Resolution of the time at which a peer was last seen, in seconds. Coarse, because each change is written to disk.
 const LAST_SEEN_RESOLUTION: i64 = DAY / 4;
 
 /// Permission to dial a peer at its former addresses.
@@ -158,7 +157,8 @@ impl AddressBook {
         self.mark_seen(name, unix_now);
     }
 
-    /// Makes room for a new peer by removing one that was never connected or has been absent for a day.
+    /// Returns whether there is room for a new peer. A full table drops a peer that has been absent for a day or, if
+    /// the new peer is connected (`met`), one that was never connected.
     fn make_room(&mut self, met: bool, unix_now: i64) -> bool {
         if self.peers.len() < MAX_PEERS {
             return true;

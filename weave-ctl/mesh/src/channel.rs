@@ -49,7 +49,8 @@ pub struct Membership {
     pub peers: BTreeSet<PeerName>,
     /// Names of the directly connected peers.
     pub neighbours: BTreeSet<PeerName>,
-    /// True while the first attempt to connect to some direct peer is pending.
+    /// True while the first attempt to connect to a direct peer (one named by the user) or a remembered peer is
+    /// pending.
     pub connecting: bool,
     /// True if a direct peer was never reached: it may belong to a cluster that this peer does not see.
     pub missing: bool,
@@ -67,7 +68,7 @@ pub trait ChannelContext {
     fn is_known(&self, peer: PeerName) -> bool;
     /// Nickname from the topology.
     fn nickname(&self, peer: PeerName) -> Option<String>;
-    /// Number of direct targets that may still be tried (control.md 1.11 "Quorum").
+    /// Number of peers named by the user that may still be dialled (control.md 1.11 "Quorum").
     fn active_targets(&self) -> usize;
     /// Peers that are reachable now.
     fn membership(&self) -> Membership;

@@ -8,7 +8,8 @@ use super::gossip::TOPOLOGY;
 use super::message::Message;
 use super::reconcile::wire::Body;
 
-/// Common name of all channels that this peer does not have: other peers choose their names.
+/// Name under which all channels that this peer does not have are counted. Other peers can invent any number of channel
+/// names, so these get no counters of their own.
 pub(crate) const OTHERS: &str = "other";
 
 /// Messages on one channel since the start. Sizes are those of the payloads.

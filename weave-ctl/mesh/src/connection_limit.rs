@@ -63,8 +63,9 @@ impl Mesh {
         }
     }
 
-    /// Connection that is not established and can be closed for a new one from this address: either its own address
-    /// has more such connections than the new one's would have, or its time has run out.
+    /// Returns a connection that is not established and may be closed for a new one from the address `newcomer`. Either
+    /// it has exceeded [`ESTABLISH_GRACE_PERIOD`], or its address has at least two more unestablished connections than
+    /// `newcomer` has.
     fn find_replaceable(&self, call: &Call<'_>, newcomer: IpAddr) -> Option<ConnId> {
         let counts = self.count_by_address(|c| !c.established);
         let count = |ip: IpAddr| counts.get(&ip).copied().unwrap_or_default();
@@ -77,9 +78,10 @@ impl Mesh {
         Some(conn)
     }
 
-    /// Neighbour to disconnect in favour of a peer that no other peer leads to: the neighbour with the most other
-    /// connections. An attacker could invent any number of such isolated peers. They are therefore limited to half of
-    /// all connections; beyond that the latest one from the address with the most is chosen.
+    /// Returns the connection to close in favour of `newcomer`, a peer that is reachable in no other way: that of the
+    /// neighbour with the most connections, provided it keeps at least two. An attacker could invent any number of such
+    /// isolated peers. Once they exceed half of the limit, one of them is closed instead: the newest from the address
+    /// that has the most.
     fn least_needed(&self, newcomer: PeerName) -> Option<ConnId> {
         let others = |c: &Connection| self.peers.get(c.remote).map_or(0, |p| p.connections.len());
         let isolated = |c: &Connection| c.established && c.remote != newcomer && others(c) <= 1;

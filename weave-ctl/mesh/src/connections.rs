@@ -117,7 +117,8 @@ impl Mesh {
         let multiple = Refusal::Multiple(full_name, self.peers.full_name(own));
         let uid = handshake.our_conn_id ^ theirs.conn_id;
         if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
-            // A connection with an earlier process of the peer is dead, whatever its UID.
+            // If the peer has restarted, the old connection is dead and always loses. Otherwise the lower connection
+            // UID wins.
             let replaced_uid = old.remote_uid != theirs.uid;
             let (loses, wins) = (uid > old.uid && !replaced_uid, uid < old.uid || replaced_uid);
             if !loses {
@@ -134,9 +135,9 @@ impl Mesh {
         Ok(())
     }
 
-    /// Returns whether the remote has the name of a neighbour that is alive. The leftover connection of an
-    /// earlier process of the same peer looks similar, but that process has the same instance and does not
-    /// connect again.
+    /// Returns whether the remote has the name of another neighbour that is alive. A restarted peer also finds its name
+    /// in use, by the leftover connection of its earlier process. But both processes then have the same instance
+    /// number, and the earlier one never connects again.
     fn is_contested(&self, handshake: &CompletedHandshake) -> bool {
         let theirs = &handshake.features;
         let Some((_, old)) = self.connections.with_peer(theirs.name) else {
@@ -336,8 +337,8 @@ impl Mesh {
         }
     }
 
-    /// Sends digests to a neighbour that reconciles. Only the end that dialled sends the digest of the
-    /// topology, as it starts an exchange in both directions.
+    /// Sends digests (checksums of the gossip state) to a neighbour that supports reconciliation. Only the end that
+    /// dialled sends the digest of the topology, because one digest starts an exchange in both directions.
     fn begin_reconciling(&mut self, call: &mut Call<'_>, conn: ConnId, outbound: bool) {
         if outbound {
             let digest = Some(DigestSize::Long);
@@ -366,7 +367,7 @@ impl Mesh {
             return;
         };
         connection.established = true;
-        // Not earlier: a neighbour may refuse the connection after it was added here.
+        // Membership begins only now, because a neighbour may still refuse a connection that was added here.
         let unix = u64::try_from(call.unix_now).unwrap_or_default();
         self.lifecycle.member_since.get_or_insert(unix);
         let remote = connection.remote;

@@ -349,7 +349,7 @@ impl Mesh {
         self.timers.changed_peers.extend(about);
     }
 
-    /// Recalculates the routes and sends the gossip that was pending for them.
+    /// Recalculates the routes and sends the gossip that has waited for the new routes.
     pub(super) fn recalculate(&mut self, call: &mut Call<'_>) {
         self.timers.routes = None;
         let routes = Routes::compute(&self.peers, self.config.name);
@@ -370,8 +370,9 @@ impl Mesh {
         }
     }
 
-    /// Handles the first topology received. If another peer has the local short ID, this peer takes another one at
-    /// once, whatever the names: before it dials others, so that no established member has to change (wire.md 12.12).
+    /// Handles the first topology received. If another peer has the local short ID, this peer changes its ID at once,
+    /// even if its lower name entitles it to keep the ID. This happens before it dials others, so that no established
+    /// member has to change (wire.md 12.12).
     pub(super) fn on_topology_received(&mut self, now: Now) {
         if std::mem::replace(&mut self.lifecycle.has_topology, true) {
             return;

@@ -147,7 +147,7 @@ pub(crate) struct TcpCipher {
 }
 
 impl TcpCipher {
-    /// `sender_outbound`: the sender of the messages dialled.
+    /// Creates the cipher for one direction. `sender_outbound` is true if the sender of these messages has dialled.
     #[must_use]
     pub(crate) fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
@@ -176,7 +176,7 @@ impl TcpCipher {
         Ok(tag.into())
     }
 
-    /// Decrypts a message in place. If this fails, the message is unchanged and does not count.
+    /// Decrypts a message in place. If this fails, the message and the message counter are unchanged.
     pub(crate) fn open(&mut self, tag: &[u8; TAG], message: &mut [u8]) -> Result<(), Undecryptable> {
         let number = self.next.ok_or(Undecryptable)?;
         let nonce = self.nonce(number).into();

@@ -21,13 +21,13 @@ use super::token_bucket::RELAY_RATE;
 
 /// Name of the channel that carries the topology.
 pub const TOPOLOGY: &str = "topology";
-/// Maximum size of gossip that is pending for new routes, in bytes; each item counts for at least 1024.
+/// Maximum size of the gossip that waits for new routes, in bytes; each item counts for at least 1024.
 const MAX_PENDING: usize = 16 << 20;
 
 /// Forwarding rule of a gossip item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Relay {
-    /// Gossip to random neighbours except this one.
+    /// To random neighbours other than `except`.
     Gossip { except: PeerName },
     /// Along the broadcast tree of this originator.
     Broadcast { origin: PeerName },
@@ -382,7 +382,8 @@ impl Mesh {
         may
     }
 
-    /// Forwards a unicast unchanged, but never back to the neighbour that sent it: nothing else ends a loop.
+    /// Forwards a unicast unchanged, but never back to the neighbour that sent it: unicasts have no hop limit that
+    /// would end such a loop.
     fn forward(&mut self, from: ConnId, to: PeerName, body: Vec<u8>) {
         match self.unicast_connection(to) {
             Ok(hop) if hop == from => self.statistics.counters.loops_cut += 1,
@@ -409,8 +410,8 @@ impl Mesh {
         name
     }
 
-    /// Counts and logs an unusable topology message. The connection stays open, as the next one would deliver the
-    /// same message (wire.md 12.1).
+    /// Counts an unusable topology message, and logs the 1st, 2nd, 4th, 8th and so on. The connection stays open,
+    /// because a new connection would deliver the same message (wire.md 12.1).
     fn skip_topology(&mut self, what: std::fmt::Arguments<'_>) {
         self.statistics.counters.topology_messages_skipped += 1;
         if self
@@ -536,7 +537,8 @@ impl Mesh {
         }
     }
 
-    /// Chooses `2·log2 n` random neighbours, weighted by the number of peers behind them (wire.md 4.3).
+    /// Chooses up to `2·log2 n` random neighbours, where `n` is the number of reachable peers. Each neighbour is
+    /// weighted by the number of peers behind it (wire.md 4.3).
     fn random_neighbours(&mut self, except: PeerName) -> Vec<PeerName> {
         let mut left: Vec<(PeerName, u32)> = self
             .routes

@@ -17,8 +17,8 @@ pub const FLAG_PLAIN: u8 = 0;
 /// Flag byte of a peer with password; the peer's public key follows.
 pub(crate) const FLAG_ENCRYPTED: u8 = 1;
 
-/// Maximum size of a features map, in bytes. Weave Net's has about 180; with the limit for messages, 10 MiB,
-/// unauthenticated peers could occupy that much memory.
+/// Maximum size of a features map, in bytes; Weave Net's has about 180. The general limit for messages, 10 MiB, would
+/// let unauthenticated peers occupy too much memory.
 pub(crate) const MAX_FEATURES: usize = 64 * 1024;
 
 /// Maximum number of unknown features, and maximum size of one (key and value), in bytes.

@@ -7,7 +7,8 @@ use std::net::{SocketAddr, SocketAddrV6};
 
 use crate::summary::ConnectionSummary;
 
-/// Returns the text for an IPv6 address, to be sent with a false `Outbound`; `None` for other addresses.
+/// Encodes the connection's IPv6 address; the caller must then send `Outbound` as false. Returns `None` for other
+/// addresses, and for those that [`decode`] would not restore exactly.
 pub(crate) fn encode(connection: &ConnectionSummary) -> Option<String> {
     let text = connection.remote_addr.strip_prefix('[')?;
     let (ip, port) = text.split_once("]:")?;

@@ -75,9 +75,9 @@ pub enum MessageError {
 impl Message {
     /// Decodes a message body (without length, decrypted).
     ///
-    /// Returns `None` for messages that must be skipped and counted without closing the connection: an empty
-    /// body, an unknown tag (also 1 to 3, used only by releases without overlay negotiation), overlay control
-    /// without index or tag, an envelope with an invalid peer name.
+    /// Returns `None` for messages that must be skipped and counted without closing the connection: an empty body, an
+    /// unknown tag (also 1 to 3, used only by releases without overlay negotiation), overlay control without index or
+    /// tag, an envelope with an invalid peer name, an incomplete `NameTaken`, a password proof of the wrong size.
     pub fn decode(body: &[u8]) -> Result<Option<Self>, MessageError> {
         let Some((tag, payload)) = body.split_first() else {
             return Ok(None);

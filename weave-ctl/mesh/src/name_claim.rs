@@ -11,8 +11,8 @@ use super::handshake::Features;
 
 /// Feature: time at which the name was chosen, in Unix seconds, decimal.
 pub(crate) const FEATURE_NAME_SINCE: &str = "NameSince";
-/// Feature: random number saved with the name, 16 hex digits. A peer with this feature also understands tag
-/// 16.
+/// Feature: random number saved with the name, 16 hex digits. A peer with this feature also understands
+/// `Message::NameTaken` (tag 16).
 pub(crate) const FEATURE_INSTANCE: &str = "Instance";
 /// Feature: loss that a change of the name would cause, one digit (see [`Stake`]).
 pub(crate) const FEATURE_STAKE: &str = "Stake";
@@ -124,8 +124,8 @@ impl Claim {
         ]
     }
 
-    /// Returns whether this peer must give up the name if the other one is alive. Of two claims of different
-    /// processes one yields, unless administrators chose both names. Weave Net (`None`) cannot yield.
+    /// Returns whether this peer must give up the name if the other one is alive. Of two different processes exactly
+    /// one yields, unless administrators chose both names. `other` is `None` for a Weave Net peer, which cannot yield.
     #[must_use]
     pub(crate) fn yields_to(&self, other: Option<&Self>) -> bool {
         let order = |claim: &Self| {

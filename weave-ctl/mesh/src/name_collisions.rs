@@ -12,8 +12,8 @@ use super::targets;
 
 /// Time for which a collision is reported after its latest detection.
 pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(600);
-/// Minimum duration of a collision that is reported only by a third peer, or that involves a copy of the
-/// local data directory. After this time, dead connections of an earlier process have been closed.
+/// Time for which a collision must last before this peer yields, if the other peer might be an earlier process of this
+/// host. After this time, dead connections of an earlier process have been closed.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 /// Time after which a new detection counts as a separate collision.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
@@ -170,8 +170,8 @@ impl Mesh {
         );
     }
 
-    /// Handles a neighbour's report about another peer with the local peer's name, including which peer keeps
-    /// it.
+    /// Handles a neighbour's report that another peer has the local peer's name. The report also says which of the two
+    /// must yield.
     pub(super) fn on_collision_report(&mut self, now: Now, holder: NameHolder) {
         if holder.name != self.config.name || holder.claim.uid == self.config.uid {
             return;

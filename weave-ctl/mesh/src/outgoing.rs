@@ -18,7 +18,7 @@ const AUTH_TAG_SIZE: usize = 16;
 const TOPOLOGY_CHUNK: usize = 4 << 20;
 
 impl Mesh {
-    /// Queues a message in order; a full queue closes the connection.
+    /// Queues a message in order. An oversized message is dropped; a full queue closes the connection.
     pub(super) fn send(&mut self, conn: ConnId, body: Vec<u8>) {
         if body.len() + AUTH_TAG_SIZE > MAX_BODY {
             self.statistics.counters.oversized += 1;
@@ -191,7 +191,8 @@ impl Mesh {
     }
 }
 
-/// Returns whether a message carries this peer's own state of a channel, rather than data relayed for another peer.
+/// Returns whether a message may carry this peer's own state of a channel. This applies to all messages of the channel,
+/// except unicasts relayed for another peer.
 #[must_use]
 pub fn has_local_state(body: &[u8], us: PeerName, channel: &str) -> bool {
     match Message::decode(body) {

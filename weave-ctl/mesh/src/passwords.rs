@@ -1,9 +1,8 @@
 //! Change of the network's password: hosts accept the new and the previous password, and tell their
 //! neighbours which one they use.
 //!
-//! Existing connections keep their keys. Both ends of an encrypted connection prove their password whenever
-//! it differs from the one used for the connection, so that each host knows which neighbours have the new
-//! one.
+//! Existing connections keep their keys. Each end of an encrypted connection sends a proof whenever its password
+//! changes, so that each host knows which neighbours have the new password.
 
 use std::fmt;
 
@@ -214,7 +213,7 @@ mod tests {
         assert!(b.remote_has(&new) && !b.remote_has(&old));
         assert!(a.remote_has(&old));
 
-        // An attacker without the new password can return the proof, or replay it on another connection.
+        // An attacker without the new password gains nothing by reflecting the proof or replaying it elsewhere.
         a.receive(proof);
         assert!(!a.remote_has(&new));
         let mut elsewhere = Proofs::new(&SessionKey::new([8; 32]), false, &old);

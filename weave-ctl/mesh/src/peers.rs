@@ -229,7 +229,8 @@ impl Peers {
         self.table.insert(name, summary);
     }
 
-    /// Returns the connections that can be stored, sorted. Unknown remote ends are added as placeholders.
+    /// Returns the connections that can be stored, sorted. Unknown remote ends are added as placeholders: records that
+    /// contain only a name. `freed` is the number of connections in the record being replaced.
     fn admit_links(
         &mut self,
         from: PeerName,

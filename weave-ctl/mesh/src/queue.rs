@@ -35,7 +35,8 @@ pub(crate) struct Overflow {
     pub(crate) slots: usize,
 }
 
-/// Slot of a channel.
+/// Place in the queue for one kind of pending gossip of a channel. New data merges with the content of its slot, so a
+/// slow connection does not accumulate outdated messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Slot {
     Gossip,
@@ -178,7 +179,7 @@ impl Queue {
         Ok(true)
     }
 
-    /// Takes the next message: messages and slots alternate, and slots take turns.
+    /// Takes the next message. A heartbeat comes first; otherwise messages and slots alternate, and slots take turns.
     pub(crate) fn pop(&mut self) -> Option<Next> {
         if std::mem::take(&mut self.heartbeat) {
             return Some(Next::Heartbeat);

@@ -11,7 +11,7 @@ use super::peers::Peers;
 pub(crate) enum Edges {
     /// Established at both ends: for data frames.
     Established,
-    /// Reported by at least one end: for gossip.
+    /// Reported by the sending end, established or not: for gossip.
     All,
 }
 
@@ -253,7 +253,7 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     let mut reached = 1;
     while !level.is_empty() {
         if reached == graph.len() {
-            // All peers are reached: in a full mesh this happens after the first one.
+            // All peers are reached: in a full mesh this happens after the first level.
             let stopped = stop.is_some();
             return SearchResult {
                 hops,

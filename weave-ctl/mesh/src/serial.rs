@@ -13,7 +13,7 @@ pub fn order(a: u64, b: u64, last: u64) -> Ordering {
     let (ahead, half) = (a.wrapping_sub(b) & last, last / 2 + 1);
     match ahead {
         0 => Ordering::Equal,
-        // Exactly opposite: the smaller number is more likely to be honest.
+        // The versions are exactly half the range apart: the smaller one wins, as it is more likely to be honest.
         _ if ahead == half => b.cmp(&a),
         _ if ahead < half => Ordering::Greater,
         _ => Ordering::Less,

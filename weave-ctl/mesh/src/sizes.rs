@@ -17,7 +17,7 @@ pub struct Sizes {
     pub messages: usize,
     /// Occupied gossip slots on all connections.
     pub slots: usize,
-    /// Gossip items that are pending for new routes.
+    /// Gossip items that wait for the recalculation of routes.
     pub waiting: usize,
 }
 

@@ -75,7 +75,7 @@ impl Mesh {
         self.routes.unicast()
     }
 
-    /// Neighbours to which data frames broadcast by this peer are forwarded.
+    /// Neighbours to which this peer forwards the data frames that `origin` broadcasts.
     pub fn broadcast_hops(&mut self, origin: PeerName) -> Vec<PeerName> {
         self.routes.broadcast(origin, Edges::Established).to_vec()
     }

@@ -11,7 +11,7 @@ use super::sanitize::printable;
 pub struct PeerSummary {
     pub name: PeerName,
     pub nickname: String,
-    /// Identifier of the peer's process; 0 for a placeholder.
+    /// Identifier of the peer's process; 0 for a placeholder, of which only the name is known.
     pub uid: u64,
     /// Version, incremented by the peer on each change.
     pub version: u64,
@@ -107,9 +107,9 @@ pub(crate) fn decode_topology(payload: &[u8]) -> Result<Vec<PeerSummary>, GobErr
 
 /// Decodes the payload of a topology message (wire.md 4.2.3 step 1).
 ///
-/// Peers and connections whose name is zero or not six bytes long are skipped and counted in `skipped`: Weave
-/// Net relays them, so they must not end the connection. A last record without connections is skipped as
-/// well. Any other deviation is an error.
+/// Peers and connections whose name is zero or not six bytes long are skipped and counted in `skipped`: Weave Net
+/// relays them, so they must not end the connection. If the payload ends before a peer's list of connections, that peer
+/// is ignored. Any other deviation is an error.
 ///
 /// Most records that arrive are known already. `accepts` therefore receives each record without its
 /// connections; if it returns false, the connections are validated but not stored.

@@ -43,8 +43,8 @@ pub struct ResolvedPeer {
     pub port_given: bool,
 }
 
-/// Rate at which addresses learnt from other peers are dialled while nobody has answered there. An answer
-/// returns the token, so that joining a large cluster takes no longer.
+/// Rate at which addresses learnt from other peers are dialled while nobody has answered there. An answer refunds the
+/// token, so the limit does not slow down joining a large cluster.
 const DIAL_RATE: Rate = Rate {
     burst: 2 * MAX_ATTEMPTS as u32,
     every: Duration::from_millis(500),
@@ -58,7 +58,8 @@ pub struct Families {
 }
 
 impl Families {
-    /// Returns whether the host has only the other family. A host without any is still being configured.
+    /// Returns whether the host has only the family that `addr` does not belong to. A host without any family is still
+    /// being configured, and excludes nothing.
     fn excludes(self, addr: SocketAddr) -> bool {
         self.ipv4 != self.ipv6 && self.ipv4 != addr.is_ipv4()
     }
@@ -219,7 +220,7 @@ impl Targets {
         direct.any(|target| target.is_some_and(silent)) || self.unresolved.iter().next().is_some()
     }
 
-    /// Returns whether this is the address of a direct peer. Only there may an unknown peer answer.
+    /// Returns whether this is the address of a direct peer. Any peer may answer there, even an unknown one.
     #[must_use]
     pub(crate) fn is_direct(&self, addr: SocketAddr) -> bool {
         self.direct.iter().any(|d| self.address(d) == addr)
@@ -362,7 +363,7 @@ impl Targets {
         rng: &mut SmallRng,
     ) -> Vec<SocketAddr> {
         let connected: BTreeSet<SocketAddr> = links.iter().map(|l| l.addr).collect();
-        // Room is kept for peers that know no other peer: a group of connected peers must not be full.
+        // A quarter of the limit stays free, so that a new peer that knows only this one can still join.
         let room = self.room(links.len());
         let mut valid = if room > 0 { discovered } else { BTreeSet::new() };
         if room > 0 {
@@ -389,7 +390,7 @@ impl Targets {
             matches!(t.state, State::Waiting | State::Suspended) && t.try_at.is_some_and(|at| at <= now)
         };
         let attempts = self.targets.values().filter(|t| t.state == State::Attempting);
-        // About as many peers dial this one as it dials.
+        // Only half of the room is used, because about as many peers dial this one as it dials itself.
         let max_dials = MAX_ATTEMPTS
             .min(room.div_ceil(2))
             .saturating_sub(attempts.count());
@@ -484,7 +485,7 @@ impl Targets {
     }
 }
 
-/// Text of wire.md 2.8.
+/// Returns the error text for a reached connection limit (wire.md 2.8).
 #[must_use]
 pub(crate) fn limit_reached(limit: usize) -> String {
     format!("Connection limit reached ({limit})")

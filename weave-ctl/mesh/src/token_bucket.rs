@@ -45,7 +45,7 @@ impl TokenBucket {
         taken
     }
 
-    /// Returns an unused token.
+    /// Puts a token back into the bucket.
     pub(crate) fn give_back(&mut self, rate: Rate) {
         self.full_at = self.full_at.saturating_sub(rate.every);
     }

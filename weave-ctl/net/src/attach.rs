@@ -38,7 +38,8 @@ pub struct AttachRequest {
     pub id7: String,
     /// Name of the interface in the container: `ethwe` unless CNI requests another one.
     pub ifname: String,
-    /// Addresses to add, with the IPv6 addresses that they imply. Addresses that the interface already has are kept.
+    /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses that the interface
+    /// already has are kept.
     pub addrs: Vec<IpNetwork>,
     /// MTU of the container end, in bytes; 0 for the MTU of the bridge.
     pub mtu: u32,
@@ -159,7 +160,7 @@ pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
         && created
         && let Ok(link) = nl.link(&host_end).await
     {
-        // The daemon would restore a deleted interface whose alias has addresses.
+        // The alias is cleared first: the daemon restores a deleted interface if its alias still lists addresses.
         let no_alias = LinkUnspec::new_with_index(link.index)
             .down()
             .append_extra_attribute(LinkAttribute::IfAlias(String::new()));
@@ -278,7 +279,7 @@ async fn configure<F: Future<Output = Result<(), String>>>(
         }
     }
     let identity = match &known {
-        // The container has added all other addresses itself.
+        // Addresses that are neither stored nor requested were added by the container itself, and are not permitted.
         Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
         None => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip)),
     };
@@ -310,7 +311,7 @@ async fn configure<F: Future<Output = Result<(), String>>>(
     guest.set_up(link).await?;
     if !added.is_empty() {
         if created {
-            // Until then the bridge would drop the announcement.
+            // The bridge drops the announcement as long as the new port is not in the state "forwarding".
             wait_until(|| async { Ok(nl.link(&host.name).await?.port.is_none_or(|port| port.forwarding)) })
                 .await?;
         }
@@ -350,7 +351,7 @@ async fn wait_until<F: Future<Output = Result<bool, NetError>>>(
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    // A port that stays blocked was configured so by the administrator: no error.
+    // A timeout is not an error: the administrator may have blocked the port on purpose.
     tokio::time::timeout(PORT_TIMEOUT, waiting)
         .await
         .unwrap_or(Ok(()))

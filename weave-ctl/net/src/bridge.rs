@@ -177,8 +177,9 @@ pub(super) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetErro
     }
 }
 
-/// Creates or replaces the VXLAN device `name` and adds it to the bridge. The device takes the tunnel key from packet
-/// metadata: BPF or tc sets the key and requests a zero UDP checksum. The device receives such packets also over IPv6.
+/// Creates the VXLAN device `name` and adds it to the bridge. An existing device is kept, or replaced if it has other
+/// settings. The device takes the tunnel key from packet metadata: BPF or tc sets the key and requests a zero UDP
+/// checksum. The device receives such packets also over IPv6.
 ///
 /// `flood`: whether the bridge floods frames to this device. Only the main device may flood, otherwise frames would be
 /// sent twice.
@@ -319,8 +320,9 @@ pub async fn delete_vxlans(nl: &Netlink, bridge: &Link) -> Result<(), NetError> 
     Ok(())
 }
 
-/// Removes all devices of weave (control.md 8.5): overlay ports, ports named `vethwe…`, host ends without a bridge, and
-/// the bridge itself. Returns the names of the removed devices.
+/// Removes all devices of weave (control.md 8.5): the Open vSwitch datapath, overlay ports, ports named `vethwe…`, host
+/// ends without a bridge, the devices of bandwidth limits, and the bridge itself. Returns the names of the removed
+/// devices, except for the datapath and its VXLAN devices.
 ///
 /// # Errors
 /// If devices cannot be removed. The other devices are removed nevertheless.

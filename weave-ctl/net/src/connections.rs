@@ -108,10 +108,13 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 /// but only the end that connected counts its SYN among the acknowledged bytes. `None` if the counters are
 /// inconclusive.
 fn is_accepted(message: &[u8]) -> Option<bool> {
+    // The attributes follow the 72 bytes of the structure.
     let info = raw_netlink::find(message.get(72..)?, INET_DIAG_INFO)?;
     let word = |bytes, at| field(bytes, at).map(u32::from_ne_bytes).map(i128::from);
     let long = |at| field(info, at).map(u64::from_ne_bytes).map(i128::from);
+    // Byte offsets of `idiag_wqueue`, `tcpi_unacked` and `tcpi_notsent_bytes`.
     let (queued, unacked_packets, not_sent) = (word(message, 60)?, word(info, 24)?, word(info, 144)?);
+    // Byte offsets of `tcpi_bytes_acked`, `tcpi_bytes_sent` and `tcpi_bytes_retrans`.
     let (acked, sent, resent) = (long(120)?, long(200)?, long(208)?);
     let in_flight = if unacked_packets == 0 {
         0

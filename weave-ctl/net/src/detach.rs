@@ -21,7 +21,7 @@ pub struct DetachRequest {
     pub(crate) ns: Netns,
     /// Identifier used for attaching; see [`super::attach::AttachRequest::id7`].
     pub(crate) id7: String,
-    /// Addresses to remove, with the IPv6 addresses that they imply.
+    /// Addresses to remove. The IPv6 addresses derived from them ([`ipv6`]) are removed too.
     pub(crate) addrs: Vec<IpNetwork>,
     /// Addresses that IPAM has allocated to the container; `None` if IPAM is disabled or unavailable.
     pub(crate) owned: Option<BTreeSet<Address>>,
@@ -62,8 +62,8 @@ impl DetachRequest {
         if nsid.is_some() && port.peer_nsid == nsid {
             return true;
         }
-        // The container has moved its end to another namespace. The name alone is not sufficient: the port may belong
-        // to an earlier process with the same process ID.
+        // The container may have moved its end to another namespace, so the port is recognised by the addresses in its
+        // alias. The name alone is not sufficient: the port may belong to an earlier process with the same process ID.
         let stored = identity.and_then(|identity| identity.addrs.as_ref());
         let named = port.name.strip_prefix(HOST_END) == Some(&self.id7);
         stored

@@ -96,7 +96,8 @@ pub async fn restore_route(nl: &Netlink, bridge: &Link, cidr: IpNetwork) -> Resu
     }
 }
 
-/// Returns the route to the subnet of an IPv4 address, unless packets already take this route.
+/// Returns the route to the subnet of an IPv4 address; `None` if a lookup of another address in the subnet already
+/// leads to the bridge, or if the prefix is /31 or /32.
 async fn missing_route(nl: &Netlink, bridge: &Link, cidr: Cidr) -> Option<RouteMessage> {
     let net = cidr.network();
     if cidr.prefix_len > 30 {
@@ -192,7 +193,7 @@ pub async fn clear(ns: &Netns) -> Result<(), NetError> {
 
 async fn clear_table(ns: &Netns, family: &str) -> Result<(), NetError> {
     match nft::remove_table(ns, family, TABLE).await {
-        // The kernel has no tables for IPv6.
+        // The error is ignored, because the kernel may have been built without tables for IPv6.
         Err(_) if family == "ip6" => Ok(()),
         other => other,
     }

@@ -18,7 +18,8 @@ const MAX_NAME: usize = 15;
 /// Name of the nftables table for traffic between connected bridges.
 const TABLE: &str = "weave_joined";
 
-/// Connects the bridge `other` to the bridge `weave`. Idempotent.
+/// Connects the bridge `other` to the bridge `weave`, and exempts traffic within its subnets from masquerading.
+/// Idempotent.
 ///
 /// # Errors
 /// [`NetError::NoBridge`] if the weave bridge is missing; also if `other` is missing or not a bridge, or if the kernel

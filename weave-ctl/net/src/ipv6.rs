@@ -21,8 +21,8 @@ use super::{NetError, Netlink, Netns};
 /// Start of the bridge's alias.
 const ALIAS_PREFIX: &str = "weave ipv6 ";
 
-/// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel refuses addresses below
-/// it.
+/// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel refuses to add IPv6
+/// addresses to an interface with a smaller MTU.
 pub const MIN_MTU: u32 = 1280;
 
 /// Returns whether a requested MTU, in bytes, allows IPv6. 0 stands for the MTU of the bridge.

@@ -1,7 +1,7 @@
 //! Network configuration of the host and of containers: links, addresses, routes, firewall rules, network namespaces.
 //!
-//! Functions take a [`netlink::Netlink`] or a [`netns::Netns`], which selects the network namespace. The namespace of
-//! the calling thread has no influence.
+//! Most functions take a [`netlink::Netlink`] or a [`netns::Netns`], which selects the network namespace. Those that
+//! access the network without such an argument use the namespace of the calling thread.
 
 pub(crate) mod arp;
 pub mod attach;

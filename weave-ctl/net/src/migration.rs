@@ -26,8 +26,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for the deleted device.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Removes the devices that only Weave Net 2 uses, and returns their names. Also clears the forwarding table of the
-/// bridge, whose entries may be outdated; the bridge floods frames to unknown addresses.
+/// Removes the devices that only Weave Net 2 uses, and returns their names. Also removes its IPsec settings, raises the
+/// MTU of container ports, and clears the forwarding table of the bridge. The entries of that table may be outdated;
+/// without them the bridge floods frames until it has learnt the addresses again.
 pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static str>, NetError> {
     let mut removed = Vec::new();
     if remove_datapath(nl).await? {
@@ -109,7 +110,8 @@ pub enum WeaveNetMode {
 }
 
 /// Prepares the host for the launch of Weave Net 2. Removes the VXLAN devices of weave, which use the UDP port of Weave
-/// Net, and creates the datapath from which Weave Net derives the type of the existing bridge.
+/// Net, and creates the datapath from which Weave Net derives the type of the existing bridge. With `no_fastdp`, or
+/// without Open vSwitch, creates the veth pair at which Weave Net captures frames instead.
 pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result<WeaveNetMode, NetError> {
     let link = nl.link(bridge).await?;
     bridge::delete_vxlans(nl, &link).await?;

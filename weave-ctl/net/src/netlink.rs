@@ -82,7 +82,8 @@ impl Netlink {
     }
 
     /// Sends one request and returns all messages of the reply. `action` is used in the error message "cannot ACTION:
-    /// …".
+    /// …". A dump whose objects changed meanwhile is repeated; after [`DUMP_ATTEMPTS`] the last one is returned as it
+    /// is.
     pub(crate) async fn request(
         &self,
         action: &str,

@@ -122,7 +122,8 @@ impl Deleter {
         let mut group = LinkMessage::default();
         group.attributes.push(LinkAttribute::Group(GROUP));
         // The kernel removes the interfaces at once, but answers only when it has freed their memory, about 20 ms later
-        // (`rcu_barrier`). That blocks a thread and a socket, so the request gets its own and is not awaited further.
+        // (`rcu_barrier`). The request therefore gets its own thread and socket, and this function returns as soon as
+        // the interface is gone.
         let deletion = self.nl.ns().run_future(async move || {
             let nl = Netlink::current().await?;
             nl.request(&action, RequestKind::Change, Message::DelLink(group))

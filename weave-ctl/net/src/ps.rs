@@ -114,8 +114,8 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
     Ok(all)
 }
 
-/// Returns the current and the assigned addresses of all containers with a weave interface, including interfaces that
-/// are no longer ports of the bridge.
+/// Returns the current and the assigned IPv4 addresses of all containers with a weave interface, including interfaces
+/// that are no longer ports of the bridge.
 pub async fn container_addresses(nl: &Netlink) -> Result<BTreeSet<Address>, NetError> {
     let mut addresses = BTreeSet::new();
     let ports = nl.links().await?.into_iter();
@@ -151,7 +151,7 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
         }
     }
     if mtu >= ipv6::MIN_MTU && old_mtus.iter().any(|old| *old < ipv6::MIN_MTU) {
-        // The kernel had removed or refused the IPv6 addresses.
+        // The old MTU was too small for IPv6, so the kernel had removed or refused the IPv6 addresses: add them now.
         let new = ipv6::range(nl, bridge).await;
         errors.extend(RangeChange { old: None, new }.apply(nl, bridge).await.err());
     }

@@ -55,7 +55,7 @@ impl RangeChange {
         };
         let identity = port.alias.as_deref().and_then(Identity::from_alias);
         let present = guest.all_addresses_in(None, link.index).await?.into_iter();
-        // The container has added all other addresses itself.
+        // Addresses that the identity does not list were added by the container itself, and are left alone.
         let ours = |address: &IpNetwork| identity.as_ref().is_none_or(|one| one.allows(address.ip()));
         let (old, kept): (Vec<IpNetwork>, Vec<IpNetwork>) = present
             .filter(ours)

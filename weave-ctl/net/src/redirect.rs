@@ -72,10 +72,12 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
         DESTINATION_NAT, EQUAL, HOOK_OUTPUT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER, TRANSPORT_HEADER,
     };
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
+    // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
     let table = [text(1, TABLE), number(2, TABLE_OWNER)];
     let hook = [number(1, HOOK_OUTPUT), number(2, PRIORITY.cast_unsigned())];
     let chain = [text(1, TABLE), text(3, CHAIN), nested(4, &hook), text(7, "nat")];
-    // Offsets and lengths of the addresses and ports in the headers of IPv4, UDP and TCP.
+    // Matches source address, destination address and destination port, given by offset and length in bytes. NAT then
+    // takes the new address from register 1 and the new port from register 2.
     let expressions = [
         load(NETWORK_HEADER, 12, 4),
         compare(NOT_EQUAL, &except.octets()),

@@ -7,7 +7,8 @@ use super::{NetError, Netns};
 /// Table in the container's network namespace.
 const TABLE: &str = "weave-arrival";
 
-/// Returns the owner in IPAM that reserves the addresses of the container with this ID until its runtime asks for them.
+/// Returns the name under which IPAM reserves the addresses of a moved container, until the container runtime asks for
+/// them. `container` is the container's ID.
 #[must_use]
 pub fn owner(container: &str) -> String {
     format!("weave:move:{container}")

@@ -159,7 +159,7 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
     }
 }
 
-/// Returns the addresses of this host that other hosts can reach, with the index of their device.
+/// Returns the addresses in the namespace, except link-local IPv6 ones, with the index of their device.
 pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError> {
     // `Unspec` lists IPv4 and IPv6.
     let request = Message::GetAddress(AddressMessage::default());

@@ -71,7 +71,8 @@ pub enum Change {
         /// Ethernet address, if valid.
         mac: Option<Mac>,
     },
-    /// Notifications were lost because the receive buffer was full. The receiver must read the complete state again.
+    /// Notifications were lost, because the receive buffer was full or reading failed. The receiver must read the
+    /// complete state again.
     Lost,
 }
 
@@ -184,7 +185,7 @@ fn change(message: &Message) -> Option<Change> {
                 bandwidth: link.bandwidth,
             })
         }
-        // Each new interface gets a link-local IPv6 address, and routes for it.
+        // Link-local addresses and their routes are ignored, because each new interface gets them.
         Message::NewAddress(address) | Message::DelAddress(address) => (!underlay::address(address)
             .is_some_and(weave_types::socket_address::is_link_local))
         .then_some(Change::Address),

@@ -15,8 +15,8 @@ use weave_common::DECRYPTED_MARK;
 
 use crate::{NetError, Netns};
 
-/// Number of lanes to a neighbour. Each lane has an outbound policy, and may have a state of its own. The lowest bits
-/// of the UDP source port, which is a hash of the inner flow, select the lane.
+/// Number of lanes into which the traffic to a neighbour is divided. Each lane has an outbound policy, and may have a
+/// state of its own. The lowest bits of the UDP source port, which is a hash of the inner flow, select the lane.
 pub const LANES: usize = 4;
 /// Request ID of weave's states and policies: "weav" in ASCII.
 const REQUEST_ID: u32 = 0x7765_6176;
@@ -234,7 +234,8 @@ impl Xfrm {
         Ok(self.all_policies()?.filter_map(policy).collect())
     }
 
-    /// Deletes all states and policies of weave. Nothing may send VXLAN to their neighbours any more.
+    /// Deletes all states and policies of weave. The caller must have stopped VXLAN to their neighbours, which would
+    /// otherwise leave unencrypted.
     pub fn clear(&self) -> Result<(), NetError> {
         self.states()?
             .into_iter()

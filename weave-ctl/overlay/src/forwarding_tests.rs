@@ -141,8 +141,8 @@ fn a_dead_path_is_not_retained_and_a_better_route_replaces_the_next_hop() {
     );
 }
 
-/// Other peers still list their connections with the orphan, so that a route exists. That route may not
-/// work.
+/// An orphan is a peer whose daemon has probably died. Other peers still list their connections with it, so a route
+/// exists, but that route may not work.
 #[test]
 fn an_orphan_keeps_its_direct_next_hop() {
     let mut forwarding = Forwarding::default();

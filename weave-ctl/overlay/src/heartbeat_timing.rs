@@ -26,9 +26,9 @@ impl Intervals {
         retry: Duration::from_secs(10),
         timeout: Duration::from_secs(60),
     };
-    /// Intervals for peers that both support them, while frames use the path. The timeout notices four lost
-    /// heartbeats before TCP's third retransmission, 1.4 s after the first loss: the following retransmission
-    /// would take as long again.
+    /// Intervals while frames use the path, if both peers support them. The timeout expires after four lost heartbeats,
+    /// just before a container's third TCP retransmission, 1.4 s after the first loss. If that one were lost
+    /// too, the connection would stall for as long again.
     pub(crate) const QUICK: Self = Self {
         fast: Duration::from_millis(300),
         slow: Duration::from_millis(300),
@@ -196,8 +196,8 @@ impl HeartbeatTiming {
 
     /// Handles a valid heartbeat from the remote.
     pub(crate) fn on_heartbeat(&mut self, now: Now) -> HeartbeatOutcome {
-        // Peers start at different times, and an address may have to be learnt first. Until the path works,
-        // frames do not use it, so that a long timeout does no harm.
+        // Peers start at different times, and an address may have to be learnt first. Until the path works, frames do
+        // not use it, so a long timeout does no harm.
         let timeout = if self.established {
             self.expected_intervals.timeout
         } else {

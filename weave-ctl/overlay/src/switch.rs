@@ -121,7 +121,7 @@ impl Switch {
         } else {
             Intervals::WEAVE_NET
         };
-        // An overlay that is not available here keeps its index.
+        // An overlay that both peers offer keeps its index even if it cannot be used on this connection.
         let mut index = 0;
         let mut slot = |name: &str| {
             let at = common(name).then_some(index);
@@ -143,7 +143,7 @@ impl Switch {
         };
         let sleeve = match (sleeve_index, config.sleeve) {
             (Some(at), Ok(remote)) => {
-                // Sleeve is the last resort, so that a faster timeout would gain nothing.
+                // Sleeve is the last resort, so a shorter timeout would gain nothing.
                 let forwarder =
                     Forwarder::new(now, config.conn_uid, remote, config.headers, Intervals::WEAVE_NET);
                 Some((at, forwarder))
@@ -194,7 +194,7 @@ impl Switch {
         self.overlay
     }
 
-    /// Reason why frames do not use the fast path, or `None` if they do.
+    /// Reason why the fast path does not work, or `None` if it does.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match &self.fastdp {
@@ -282,7 +282,7 @@ impl Switch {
         let Some((_, path)) = &mut self.fastdp else {
             return Vec::new();
         };
-        // ESP protects packets from and to one address only, so that an encrypted path must never move.
+        // ESP protects packets from and to one address only, so an encrypted path must never move.
         if self.encrypted && received.from != path.remote() {
             return Vec::new();
         }

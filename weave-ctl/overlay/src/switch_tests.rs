@@ -55,6 +55,7 @@ fn running(quick: bool) -> Switch {
     let mut switch = both(quick);
     switch.on_sleeve(at(1), sleeve_beat());
     switch.on_heartbeat(at(1), beat());
+    // Acknowledgements of heartbeats: index 1 and tag 1 for sleeve, index 0 and tag 0 for the fast path.
     switch.on_control(at(2), 1, 1, &[]);
     assert_eq!(
         switch.overlay(),

@@ -38,6 +38,7 @@ mod tap;
 #[path = "bpf_programs/too_long.rs"]
 mod too_long;
 
+// Short IDs, which name the peers in a VNI.
 const OUR_ID: u32 = 0x123;
 const THEIR_ID: u32 = 0xabc;
 const OTHER_ID: u32 = 0x777;
@@ -54,12 +55,13 @@ const OWN_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 1];
 const PORT: u16 = 6784;
 /// Index of the loopback device, on which BPF_PROG_TEST_RUN places packets.
 const LO: u32 = 1;
-/// Interface index used for a local container. BPF_PROG_TEST_RUN does not carry out redirections, so that no
-/// such interface is needed.
+/// Interface index used for a local container. BPF_PROG_TEST_RUN does not carry out redirections, so the interface need
+/// not exist.
 const VETH: u32 = 40;
 /// Interface index used for the TAP of sleeve.
 const TAP: u32 = 41;
 
+// Verdicts of tc and XDP programs. `NEXT` is -1: the packet goes on to the next program.
 const NEXT: u32 = u32::MAX;
 const OK: u32 = 0;
 const DROP: u32 = 2;

@@ -29,6 +29,7 @@ const PROTOCOL: u16 = 0x88b5;
 const VNET_HEADER_LEN: usize = 10;
 const PREFIX_LEN: usize = size_of::<SleevePrefix>();
 const TIMEOUT: Duration = Duration::from_secs(20);
+// Short IDs of two peers.
 const A: u16 = 0x0a1;
 const B: u16 = 0x0b2;
 /// Neighbour on the fast path, with the address 127.0.0.1.
@@ -237,6 +238,7 @@ fn set_vnet_word(header: &mut [u8], word: usize, value: u16) {
 
 /// Flag of `virtio_net_hdr`: the checksum must be completed.
 const NEEDS_CSUM: u8 = 1;
+// Offsets of the fields of `virtio_net_hdr`, in bytes.
 const GSO_TYPE: usize = 1;
 const HDR_LEN: usize = 2;
 const GSO_SIZE: usize = 4;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use weave_types::address::IpNetwork;
 
-/// Addresses with a common prefix. In their order, a block comes directly before the blocks inside it.
+/// Addresses with a common prefix. When blocks are sorted, each comes directly before the blocks inside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Block {
     /// First address.
@@ -37,7 +37,7 @@ impl Block {
         Some(Self::from(network.ip()).widen(len))
     }
 
-    /// Returns the block with a shorter prefix that this one lies in.
+    /// Returns the enclosing block whose prefix has `len` bits.
     pub(crate) fn widen(self, len: u8) -> Self {
         let start = self.start & !u128::MAX.unbounded_shr(len.into());
         Self { start, len }

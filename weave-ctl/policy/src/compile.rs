@@ -25,7 +25,7 @@ use identities::{Identities, IdentityProperties};
 use numbering::Numbering;
 use ranges::Decisions;
 
-/// Contents of one bank of the BPF maps.
+/// Contents of one bank of the BPF maps. The maps have two banks: one is in use while the other is written.
 #[derive(Debug, Default, PartialEq)]
 pub struct Tables {
     /// Rule sets by the interface index of a port. Ports of containers with unknown labels are missing.
@@ -112,7 +112,8 @@ impl Compiler {
             tables.add_rule_set(*number, set, &mut identities)?;
         }
         tables.addresses = identities.addresses;
-        // Any container may use its link-local address, and would escape a rule that denies it by its labels.
+        // Link-local addresses are treated like unreadable frames. Otherwise a container could use its link-local
+        // address to escape a rule that denies it by its labels.
         tables
             .addresses
             .entry(Block::LINK_LOCAL)
@@ -178,7 +179,7 @@ impl Tables {
             (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
         };
 
-        // Any rule that denies may be meant for a frame that cannot be read.
+        // If a frame's addresses or ports cannot be read, every rule that denies is assumed to match it.
         add(
             AddressIdentity::UNREADABLE,
             ALL_PORTS,

@@ -84,7 +84,8 @@ pub(crate) struct Policy {
     /// Order among the documents of a tier; lower numbers come first.
     pub(crate) priority: u16,
     pub(crate) subject: Pods,
-    /// Rules for each direction. Those of a NetworkPolicy end with one of [`Tier::Isolation`].
+    /// Rules for each direction. In each direction that a NetworkPolicy restricts, the last rule is the denial of
+    /// [`Tier::Isolation`].
     pub(crate) rules: [Vec<Rule>; 2],
 }
 
@@ -93,7 +94,7 @@ pub(crate) struct Policy {
 pub(crate) enum Tier {
     Admin,
     NetworkPolicy,
-    /// Denial of everything that no NetworkPolicy allows, for containers that one selects.
+    /// Denial of everything that no NetworkPolicy allows, for containers that at least one NetworkPolicy selects.
     Isolation,
     Baseline,
 }
@@ -141,7 +142,7 @@ pub(crate) enum Peer {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Ports {
     Range(u8, RangeInclusive<u16>),
-    /// Port that the destination has named, with this protocol or with any.
+    /// Port to which the destination container has given this name. The protocol is `None` if any matches.
     Named(Option<u8>, String),
 }
 
@@ -188,7 +189,7 @@ impl Display for Ports {
     }
 }
 
-/// Formats a range of ports as `80` or `8000-8080`.
+/// Formats a range of ports as `80` or `8000-8080`. A range that starts at 0 is shown as starting at 1.
 pub(crate) fn range_text(range: &RangeInclusive<u16>) -> String {
     match (range.start(), range.end()) {
         (first, last) if first == last => first.to_string(),

@@ -116,8 +116,8 @@ pub fn describe_applied(before: &World, document: &Document) -> String {
     format!("{} applied{mode}{}\n", document.id, remark.unwrap_or_default())
 }
 
-/// Returns the table of all documents. `facts` returns a document's source and its denied packets, or `None` to hide
-/// it.
+/// Returns the table of all documents. `facts` returns where a document comes from and how many packets it has denied,
+/// or `None` to hide the document.
 pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -> String {
     let containers: BTreeMap<_, _> = world
         .holders
@@ -251,8 +251,9 @@ fn rule_line(placed: &PlacedRule<'_>) -> String {
     )
 }
 
-/// Says whether a connection is allowed, and why. `kernel` asks the loaded programs about an end on this host; their
-/// verdict counts. An end on another host is judged by the documents, which that host has as well.
+/// Says whether a connection is allowed, and why. For a container on this host, `kernel` asks the loaded BPF programs,
+/// whose verdict overrides the documents. A container on another host is judged by the documents alone, which that host
+/// has as well.
 ///
 /// # Errors
 /// Fails if an end is unknown, or the kernel cannot be asked.

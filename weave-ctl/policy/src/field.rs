@@ -20,7 +20,8 @@ pub struct Invalid {
 pub(crate) struct Field<'a> {
     pub(crate) value: &'a Value,
     path: String,
-    /// Whether unknown fields are mistakes. They are not in documents that a newer API server has checked.
+    /// Whether unknown fields and invalid names are mistakes. False for documents from the Kubernetes API server, which
+    /// has checked them and may know newer fields.
     pub(crate) is_strict: bool,
 }
 
@@ -68,7 +69,8 @@ impl<'a> Field<'a> {
         Ok(self.value.as_object().into_iter().flat_map(Map::keys))
     }
 
-    /// Returns all fields of a mapping. Others are refused, since a misspelt restriction would allow too much.
+    /// Returns the named fields of a mapping. In strict mode any other field is refused, since a misspelt restriction
+    /// would allow too much.
     pub(crate) fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N], Invalid> {
         match self
             .keys()?
@@ -113,7 +115,7 @@ impl<'a> Field<'a> {
             .ok_or_else(|| self.expected("a text (numbers and true need quotes)"))
     }
 
-    /// Reads a text that passes a check.
+    /// Reads a text. In strict mode the text must pass `check`.
     pub(crate) fn validated_text(&self, check: fn(&str) -> Result<(), String>) -> Result<String, Invalid> {
         let text = self.text()?;
         if self.is_strict {

@@ -106,7 +106,7 @@ impl PolicyChannel {
         }
     }
 
-    /// Returns whether anybody needs the labels of containers yet.
+    /// Returns whether any policy document exists or has existed. Until then nobody needs the labels of containers.
     fn is_in_use(&self) -> bool {
         self.has_other_documents || self.records.knows_documents()
     }
@@ -117,7 +117,8 @@ impl PolicyChannel {
         !self.records.unsent.is_empty() || self.is_in_use() && !self.has_announced
     }
 
-    /// Returns whether this host has to publish its containers again.
+    /// Returns whether another host has replaced a record of this host, which must then publish its containers again.
+    /// Clears the flag.
     pub fn take_contradicted(&mut self) -> bool {
         std::mem::take(&mut self.is_contradicted)
     }
@@ -126,7 +127,8 @@ impl PolicyChannel {
     pub fn send_changes(&mut self, out: &mut dyn ChannelContext) {
         let mut keys = std::mem::take(&mut self.records.unsent);
         if self.is_in_use() && !std::mem::replace(&mut self.has_announced, true) {
-            // Hosts behind Weave Net peers have not received them so far.
+            // All of this host's records are sent once: hosts behind Weave Net peers received none while no document
+            // existed.
             let own = self
                 .records
                 .entries
@@ -140,7 +142,8 @@ impl PolicyChannel {
         }
     }
 
-    /// Returns a delivery of the changes that are not sent yet, to the reachable hosts that have containers.
+    /// Returns a [`Delivery`] that waits for all reachable hosts with containers to confirm the unsent changes. Sends
+    /// nothing itself.
     pub fn delivery(&self, is_reachable: impl Fn(PeerName) -> bool) -> Delivery {
         let version = |key: &u64| {
             let entry = self
@@ -163,7 +166,8 @@ impl PolicyChannel {
         }
     }
 
-    /// Updates the hosts that deliveries wait for. `deliveries` are all that exist.
+    /// Removes the hosts that have confirmed from each delivery. The caller must pass all pending deliveries, because
+    /// the confirmations are discarded once none of them is waiting.
     pub fn check<'a>(&mut self, deliveries: impl Iterator<Item = &'a mut Delivery>) {
         let mut is_needed = false;
         for Delivery {
@@ -374,7 +378,8 @@ impl Reconcile for PolicyChannel {
         std::mem::take(&mut self.changed)
     }
 
-    /// Ignores the usual limit: documents that were applied together must take effect together.
+    /// Ignores the caller's size limit in favour of `MAX_MESSAGE`: documents that were applied together must take
+    /// effect together.
     fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
         self.lines(std::iter::from_fn(|| Some(wanted.pop_first()?.0)), MAX_MESSAGE)
     }

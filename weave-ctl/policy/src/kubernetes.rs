@@ -95,7 +95,8 @@ impl Update {
 #[derive(Default)]
 pub struct Cluster {
     objects: BTreeMap<Key, Object>,
-    /// Objects that replace `objects` once all types are listed. New pods must not meet old policies, or none.
+    /// Objects that replace `objects` once all types are listed. Otherwise new pods could be judged by outdated
+    /// policies, or by none at all.
     staged: BTreeMap<Key, Object>,
     listed: BTreeSet<Kind>,
     changes: BTreeSet<Key>,
@@ -192,7 +193,8 @@ impl Cluster {
         self.problems.values().cloned()
     }
 
-    /// Returns policies, then namespaces.
+    /// Returns policies, then namespaces. Their kinds come first in [`Kind`], so the search ends at the first other
+    /// object.
     pub fn documents(&self) -> impl Iterator<Item = &Arc<Document>> {
         self.objects.values().map_while(|object| match object {
             Object::Document(document) => Some(document),
@@ -247,7 +249,7 @@ impl Cluster {
     /// Adds documents, pods, nodes and Services to a world that has the addresses of its host.
     pub fn fill(&self, world: &mut World) {
         world.documents.extend(self.documents().cloned());
-        // An ended pod still shows its address for a while.
+        // An ended pod still shows its address for a while, so the newest pod with an address wins.
         let mut pods: Vec<&Pod> = self.pods().collect();
         pods.sort_by_key(|pod| &pod.created);
         for pod in pods {
@@ -281,7 +283,8 @@ impl Cluster {
                 Some(Some(pod)) if pod.addresses.is_empty() || pod.addresses.contains(address) => {
                     Some(&pod.workload)
                 }
-                // A pod that has ended must not close the whole Service until the slice follows.
+                // The pod has ended, but the EndpointSlice still lists it. As a backend without labels, it could make
+                // egress rules deny the whole Service.
                 Some(None) if !world.nodes.contains_key(address) => continue,
                 _ => None,
             };

@@ -66,7 +66,7 @@ impl Document {
         Self::read_as(kind, root)
     }
 
-    /// Reads a document whose type is known, as the items of a list of the API server do not name theirs.
+    /// Reads a document of a known kind. The items in the API server's lists have no field `kind`.
     pub(crate) fn read_as(kind: DocumentKind, root: &Field<'_>) -> Result<Self, Invalid> {
         let [_, _, metadata, spec, _] = root.fields(["apiVersion", "kind", "metadata", "spec", "status"])?;
         let [name, namespace, labels, annotations, ..] = metadata.fields(METADATA)?;

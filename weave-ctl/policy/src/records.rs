@@ -14,7 +14,8 @@ use weave_types::name::PeerName;
 use crate::document::{Document, DocumentId};
 use crate::workload::{Workload, check_name};
 
-/// Number of records among which a host divides its containers. With a fixed number, ended containers leave nothing.
+/// Number of records among which a host divides its containers. Because the number is fixed, ended containers leave no
+/// tombstones behind.
 const BUCKETS: u8 = 16;
 /// Maximum size of one encoded record, in bytes.
 const MAX_RECORD: usize = 2 << 20;
@@ -75,7 +76,8 @@ enum Content {
         bucket: u8,
         endpoints: Vec<Endpoint>,
     },
-    /// `file`: name in the origin's folder, or `None` for `policy apply`. `source`: `None` once deleted.
+    /// `file`: name of the file in the origin's policy directory, or `None` for `policy apply`. `source`: `None` once
+    /// deleted.
     Document {
         id: DocumentId,
         file: Option<String>,
@@ -208,7 +210,7 @@ impl Entry {
     }
 }
 
-/// Document with its source.
+/// Document with the host and the file from which it comes.
 pub struct Published<'a> {
     pub document: &'a Arc<Document>,
     /// Host on which it was published.
@@ -369,8 +371,8 @@ impl Records {
         self.publish(now, self.own, ids.into_iter().map(content).collect())
     }
 
-    /// Publishes the changes of this host's folder. `files` has the documents of each file, or `None` for a file with a
-    /// mistake, whose earlier documents stay.
+    /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a
+    /// file with a mistake, whose earlier documents stay.
     pub fn set_folder(
         &mut self,
         now: u64,
@@ -403,7 +405,8 @@ impl Records {
         self.publish(now, self.own, contents)
     }
 
-    /// Publishes the containers of this host, each with a number that stays the same, as far as they have changed.
+    /// Publishes the containers of this host. Each comes with a stable number, which selects its record. A record is
+    /// published only if it has changed or is more than a day old.
     pub fn set_endpoints(
         &mut self,
         now: u64,
@@ -443,6 +446,8 @@ impl Records {
 
     /// Removes old deletions, and the containers of hosts that have been absent for long.
     pub(crate) fn expire(&mut self, now: u64, is_present: impl Fn(PeerName) -> bool) {
+        // A deletion by `policy delete` is kept while the document has another record, which could otherwise come back
+        // into force.
         let hides_file = |entry: &Entry| {
             entry.file().is_none()
                 && entry

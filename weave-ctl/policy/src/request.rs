@@ -37,8 +37,8 @@ pub enum Request {
     Watch {
         cursor: Option<u64>,
     },
-    /// Describes the container behind a port, and waits until its rules are enforced. Without labels, a container keeps
-    /// those that it has.
+    /// Describes the container behind the bridge port `port`, and waits until its rules are enforced. Without labels, a
+    /// container keeps those that it has.
     Admit {
         port: String,
         name: String,

@@ -109,7 +109,8 @@ pub enum Decision {
 }
 
 impl Decision {
-    /// Returns the form in which the BPF programs know the decision. `number` numbers the rule at a position.
+    /// Returns the form in which the BPF programs know the decision. `number` maps a position in the [`RuleSet`] to the
+    /// rule's number in the BPF maps.
     pub(crate) fn verdict(self, number: impl FnOnce(usize) -> u32) -> Verdict {
         let (action, position) = match self {
             Self::Open => return Verdict::OPEN,
@@ -187,7 +188,7 @@ impl<'a> RuleSet<'a> {
         }
     }
 
-    /// Decides by the positions of the rules that match a connection, in ascending order. Only administrators' rules
+    /// Decides by the positions of the rules that match a connection, in ascending order. Only rules of [`Tier::Admin`]
     /// apply to connections with the container's own host.
     pub(crate) fn first_match(
         &self,

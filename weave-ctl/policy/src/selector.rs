@@ -76,7 +76,7 @@ impl Requirement {
         labels.get(&self.key).is_some_and(is_listed) != self.is_negated
     }
 
-    /// Returns the value, if the condition is that the label `key` has exactly one.
+    /// Returns `VALUE` if this condition is `key=VALUE`, and `None` for any other condition.
     pub(crate) fn required_value(&self, key: &str) -> Option<&String> {
         self.values
             .first()

@@ -42,8 +42,8 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Describes a container by its labels. Values that no selector can name are left out, because the description goes
-    /// to all hosts, and such values are long and may be secret.
+    /// Describes a container by its labels. Labels with invalid keys are left out. Values that no selector can name are
+    /// replaced by `*`, because the description goes to all hosts, and such values are long and may be secret.
     ///
     /// # Errors
     /// The reason why the labels cannot be used.
@@ -108,7 +108,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// Returns the position among the ports of all protocols.
+    /// Returns protocol and port as one number: the protocol in bits 16 to 23, the port in the bits below.
     pub(crate) fn index(self) -> u32 {
         protocol_port(self.protocol, self.number)
     }

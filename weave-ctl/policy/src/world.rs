@@ -20,7 +20,8 @@ pub struct World {
     pub host: BTreeSet<IpAddr>,
     /// Labels of Kubernetes nodes, by address.
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
-    /// Destinations that kube-proxy replaces after egress rules have judged them.
+    /// Backends of Services, by address and port. Egress rules see a packet before kube-proxy replaces its destination
+    /// by a backend.
     pub(crate) services: BTreeMap<IpAddr, BTreeMap<Port, Vec<Backend>>>,
     /// Labels of the namespaces, by name.
     namespaces: BTreeMap<String, Labels>,
@@ -104,7 +105,8 @@ impl World {
         self
     }
 
-    /// Gives addresses to a container; `None` for one whose labels are unknown.
+    /// Assigns addresses to a container. `None` stands for a container with unknown labels, and removes the addresses
+    /// from their earlier holder.
     pub fn set_holder(&mut self, addresses: &[IpAddr], holder: Option<&Holder>) {
         for address in addresses {
             match holder {
@@ -114,7 +116,8 @@ impl World {
         }
     }
 
-    /// Returns whether documents or labels have changed. Containers that come and go forbid no existing connection.
+    /// Returns whether connections that `earlier` allowed may now be forbidden, because documents or labels have
+    /// changed. Containers that come and go do not affect existing connections.
     #[must_use]
     pub fn may_forbid_more_than(&self, earlier: &Self) -> bool {
         let is_same = |(a, b): (&Arc<Document>, &Arc<Document>)| Arc::ptr_eq(a, b);
@@ -135,7 +138,8 @@ impl World {
         self.documents.iter().filter(|document| document.is_policy())
     }
 
-    /// Returns an enforced document that selects the container, or may select one whose labels are unknown.
+    /// Returns a policy that selects the container and is not in audit mode. For `None`, a container with unknown
+    /// labels, every such policy counts.
     #[must_use]
     pub fn enforced_on(&self, workload: Option<&Workload>) -> Option<&Arc<Document>> {
         let applies =

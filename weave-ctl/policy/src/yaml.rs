@@ -134,7 +134,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
     visit_scalars!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_str: &str);
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Node, E> {
-        // JSON would turn these into null, and a missing port means all ports.
+        // JSON would turn NaN and infinity into null, and `port: null` would mean all ports.
         let number =
             serde_json::Number::from_f64(value).ok_or_else(|| E::custom("the number is not finite"))?;
         Ok(Node::Scalar(number.into()))

@@ -449,7 +449,7 @@ pub struct Dns {
     /// All entries, including deleted ones.
     #[serde(with = "nullable")]
     pub entries: Vec<DnsEntry>,
-    /// Number of live entries of this peer, if `entries` was not requested.
+    /// Number of live entries of this peer. Set only for the metrics, for which `entries` is left empty.
     #[serde(skip)]
     pub own_live: Option<usize>,
     /// Extension: number of queries since the start, by result.

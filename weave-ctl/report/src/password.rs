@@ -75,7 +75,7 @@ impl PasswordChange {
         steps
     }
 
-    /// Returns the remaining steps as a text, also if no change is in progress.
+    /// Returns the remaining steps as a text, or a note that no change is in progress.
     #[must_use]
     pub fn text(change: Option<&Self>) -> String {
         match change {

@@ -28,12 +28,12 @@ pub struct PolicyUsage {
     pub restricted: usize,
     /// Number of entries in the map of rules.
     pub rule_entries: usize,
-    /// Number of live entries in the table of flows without a socket.
+    /// Number of live entries in the flow table, which recognises replies for flows without a connected socket.
     pub flows: usize,
     /// Size of that table.
     pub flow_capacity: u32,
     pub denied: Vec<DeniedPackets>,
-    /// Blocked attempts to connect: protocol, destination port, number.
+    /// Blocked attempts to connect: protocol, destination port, and number of attempts.
     pub blocked: Vec<(String, u16, u64)>,
 }
 

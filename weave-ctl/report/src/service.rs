@@ -33,7 +33,7 @@ pub struct TargetStatus {
     pub checked: bool,
     /// Reason why the target is down.
     pub down: Option<String>,
-    /// Protocols (`tcp`, `udp`) with which the server sees the addresses of clients on other machines.
+    /// Protocols (`tcp`, `udp`) for which the server sees the real source addresses of clients on other machines.
     pub sees_client: BTreeSet<String>,
 }
 

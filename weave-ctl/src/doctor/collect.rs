@@ -77,7 +77,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
         if report.is_some() && root {
             facts.detached = detached(&env.client(), &nl, &env.bridge).await;
         }
-        // Weave Net does not create these rules.
+        // A report without `process` comes from Weave Net, which does not create these firewall rules.
         if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
             facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
                 Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
@@ -200,7 +200,8 @@ fn data(dir: &Path) -> Data {
     }
 }
 
-/// Addresses of the targets that are given by name, if they are needed to assign a connection attempt to its target.
+/// Resolves the targets that are given by name, so that failed connection attempts can be matched with their targets.
+/// Empty if no attempt has failed.
 async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
     let mut resolved = BTreeMap::new();
     let Some(router) = report.map(|report| &report.router) else {

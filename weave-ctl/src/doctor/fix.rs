@@ -60,7 +60,8 @@ async fn post(context: &Context, path: &str, peer: &str) -> Result<String, Strin
 async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let nl = Netlink::current().await?;
     let (link, bridge) = (nl.link(port).await?, nl.link(bridge).await?);
-    // The hairpin mode is kept. For an interface outside any bridge, it is on if a container is at its other end.
+    // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets hairpin mode if it leads
+    // to a container.
     let hairpin = link.port.map_or(port.starts_with(HOST_END), |port| port.hairpin);
     bridge::reset_container_port(&nl, &link, &bridge, hairpin).await?;
     Ok(String::new())

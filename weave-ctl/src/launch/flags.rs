@@ -209,8 +209,8 @@ fn address(text: &str) -> Result<std::net::IpAddr, std::net::AddrParseError> {
     text.parse()
 }
 
-/// Converts arguments to the form that the parser accepts: old options with one dash get two, and values after `=`
-/// lose their quotes. Arguments after the first peer stay as they are.
+/// Converts arguments to the form that the parser accepts: old options with one dash get two, and values after `=` lose
+/// their quotes. Arguments after `--` stay as they are.
 pub fn normalised(args: &[String]) -> Vec<String> {
     let mut options = true;
     let unquoted = |text: &str| {

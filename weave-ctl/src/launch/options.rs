@@ -19,6 +19,7 @@ use crate::{Env, Failure};
 /// Default allocation range.
 pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
 
+/// Returns a failure with the prefix that Weave Net's log gives to fatal errors.
 pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
     Failure::new(1, format!("FATA: {text}"))
 }

@@ -71,6 +71,7 @@ pub(crate) fn read(path: &Path) -> Result<Password, Failure> {
     }
     // The buffer never has to grow, which would leave a copy of the password in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_LENGTH));
+    // One byte for the newline, and one more to detect a password that is too long.
     let limit = MAX_LENGTH as u64 + 2;
     file.take(limit).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.last() == Some(&b'\n') {
@@ -106,7 +107,8 @@ pub(super) fn pipe(password: &Password) -> io::Result<PipeReader> {
     Ok(reader)
 }
 
-/// Returns whether other users can see the password of this process.
+/// Returns whether a password is in this process's environment or in its arguments `words`, both of which `/proc`
+/// shows.
 pub(super) fn exposed(words: &[String]) -> bool {
     let variable = std::env::var_os(PASSWORD).is_some_and(|password| !password.is_empty());
     variable || words.iter().any(|word| name(word) == Some("password"))

@@ -286,7 +286,8 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
 }
 
 /// TLS options in the configuration file of a Docker daemon, as command-line options. `root` is the root of the
-/// daemon's file system. Docker allows each option in one place only.
+/// daemon's file system. Docker refuses an option that is both in the file and on the command line, so the two cannot
+/// conflict.
 fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
     let mut after = words.iter().skip_while(|word| *word != "--config-file").skip(1);
     let given = words.iter().find_map(|word| word.strip_prefix("--config-file="));

@@ -27,9 +27,9 @@ pub(super) struct Starting {
     parent: Parent,
 }
 
-/// Parent of the daemon.
+/// Process that runs the daemon and restarts it.
 enum Parent {
-    /// No parent: the process is the daemon itself.
+    /// None: the spawned process is the daemon itself.
     None,
     /// Supervisor, which does not restart the daemon as long as this pipe is open.
     Supervisor { _launching: PipeWriter },
@@ -37,8 +37,8 @@ enum Parent {
     Systemd { was_enabled: bool },
 }
 
-/// Starts the daemon, with a supervisor or systemd to restart it unless `once`. `words` are the arguments of
-/// `launch`; `paths` are those of the environment, where other commands look for the saved password.
+/// Starts the daemon, with a supervisor or systemd to restart it unless `once`. `words` are the arguments of `launch`;
+/// `paths` come from the environment and not from `options`, because other commands look for the saved password there.
 pub(super) fn start(
     options: &LaunchOptions,
     words: &[String],

@@ -37,7 +37,8 @@ const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs `weave launch`. `words` are the arguments, beginning with `launch`.
 pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome {
-    // The `DETACHED` variable is checked as well, so that no combination of flags makes daemons start daemons.
+    // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
+    // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
     let detached = detached_value.is_some();
     let once = args.no_restart.unwrap_or(false);
@@ -50,6 +51,8 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
     if !options.managed {
         proxy::check_tls(&options.proxy, &options.docker_api)?;
     }
+    // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
+    // reads it from a pipe.
     if foreground && !detached && password::exposed(words) {
         let error = spawn::daemon_command(&options, words)?.exec();
         return Err(Failure::new(1, format!("cannot start the daemon: {error}")));
@@ -111,7 +114,8 @@ fn wait_for_previous_daemon(run_dir: &Path) {
     }
 }
 
-/// Returns whether a daemon responds at the control address. Another program there may never respond.
+/// Returns whether a daemon responds at the control address. The wait is limited, because another program may listen
+/// there and never respond.
 async fn daemon_responds(client: &Client) -> bool {
     let response = tokio::time::timeout(TIMEOUT, client.request("GET", "/status", &[])).await;
     response.is_ok_and(|answer| answer.is_ok_and(|reply| reply.status / 100 == 2))
@@ -162,7 +166,8 @@ async fn check_range(options: &LaunchOptions) -> Outcome {
     let Some(ipam) = &options.ipam else { return Ok(()) };
     let checked = async {
         let nl = Netlink::current().await?;
-        // Only a warning, also for the default: a host that needs no IPv6 must still start after an upgrade.
+        // An overlap of the IPv6 prefix is only a warning, even for the default prefix: a host that needs no IPv6 must
+        // still start after an upgrade.
         if let Some(range) = ipam.ipv6
             && let Err(overlap @ NetError::NetworkOverlap { .. }) =
                 overlap::check_network(&nl, range.prefix().into(), &[&options.bridge]).await

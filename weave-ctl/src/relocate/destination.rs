@@ -75,8 +75,8 @@ async fn check(manifest: &Manifest, context: &Context) -> Outcome {
     Ok(())
 }
 
-/// Restores a container. `source`: arguments with which podman finds the checkpoint once `prepare` has finished. The
-/// addresses are reserved first, so that no new container gets them.
+/// Restores a container. `prepare` provides the checkpoint, and `source` are the arguments with which podman finds it.
+/// The addresses are reserved first, so that no new container gets them.
 pub(super) async fn restore(
     manifest: &Manifest,
     source: &[&str],
@@ -110,7 +110,8 @@ pub(super) async fn restore(
             return Err(failure);
         }
     };
-    // The container now talks to its clients, so no error may bring its older state back.
+    // The container already serves its clients. Later errors must not fail the move, because the source would then
+    // restore the outdated checkpoint.
     for (_, address, name) in &manifest.names {
         Names::for_container(context, &container)
             .add(*address, name)

@@ -167,6 +167,7 @@ async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
         ));
     }
     let owners: Owners = serde_json::from_str(&client.call("GET", "/ip", &[]).await?).unwrap_or_default();
+    // The CNI plugin's addresses have owners of the form `cni:NETWORK:CONTAINER:INTERFACE`.
     let owner_ids = owners.ids().filter(|id| id.contains(&format!(":{}:", found.id)));
     let addresses: Vec<Cidr> = owner_ids.flat_map(|id| owners.addresses_of(id)).collect();
     let nl = Netlink::current().await?;
@@ -250,7 +251,8 @@ async fn transfer(mut session: Child, archive: &Archive) -> io::Result<()> {
 struct Archive(String);
 
 impl Archive {
-    /// Creates the file. From now on SIGINT and SIGHUP do not end this process, which would leave the container stopped.
+    /// Creates the file. From now on this process ignores SIGINT and SIGHUP, because an interrupted move would leave
+    /// the container stopped.
     fn create(context: &Context) -> Result<Self, Failure> {
         for kind in [SignalKind::interrupt(), SignalKind::hangup()] {
             // The handler stays when the stream is dropped.

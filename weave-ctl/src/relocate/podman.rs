@@ -75,7 +75,7 @@ pub(super) async fn check_criu() -> Outcome {
 }
 
 async fn run(program: &str, args: &[&str]) -> Result<String, Failure> {
-    // In its own process group the program finishes its step in spite of Ctrl-C.
+    // The program gets its own process group, so that Ctrl-C does not interrupt it.
     let output = Command::new(program)
         .args(args)
         .stdin(Stdio::null())

@@ -38,7 +38,7 @@ pub(super) fn save_password(folder: &Path, password: &Password) -> io::Result<Pa
     Ok(path)
 }
 
-/// Replaces the saved password for the next start. Returns whether a password was saved.
+/// Replaces the password that is saved for the next start. Returns false, and writes nothing, if there is none.
 pub(super) fn change_password(paths: &Paths, password: &Password) -> io::Result<bool> {
     let mut saved = false;
     for folder in [&paths.data_dir, &paths.run_dir] {
@@ -57,8 +57,8 @@ pub(super) fn forget_password(paths: &Paths) {
     }
 }
 
-/// Prevents a restart of the stopped daemon; with `disable`, also its start at boot. Returns whether a restart was
-/// pending.
+/// Prevents a restart of the stopped daemon and removes its saved password. With `disable` the daemon does not start at
+/// boot either. Returns whether a restart was pending.
 pub(super) fn cancel(paths: &Paths, disable: bool) -> bool {
     forget_password(paths);
     let supervised = supervisor::is_running(&paths.run_dir);

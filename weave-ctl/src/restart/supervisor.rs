@@ -54,8 +54,8 @@ pub(super) fn end(run_dir: &Path) {
     SUPERVISOR.end(run_dir);
 }
 
-/// Runs the supervisor. `args` are the daemon's arguments after the command name; standard input stays open as long
-/// as `launch` waits.
+/// Runs the supervisor. `args` are [`COMMAND`] followed by the daemon's arguments. Standard input stays open while
+/// `launch` waits for the daemon; a daemon that ends during this time is not restarted.
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     SUPERVISOR.set_process_name();
     let failed = |error: io::Error| Failure::new(1, format!("{COMMAND}: {error}"));
@@ -88,7 +88,8 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     }
 }
 
-/// Runs daemons until one ends without an error or cannot be launched. Returns its exit status.
+/// Runs the daemon and restarts it after each crash. Returns the exit status once the daemon ends without an error,
+/// finds another daemon running, ends before `launched` is set, or ends after the supervisor has received SIGTERM.
 async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &AtomicBool) -> io::Result<u8> {
     let mut terminated = signal(SignalKind::terminate())?;
     let mut failures = 0;

@@ -18,9 +18,10 @@ const SERVICE: &str = "weave.service";
 const SOCKET: &str = "weave-plugin.socket";
 /// Service unit for hosts on which none is installed.
 const TEMPLATE: &str = include_str!("../../../contrib/systemd/weave.service");
-/// Path at which `launch` then writes the service unit.
+/// Path at which `launch` writes [`TEMPLATE`].
 const UNIT: &str = "/etc/systemd/system/weave.service";
-/// Drop-in with the options of the launch. `/etc/default/weave` belongs to the administrator.
+/// Drop-in with the options of the launch. They are not written to `/etc/default/weave`, which belongs to the
+/// administrator.
 const OPTIONS: &str = "/etc/systemd/system/weave.service.d/weave-launch.conf";
 const HEADER: &str =
     "# Written by 'weave launch', and removed by 'weave stop'. To change it, stop and launch again.\n";
@@ -230,7 +231,8 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     (code, lines.unwrap_or_default())
 }
 
-/// Returns whether the socket unit is still active, so that Docker's calls can start the daemon.
+/// Returns whether the socket unit is still active, in which case Docker's calls can start the daemon. Always true on
+/// hosts without systemd.
 pub(crate) fn socket_is_active() -> bool {
     !is_init() || systemctl_or_fail(&["is-active", SOCKET]).is_ok()
 }

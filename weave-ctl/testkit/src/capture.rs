@@ -110,6 +110,7 @@ pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
 }
 
 /// Splits one direction of an unencrypted connection into the protocol header, the encryption flag and the messages.
+/// The flag is 0xff if the stream ends after the header.
 pub fn parts(stream: &[u8]) -> (&[u8], u8, Vec<&[u8]>) {
     let (header, rest) = stream.split_at(7);
     let (flag, mut rest) = rest.split_first().unwrap_or((&0xff, &[]));

@@ -119,7 +119,8 @@ impl Cidr {
         }
     }
 
-    /// Returns all addresses of the network. A network that reaches 255.255.255.255 lacks that address.
+    /// Returns all addresses of the network. 255.255.255.255 is always left out, because the end of such a range would
+    /// not fit into 32 bits.
     #[must_use]
     pub fn range(self) -> Range {
         let start = self.network().addr;
@@ -211,8 +212,8 @@ pub fn parse(text: &str) -> Result<IpNetwork, CidrError> {
     network(text).ok_or_else(|| CidrError::Syntax(text.to_owned()))
 }
 
-/// Parses `ADDRESS/LENGTH` for IPv4 and IPv6. The parser of `ipnetwork` also accepts addresses without a
-/// length, netmasks and signs, which Weave Net refuses.
+/// Parses `ADDRESS/LENGTH` for IPv4 and IPv6. The parser of `ipnetwork` is not used, because it accepts forms that
+/// Weave Net refuses: no length, a netmask, or a length with a sign.
 #[must_use]
 pub fn network(text: &str) -> Option<IpNetwork> {
     let (address, length) = text.split_once('/')?;

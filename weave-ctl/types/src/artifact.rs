@@ -1,4 +1,4 @@
-//! Search for the files that are installed with the program: the BPF object and the wait helper.
+//! Search for the files that are installed with the program: the BPF object, and helpers such as `weave-wait`.
 
 use std::path::{Path, PathBuf};
 
@@ -40,8 +40,8 @@ pub fn find(name: &'static str, variable: &'static str) -> Result<PathBuf, NotFo
 
 fn candidates(exe: &Path, name: &str) -> Vec<PathBuf> {
     let dir = exe.parent().unwrap_or(Path::new("/"));
-    // target/debug/weave-ctl, and target/debug/deps/TEST for tests. These come first, because cargo also
-    // builds a wait helper beside the executable, which needs shared libraries.
+    // In a development tree the executable is in target/debug, or in target/debug/deps for tests. target/bpf is
+    // searched first, because the `weave-wait` that cargo builds beside the executable is not statically linked.
     let tree = dir
         .ancestors()
         .skip(1)

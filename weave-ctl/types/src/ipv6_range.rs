@@ -13,7 +13,7 @@ use std::str::FromStr;
 
 use crate::address::{Address, Cidr, IpNetwork, Ipv6Network, ipv4, network};
 
-/// Default prefix: the letters "weav" and "e" in a unique local prefix (RFC 4193).
+/// Default prefix: a unique local prefix (RFC 4193) whose global ID is "weave" in ASCII.
 pub const DEFAULT_PREFIX: &str = "fd77:6561:7665::/64";
 
 /// Allocation range and the IPv6 prefix that belongs to it.
@@ -113,7 +113,7 @@ impl Ipv6Range {
     /// Checks an address that a user wants to give to a container or to the bridge.
     ///
     /// # Errors
-    /// If an IPv4 address implies it, so that another container may have it.
+    /// If it is an IPv6 address that an IPv4 address implies, because another container may have it.
     pub fn check_given(&self, address: IpNetwork) -> Result<(), ImpliedAddress> {
         let IpNetwork::V6(address) = address else {
             return Ok(());

@@ -18,13 +18,14 @@ impl PeerName {
     /// Lowest peer name.
     pub const MIN: Self = Self(1);
 
-    /// Creates a name from a gob number; `None` if zero or wider than 48 bits.
+    /// Creates a name from its number in gob, the encoding of messages between peers; `None` if zero or wider than 48
+    /// bits.
     #[must_use]
     pub fn from_u64(number: u64) -> Option<Self> {
         (number != 0 && number >> 48 == 0).then_some(Self(number))
     }
 
-    /// Returns the name as a gob number.
+    /// Returns the name as the number that messages between peers contain.
     #[must_use]
     pub fn as_u64(self) -> u64 {
         self.0

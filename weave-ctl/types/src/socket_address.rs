@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 
-/// Returns whether an address is an IPv6 one for a single network segment. Each interface has one.
+/// Returns whether an address is a link-local IPv6 address (fe80::/10), which is valid on one network segment only.
 #[must_use]
 pub fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())

@@ -34,7 +34,8 @@ pub fn set_freebind(socket: &impl AsRawFd) -> io::Result<()> {
     set(socket, libc::IPPROTO_IP, libc::IP_FREEBIND, 1)
 }
 
-/// Permits or forbids the fragmentation of a UDP socket's packets. `local` is an address of the socket's family.
+/// Forbids the fragmentation of a UDP socket's packets if `df` ("don't fragment") is true, and permits it otherwise.
+/// `local` is an address of the socket's family.
 ///
 /// # Errors
 /// Returns the error of `setsockopt`.

@@ -9,7 +9,8 @@ use super::maps::{POLICY_FLOWS, Scratch};
 use super::parse::Kind;
 
 const SLOT_BITS: u32 = 10;
-/// Life of an entry in ticks of the kernel, which last 1 to 10 ms. Sockets close without notice to the cache.
+/// Life of an entry in ticks of the kernel, which last 1 to 10 ms. It is short, because the cache is not told when a
+/// socket closes.
 const LIFETIME: u64 = 8;
 
 /// Allowed flow. Its size is one cache line.
@@ -18,6 +19,7 @@ pub struct Slot {
     flow: Flow,
     expires: u64,
     generation: u32,
+    /// Whether the slot is valid only while the flow has an entry in `POLICY_FLOWS`.
     is_in_table: bool,
 }
 

@@ -18,7 +18,7 @@ fn lifetime_s(flow: &Flow) -> u32 {
     }
 }
 
-/// Beginning of a flow according to the table, compared with a packet's direction.
+/// Direction of a flow's first packet according to the table, relative to the current packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FlowOrigin {
     Unknown,
@@ -26,8 +26,8 @@ enum FlowOrigin {
     OppositeDirection,
 }
 
-/// Looks a packet's flow up. `owner` is that of the remote address now, or 0 if it does not matter. An entry's life is
-/// extended if the result is `renew`.
+/// Looks up a packet's flow. `owner` identifies the container that has the remote address now, or is 0 if that does not
+/// matter; an entry of another owner is ignored. The entry's life is extended if the result equals `renew`.
 #[inline(never)]
 fn look_up_origin(packet: &Packet, owner: u32, renew: FlowOrigin) -> FlowOrigin {
     // SAFETY: fields are integers that are read and written one by one; the memory of an evicted entry stays valid.
@@ -63,7 +63,7 @@ fn remember(packet: &Packet, owner: u32) {
     let _ = POLICY_FLOWS.insert(&packet.flow, state, 0);
 }
 
-/// Returns whether a packet that may not begin a connection belongs to an allowed one.
+/// Returns whether a packet belongs to an allowed connection, although the rules would not let it begin one.
 #[inline(never)]
 pub fn belongs_to_connection(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     match scratch.packet.kind {
@@ -81,7 +81,7 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     let socket = socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple);
     let packet = &scratch.packet;
     if !rules::allows_reverse(scratch) {
-        // The controller ends connections that a change forbids, and the other end should be notified.
+        // A TCP reset still passes: the daemon ends connections that new rules forbid, and the other end should notice.
         return packet.kind == Kind::Reset
             && (socket == Socket::Connected
                 || look_up_origin(packet, 0, FlowOrigin::Unknown) != FlowOrigin::Unknown);
@@ -100,7 +100,8 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
             true
         }
         FlowOrigin::SameDirection => false,
-        // Connecting a UDP socket takes no packet, so it proves nothing about packets that the container sends.
+        // A container can connect a UDP socket without having received anything, so the socket does not prove that an
+        // outgoing packet is a reply.
         FlowOrigin::Unknown => packet.direction == Direction::Ingress && socket == Socket::Connected,
     }
 }

@@ -36,7 +36,7 @@ pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> =
 #[btf_map]
 pub static POLICY_FLOWS: LruHashMap<Flow, FlowState, { DEFAULT_FLOWS as usize }> = LruHashMap::new();
 
-/// Denied packets by the number of their rule. The controller creates the entries.
+/// Denied packets by the number of their rule. The daemon creates the entries.
 #[btf_map]
 pub static POLICY_DENIED: PerCpuHashMap<u32, u64, { MAX_COUNTED_RULES as usize }, ON_DEMAND> =
     PerCpuHashMap::new();
@@ -45,11 +45,12 @@ pub static POLICY_DENIED: PerCpuHashMap<u32, u64, { MAX_COUNTED_RULES as usize }
 #[btf_map]
 pub static POLICY_BLOCKED: PerCpuHashMap<u32, u64, { MAX_COUNTED_PORTS as usize }> = PerCpuHashMap::new();
 
-/// Samples of denied packets for the controller.
+/// Samples of denied packets for the daemon.
 #[btf_map]
 pub static POLICY_EVENTS: RingBuf<Denial, { DENIAL_RING_SIZE as usize }> = RingBuf::new();
 
-/// Working memory for real packets (0) and test runs (1). The fast path leaves too little of the stack.
+/// Working memory for real packets (0) and test runs (1). It is in a map, because the fast path leaves too little stack
+/// space.
 #[btf_map]
 pub static POLICY_JOBS: PerCpuArray<Scratch, 2> = PerCpuArray::new();
 
@@ -79,7 +80,8 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Returns the bank that was in use when the packet arrived.
+    /// Returns the bank (0 or 1) that was in use when the packet arrived. The maps hold two copies of the rules, so
+    /// that the daemon can change one while the other is in use.
     #[inline(always)]
     pub fn bank(&self) -> u32 {
         self.settings.generation & 1

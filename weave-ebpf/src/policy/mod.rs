@@ -34,7 +34,8 @@ const TEST: u32 = 2;
 const DRY_RUN: u32 = 4;
 const TRUSTED: u32 = 8;
 
-/// Returns whether the frame may pass the container's `port`. For the fast path, whose redirections skip the port's filters.
+/// Returns whether the frame may pass the container's `port`. The fast path calls this, because its redirections skip
+/// the port's filters.
 #[inline(always)]
 pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
     settings().is_none_or(|settings| verdict(ctx, settings, port, direction as u32).action != Verdict::DENY)
@@ -64,7 +65,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
         )
     };
     let (port, arrived_at, mut flags) = if is_test { test } else { real };
-    // Source addresses do not tell: the host also puts its own into packets that it masquerades.
+    // Packets from this host (no ingress interface) and from the container itself are trusted. The source address
+    // cannot show this, because masqueraded packets of others also have the host's address.
     if direction == Direction::Ingress && (arrived_at == 0 || arrived_at == port) {
         flags |= TRUSTED;
     }
@@ -83,7 +85,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     if action == Verdict::DENY { DROP } else { NEXT }
 }
 
-/// Validates the source addresses, by which other containers' rules know the sender.
+/// Returns whether the frame has forged source addresses. The rules of other containers identify the sender by them.
 #[inline(never)]
 fn is_spoofed(ctx: &TcContext, port: u32) -> bool {
     let Some(eth) = eth(ctx) else { return true };

@@ -27,7 +27,7 @@ pub enum Kind {
     Unreadable,
     /// ARP, neighbour discovery and multicast membership, without which nothing works.
     Exempt,
-    /// Never a reply: TCP SYN, ICMP echo request.
+    /// Never a reply: TCP SYN, ICMP echo request, and all ICMP messages that have no other kind.
     Request,
     /// Never a request: ICMP echo reply.
     Reply,
@@ -120,7 +120,7 @@ impl Packet {
     }
 }
 
-/// Reads the frame. `packet` has its port and direction already.
+/// Parses the frame into `packet`, whose interface index and direction must be set already.
 #[inline(always)]
 pub fn frame(ctx: &TcContext, packet: &mut Packet) {
     let ether_type = eth(ctx).map_or(0, |eth| eth.ether_type);
@@ -201,7 +201,7 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
     }
     (packet.flow.local, packet.flow.remote) =
         packet.local_and_remote(packet.header.get::<Ipv6, 8>(), packet.header.get::<Ipv6, 24>());
-    // Such an address would have the identity of an IPv4 address.
+    // An IPv4-mapped address (::ffff:0:0/96) would match the rules for that IPv4 address.
     if packet.flow.remote[0] == 0 && u64::from_be(packet.flow.remote[1]) >> 32 == 0xffff {
         return Kind::Unreadable;
     }
@@ -284,11 +284,16 @@ fn icmp(packet: &mut Packet) -> Kind {
     /// Length of the longest message of neighbour discovery that Linux sends, in bytes.
     const MAX_DISCOVERY: u32 = 40;
     let id = packet.header.get::<u16, 4>();
+    // The identifier of echo messages takes the place of both ports.
     (packet.flow.local_port, packet.flow.remote_port) = (id, id);
     match (packet.is_ipv6, packet.header.0[0]) {
+        // Echo reply.
         (false, 0) | (true, 129) => Kind::Reply,
+        // Destination unreachable, packet too big, time exceeded, parameter problem.
         (false, 3 | 11 | 12) | (true, 1..=4) => Kind::Error,
+        // Neighbour solicitation and advertisement.
         (true, 135 | 136) if packet.end <= packet.at + MAX_DISCOVERY => Kind::Exempt,
+        // Multicast listener discovery, and router solicitation.
         (true, 130..=133 | 143) if is_multicast(packet) => Kind::Exempt,
         _ => Kind::Request,
     }

@@ -51,7 +51,7 @@ pub fn denial(scratch: &mut Scratch) {
         scratch.denial.flow = packet.flow;
         scratch.denial.verdict = scratch.verdict;
         scratch.denial.direction = packet.direction as u64;
-        // The ring buffer is full only while no controller runs.
+        // The ring buffer is full only while no daemon runs.
         let _ = POLICY_EVENTS.output(&scratch.denial, 0);
     }
 }

@@ -28,7 +28,8 @@ pub fn evaluate_as_request(scratch: &mut Scratch) {
             return;
         }
     }
-    // IPv6 fragments forget where they arrived when the host's firewall reassembles and divides them again.
+    // IPv6 fragments lose their ingress interface when the host's firewall reassembles and fragments them again, and
+    // then seem to come from this host. Fragments are therefore trusted only if they also have the host's address.
     let is_whole = !scratch.packet.has_more_fragments
         && !matches!(scratch.packet.kind, Kind::Fragment | Kind::Unreadable);
     scratch.verdict = if scratch.is_trusted && (is_whole || scratch.remote.owner == AddressIdentity::HOST) {
@@ -71,7 +72,7 @@ fn verdict(scratch: &Scratch, direction: Direction) -> Verdict {
     POLICY_RULES.get(&key.0).copied().unwrap_or(Verdict::CLOSED)
 }
 
-/// Key of a longest-prefix map. The compiler would write a packed one byte by byte.
+/// Aligned key of a longest-prefix map. The compiler would write the packed `Key` byte by byte.
 #[repr(align(8))]
 struct Aligned<K>(Key<K>);
 
@@ -81,7 +82,8 @@ fn full_length_key<K>(key: K) -> Aligned<K> {
 }
 
 /// Returns whether the destination is a multicast group joined by choice. Each interface is a member of 224.0.0.1, of
-/// all-nodes, all-routers and its solicited-node groups (RFC 4291 section 2.7.1), which therefore reach any UDP socket.
+/// all-nodes, all-routers and its solicited-node groups (RFC 4291 section 2.7.1), so packets to these groups reach any
+/// UDP socket.
 #[inline(always)]
 fn is_optional_group(packet: &Packet) -> bool {
     let low = u64::from_be(packet.destination()[1]);

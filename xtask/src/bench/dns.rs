@@ -265,6 +265,7 @@ fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
     netns::inside(host.netns(), || {
         load::request(CONTROL.parse()?, request.method, &request.path, GRACE_PERIOD)
     })?;
+    // DNS header with one question and the flag "recursion desired". The name, type A and class IN follow.
     let mut query = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
     for label in local(number).split('.') {
         query.push(u8::try_from(label.len())?);

@@ -18,7 +18,7 @@ use crate::shell::heading;
 
 /// Error of an overloaded Docker engine.
 const TIMEOUT_ERROR: &str = "context deadline exceeded";
-/// Maximum number of attempts to start a container.
+/// Maximum number of times that the start of a container is repeated.
 const TRIES: usize = 5;
 
 /// Options of the measurement.

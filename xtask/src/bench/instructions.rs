@@ -56,7 +56,8 @@ fn table() -> Result<()> {
     let (from, to, address) = paths::kernel_tunnel(&plain)?;
     row("kernel vxlan", from.netns(), to.netns(), address.into())?;
     plain.remove()?;
-    // With a trusted subnet, to which no host belongs, encrypting hosts use netkit too.
+    // Hosts that encrypt all traffic do not use netkit. A trusted subnet that contains no host enables netkit, while
+    // everything is still encrypted.
     let encrypted = Options::new()
         .password("correct horse battery staple")
         .arg("--trusted-subnets=192.0.2.0/24");

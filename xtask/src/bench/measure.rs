@@ -175,7 +175,7 @@ fn pinned_command(netns: &str, core: usize, args: &[&str]) -> Result<Command> {
     Ok(command)
 }
 
-/// Returns the total time since boot for which the cores were busy.
+/// Returns the time since boot for which the cores were busy, summed over all cores.
 fn busy_milliseconds() -> Result<f64> {
     let text = fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;

@@ -1,4 +1,4 @@
-//! Measures round trips of 64-byte messages over one TCP connection, and over a new one each.
+//! Measures round trips of 64-byte messages over one TCP connection, and with a new connection for each round trip.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -64,7 +64,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     labs.into_iter().try_for_each(Lab::remove)
 }
 
-/// Returns address and port of each rule but the last one, which alone matches.
+/// Returns address and port of the `rules - 1` rules that do not match the measured traffic. The caller adds the one
+/// that does.
 fn other_rules(rules: u32) -> impl Iterator<Item = (Ipv4Addr, u32)> {
     (1..rules).map(|number| (Ipv4Addr::from(0x0a64_0000 + 3 * number), 10_000 + number))
 }

@@ -80,7 +80,7 @@ pub fn spread(values: impl IntoIterator<Item = f64>) -> Spread {
     }
 }
 
-/// Returns the ratio of `path` to `base` for each round.
+/// Divides the result of `path` by that of `base` in each round, and returns the spread of these ratios.
 fn ratios(path: &Series, base: &Series, extract: fn(&Sample) -> f64) -> Spread {
     spread(
         path.rounds
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn ratios_are_of_the_same_round() {
-        // The median of the ratios is 0.5, unlike the ratio of the medians (10/20 to 40/40).
+        // The median of the ratios is 0.5, but the ratio of the medians is 10/40.
         let (base, ours) = (
             series("native", &[10.0, 40.0, 40.0]),
             series("weave", &[10.0, 20.0, 10.0]),

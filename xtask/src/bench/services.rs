@@ -97,7 +97,7 @@ fn limits(lab: &Lab, others: &[(&str, Endpoint)], arguments: &Arguments) -> Resu
 /// Returns the rate of one TCP stream in Mbit/s, without and with headers.
 fn transfer(from: &Endpoint, to: &Endpoint, seconds: u32) -> Result<(f64, f64)> {
     from.container.wait_ping(to.ip)?;
-    // In reverse mode the receiver measures, so that no data in buffers count.
+    // In reverse mode the receiver measures, so data that are still in buffers do not count.
     let server = from.container.spawn(&["iperf3", "--server", "--one-off"])?;
     wait_for("iperf3", LIMIT, || {
         Ok(netns::listens(server.pid(), PORT).then_some(()))

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 const PAYLOAD: usize = 64;
 const BATCH: usize = 16;
 const LOSS: f64 = 0.01;
-/// Number of trials after the first one, which offers the sender's maximum rate.
+/// Number of steps of the binary search, which follows a first trial at the sender's maximum rate.
 const TRIALS: usize = 8;
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -136,7 +136,8 @@ fn send_at_rate(socket: &UdpSocket, rate: f64, time: Duration) -> Result<(u64, f
         if elapsed >= time {
             return Ok((sent, elapsed.as_secs_f64()));
         }
-        // Sends if behind the rate (or if there is none). Otherwise spins, as sleeping is not precise enough.
+        // The loop sends while it is behind the rate, which may be infinite. Otherwise it spins, as sleeping is not
+        // precise enough.
         if sent as f64 <= rate * elapsed.as_secs_f64() {
             sent += batch(socket, &mut buffers, Direction::Send)?;
         }

@@ -89,7 +89,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a pod does not answer another one, and returns a socket between them.
+/// Waits until `to` no longer answers `from`, and returns a non-blocking UDP socket in `from` that sends to `to`.
 fn blocked_socket(from: &Pod, to: &Pod) -> Result<UdpSocket> {
     weave_tests::process::wait_for("the isolation of the pods", LIMIT, || {
         Ok(request_udp(&from.netns, to.address(), 1, SILENCE).err())

@@ -55,7 +55,8 @@ pub fn programs(arch: Arch) -> Result<PathBuf> {
     ])?;
     ebpf::build()?;
     println!("  building for {arch}, which takes some minutes at first");
-    // Without a test, Cargo would choose other features for the libraries, and build them again for the tests.
+    // A test is included, because Cargo would otherwise choose other features for the libraries, and build them again
+    // for the tests.
     let targets = ["--workspace", "--bin", "weave-ctl", "--test", "kernel"];
     run(cargo_for(arch, "build")
         .args(["--quiet", "--locked"])

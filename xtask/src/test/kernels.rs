@@ -27,8 +27,8 @@ const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
 const TABLE: &str = "docs/kernels.md";
 
-/// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. `table`: the results replace the rows of
-/// these kernels in the table.
+/// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. With `table`, runs the smoke group
+/// instead, and writes the results into the rows of these kernels in [`TABLE`].
 pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> ExitCode {
     let start = Instant::now();
     let mut results = Results::default();

@@ -25,7 +25,7 @@ const LONG: [&str; 8] = [
 pub const TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Time without a result after which the running tests are listed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
-/// Duration from which on a passed test is listed.
+/// Minimum duration of a passed test that is listed in the output.
 const LISTED_FROM: Duration = Duration::from_secs(1);
 
 /// Result of a test.

@@ -32,7 +32,8 @@ struct Target {
 
 /// Selected tests: all, or those that match a name.
 pub struct Selection {
-    /// `MODULE::FUNCTION`, or the beginning or end of that; empty for all tests that use the kernel.
+    /// `MODULE::FUNCTION`, or the beginning or end of that; empty for all tests in `binaries` except those of
+    /// Kubernetes.
     name: String,
     /// Cargo options for the necessary builds, one list per binary.
     pub binaries: Vec<Vec<String>>,

@@ -37,7 +37,8 @@ impl Archive {
         fs::write(folder.join("sources.list"), sources)?;
         fs::write(folder.join("status"), "")?;
         let archive = Self { folder, arch };
-        // One suite is enough. If all are missing, the search for a package fails.
+        // The exit status is ignored, because one available suite is enough. If all are missing, the search for a
+        // package fails later.
         archive.apt("apt-get").args(["update", "-qq"]).status()?;
         Ok(archive)
     }

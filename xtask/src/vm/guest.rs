@@ -196,7 +196,8 @@ impl Guest {
     }
 }
 
-/// Unpacks `ovs-dpctl` below `target/kernels`, where the tests look for it. An installation would start `ovs-vswitchd`.
+/// Unpacks `ovs-dpctl` below `target/kernels`, where the tests look for it. The package is not installed, because that
+/// would start `ovs-vswitchd`.
 ///
 /// # Errors
 /// If no mirror has the packages.

@@ -19,11 +19,12 @@ use crate::shell::{root, target};
 
 /// Text that the shell prints after each command, followed by the exit status.
 const END: &str = "--- end of command, status ";
-/// Time limit for booting and for short commands. Emulation on a busy host needs a small part of it.
+/// Time limit for booting and for short commands. Even emulation on a busy host stays far below it.
 const LIMIT: Duration = Duration::from_secs(15 * 60);
 /// Time limit for booting with KVM, which some hosts offer although it does not work.
 const KVM_LIMIT: Duration = Duration::from_secs(30);
-/// Options of the kernel. Without random addresses, qemu translates a program once instead of at each start.
+/// Options of the kernel. Address randomisation is off, so that qemu translates a program once instead of at each
+/// start.
 const KERNEL_OPTIONS: &str = "quiet panic=-1 oops=panic mitigations=off norandmaps nokaslr cryptomgr.notests \
                               no_timer_check nowatchdog init_on_alloc=0 audit=0";
 

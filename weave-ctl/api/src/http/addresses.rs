@@ -30,9 +30,12 @@ pub trait AddressCalls {
     fn attaching(&self, _id: &str, _pid: u32) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
-    /// `POST /ip/{id}[/{subnet}]`: allocates an address, by default in the default subnet.
+    /// `POST /ip/{id}[/{subnet}]`: allocates an address in `subnet`, or else in the default subnet, and waits until one
+    /// is available. `check_alive` marks the owner as a container, whose addresses are released when it ends.
     fn allocate(&self, id: String, subnet: Option<Cidr>, check_alive: bool) -> impl Call<Cidr>;
-    /// `PUT /ip/{id}/{cidr}`: claims an address. The route puts `Unable to claim: ` before the text of a `BadRequest`.
+    /// `PUT /ip/{id}/{cidr}`: claims an address. With `no_error_on_unknown`, the call succeeds at once if the peer that
+    /// owns the address is unknown or cannot be asked, and the claim stays pending. The route puts `Unable to claim: `
+    /// before the text of a `BadRequest`.
     fn claim(&self, id: String, cidr: Cidr, check_alive: bool, no_error_on_unknown: bool) -> impl Call<()>;
     /// `GET /ip/{id}[/{subnet}]`: returns the addresses of an owner, limited to a subnet.
     fn lookup(&self, id: String, subnet: Option<Cidr>) -> impl Call<Vec<Cidr>>;
@@ -45,7 +48,8 @@ pub trait AddressCalls {
     fn free_all(&self, id: String) -> impl Call<()>;
     /// `GET /ring`: returns once the address ring exists.
     fn prime(&self) -> impl Call<()>;
-    /// `POST /ipam/adopt`: resolves a conflict by adopting the address ring of the other side.
+    /// `POST /ipam/adopt`: resolves a conflict between two separately created address rings by adopting the other
+    /// cluster's ring.
     fn adopt(&self, peer: Option<String>) -> impl Call<Adopted>;
 }
 

@@ -42,8 +42,8 @@ impl Caller {
     /// Identifies the caller of an accepted TCP connection.
     pub(crate) fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
         let owner = || owner(remote, stream.local_addr().ok()?);
-        // The kernel attributes closed sockets to root. A socket that is still open at the second query was open at the
-        // first.
+        // Query twice, because the kernel reports root as the owner of a socket that is being closed. If the socket is
+        // still open at the second query, the first answer was its real owner.
         match owner().zip(owner()) {
             Some((uid, _)) => Self::of_user(uid),
             None => Self::Remote(remote.ip().to_canonical()),
@@ -53,7 +53,7 @@ impl Caller {
     /// Identifies the caller of a connection over a Unix socket.
     pub(crate) fn over_unix(stream: &UnixStream) -> Self {
         let uid = stream.peer_cred().map(|cred| cred.uid());
-        // User ID that the kernel reports for unknown users.
+        // Without credentials, assume 65534 (`nobody`), which the kernel also reports for unknown users.
         Self::of_user(uid.unwrap_or(65534))
     }
 }
@@ -61,7 +61,8 @@ impl Caller {
 /// Returns the owner of the socket with these endpoints, if the socket is open in this network namespace.
 fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     let found = query_kernel(from, to);
-    // The local end certainly exists. A kernel that does not find it lacks `tcp_diag`.
+    // The daemon's own end of the connection certainly exists. If the kernel does not find that either, it lacks
+    // `tcp_diag`, so fall back to /proc.
     if found.is_none() && query_kernel(to, from).is_none() {
         return find_in_proc(from, to);
     }

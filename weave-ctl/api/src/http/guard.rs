@@ -57,8 +57,9 @@ impl Guard {
     /// True for a connection from a container, and for a connection from another host to a loopback address.
     pub(crate) fn is_refused(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
         let ours = stream.local_addr().map(|ours| ours.ip().to_canonical());
-        // The host connects to one of its own addresses; the kernel accepts such packets from nowhere else. The kernel
-        // reports the interface with that address, not the loopback interface.
+        // Equal addresses at both ends mean that the host connects to itself; the kernel accepts such packets from
+        // nowhere else. The incoming interface would mislead here: the kernel reports the one with that address, not
+        // `lo`.
         if ours
             .as_ref()
             .is_ok_and(|ours| *ours == remote.ip().to_canonical())
@@ -157,10 +158,10 @@ pub(crate) fn refuse_all() -> Router {
     })
 }
 
-/// Restricts a router to requests that change nothing. Drops their bodies unread.
+/// Restricts a router to requests that change nothing, and drops their bodies unread. Other requests get status 403.
 pub(crate) fn read_only(router: Router) -> Router {
     router.layer(from_fn(|request: Request, next: Next| async move {
-        // `/ring` starts the first division of the address range.
+        // `GET /ring` is not a mere read: it starts the first division of the address range among the peers.
         let reads = [Method::GET, Method::HEAD].contains(request.method()) && request.uri().path() != "/ring";
         if !reads {
             let text = format!(

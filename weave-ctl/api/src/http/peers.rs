@@ -13,19 +13,20 @@ use crate::backend::{Backend, Call};
 
 /// Calls to the daemon about peers and the password.
 pub trait PeerCalls {
-    /// `POST /connect`: adds or replaces targets. Returns one error line per invalid target; the valid ones are
-    /// applied.
+    /// `POST /connect`: adds or replaces targets, the addresses that the daemon dials. If some are invalid, the error
+    /// has one line for each of them; the valid ones are still applied.
     fn connect(&self, peers: Vec<String>, replace: bool) -> impl Call<()>;
     /// `POST /forget`: removes targets.
     fn forget(&self, peers: Vec<String>) -> impl Call<()>;
     /// `DELETE /peer`: transfers this peer's address space to other peers before it leaves for good.
     fn depart(&self) -> impl Call<()>;
     /// `DELETE /peer/{id}`: takes over the address space of a removed peer. Returns the number of addresses, or `None`
-    /// without address allocation. `force` applies even if the peer is reachable.
+    /// without address allocation. With `force`, the space is taken even if the peer is reachable.
     fn remove_peer(&self, peer: String, force: bool) -> impl Call<Option<u32>>;
     /// `POST /password`: starts to change the network's password. Returns the remaining steps for the user.
     fn change_password(&self, new: Password) -> impl Call<String>;
-    /// `DELETE /password`: stops accepting the previous password. `force` applies even if neighbours still use it.
+    /// `DELETE /password`: stops accepting the previous password. Without `force`, the call fails while neighbours
+    /// still use that password.
     fn finish_password(&self, force: bool) -> impl Call<String>;
 }
 

@@ -57,8 +57,8 @@ fn finish<B: Backend>(router: Router<B>, backend: B) -> Router {
         .with_state(backend)
 }
 
-/// Refuses HEAD, which axum would treat as GET (control.md 3.1): a blocking request would block without a body to
-/// return.
+/// Refuses HEAD, which axum would treat as GET (control.md 3.1): a route that waits, such as `/ring`, would wait for a
+/// response whose body is then discarded.
 async fn refuse_head(request: Request, next: Next) -> Response {
     if request.method() == Method::HEAD {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();

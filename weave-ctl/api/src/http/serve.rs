@@ -107,7 +107,7 @@ impl Listener {
         Ok(Self { socket, guard: None })
     }
 
-    /// Refuses connections from containers.
+    /// Refuses TCP connections from containers, and those from other hosts to a loopback address.
     #[must_use]
     pub fn guarded(mut self, guard: Guard) -> Self {
         self.guard = Some(guard);
@@ -176,7 +176,7 @@ impl Drop for Listener {
 }
 
 /// Serves until `stop` completes, then waits up to two seconds for pending requests. If a client disconnects, its
-/// request and the future of the backend are dropped.
+/// pending call to the daemon is cancelled.
 pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output = ()> + Send) {
     let loopback = listener.local_addr().is_some_and(|addr| addr.ip().is_loopback());
     let (router, refused) = (guard::refuse_web_pages(router, loopback), guard::refuse_all());

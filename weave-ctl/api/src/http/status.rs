@@ -19,8 +19,8 @@ use crate::{metrics, template};
 pub enum Detail {
     /// Complete report.
     All,
-    /// Data for the metrics only. Leaves out connections of other peers, routes, MAC addresses and names, whose size
-    /// grows with the square of the number of peers or with all containers.
+    /// Data for the metrics only. Leaves out the large parts: connections of other peers, routes, MAC addresses and
+    /// names. These grow with the square of the number of peers, or with the number of containers in the cluster.
     Metrics,
 }
 

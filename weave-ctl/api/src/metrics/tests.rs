@@ -7,7 +7,8 @@ use weave_testkit::golden;
 
 use super::*;
 
-/// Removes the values of `process_*`, which belong to the test process, and gives numbers the same form.
+/// Removes the values of `process_*`, which belong to the test process, writes all numbers in the same form, and sorts
+/// the lines.
 fn comparable(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = text
         .lines()
@@ -182,7 +183,7 @@ fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
 }
 
 /// Parses the text format strictly. Returns the type and samples of each family. Panics at what `promtool check
-/// metrics` rejects: samples without a family, repeated or split families, counters without `_total`, missing units.
+/// metrics` rejects: samples without a family, repeated or split families, counters without `_total`.
 fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> {
     let mut families: BTreeMap<String, (String, Vec<BTreeMap<String, String>>)> = BTreeMap::new();
     let (mut current, mut help_name) = (String::new(), String::new());

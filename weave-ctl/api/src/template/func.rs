@@ -288,7 +288,7 @@ fn printf(format: &str, args: &[Cow<'_, Value>]) -> Result<String, ExecError> {
 fn number(text: &str) -> (Option<usize>, &str) {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, rest) = text.split_at(end);
-    // A number with too many digits exceeds the limit like a large one.
+    // A number that overflows becomes `usize::MAX`, so that the caller rejects it as too large.
     (
         (!digits.is_empty()).then(|| digits.parse().unwrap_or(usize::MAX)),
         rest,

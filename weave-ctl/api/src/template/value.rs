@@ -7,7 +7,7 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 
 /// Keys of the report whose value is a map: a missing key is not an error, and `null` is an empty map.
 const MAPS: [&str; 4] = ["Attrs", "OverlayDiagnostics", "CaptureStats", "Counters"];
-/// Keys whose `null` is a missing object. Any other `null` is an empty list.
+/// Keys whose `null` is a missing object (a nil pointer in Go). The `null` of a key in neither list is an empty list.
 const POINTERS: [&str; 2] = ["Paxos", "sleeve"];
 
 /// Value of a template expression.

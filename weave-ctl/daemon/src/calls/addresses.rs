@@ -129,7 +129,7 @@ impl AddressCalls for Handle {
 }
 
 impl Handle {
-    /// Allocates an address, and returns while it is being saved.
+    /// Allocates an address, and returns without waiting until it is saved.
     pub(crate) async fn allocate_early(
         &self,
         owner: String,
@@ -142,8 +142,8 @@ impl Handle {
         .await
     }
 
-    /// Waits for a request while its container is alive. The container's exit may be reported before the request
-    /// arrives, so the container is checked periodically.
+    /// Waits for `response`. With `check`, fails as soon as the container is found to have ended. Docker is polled,
+    /// because its event about the exit may have arrived before the request.
     async fn while_container_runs<T>(
         &self,
         id: &str,

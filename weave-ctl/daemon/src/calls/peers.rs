@@ -69,7 +69,7 @@ impl PeerCalls for Handle {
         self.ask_cancellable(move |daemon, request, answer| {
             let is_match = |p: &PeerSummary| p.nickname == peer || p.name.to_string() == peer;
             if !daemon.mesh.peers().any(is_match) {
-                // Also applies to a peer without address space.
+                // Stops dialling the peer, even if it has no address space to take over.
                 daemon.mesh.mark_left(&peer);
             }
             if daemon.channels.ipam.is_none() {

@@ -12,7 +12,8 @@ use weave_cni::attachment::Attachment;
 pub(super) struct AttachmentLocks(Mutex<BTreeMap<String, Weak<Mutex<()>>>>);
 
 impl AttachmentLocks {
-    /// Waits for earlier requests for an attachment. Later ones wait until the result is dropped.
+    /// Waits until earlier requests for the attachment have finished. Later requests wait until the returned guard is
+    /// dropped.
     pub(super) async fn wait(&self, attachment: &Attachment) -> OwnedMutexGuard<()> {
         let mut locks = self.0.lock().await;
         locks.retain(|_, lock| lock.strong_count() > 0);

@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of items in a bucket; Weave Net uses fewer than ten.
 const MAX_ITEMS: usize = 1 << 16;
+// Lengths, in bytes.
 const PAGE_HEADER: usize = 16;
 const ELEMENT: usize = 16;
 const BUCKET_HEADER: usize = 16;
+// Page types.
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const META: u16 = 4;
@@ -276,7 +278,7 @@ mod tests {
         let size = 8192;
         let pages = vec![
             meta_page(0, 8192, 3, 8),
-            // Newer, but incomplete.
+            // Newer, but invalid: a bit of it is flipped below, which breaks its checksum.
             [meta_page(1, 8192, 99, 9), vec![]].concat(),
             page(2, LEAF, &[(IS_BUCKET, b"top", bucket_at(3))]),
             page(3, LEAF, &[(0, b"top", vec![]), (IS_BUCKET, b"top", bucket_at(4))]),

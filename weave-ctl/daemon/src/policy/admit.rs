@@ -92,7 +92,8 @@ pub(super) async fn admit(
 
 impl Daemon {
     pub(super) fn describe_port(&mut self, ifindex: u32, description: Description) {
-        // The container must win over earlier holders of its addresses, whatever the clocks say.
+        // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
+        // if the clocks of their hosts are ahead.
         let addresses = self
             .policy
             .ports

@@ -78,7 +78,8 @@ impl Daemon {
         });
     }
 
-    /// Returns whether the first rules have to wait for a search. They would block running containers otherwise.
+    /// Returns whether the first rules have to wait for a search for labels, and starts that search if necessary.
+    /// Without it, the rules would block running containers whose labels are still unknown.
     pub(super) fn awaits_discovery(&mut self) -> bool {
         if self.policy.last_attempt.outcome.is_enabled || !self.has_policies() {
             self.policy.discovery.was_awaited = false;
@@ -156,7 +157,8 @@ async fn search(
 
 async fn workload(docker: &str, port: &str, found: &AttachedContainer) -> Result<Workload, String> {
     let is_plugin_port = !port.starts_with(bridge::HOST_END);
-    // Ports of Docker's containers are named after their process, unlike those of CNI.
+    // The name of a port contains the PID of a Docker container, from which the container is found. The ports of CNI
+    // are named differently.
     let is_docker_port =
         is_plugin_port || container::from_host_end(port).is_some_and(|owner| is_docker_id(&owner.id));
     if is_docker_port && !docker.is_empty() {

@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 
-/// Inode, size and time of change of each file, by name; or the reason why the folder cannot be listed.
+/// Inode, size and ctime (seconds, nanoseconds) by file name, `None` for an entry that is not a regular file; or the
+/// reason why the folder cannot be listed.
 type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, String>;
 
 #[derive(Default)]
@@ -59,7 +60,7 @@ fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Contents)> 
         return None;
     }
     let contents = read(dir, &listing);
-    // Attaching waits for the first reading.
+    // The first reading is used at once, because no container can be attached before it.
     let is_stable = before.is_none() || {
         std::thread::sleep(SETTLE_TIME);
         list(dir) == listing

@@ -38,7 +38,7 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct Outcome {
     /// Whether the kernel has rules now.
     pub(super) is_enabled: bool,
-    /// Reason why they are not the current ones.
+    /// Reason why the rules in the kernel could not be updated.
     pub(super) failure: Option<String>,
     /// Reasons why ports have no filters, by interface index.
     pub(super) failed_ports: BTreeMap<u32, String>,
@@ -180,7 +180,8 @@ impl State {
         world: &World,
         ports: &BTreeMap<u32, FilteredPort>,
     ) -> anyhow::Result<BTreeMap<u32, String>> {
-        // Samples name rules and containers that may be gone afterwards.
+        // Pending samples of denied packets are read first, because they refer to rules and containers that this update
+        // may remove.
         self.read_samples();
         let enforcer = match &mut self.enforcer {
             Some(enforcer) => enforcer,

@@ -77,7 +77,8 @@ pub(crate) struct Ports {
 
 impl Ports {
     pub(super) fn restore(mut restored: BTreeMap<String, Saved>, is_kubernetes: bool) -> Self {
-        // Pods that were attached while policies were ignored look like containers without labels: they are discovered again.
+        // Pods that were attached while policies were ignored were saved as containers without labels. These entries
+        // are dropped, so that the pods are discovered again.
         if is_kubernetes {
             restored
                 .retain(|_, (.., endpoint)| endpoint.pod.is_some() || !endpoint.workload.labels.is_empty());
@@ -134,7 +135,8 @@ impl Ports {
         })
     }
 
-    /// Sets the container of a port. `since`: Unix milliseconds.
+    /// Sets the container of a port. `since` is the time from which it holds its addresses, in Unix milliseconds; a
+    /// port that already has a container keeps its earlier time.
     pub(super) fn describe(&mut self, ifindex: u32, description: Description, since: u64) {
         let Some(mut port) = self.get(ifindex).cloned() else {
             return;

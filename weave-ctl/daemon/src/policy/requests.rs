@@ -263,7 +263,7 @@ impl Daemon {
         format!("{} on {host}", published.file.unwrap_or("applied"))
     }
 
-    /// Returns a line for each document in a folder that is not in force.
+    /// Returns a note for each document of a policy folder that a command has overridden.
     fn overridden_files(&self) -> String {
         let line = |file: Published<'_>| {
             let (id, source) = (&file.document.id, self.source(&file));

@@ -24,7 +24,7 @@ pub(super) struct Waiter {
     /// Interface index of the port that is being attached.
     port: Option<u32>,
     delivery: Delivery,
-    /// Receives warnings.
+    /// Receives the warnings for the client, or the error.
     answer: Answer<Vec<String>>,
 }
 

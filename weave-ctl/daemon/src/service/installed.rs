@@ -65,7 +65,8 @@ impl Installed {
         self.listed.is_some()
     }
 
-    /// Returns whether another program has changed the rules, which the next [`Installed::apply`] then restores.
+    /// Returns whether another program has changed the rules. If so, they are marked as not installed, so that the next
+    /// [`Installed::apply`] restores them.
     pub(super) async fn forget_if_changed(&mut self) -> bool {
         let found = rules::list(self.nl.ns()).await;
         self.listed
@@ -187,7 +188,8 @@ impl Installed {
         Ok(())
     }
 
-    /// Gives each frontend a relay with the current targets, and returns the rules for them.
+    /// Gives each frontend (listen address and protocol) a relay with the current targets, and stops all other relays.
+    /// Returns the NAT rules of the frontends.
     async fn update_relays(&mut self, plans: &mut [Plan]) -> Vec<Forward> {
         let (mut running, mut forwards) = (std::mem::take(&mut self.relays), Vec::new());
         for plan in plans {

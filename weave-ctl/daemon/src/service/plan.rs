@@ -28,7 +28,7 @@ pub(super) struct HostState {
 }
 
 impl HostState {
-    /// Returns the current addresses of a service.
+    /// Returns the frontends of a service: each address and protocol at which it listens now.
     pub(super) fn frontends(&self, listen: &Listen) -> BTreeSet<Frontend> {
         let addresses = self
             .addresses
@@ -64,7 +64,8 @@ impl HostState {
 pub(super) enum Route {
     /// The address belongs to this host.
     Local,
-    /// Through the bridge. Replies of these protocols return through this host whatever their destination.
+    /// Through the bridge. For the listed protocols the target routes all its replies through this host, so the address
+    /// of the client need not be masqueraded.
     Overlay(Vec<Protocol>),
     /// Through another interface.
     External,
@@ -228,7 +229,7 @@ impl Planner<'_> {
         all
     }
 
-    /// Returns why an address is down, with the protocol if the other one may work.
+    /// Returns why an address is down; `None` if it is up. If only one of the two protocols fails, the text names it.
     fn down(&self, address: SocketAddr) -> Option<String> {
         let mut failures = self
             .service

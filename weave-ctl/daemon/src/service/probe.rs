@@ -42,7 +42,8 @@ pub(super) async fn health(address: SocketAddr, only: Option<Protocol>) -> Healt
     health
 }
 
-/// Answers the server's SYN-ACK with a reset instead of an ACK, as HAProxy does, so that its program sees no connection.
+/// Probes a TCP port. The server's SYN-ACK is answered with a reset instead of an ACK, as HAProxy does, so that the
+/// server program never sees a connection.
 async fn tcp(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()

@@ -42,7 +42,8 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    /// Listens at the frontend's address. The port follows from the frontend's, so that the next daemon chooses the same.
+    /// Listens at the frontend's IP address, on a high port. The port is derived from the frontend's port, so that the
+    /// next daemon chooses the same one.
     pub(super) async fn start((frontend, protocol): Frontend) -> io::Result<Self> {
         let (targets, mut task) = (watch::Sender::default(), JoinSet::new());
         for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX).filter(|port| *port != frontend.port())

@@ -61,6 +61,7 @@ pub(super) fn apply(
 
 /// Finds the service that the user means. Address and protocol may be omitted if only one service matches.
 fn find(list: &[Service], wanted: &Listen) -> Result<Listen, String> {
+    // `ListenScope::Bridge` in `wanted` means that the user gave no address.
     let is_match = |listen: &&Listen| {
         listen.port == wanted.port
             && [&listen.place, &ListenScope::Bridge].contains(&&wanted.place)

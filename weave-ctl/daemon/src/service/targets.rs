@@ -19,7 +19,7 @@ use crate::calls::send;
 use crate::event::{CallPhase, Events};
 use crate::options::LaunchOptions;
 
-/// Interval of probes, and of lookups outside WeaveDNS, whose changes are reported at once.
+/// Interval of probes, and of lookups outside WeaveDNS. WeaveDNS reports its changes at once.
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Minimum time between two lookups in WeaveDNS.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -201,7 +201,8 @@ impl Resolver {
         }
     }
 
-    /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now.
+    /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now; the inner
+    /// one, that the name does not exist.
     async fn lookup_outside_weave_dns(
         &self,
         kind: Kind,

@@ -115,6 +115,8 @@ fn allocator(
     local: &LocalPeer,
     saved: Option<Persisted>,
 ) -> Allocator {
+    // A host that has belonged to an address ring must not vote for a new one, whose addresses would collide with those
+    // in use. As an observer it waits for the ring of its peers.
     let mode = match ipam.init {
         InitMode::Consensus(_) if local.identity.had_ring => InitMode::Observer,
         _ => ipam.init.clone(),

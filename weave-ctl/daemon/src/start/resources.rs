@@ -90,7 +90,7 @@ impl Resources {
         let overlays = Overlays::make(options, nl, &events.0, local, preflight.mtu.bytes).await?;
         let zone = SharedZone::default();
         let dns = dns::start(options, nl, zone.clone()).await?;
-        // Last step that can fail: the standby process answers Docker until then.
+        // This is the last step that can fail, because it ends the standby process, which has answered Docker so far.
         let plugin_sockets = plugin::listen(options, &mut preflight.plugin_sockets)?;
         Ok(Self {
             port_rules,

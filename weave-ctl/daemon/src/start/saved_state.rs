@@ -17,10 +17,10 @@ use crate::peer_names::ParsedPeers;
 use crate::store::{self, Identity, Store, Stored, name_key};
 use crate::{identity, legacy, saved_names};
 
-/// Flag with the peers of the command line.
+/// Flag (a named value in the store) with the peers of the command line.
 const LAUNCHED_WITH: &str = "launched-with";
 
-/// Flag with the number of the `weave launch` command. A start with the same number is a restart.
+/// Flag with the identifier of the `weave launch` invocation. A start with the same identifier is a restart.
 const LAUNCH: &str = "launch";
 
 /// Flag set by `weave stop --for-weave-net`: fingerprint of Weave Net 2's state file at that time.

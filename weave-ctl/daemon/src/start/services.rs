@@ -169,7 +169,7 @@ impl Services {
         if let Some(dns) = self.dns {
             dns.stop().await;
         }
-        // The next daemon needs the port.
+        // Each task is awaited, so that the mesh port is closed before the next daemon opens it.
         for task in self.background {
             task.abort();
             let _ = task.await;

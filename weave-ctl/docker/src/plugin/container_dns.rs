@@ -1,9 +1,9 @@
 //! DNS redirection for containers on Docker networks of the weave drivers: runs a WeaveDNS server in each container's
 //! network namespace, which answers in place of Docker's embedded DNS server.
 //!
-//! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine. A
-//! server of WeaveDNS in the container's network namespace answers in its place, and forwards unknown names to it:
-//! those of the container's other networks and of the Internet. When the daemon ends, containers reach Docker's server
+//! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine.
+//! Their queries are redirected to WeaveDNS, which passes the names that it does not know on to Docker's server: those
+//! of the container's other networks and of the Internet. When the daemon ends, containers reach Docker's server
 //! directly again.
 //!
 //! The daemon's own threads serve all containers. Each container costs three file descriptors: the UDP socket, the TCP
@@ -54,7 +54,7 @@ struct Container {
     server: Option<RedirectedServer>,
 }
 
-/// Redirection to a server, and the server. Dropped in this order.
+/// Redirection and the server that it leads to. The redirection comes first, so that it ends before the server.
 type RedirectedServer = (Redirect, Server);
 
 impl ContainerDns {

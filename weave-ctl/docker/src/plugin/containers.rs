@@ -60,8 +60,8 @@ impl<B> Clone for ContainerWatcher<B> {
 }
 
 impl<B: NameBackend> ContainerWatcher<B> {
-    /// Creates a watcher. `driver` is the driver of the Docker network `weave`; empty if there shall be no such
-    /// network.
+    /// Creates a watcher. `driver` is the driver of the Docker network `weave`; if it is empty, that network is not
+    /// created.
     #[must_use]
     pub fn new(plugin: Plugin<B>, driver: String) -> Self {
         Self {
@@ -143,7 +143,7 @@ impl<B: NameBackend> ContainerWatcher<B> {
         };
         for NetworkEndpoint { id, .. } in &endpoints {
             container_dns.serve(id, ns.clone());
-            // The endpoint may have been removed before it was added here.
+            // Docker may have removed the endpoint since the check above; nothing would then stop its DNS server.
             if !endpoint::exists(nl, id).await.map_err(|e| e.to_string())? {
                 container_dns.leave(id);
             }

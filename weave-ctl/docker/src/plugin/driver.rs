@@ -54,7 +54,7 @@ impl Scope {
 }
 
 /// True if the Docker engine of this host uses a cluster store (possible up to release 20.10). Looks at files and
-/// processes, because the engine may only be starting.
+/// processes, because the engine may still be starting and cannot be asked.
 fn has_cluster_store(root: &Path) -> bool {
     const OPTION: &str = "cluster-store";
     let has = |path: PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(OPTION));
@@ -92,7 +92,8 @@ pub struct Context<B> {
     pub drivers: Vec<String>,
     /// Networks with their options.
     pub networks: Networks,
-    /// For a managed plugin: whether all networks have a multicast route. Else `None`: each network has its own option.
+    /// Whether all networks have a multicast route, if Docker itself runs this plugin (a managed or "v2" plugin).
+    /// Otherwise `None`: each network has its own option.
     pub v2_multicast: Option<bool>,
     /// WeaveDNS inside the containers.
     pub container_dns: ContainerDns,
@@ -141,7 +142,7 @@ impl<A: AddressBackend> Plugin<A> {
     /// Handles `CreateEndpoint`.
     ///
     /// # Errors
-    /// Fails if the interface cannot be created.
+    /// Fails if the request is invalid, the interface cannot be created, or network policy cannot be applied to it.
     pub(crate) async fn create_endpoint(&self, request: &Request) -> Result<CreateEndpointResponse, String> {
         let Some(interface) = &request.interface else {
             return Err("Not supported: creating an interface from within CreateEndpoint".to_owned());
@@ -152,7 +153,8 @@ impl<A: AddressBackend> Plugin<A> {
         };
         let given_addrs = [&interface.address, &interface.address_ipv6];
         let addrs: Vec<IpNetwork> = given_addrs.into_iter().filter_map(|text| network(text)).collect();
-        // Docker sets this address in the container, and refuses it if it has chosen another one itself.
+        // The response offers the IPv6 address that the IPv4 address implies, for Docker to set in the container.
+        // Docker refuses the offer if it has chosen an IPv6 address itself.
         let range = self.0.backend.ipv6_range();
         let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
         let implied = implied.filter(|_| interface.address_ipv6.is_empty());

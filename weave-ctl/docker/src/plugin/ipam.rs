@@ -17,7 +17,8 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Address allocator for Docker networks. Its errors are texts that Docker shows to the user.
 pub trait AddressBackend: Clone + Send + Sync + 'static {
-    /// True in the standby process, which neither allocates addresses nor creates interfaces.
+    /// True in the standby process, which answers Docker while the daemon does not run. That process neither allocates
+    /// addresses nor creates interfaces.
     const STANDBY: bool = false;
     /// Returns the subnet of networks that do not name one, or `None` if address allocation is off.
     fn default_subnet(&self) -> Option<Cidr>;
@@ -25,7 +26,7 @@ pub trait AddressBackend: Clone + Send + Sync + 'static {
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         None
     }
-    /// Waits until network policy applies to a new port, or refuses the port.
+    /// Waits until network policy applies to a new port (the host end of a container's interface), or refuses the port.
     fn admit(&self, _port: &str) -> impl Future<Output = Result<(), String>> + Send {
         std::future::ready(Ok(()))
     }
@@ -159,6 +160,7 @@ pub(crate) async fn release<A: AddressBackend>(backend: &A, request: &Request) -
     }
     let pool = Pool::from_id(&request.pool_id, default_subnet(backend)?)?;
     let released: Option<Ipv4Addr> = address(&request.address)?;
+    // Docker was given the subnet's own address as a gateway. That address was never allocated.
     let placeholder = Ipv4Addr::from(pool.subnet.addr);
     match released {
         Some(addr) if addr != placeholder => backend.release(addr.into()).await,

@@ -1,6 +1,6 @@
 //! IPv6 pools of Docker networks (`docker network create --ipv6`). The allocator knows only IPv4 addresses: an
-//! allocated IPv4 address stands for the IPv6 address at the same place of the pool, so that no two hosts use the same
-//! one.
+//! allocated IPv4 address stands for the IPv6 address at the same offset in the pool, so that no two hosts use the same
+//! IPv6 address.
 
 use std::net::Ipv6Addr;
 
@@ -18,7 +18,8 @@ const ID: &str = "weave6-";
 pub(crate) struct Ipv6Pool(Ipv6Range);
 
 impl Ipv6Pool {
-    /// Reads the pool of a `RequestPool` request; `default` is the pool if the request names none.
+    /// Reads the pool of a `RequestPool` request; `default` is the pool if the request names none. The IPv4 addresses
+    /// that stand for the pool come from the range of `default`, or else from `allocated`.
     ///
     /// # Errors
     /// If the subnet is invalid, or there is no default.

@@ -32,7 +32,7 @@ pub async fn check(host: &str) -> Result<(), String> {
         .map_err(Failure::reason)
 }
 
-/// Returns whether a network has a multicast route. `ours` are the names of the weave drivers.
+/// Asks the engine at `host` whether a network has a multicast route.
 ///
 /// # Errors
 /// Fails if Docker does not know the network, or the network belongs to another driver.
@@ -54,7 +54,7 @@ pub(crate) async fn multicast(host: &str, id: &str, weave_drivers: &[&str]) -> R
 /// Creates the network `weave` unless it exists. `driver` is both its network driver and its IPAM driver.
 ///
 /// # Errors
-/// The engine's message.
+/// Fails if a network of that name has another driver, or a request to the engine fails.
 pub(crate) async fn ensure(host: &str, driver: &str, subnet: Cidr) -> Result<(), String> {
     match client::get::<Network>(host, &format!("/networks/{NAME}")).await {
         Ok(found) if found.driver == driver => return Ok(()),

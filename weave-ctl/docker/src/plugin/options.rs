@@ -1,5 +1,5 @@
-//! Options of the Docker networks, saved in a file. Docker starts containers before it answers requests, so the daemon
-//! cannot always ask for the options.
+//! Options of the Docker networks, saved in a file. While Docker itself is starting, it starts containers before it
+//! answers API requests, so the daemon cannot always ask Docker for the options.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -56,7 +56,7 @@ impl AddressBackend for StandbyBackend {
         refuse()
     }
 
-    /// Records the address for the daemon.
+    /// Records the address in a file, so that the next daemon can release it.
     async fn release(&self, addr: Address) -> Result<(), String> {
         let file = OpenOptions::new()
             .create(true)

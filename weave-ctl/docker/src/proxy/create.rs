@@ -90,8 +90,8 @@ fn host_config(request: &Object) -> Result<Object, Failure> {
     Ok(inside.unwrap_or_else(|| request.without(&CONTAINER_FIELDS)))
 }
 
-/// Makes the wait helper the first word of the entrypoint. The image's entrypoint and command apply as they would
-/// without it.
+/// Makes the wait helper the first word of the entrypoint. Copies the image's entrypoint and command into the request
+/// where Docker would have used them, because Docker ignores both once the request has an entrypoint.
 fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failure> {
     let mut entrypoint = request.one_or_more("Entrypoint")?;
     let mut cmd = request.one_or_more("Cmd")?;

@@ -20,7 +20,7 @@ use super::{Failure, Proxy};
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) stream: SharedStream,
-    /// Takes the connection over from hyper.
+    /// Channel to the task that serves this connection, which takes it over from hyper when it becomes a raw stream.
     pub(super) hijacks: mpsc::Sender<Hijack>,
 }
 
@@ -45,7 +45,8 @@ impl Proxy {
         client: Client,
         request: Request<Incoming>,
     ) -> Result<Response<AnyBody>, Failure> {
-        // Data that follows the head of a stream belongs to the stream.
+        // If the connection may become a raw stream (attach, exec), the bytes after the request belong to that stream.
+        // The proxy must then not read ahead to detect the client's end.
         let stream = may_become_stream(&request);
         let (ready, after) = self.intercept(request).await?;
         let mut upstream = self.docker.open::<AnyBody>().await?;

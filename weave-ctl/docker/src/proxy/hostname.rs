@@ -76,9 +76,9 @@ pub(super) fn set_hostname(
     Ok(search_domain("", true, dns))
 }
 
-/// Returns the search domain for a container: the domain of its host name. The GNU C library derives it from the host
-/// name, other libraries need the setting. Without a domain, `named` selects ".": WeaveDNS also answers for names
-/// without a domain.
+/// Returns the search domain for a container: the domain of its host name. The GNU C library derives the search domain
+/// itself, but other libraries need the setting. If the host name has no domain, returns "." (no search domain) for a
+/// `named` container, since WeaveDNS also answers for names without a domain, and the local domain for any other.
 pub(super) fn search_domain(hostname: &str, named: bool, dns: &DnsSettings) -> String {
     let hostname = hostname.trim_end_matches('.');
     match hostname.split_once('.') {
@@ -88,7 +88,8 @@ pub(super) fn search_domain(hostname: &str, named: bool, dns: &DnsSettings) -> S
     }
 }
 
-/// Appends WeaveDNS to the container's nameservers, and sets the search domain unless the container has one.
+/// Appends WeaveDNS to the container's nameservers, and sets the search domain unless the container has one. Does
+/// nothing while WeaveDNS has no address.
 pub(super) fn add_nameserver(
     host_config: &mut Object,
     dns: &DnsSettings,

@@ -72,7 +72,7 @@ impl Proxy {
     }
 
     /// Returns the image that a request names. If the image is missing and containers are attached on request only,
-    /// Docker reports the error.
+    /// returns an empty image, which leaves it to Docker to report the error.
     async fn image_of(&self, request: &Object) -> Result<Image, Failure> {
         match self.docker.image(&request.text("Image")?).await {
             Err(Failure::NoImage(_)) if !self.settings.default_ipalloc => Ok(Image::default()),
@@ -184,7 +184,8 @@ fn unchanged(request: Request<Incoming>) -> UpstreamRequest {
     request.map(BodyExt::boxed_unsync)
 }
 
-/// Changes the JSON body of a request. Docker reports the error if the body is not a JSON object.
+/// Changes the JSON body of a request. A body that is not a JSON object is forwarded unchanged, so that Docker reports
+/// the error.
 async fn rewrite_body(
     request: Request<Incoming>,
     change: impl AsyncFnOnce(Object) -> Result<Option<Object>, Failure>,

@@ -117,8 +117,9 @@ impl Listener {
 }
 
 impl ProxyListeners {
-    /// Listens on all addresses. Unix sockets are one socket in `run_dir` and symbolic links to it, with the owner and
-    /// mode of Docker's socket. `inherited` are the sockets of the service manager.
+    /// Listens on all addresses. All Unix addresses share one socket in `run_dir`, which gets the owner and mode of
+    /// Docker's socket; the other paths become symbolic links to it. `inherited` are the sockets of the service
+    /// manager.
     ///
     /// # Errors
     /// The first address that fails.

@@ -42,7 +42,7 @@ use super::wait_folders::WaitFolders;
 /// Settings for the changes to containers.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// True to attach containers that do not request it as well.
+    /// True if containers without `WEAVE_CIDR` are attached too.
     pub default_ipalloc: bool,
     /// True if containers get a multicast route.
     pub multicast: bool,
@@ -50,7 +50,8 @@ pub struct Settings {
     pub dns: Option<DnsSettings>,
     /// Rules for host names.
     pub hostname: HostnameRules,
-    /// Host folders of the wait helper.
+    /// Host folders with the wait helper, the program that delays a container's command until the container is
+    /// attached.
     pub folders: WaitFolders,
     /// True if inspections show the address on the weave network instead of Docker's.
     pub rewrite_inspect: bool,

@@ -33,7 +33,7 @@ pub struct WeaveCidrError {
 /// Reason why a container is not attached.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotAttached {
-    /// The container does not use Docker's bridge network.
+    /// The container's network mode is neither Docker's default bridge nor `none`.
     #[error("the container has '--net={0}'")]
     Network(String),
     /// `WEAVE_CIDR=none`.

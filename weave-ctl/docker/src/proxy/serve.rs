@@ -42,7 +42,7 @@ impl Proxy {
             accepting.spawn(accept_loop(self.clone(), listener, tls.clone(), stopped.clone()));
         }
         stop.await;
-        // Closes the sockets and removes their files.
+        // Removes the socket files; the accept loops close the sockets themselves.
         drop(listening);
         let _ = stopping.send(());
         while accepting.join_next().await.is_some() {}

@@ -78,7 +78,7 @@ impl Inner {
             self.ahead = Bytes::copy_from_slice(buffer.filled());
             self.ended = self.ahead.is_empty();
         }
-        // The reader of the data polls again afterwards.
+        // No waker is registered while data is buffered: the task that reads the data polls this function again.
         match self.ahead.is_empty() {
             true => Poll::Ready(()),
             false => Poll::Pending,

@@ -25,7 +25,7 @@ pub(crate) fn rewrite(
         requested_addresses(&mode, &[], true),
         Err(NotAttached::Network(_))
     ) {
-        // Containers on other networks are not attached, so the helper does not wait.
+        // Containers on other networks are not attached, so they get the variant of the wait helper that does not wait.
         mount_wait_folder(&mut host_config, &settings.folders.noop)?;
     } else {
         mount_wait_folder(&mut host_config, settings.folder())?;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// No peer was configured on the host through which all others have joined.
+/// The host through which all others have joined was given no peers, so it depends on remembered addresses.
 #[test]
 fn an_isolated_peer_dials_former_addresses() {
     let mut b = Fixture::with_neighbours(2);

@@ -164,7 +164,7 @@ impl Fixture {
         self.input(Input::Received { conn, message })
     }
 
-    /// Handles all ticks until that time.
+    /// Handles all ticks until `millis` milliseconds after the start.
     fn wait_until(&mut self, millis: u64) -> Vec<Output> {
         let end = Duration::from_millis(millis);
         let mut outputs = Vec::new();
@@ -229,7 +229,8 @@ impl Fixture {
             .collect()
     }
 
-    /// Formats the messages sent on a connection.
+    /// Takes and formats the messages sent on a connection. A topology record is written as
+    /// `NAMEvVERSION[CONNECTIONS]`, with names in hex; `!` marks an established connection, `?` a pending one.
     fn sent_as_text(&mut self, conn: ConnId) -> Vec<String> {
         self.sent(conn).iter().map(show).collect()
     }

@@ -218,7 +218,7 @@ impl<'a> Body<'a, '_> {
         fields: &[(&'a str, i64)],
         depth: usize,
     ) -> Result<Vec<(&'a str, Value<'a>)>, GobError> {
-        // Allocates for an ordinary struct, but never much for one that may be empty.
+        // The capacity is limited, because a type with many fields may have values that contain none of them.
         let mut found = Vec::with_capacity(fields.len().min(8));
         let mut number = 0_usize;
         loop {
@@ -273,7 +273,7 @@ impl<'a> Input<'a> {
         Ok(if raw & 1 == 0 { magnitude } else { !magnitude })
     }
 
-    /// Reads a number of elements that take at least one byte each.
+    /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is an error.
     pub(super) fn count(&mut self) -> Result<usize, GobError> {
         let count = self.uint()?;
         usize::try_from(count)

@@ -213,7 +213,7 @@ fn put_value(out: &mut Vec<u8>, ty: &Type, value: &Value<'_>) {
         (Type::Struct(_, fields), Value::Struct(values)) => put_fields(out, fields, values),
         _ => {
             debug_assert!(false, "{value:?} is not a {ty:?}");
-            // Zero of every kind.
+            // This byte encodes the zero value of every type.
             out.push(0);
         }
     }

@@ -91,7 +91,7 @@ pub enum Value<'a> {
     Int(i64),
     Uint(u64),
     Bytes(Cow<'a, [u8]>),
-    /// String; invalid UTF-8 has been replaced by U+FFFD.
+    /// String. The decoder replaces invalid UTF-8, control characters and invisible characters by U+FFFD.
     String(Cow<'a, str>),
     Slice(Vec<Value<'a>>),
     /// Map entries in the order of the stream. If keys repeat, the last one counts in Go.

@@ -108,7 +108,7 @@ impl<const N: usize> RecordReader<N> {
         Ok(Some(element.is_some()))
     }
 
-    /// Returns `None` if the type is not a struct.
+    /// Returns the cached reading instructions for the type `id`; `None` if the type is not a struct.
     fn plan(&mut self, body: &Body<'_, '_>, id: i64) -> Option<&[Step]> {
         let Some(Wire::Struct(received)) = body.types.get(&id) else {
             return None;

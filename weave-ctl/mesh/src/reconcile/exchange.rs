@@ -122,7 +122,8 @@ impl Mesh {
         }
     }
 
-    /// Converts an item for a neighbour that reconciles.
+    /// Converts an item for a neighbour that reconciles: a full state becomes a digest, and changes become an
+    /// announcement. Other items are returned unchanged.
     pub(crate) fn translate(&self, call: &mut Call<'_>, channel: &str, slot: Slot, item: Item) -> Item {
         let reconciles = rules(call.channels, channel).is_some();
         let origin = match slot {
@@ -273,8 +274,8 @@ impl Mesh {
             return;
         }
         let Some(rules) = rules(call.channels, &channel).filter(|m| m.scope == packet.scope) else {
-            // Messages of an unknown channel must be relayed all the same: as full states, which need no
-            // decoding.
+            // Single records are of no use here, so the full state is requested. An unknown channel needs it as well:
+            // full states can be relayed without decoding.
             let ours = packet.channel == TOPOLOGY || call.channels.get(&channel).is_some();
             let full = ours || self.relayed_channel_name(call.now, &channel).is_some();
             let is_state = matches!(

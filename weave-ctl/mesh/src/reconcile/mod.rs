@@ -39,7 +39,8 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// Returns whether this version is newer than `known`. `last` is the highest possible version.
+    /// Returns whether this version is newer than `known`, or equal with another tag. `last` is the highest possible
+    /// version.
     #[must_use]
     pub fn is_newer_than(self, known: Option<Stamp>, last: u64) -> bool {
         // A request contains an empty stamp if the sender does not have the record.
@@ -84,7 +85,7 @@ pub trait Reconcile {
         from: PeerName,
         payload: &[u8],
     ) -> Option<BTreeSet<u64>>;
-    /// Data for Weave Net when these records are forwarded; `None` for the full state.
+    /// Returns the gossip that carries these records to Weave Net peers; `None` to send the full state instead.
     fn gossip_for(&self, _keys: &BTreeSet<u64>) -> Option<GossipData> {
         None
     }

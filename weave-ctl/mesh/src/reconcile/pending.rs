@@ -72,10 +72,10 @@ impl PendingMessages {
         };
         self.announce.extend(new.announce);
         self.digest = self.digest.max(new.digest);
-        // The neighbour has probably received the earlier answer, but this is not certain.
+        // The later request wins, because it states more recently which version the neighbour has.
         self.records.extend(new.records);
         if self.announce.len() > MAX_KEYS {
-            // A digest leads to the same result.
+            // A digest is smaller, and also lets the neighbour find the changed records.
             self.announce.clear();
             self.digest = Some(DigestSize::Long);
         }

@@ -32,7 +32,7 @@ const MIN_CONNECTION_SIZE: usize = 7;
 pub(crate) struct Record {
     /// Complete record, or a record that contains only the changed connections.
     pub(crate) peer: PeerSummary,
-    /// Reference for an incomplete record.
+    /// Data needed to complete the record; `None` if it is complete.
     pub(crate) changes: Option<Changes>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Changes {
     pub(crate) gone: Vec<PeerName>,
 }
 
-/// Returns the stamp of a record; `None` for a placeholder.
+/// Returns the stamp (version and tag) of a record; `None` for a placeholder, which the peer has not published itself.
 #[must_use]
 pub(crate) fn stamp(peer: &PeerSummary) -> Option<Stamp> {
     let tag = mix(peer.uid.wrapping_mul(2) ^ (peer.uid >> 63) ^ u64::from(peer.short_id.is_some()));

@@ -107,7 +107,7 @@ impl Packet {
             Body::Records(_) => 5,
             Body::Full => 6,
         };
-        // Channels with longer names are never reconciled.
+        // The length must fit into one byte. Channels with names above 255 bytes are never reconciled.
         let name = self
             .channel
             .as_bytes()
@@ -272,7 +272,7 @@ impl<'a> Reader<'a> {
         Err(WireError::OutOfRange("number"))
     }
 
-    /// Reads a number of elements that take at least `min_size` bytes each.
+    /// Reads an element count. Fails if the remaining bytes cannot hold that many elements of `min_size` bytes.
     pub fn count(&mut self, min_size: usize) -> Result<usize, WireError> {
         let count = usize::try_from(self.uint()?).map_err(|_| WireError::Truncated)?;
         if count > self.0.len() / min_size {

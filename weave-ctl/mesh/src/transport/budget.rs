@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 /// Size up to which a message is not counted, in bytes: nearly all messages are smaller.
 const UNCOUNTED_SIZE: usize = 32 * 1024;
-/// Time that a message may take while others wait for memory.
+/// Age after which an incomplete message may lose its memory to a waiting message.
 const MAX_AGE: Duration = Duration::from_secs(10);
 /// Interval at which waiting messages retry.
 const POLL: Duration = Duration::from_millis(500);
@@ -89,8 +89,8 @@ impl Budget {
         number
     }
 
-    /// Increases the memory of an incomplete message to `bytes`. If too little is left, messages that have
-    /// exceeded their time are dropped, starting with the largest product of size and age.
+    /// Increases the memory of an incomplete message to `bytes`. If too little is left, messages older than [`MAX_AGE`]
+    /// are dropped, starting with the largest product of size and age.
     fn grow(&self, now: Instant, number: u64, bytes: usize) -> Growth {
         let mut state = self.state();
         let State { held, unfinished, .. } = &mut *state;

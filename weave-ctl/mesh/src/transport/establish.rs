@@ -247,8 +247,9 @@ impl<'a> HandshakeParameters<'a> {
         let (mut session, mut password) = (derive(password)?, *password);
         if let Some(previous) = self.previous {
             let other = derive(previous)?;
-            // The dialling peer sends first, so waiting is safe. If nothing arrives, the exchange of features
-            // reports the reason.
+            // The first encrypted message shows which password the dialling peer uses. That peer sends it without
+            // waiting for this one, so there is no deadlock. If nothing arrives, the exchange of features reports the
+            // reason.
             let opener = TcpCipher::new(&other, !self.outbound);
             if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
                 (session, password) = (other, previous);
@@ -306,7 +307,7 @@ async fn exchange_headers(reader: &mut Reader, writer: &mut Writer) -> Result<()
     }
 }
 
-/// Closes the sending half and waits until the remote has closed the connection as well.
+/// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed the connection as well.
 async fn close_gracefully(reader: &mut Reader, writer: &mut Writer) {
     let _ = writer.half.shutdown().await;
     let mut rest = (&mut reader.half).take(MAX_FEATURES as u64);

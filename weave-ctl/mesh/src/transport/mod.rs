@@ -62,7 +62,7 @@ pub enum TransportError {
 }
 
 impl TransportError {
-    /// Classifies the cause; `text` already includes it.
+    /// Returns `Ended` if the remote has closed the connection, otherwise `Io`. `text` must already include the cause.
     fn new(cause: &io::Error, text: String) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionReset};
         match cause.kind() {
@@ -174,11 +174,11 @@ impl Reader {
         })
     }
 
-    /// Returns false at the end of the stream.
+    /// Reads without a deadline until `buffer` contains `length` bytes. Returns false if the stream ends first.
     async fn fill(&mut self, length: usize) -> io::Result<bool> {
         self.memory.reserve(length).await.map_err(io::Error::other)?;
         while let Some(missing) = length.checked_sub(self.buffer.len()).filter(|n| *n > 0) {
-            // Space grows with the received data, so an announced length alone costs no memory.
+            // The buffer grows with the received data, so an announced length alone allocates hardly any memory.
             let room = missing.min(self.buffer.len().max(CHUNK));
             if self.buffer.capacity() == self.buffer.len() {
                 self.buffer.reserve_exact(room);

@@ -316,7 +316,7 @@ async fn captured_connections_of_weave_net_decrypt() {
             }
         }
     }
-    // Number determined with another decoder.
+    // The expected number was counted with an independent decoder.
     assert_eq!(messages, 27 + 41);
 }
 

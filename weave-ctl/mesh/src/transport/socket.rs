@@ -22,8 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before the first keepalive probe.
 pub(super) const PROBE_AFTER: Duration = Duration::from_secs(4);
-/// Interval between unanswered probes. Six fit into [`USER_TIMEOUT`]: at 5 % packet loss, all six fail once in a million
-/// times, two once in a hundred.
+/// Interval between unanswered keepalive probes. Six probes fit into [`USER_TIMEOUT`]. At 5 % packet loss in each
+/// direction, six probes in a row fail once in a million times, whereas two would fail once in a hundred.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const BACKLOG: i32 = 1024;
 

@@ -417,7 +417,7 @@ async fn the_alias_contains_the_assigned_addresses() {
     assert!(!ip(&ns, "addr show evil0").await.contains("10.2.2.1"));
 }
 
-/// Docker turns IPv6 off in containers.
+/// The container starts with IPv6 turned off, as it does with Docker.
 #[tokio::test]
 async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
     let Some(nl) = host().await else { return };

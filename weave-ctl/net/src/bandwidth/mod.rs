@@ -5,8 +5,9 @@
 //! from the container:  container ─▶ BPF program of the port ─▶ token bucket of an IFB device ─▶ bridge
 //! ```
 //!
-//! Only outgoing frames can wait in a queue, hence the IFB device. The limits are stored in an alternative name of the
-//! port (Linux 5.5), which lasts exactly as long as the port, and whose changes the kernel reports to the daemon.
+//! The kernel queues only frames that leave a device, so frames from the container are redirected through an IFB
+//! (intermediate functional block) device. The limits are stored in an alternative name of the port (Linux 5.5), which
+//! lasts exactly as long as the port, and whose changes the kernel reports to the daemon.
 
 mod limits;
 mod tc;
@@ -24,7 +25,8 @@ use super::{NetError, Netlink};
 const IFB_PREFIX: &str = "weavebw";
 /// Separator in the alternative name of a port, between the name of its IFB device and the limits.
 const SEPARATOR: &str = "-limit-";
-/// Length of a jumbo frame in bytes, up to which the MTU of a container may grow after it was limited.
+/// Length of a jumbo frame, in bytes. Bursts are at least this long, because the MTU of a container may be raised after
+/// its limit was set.
 const JUMBO_FRAME: u32 = 9216;
 /// Length of an Ethernet header with a VLAN tag, in bytes.
 const ETHERNET_HEADER: u32 = 18;

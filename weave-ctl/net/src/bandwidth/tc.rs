@@ -30,7 +30,8 @@ const TC_LINKLAYER_ETHERNET: u8 = 1;
 const BURST_MS: u64 = 100;
 /// Length of the queue, in milliseconds of traffic at the full rate.
 const QUEUE_MS: u64 = 50;
-/// Additional room in the queue, in bytes: four GSO packets. With one, BBR keeps losing packets at low rates.
+/// Additional room in the queue, in bytes: four GSO packets. With room for only one, TCP with the congestion control
+/// BBR keeps losing packets at low rates.
 const QUEUE_ROOM: u64 = 256 << 10;
 /// Maximum length of the queue, in bytes.
 const MAX_QUEUE: u64 = 32 << 20;

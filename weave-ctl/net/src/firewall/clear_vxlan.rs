@@ -14,7 +14,8 @@ const INCOMING: [&str; 1] = ["udp dport { PORTS } meta ipsec missing"];
 const OUTGOING: [&str; 3] = [
     // The first word of the payload distinguishes VXLAN from sleeve to a peer with another port.
     "udp dport { PORTS } @th,64,32 0x08000000 rt ipsec missing",
-    // If the port is closed or a firewall rejects a decrypted packet, the ICMP error quotes that packet.
+    // If the port is closed or a firewall rejects a decrypted packet, the ICMP error quotes that packet. The rules
+    // match the quoted protocol (17: UDP) and destination port. Code 4, "fragmentation needed", is exempt.
     "icmp type destination-unreachable icmp code != 4 @th,136,8 17 @th,240,16 { PORTS }",
     "icmpv6 type destination-unreachable @th,112,8 17 @th,400,16 { PORTS }",
 ];
@@ -40,7 +41,8 @@ impl Encrypted {
         })
     }
 
-    /// Returns the chains for a host whose own VXLAN port is `port`. Most new neighbours do not change them.
+    /// Returns the chains for a host whose own VXLAN port is `port`. A new neighbour changes them only if it uses
+    /// another port or is in a trusted subnet.
     pub(super) fn chains(&self, port: u16) -> String {
         let ports = self.neighbours.iter().map(SocketAddr::port).chain([port]);
         let ports: BTreeSet<String> = ports.map(|port| port.to_string()).collect();
@@ -50,7 +52,7 @@ impl Encrypted {
                 let family = if address.contains(':') { "ip6" } else { "ip" };
                 format!("{family} {field} {address} {verdict}\n")
             };
-            // These neighbours do not trust this host in return.
+            // A neighbour in a trusted subnet uses ESP if it does not trust this host in return.
             let addresses = self.neighbours.iter().map(SocketAddr::ip);
             let distrusting = addresses.filter(|ip: &IpAddr| self.trusted.contains(*ip));
             let rules: String = distrusting

@@ -195,7 +195,7 @@ impl Table {
             script: chains,
             listed_rules: now.map(|(_, rules)| rules.weave_rules()).unwrap_or_default(),
         });
-        // Without a known state, or with different traffic, the change was not made by another program.
+        // The change counts as a repair only if the same rules had been installed before.
         Ok(known.is_some())
     }
 

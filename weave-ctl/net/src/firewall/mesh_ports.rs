@@ -19,7 +19,7 @@ use super::nft;
 use crate::link::Link;
 use crate::{NetError, Netlink, Netns, bandwidth, underlay};
 
-/// Family and name of the nftables table.
+/// Name of the nftables table.
 const TABLE: &str = "weave";
 /// Address family of the table: IPv4 and IPv6.
 const FAMILY: &str = "inet";
@@ -152,7 +152,7 @@ fn is_network_card(link: &Link) -> bool {
     };
     match link.kind.as_deref() {
         None | Some("bond" | "team" | "vlan") => true,
-        // Amazon's CNI plugin names the interfaces of containers `eni` and a number.
+        // `eni` is not matched: Amazon's CNI plugin gives this prefix to the interfaces of containers.
         Some("veth" | "netkit" | "tun") => named("eth", b"0123456789") || named("en", b"opPsx"),
         _ => false,
     }
@@ -201,6 +201,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
                 "{from_behind}iifname {{ {with_vrfs} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
             ),
         ),
+        // VXLAN packets of the kernel belong to the sender of the inner packet, and are recognised by their priority.
         chain("from_host", &format!("meta skuid != 0 meta priority != {:x}:0 counter drop\n", VXLAN_PRIORITY >> 16)),
         // Networks behind this host may use the ports with their own addresses, but not with an address of this host.
         chain(

@@ -49,7 +49,8 @@ impl Traffic {
     }
 }
 
-/// Removes all firewall rules of weave except those for exposed subnets ([`super::expose`]).
+/// Removes the table of [`mesh_ports`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
+/// modules, such as [`super::expose`] and [`super::service`], stay.
 ///
 /// # Errors
 /// The first error. All other rules are removed nevertheless.

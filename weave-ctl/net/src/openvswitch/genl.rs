@@ -13,6 +13,7 @@ const BUFFER_SIZE: usize = 80 << 10;
 
 /// Generic netlink family that resolves the names of all other families.
 const CONTROL: u16 = 16;
+/// `struct genlmsghdr` with the command `CTRL_CMD_GETFAMILY` and version 1.
 const GET_FAMILY: [u8; 4] = [3, 1, 0, 0];
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;

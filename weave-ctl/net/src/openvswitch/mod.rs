@@ -1,5 +1,6 @@
 //! Datapaths of the kernel's Open vSwitch module, through generic netlink (linux/openvswitch.h): ports, flows and
-//! upcalls. Sockets belong to the network namespace of the thread that opens them.
+//! upcalls. An upcall passes a frame to userspace, usually a *miss*: a frame that matches no flow. Sockets belong to
+//! the network namespace of the thread that opens them.
 
 pub mod devices;
 pub mod genl;
@@ -297,7 +298,7 @@ impl Upcalls {
     /// Opens a socket.
     pub fn open() -> io::Result<Self> {
         let socket = Socket::open()?;
-        // A user namespace forbids this, so the default size is used there.
+        // Forcing the buffer size fails in a user namespace, where the socket keeps the default size.
         let _ = sockopt::set(
             &socket.as_fd(),
             libc::SOL_SOCKET,

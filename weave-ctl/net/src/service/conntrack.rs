@@ -55,7 +55,7 @@ fn sweep(is_stale: impl Fn(Flow) -> bool) -> io::Result<()> {
                 return result;
             }
             if flow(message.body).is_some_and(&is_stale) {
-                // The entry identifies itself. No reply is read: the flow may have ended meanwhile.
+                // The listed entry is sent back to name the flow. No reply is read: the flow may have ended meanwhile.
                 send(&deleter, IPCTNL_MSG_CT_DELETE, 0, message.body)?;
             }
         }

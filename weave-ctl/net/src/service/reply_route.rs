@@ -24,8 +24,8 @@ const PRIORITY: u32 = 0x7764;
 /// Number of the routing table, to which the index of the container's interface is added.
 const FIRST_TABLE: u32 = 0x7764_0000;
 
-/// Routes the replies of `server` through this host. `port`: host end of the server's interface. Returns `false` if
-/// that would disturb other traffic of the container. Idempotent.
+/// Routes the replies of `server` through this host. `port`: host end of the server's interface. Returns `false` if the
+/// container is not found, or if the routes would disturb its other traffic. Idempotent.
 ///
 /// # Errors
 /// If the container has ended, or the kernel refuses.
@@ -79,7 +79,7 @@ pub async fn ensure(
         RuleAttribute::IpProtocol(IpProtocol::from(protocol as u8)),
         RuleAttribute::SourcePortRange(ports),
     ]);
-    // Most UDP servers have no source address until the route is chosen.
+    // The rule for UDP cannot match the source address: most UDP servers have none until the route is chosen.
     if protocol == Protocol::Tcp {
         rule.header.src_len = if server.is_ipv4() { 32 } else { 128 };
         rule.attributes.push(RuleAttribute::Source(server.ip()));
@@ -93,8 +93,8 @@ pub async fn ensure(
     Ok(true)
 }
 
-/// Returns whether the rule would catch no replies that belong elsewhere: to another router on the interface `index`,
-/// or for UDP to another interface.
+/// Returns whether the routing rule would divert no replies that must take another way. It would do so if the interface
+/// `index` has a router other than `gateway`, or, for UDP, if any route uses another interface.
 async fn is_conflict_free(
     guest: &Netlink,
     index: u32,

@@ -103,7 +103,8 @@ impl Hook {
         matches!(self, Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn)
     }
 
-    /// Returns the priority of the clsact filter. Network policy comes behind the fast path, which applies it itself.
+    /// Returns the priority of the clsact filter. The filters of network policy run after that of the fast path, which
+    /// checks the policy itself for the frames that it redirects.
     #[must_use]
     pub fn priority(self) -> u16 {
         PRIORITY + u16::from(matches!(self, Self::PodIn | Self::PodOut))
@@ -221,7 +222,7 @@ fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: 
             let link = SchedClassifierLink::try_from(FdLink::from(pinned))?;
             match program.attach_to_link(link) {
                 Ok(id) => {
-                    // The pin keeps the link alive, so that this descriptor can be closed.
+                    // The pin keeps the link alive, so this descriptor can be closed.
                     drop(program.take_link(id)?);
                     return Ok(());
                 }
@@ -325,7 +326,7 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
 /// Removes the clsact filters from a container's interface or an underlay interface, if there are any. The
 /// qdisc stays, because other filters may use it.
 pub fn remove_filter(interface: &str) {
-    // The filter of a container's interface has the same position as the first.
+    // This also removes the filter of `Hook::Port`, which has the same direction and priority.
     remove_filter_of(Hook::Underlay, interface);
     remove_filter_of(Hook::Guard, interface);
 }

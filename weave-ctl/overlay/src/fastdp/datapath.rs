@@ -199,7 +199,8 @@ impl Datapath {
         self.link_netkit(&name, ifindex)
     }
 
-    /// Sets the permitted source addresses of a container's interface, or `None` to permit all.
+    /// Sets the permitted source addresses of a container's interface, or `None` to permit all. Also records the
+    /// container's MAC address as local.
     pub fn set_source(&mut self, ifindex: u32, identity: Option<&Identity>) -> Result<(), DatapathError> {
         let source = identity.map(source);
         if self.sources().get(&ifindex) == source.as_ref() {
@@ -246,7 +247,7 @@ impl Datapath {
         self.maps.sources()
     }
 
-    /// Removes a container's interface and the MAC addresses behind it.
+    /// Detaches the programs from a container's interface, and removes its map entries and the MAC addresses behind it.
     pub fn remove_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         // An interface that vanished before its program was attached has only a source, with its MAC address.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
@@ -314,7 +315,7 @@ impl Datapath {
         self.write_config()
     }
 
-    /// Removes the TAP of sleeve. Frames for peers on sleeve are dropped.
+    /// Detaches the programs from the TAP of sleeve. Frames for peers on sleeve are then dropped.
     pub(crate) fn clear_sleeve(&mut self) -> Result<(), DatapathError> {
         let Some((name, ifindex)) = self.sleeve.take() else {
             return Ok(());
@@ -432,7 +433,7 @@ impl Datapath {
         self.relay_in_xdp()
     }
 
-    /// Removes an underlay interface.
+    /// Forgets an underlay interface, and removes its pinned links.
     pub fn remove_underlay(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         if self.underlays.remove(&ifindex).is_some() {
             attach::remove_stale_pins(&self.bpf_dir, |other| other != ifindex);
@@ -466,12 +467,14 @@ impl Datapath {
         self.set_flag(Config::ENABLED, on)
     }
 
-    /// Makes possible replies to translated connections cross the bridge: see [`Config::HOST_NAT`].
+    /// Sets whether packets that may be replies to translated connections must cross the bridge: see
+    /// [`Config::HOST_NAT`].
     pub fn set_host_nat(&mut self, on: bool) -> Result<(), DatapathError> {
         self.set_flag(Config::HOST_NAT, on)
     }
 
-    /// Sets the ID of the network namespace behind a port, in which the programs look for the container's sockets.
+    /// Sets the ID of the network namespace behind a port, in which the programs look for the container's sockets. The
+    /// ID is stored only while [`Config::HOST_NAT`] is set.
     pub fn set_namespace(&mut self, ifindex: u32, id: Option<i32>) -> Result<(), DatapathError> {
         let is_needed = self.config.flags & Config::HOST_NAT != 0;
         let id = id.filter(|_| is_needed).and_then(|id| u32::try_from(id).ok());

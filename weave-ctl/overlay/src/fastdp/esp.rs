@@ -1,5 +1,5 @@
-//! Keys of the encrypted fast path (wire.md 8.9): the messages that announce them, and the order in which the states of
-//! one neighbour are used and retired. No I/O.
+//! Keys of the encrypted fast path (wire.md 8.9): the messages that announce them, and the order in which the IPsec
+//! states (security associations) of one neighbour are used and retired. No I/O.
 //!
 //! ```text
 //! receiver                                     sender
@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 /// Tag of the control message with one key, as Weave Net 2 sends it.
 const CONTROL_KEY: u8 = 1;
-/// Tag of the control message with a key for each lane.
+/// Tag of the control message with a key for each lane: a share of the flows to a neighbour, see [`LANES`].
 const CONTROL_KEYS: u8 = 0x43;
 /// Tag of the control message that confirms the use of the latest keys.
 const CONTROL_IN_USE: u8 = 0x44;
@@ -125,7 +125,7 @@ pub struct KeyLifetime {
 }
 
 impl Default for KeyLifetime {
-    /// A quarter of the packets after which the transmitted half of the sequence number wraps.
+    /// One hour, or 2^30 packets: a quarter of the range of the 32 bits that ESP transmits of a sequence number.
     fn default() -> Self {
         Self {
             age: Duration::from_secs(3600),

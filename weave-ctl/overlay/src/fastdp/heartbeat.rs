@@ -167,7 +167,7 @@ impl Path {
 
     /// Handles a heartbeat from the remote peer. Invalid heartbeats are ignored.
     pub(crate) fn on_heartbeat(&mut self, now: Now, heartbeat: ReceivedHeartbeat) -> Vec<Action> {
-        // The local address is that of the TCP connection, so that the other family cannot be answered.
+        // This host sends from the address of the TCP connection, so it cannot answer a sender of the other IP family.
         let other_family = heartbeat.from.is_ipv4() != self.remote.is_ipv4();
         let damaged = heartbeat.frame_len & 0xffff != heartbeat.claimed_len;
         if heartbeat.conn_uid != self.conn_uid || other_family || damaged {
@@ -211,9 +211,9 @@ impl Path {
     }
 }
 
-/// Returns the UDP payload of a heartbeat: VXLAN header and inner frame (wire.md 8.6). `mtu` is the overlay
-/// MTU between the two hosts, in bytes: the frame is as long as the longest frame of a container, and so
-/// tests that such frames arrive.
+/// Returns the UDP payload of a heartbeat: VXLAN header and inner frame (wire.md 8.6). `dst` and `src` are the short
+/// IDs of the peers. `mtu` is the overlay MTU between the two hosts, in bytes: the frame is as long as the longest
+/// frame of a container, and so tests that such frames arrive.
 #[must_use]
 pub fn packet(dst: u16, src: u16, conn_uid: u64, mtu: u32) -> Vec<u8> {
     let frame_len = (14 + mtu).max(MIN_HEARTBEAT_LEN) as usize;
@@ -222,7 +222,7 @@ pub fn packet(dst: u16, src: u16, conn_uid: u64, mtu: u32) -> Vec<u8> {
     let vni = (u32::from(dst) << 12 | u32::from(src)) << 8;
     bytes[4..8].copy_from_slice(&vni.to_be_bytes());
     bytes[22..30].copy_from_slice(&conn_uid.to_be_bytes());
-    // The field has 16 bits.
+    // The length field has only 16 bits, so it holds the length modulo 2^16.
     bytes[30..32].copy_from_slice(&(frame_len as u16).to_be_bytes());
     bytes
 }

@@ -266,6 +266,7 @@ fn load_object(bpf_dir: &Path, path: PathBuf) -> Result<Loaded, LoadError> {
 /// Loads only the programs of network policy, which leaves the fast path as it is.
 pub(crate) fn load_policy(bpf_dir: &Path) -> Result<Ebpf, LoadError> {
     let mut loader = EbpfLoader::new();
+    // The object also defines the maps of the fast path. They are unused here, so they get the smallest size.
     for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
         loader.map_max_entries(unused.name, 1);
     }

@@ -1,8 +1,8 @@
 //! Audit of the MAC address map: finds entries that another process has changed, deleted or added. No I/O.
 //!
-//! The BPF programs learn addresses by themselves, so that the right contents are not known in advance.
-//! However, the programs count the addresses they learn, write timestamps, and delete nothing. Any other
-//! change is the work of another process.
+//! The BPF programs learn addresses by themselves, so the right contents are not known in advance. However, the
+//! programs count the addresses they learn, write timestamps, and delete nothing. Any other change is the work of
+//! another process.
 
 use std::collections::{HashMap, HashSet};
 

@@ -17,7 +17,8 @@ use super::table::{Hash, Table};
 /// Handles of the pinned maps.
 pub struct Maps {
     generation: Array<MapData, u64>,
-    /// Value last written to `generation`. It begins with the time, so that no earlier daemon has used it.
+    /// Value last written to `generation`, each change of which invalidates the flow cache of the BPF programs. It
+    /// starts at the Unix time in nanoseconds, so that it differs from all values of earlier daemons.
     last_generation: u64,
     config: Array<MapData, Config>,
     /// Configuration as last written, or `None` while only the adopted one is in use.

@@ -166,7 +166,7 @@ pub(crate) fn attach(
 fn replace(program: &mut Xdp, pin: &Path) -> anyhow::Result<()> {
     let link = XdpLink::try_from(FdLink::from(PinnedLink::from_pin(pin)?))?;
     let id = program.attach_to_link(link)?;
-    // The pin keeps the link alive, so that this descriptor can be closed.
+    // The pin keeps the link alive, so this descriptor can be closed.
     drop(program.take_link(id)?);
     Ok(())
 }

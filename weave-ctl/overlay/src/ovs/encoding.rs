@@ -122,7 +122,8 @@ impl Part {
     pub(super) fn encode(self, key: &Key) -> Attributes {
         let mut fields = match self {
             Self::Values => Attributes::default(),
-            // Any type matches. The kernel refuses a VLAN tag whose content has an empty mask.
+            // Any EtherType matches. The attribute is present because the kernel refuses a VLAN tag whose content has
+            // an empty mask.
             Self::Mask => Attributes::of(KEY_ETHERTYPE, [0; 2]),
         };
         for [ethertype, tag] in key.tags.iter().rev().flatten() {

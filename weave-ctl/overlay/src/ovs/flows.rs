@@ -1,5 +1,6 @@
-//! Flow table: the flows that the kernel should have. Misses add flows and teach MAC addresses; changed rules replace
-//! or delete flows; the kernel's counters keep flows and addresses alive. No I/O.
+//! Flow table: the flows that the kernel should have. A frame that matches no flow (a *miss*) adds one, and its source
+//! MAC address is learnt. Changed rules replace or delete flows. Flows and addresses expire unless the kernel's
+//! counters show traffic. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -164,7 +165,7 @@ impl Flows {
     fn revalidate(&mut self, keys: Vec<Key>, max_rewrites: usize) {
         for (index, key) in keys.into_iter().enumerate() {
             let decision = self.rules.decide(&key);
-            // Only a miss shows that an address has come back.
+            // The flow of a source that has moved away is deleted, so that a miss shows when the source comes back.
             let hides_move = decision
                 .source
                 .is_some_and(|(mac, peer)| self.rules.locate(mac) != Some(peer));
@@ -187,7 +188,7 @@ impl Flows {
     }
 
     pub(super) fn set_short_id(&mut self, id: u32) {
-        // The ID decides which flows are wide.
+        // The keys of the flows depend on this host's ID: see `Rules::widen`.
         if std::mem::replace(&mut self.rules.own_id, id) != id {
             self.clear();
         }

@@ -98,7 +98,8 @@ impl Kernel {
         result
     }
 
-    /// Takes over the flows of an earlier daemon, and the MAC addresses in them. Returns their number.
+    /// Takes over the flows of an earlier daemon, and the MAC addresses in them, and deletes all other flows. Returns
+    /// the number of adopted flows.
     pub(super) fn adopt(&mut self) -> io::Result<usize> {
         let listed = self.client.flows(true)?;
         let mut ours: Vec<(Key, [u64; 2])> = Vec::new();
@@ -109,7 +110,8 @@ impl Kernel {
                 None => self.client.delete_flow(&flow.id, &flow.key)?,
             }
         }
-        // An address that is both here and at a peer was forged there. The flow that is added last counts.
+        // If an address is the source both here and at a peer, the peer's is forged. The flow that is added last
+        // decides its location, so flows from the bridge come last.
         ours.sort_by_key(|(key, _)| key.ingress == Ingress::Bridge);
         for (key, used) in &ours {
             self.flows.add(self.now(), *key, *used);
@@ -139,8 +141,8 @@ impl Kernel {
         result.and(self.write())
     }
 
-    /// Handles a frame that the kernel has passed up, with the attributes of its key. `is_miss`: it has matched no
-    /// flow. Returns it if it is a heartbeat.
+    /// Handles a frame that the kernel has passed up, with the attributes of its key. `is_miss`: the frame has matched
+    /// no flow. A valid heartbeat is returned; other frames are forwarded or dropped according to the rules.
     pub(super) fn on_upcall(&mut self, key: &[u8], frame: &[u8], is_miss: bool) -> Option<Heartbeat> {
         let now = self.now();
         let Some(key) = read_key(key) else {

@@ -1,7 +1,8 @@
 //! Open vSwitch as a back end of the fast path (docs/ovs.md): the kernel's module, without `ovs-vswitchd`.
 //!
-//! `rules` decides about frames and `flows` keeps the decisions within `quota`; these are pure. `kernel` writes them in the
-//! form of `encoding`, and the thread in `upcalls` passes it the frames for which the kernel has no flow.
+//! `rules` decides what happens to a frame, and `flows` stores these decisions within the limits of `quota`; these
+//! three modules do no I/O. `kernel` writes the flows to the kernel, in the format of `encoding`. The thread in
+//! `upcalls` receives the frames for which the kernel has no flow.
 
 mod encoding;
 mod flows;
@@ -65,7 +66,7 @@ pub struct OpenVswitch {
     hops: BTreeMap<u32, NextHop>,
 }
 
-/// A poisoned lock can be ignored: the next reading of the flows corrects the kernel.
+/// Locks the shared state. Poisoning is ignored, because the next [`Kernel::read_back`] corrects the kernel's flows.
 fn lock(kernel: &Mutex<Kernel>) -> MutexGuard<'_, Kernel> {
     kernel.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -200,7 +201,8 @@ impl Backend for OpenVswitch {
 
     fn stop(&mut self) -> Result<()> {
         (self.receiver, self.thread) = (None, None);
-        // Any local user could take the address of a closed socket, and would receive the misses.
+        // The ports are pointed to netlink address 0. Otherwise any local user could bind the address of a closed
+        // socket, and receive the frames that match no flow.
         self.queues = [0; 4];
         for (port, ifindex) in &self.vxlans {
             let _maybe_deleted = self.set_port((*port).into(), &vxlan_name(*port), *ifindex, Queue::Vxlan);
@@ -215,7 +217,7 @@ impl Backend for OpenVswitch {
     }
 
     fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
-        // The caller would remove the encryption of a next hop that such a flow still uses.
+        // A flow that could not be deleted may still use a former next hop, whose encryption the caller would remove.
         ensure!(
             !lock(&self.kernel).has_stale_flows,
             "outdated flows of Open vSwitch are not deleted yet"

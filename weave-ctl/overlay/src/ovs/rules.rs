@@ -15,7 +15,8 @@ use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
 const TTL: u8 = 64;
 /// Bits of a short ID.
 pub(super) const SHORT_ID_MASK: u32 = 0xfff;
-/// Destination that stands for all addresses with these bits: broadcast and IPv6 multicast, but not spanning tree.
+/// Destination that stands for all addresses whose first byte has the two lowest bits set: broadcast and IPv6
+/// multicast, but not the address of the spanning tree protocol.
 pub(super) const GROUPS: Mac = [3, 0, 0, 0, 0, 0];
 
 /// Outer headers of a received VXLAN packet.
@@ -192,7 +193,7 @@ impl Rules {
         decision.unwrap_or_else(Decision::new)
     }
 
-    /// Returns [`Location::peer`] of a known address.
+    /// Returns the location of an address: `None` if unknown, `Some(None)` on this host, else the short ID of its peer.
     pub(super) fn locate(&self, mac: Mac) -> Option<Option<u32>> {
         match self.interfaces.contains(&mac) {
             true => Some(None),
@@ -232,7 +233,8 @@ impl Rules {
         )?;
         let from = sender.map(|sender| sender.short_id);
         if key.macs == Some([[0; 6]; 2]) {
-            // The sender may be unknown, as the address of a peer may change (wire.md 8.3).
+            // A frame with zero MAC addresses is a heartbeat. Its sender may be unknown, as the address of a peer may
+            // change (wire.md 8.3).
             return Ok(Decision {
                 from,
                 to_daemon: true,

@@ -13,7 +13,7 @@ use super::{OnHeartbeat, lock};
 
 /// Maximum number of upcalls from one socket before the others have their turn.
 const BATCH: usize = 64;
-/// Time for one turn of all sockets from which on even few upcalls count as a flood.
+/// If serving all sockets once takes longer than this, the thread pauses as in a flood, however few upcalls there were.
 const LONG_TURN: Duration = Duration::from_millis(5);
 /// Interval at which the flows are read back.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(1);

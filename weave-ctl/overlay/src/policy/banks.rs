@@ -43,7 +43,7 @@ impl Banks {
         Ok(banks)
     }
 
-    /// Reads the maps; returns whether they differ from what was written.
+    /// Reads the maps, and repairs that of the ports. Returns whether any map differed from what was written.
     pub(super) fn reread(&mut self) -> Result<bool, MapsError> {
         let found = self.map.get(&0, 0).map_err(failed(pins::SETTINGS))?;
         let has_other_settings = std::mem::replace(&mut self.settings, found) != found;
@@ -53,6 +53,7 @@ impl Banks {
             | self.rules.reread()?)
     }
 
+    /// Writes the tables into the unused bank, and switches to that bank. Blocks for up to [`SWITCH_GRACE`] first.
     pub(super) fn commit(&mut self, tables: &Tables, flags: u32) -> Result<(), MapsError> {
         let settings = Settings {
             generation: self.settings.generation.wrapping_add(1),

@@ -7,7 +7,8 @@ use weave_common::policy::{FIRST_CLIENT_PORT, ICMP, ICMPV6, TCP, Verdict, test_r
 use weave_common::{host_ip, ip_bytes};
 use weave_policy::explain::Probe;
 
-// Layout of `struct __sk_buff`, in words of 32 bits. The kernel demands room for all of it.
+// Offset of the field `cb` in `struct __sk_buff`, and size of the output buffer, both in words of 32 bits. The kernel
+// demands room for the whole structure.
 const CB: usize = 12;
 const CONTEXT_WORDS: usize = 128;
 

@@ -211,6 +211,7 @@ impl Flow {
             && segment.seq == self.next
             && segment.payload <= first.payload
             && first.headers - L3 + self.total + segment.payload <= MAX_IP
+            // Acknowledgement number and header length; window; urgent pointer and options.
             && self.has_same_bytes(frame, l4 + 8..l4 + 13)
             && self.has_same_bytes(frame, l4 + 14..l4 + 16)
             && self.has_same_bytes(frame, l4 + 18..first.headers)

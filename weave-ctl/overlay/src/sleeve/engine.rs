@@ -49,7 +49,7 @@ pub struct KnownMac {
     pub mac: Mac,
     /// Peer on whose host the address is. May be this host.
     pub peer: PeerName,
-    /// Time since a frame with this source address was last seen, rounded to minutes.
+    /// Time since a frame with this source address was last seen. May be up to a minute too long.
     pub age: Duration,
 }
 
@@ -227,7 +227,8 @@ impl Engine {
         self.ifindex
     }
 
-    /// Error of a thread that has ended. Sleeve does not work until [`Engine::restart`].
+    /// Error of a thread that has ended, or `None` while all threads run. After an error, sleeve does not work until
+    /// [`Engine::restart`].
     #[must_use]
     pub fn error(&self) -> Option<String> {
         let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -323,7 +324,7 @@ impl Engine {
             .map(|connection| connection.shared.traffic.get())
     }
 
-    /// Returns the MAC addresses that the threads have learnt.
+    /// Returns the MAC addresses that the threads have learnt, after removing the expired ones from the table.
     #[must_use]
     pub fn macs(&self) -> Vec<KnownMac> {
         let now = self.context.now();

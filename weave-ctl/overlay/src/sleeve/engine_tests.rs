@@ -243,6 +243,8 @@ async fn move_interface(from: &Netns, to: &Netns, dev: &str) {
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 }
 
+/// Builds forwarding tables. `unicast` has the connection for each destination; `floods` has, for each origin of
+/// broadcasts, the neighbours that get a copy.
 fn tables(peers: &[&Host], unicast: &[(&Host, ConnId)], floods: &[(&Host, &[(&Host, ConnId)])]) -> Tables {
     let hop = |conn: &ConnId| NextHop::Sleeve(*conn);
     let hops = |to: &[(&Host, ConnId)]| to.iter().map(|(host, conn)| (host.name, hop(conn))).collect();
@@ -291,8 +293,6 @@ async fn check_transfers(headers: Headers) {
         return;
     };
     let mtu = 1500 - headers.mtu_overhead();
-    // The larger payloads exceed the MTU. Without DF, which ping does not set here, the packets are
-    // fragmented.
     for bytes in [0, 56, 1300] {
         a.assert_ping(&b, bytes).await;
         b.assert_ping(&a, bytes).await;
@@ -300,6 +300,7 @@ async fn check_transfers(headers: Headers) {
     for host in [&a, &b] {
         host.set_mtu(mtu).await;
     }
+    // This packet exceeds the TAP's MTU, so the kernel fragments it.
     a.assert_ping(&b, 9000).await;
     a.assert_transfer(&b, 8 << 20).await;
     b.assert_transfer(&a, 8 << 20).await;
@@ -550,7 +551,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     .await
     .unwrap();
     a.assert_ping(&b, 56).await;
-    // Another worker may have answered the ping.
+    // The answer does not show that all datagrams were processed: another worker may have handled the ping.
     b.wait_for("each kind of drop", |b| {
         let counters = b.engine.counters();
         counters.drop_malformed > 0 && counters.drop_forged > 0 && counters.drop_unknown_sender > 0

@@ -1,9 +1,8 @@
 //! Sleeve path of one connection: heartbeats, fragmentation test and path MTU (wire.md 6.5 to 6.7). Pure
 //! state machine.
 //!
-//! Unlike in Weave Net 2, the path never fails for good: silence makes the path unhealthy, and the next
-//! heartbeat makes it healthy again. Peers that are slow to answer receive the same packets as from Weave Net
-//! 2.
+//! Unlike in Weave Net 2, the path never fails for good: silence makes the path unhealthy, and the next heartbeat makes
+//! it healthy again. With Weave Net's heartbeat intervals, the remote receives the same packets as from Weave Net 2.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,7 +22,8 @@ pub(crate) const CONTROL_FRAGMENTATION: u8 = 2;
 /// order.
 pub(crate) const CONTROL_MTU: u8 = 3;
 
-/// Interval between fragmentation tests, and between MTU provocations.
+/// Interval between fragmentation tests, and between MTU provocations: oversized frames that make the kernel report the
+/// path's MTU.
 const TEST_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of tests acknowledged in one second. An MTU search sends about 20 tests; more must not fill
 /// the control connection.
@@ -147,7 +147,8 @@ impl Forwarder {
         self.timing.last_received()
     }
 
-    /// Handles a change of the overlay in use: on standby, frames use the fast path.
+    /// Handles a change of the overlay in use. `standby` means that frames use the fast path; sleeve then tests its MTU
+    /// less often.
     pub(crate) fn set_standby(&mut self, now: Now, standby: bool) {
         self.search.set_standby(now, standby);
     }
@@ -185,7 +186,8 @@ impl Forwarder {
     /// Handles an event reported by the worker threads.
     pub(crate) fn on_event(&mut self, now: Now, event: PathEvent) -> Vec<Action> {
         self.track_changes(|this, actions| match event {
-            // The local address is that of the TCP connection, so that the other family cannot be answered.
+            // Packets are sent from the local address of the TCP connection, so a heartbeat from the other address
+            // family could not be answered.
             PathEvent::Heartbeat { conn_uid, from }
                 if conn_uid == this.conn_uid && from.is_ipv6() == this.headers.ipv6 =>
             {

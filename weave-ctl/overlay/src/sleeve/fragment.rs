@@ -53,7 +53,7 @@ fn header(frame: &[u8]) -> Option<(&[u8], usize)> {
     let packet = frame.get(ETH_LEN..).filter(|_| frame[12..14] == [8, 0])?;
     let [first, _, high, low, ..] = *packet.first_chunk::<20>()?;
     let length = match usize::from(u16::from_be_bytes([high, low])) {
-        // The kernel writes 0 in packets too long for the field.
+        // The kernel writes 0 if the length does not fit into the 16-bit field.
         0 => packet.len(),
         length => length,
     };

@@ -37,7 +37,7 @@ fn handling(kind: Kind, len: usize, limits: Limits, flooded: bool) -> Handling {
         Kind::Ipv4 { df: false } if limits.fragmentation => Handling::SendFragmentable,
         Kind::Ipv4 { df: false } if fits => Handling::SendDf,
         Kind::Ipv4 { df: false } => Handling::Fragment,
-        // Weave Net 2 sends such packets, and they get lost (wire.md 12.17).
+        // Weave Net 2 sends oversized IPv6 packets without an ICMP error, and they get lost (wire.md 12.17).
         Kind::Ipv6 if !fits_in(limits.mtu.max(IPV6_MIN_MTU)) && !flooded => Handling::ReportTooBig,
         Kind::Ipv6 | Kind::Other => Handling::SendFragmentable,
     }
@@ -87,7 +87,7 @@ impl FrameSender {
             return;
         };
         for (neighbour, next_hop) in &tree.hops {
-            // The BPF programs have sent the copies for the fast path.
+            // If there is a fast path, it has already sent the copies for its own next hops.
             let in_userspace =
                 self.context.source == FrameSource::Bridge || matches!(next_hop, NextHop::Sleeve(_));
             if in_userspace && *neighbour != peers.dst {

@@ -52,6 +52,7 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
         return None;
     }
     let quoted = &packet.payload[..packet.payload.len().min(8)];
+    // Type 3, code 4: "fragmentation needed".
     let mut icmp = vec![3, 4, 0, 0, 0, 0];
     icmp.extend_from_slice(&mtu.to_be_bytes());
     icmp.extend_from_slice(header);
@@ -99,6 +100,7 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
         .len()
         .min(usize::from(IPV6_MIN_MTU) - IPV6_HEADER_LEN - ICMP_HEADER_LEN)];
     let length = (ICMP_HEADER_LEN + quoted.len()) as u16;
+    // Type 2: "packet too big".
     let mut icmp = vec![2, 0, 0, 0];
     icmp.extend_from_slice(&u32::from(mtu.max(IPV6_MIN_MTU)).to_be_bytes());
     icmp.extend_from_slice(quoted);
@@ -126,11 +128,14 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
 fn may_be_answered(mut next: u8, mut rest: &[u8]) -> bool {
     loop {
         let length = match (next, rest) {
+            // ICMPv6: types below 128 are errors, and 137 is a redirect.
             (58, [kind, ..]) => return *kind >= 128 && *kind != 137,
             (58, []) => return false,
             // Hop-by-hop options, routing, destination options.
             (0 | 43 | 60, [_, length, ..]) => (usize::from(*length) + 1) * 8,
+            // Fragment header with offset 0.
             (44, [_, _, high, low, ..]) if u16::from_be_bytes([*high, *low]) >> 3 == 0 => 8,
+            // Authentication header.
             (51, [_, length, ..]) => (usize::from(*length) + 2) * 4,
             (0 | 43 | 44 | 51 | 60, _) => return false,
             _ => return true,

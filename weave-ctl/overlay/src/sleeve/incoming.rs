@@ -52,8 +52,8 @@ struct BatchCache {
     local: Option<[u8; 6]>,
 }
 
-/// Returns whether this connection is the one on which broadcasts of `src` arrive along the tree. Only these
-/// are relayed.
+/// Returns whether the broadcast tree of `src` reaches this host over `connection`. Broadcasts that arrive on other
+/// connections are not relayed.
 fn on_tree(snapshot: &Snapshot, connection: &Connection, src: PeerName) -> bool {
     let tree = snapshot.tables.floods.get(&src);
     tree.is_some_and(|tree| tree.from == Some(connection.remote))
@@ -235,6 +235,7 @@ impl Incoming {
                 if !snapshot.tables.known.contains(&src) {
                     return counters.drop_unknown_peer.count();
                 }
+                // The leaf flag tells the fast path to deliver a broadcast here, but not to relay it.
                 let leaf = if on_tree(snapshot, connection, src) {
                     0
                 } else if context.source == FrameSource::Ovs {
@@ -303,8 +304,8 @@ impl Incoming {
             .send(snapshot, *next_hop, peers, &Frames::single(frame), false);
     }
 
-    /// Delivers a frame to this host. In bridge mode, also relays frames whose destination is not known to be
-    /// here (wire.md 6.9).
+    /// Delivers a frame to this host. With [`FrameSource::Bridge`], also relays frames whose destination is not known
+    /// to be here (wire.md 6.9).
     fn deliver(
         &mut self,
         snapshot: &Snapshot,
@@ -322,7 +323,7 @@ impl Incoming {
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
             return context.counters.drop_bad_source_mac.count();
         }
-        // The BPF programs learn the address from the tag.
+        // If the frame gets a VLAN tag, the fast path learns the source address instead.
         if tag.is_none() && self.batch.learnt != Some((src_mac, src)) {
             match self.macs.learn_remote(src_mac, src, context.now()) {
                 Ok(Some(_)) => context.counters.moved.count(),

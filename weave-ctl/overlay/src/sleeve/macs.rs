@@ -76,7 +76,7 @@ impl Macs {
         self.learn(mac, Location::Peer(peer), now)
     }
 
-    /// Sets the addresses of containers' interfaces on this host.
+    /// Sets the addresses of containers' interfaces on this host, and forgets entries that place them at another peer.
     pub(crate) fn set_container_macs(&self, macs: BTreeSet<Mac>) {
         if *self.container_macs() == macs {
             return;
@@ -116,7 +116,8 @@ impl Macs {
         self.retain(|entry| entry.location != Location::Peer(peer));
     }
 
-    /// Returns all addresses in order, with the time at which each was last seen, which may be up to a minute out of date.
+    /// Returns all addresses in ascending order, with the time at which each was last seen, which may be up to a minute
+    /// out of date.
     #[must_use]
     pub(crate) fn list(&self) -> Vec<(Mac, Location, Now)> {
         let mut list = Vec::new();

@@ -55,7 +55,8 @@ pub const SLEEVE: &str = "sleeve";
 
 /// Destination MAC address of spanning tree frames.
 pub(crate) const SPANNING_TREE: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0];
-/// Replacement of [`weave_common::LEAF_TAG`] for Open vSwitch, which cannot match that bit.
+/// Bit of the VLAN tag that tells Open vSwitch not to relay a broadcast. It replaces [`weave_common::LEAF_TAG`], which
+/// Open vSwitch cannot match.
 pub(crate) const OVS_LEAF_TAG: u16 = 0x2000;
 
 /// Special frame: a frame between two neighbours for tests of the path. Zero MAC addresses, type zero
@@ -210,7 +211,8 @@ pub enum FrameSource {
     /// address, deliver the frame, and relay broadcasts unless the tag has [`weave_common::LEAF_TAG`].
     Bpf,
     /// Open vSwitch. As with [`FrameSource::Bpf`], but two 802.1Q tags replace the prefix: the first has the short ID
-    /// of the destination peer, the second that of the source peer. A priority of 1 marks a leaf.
+    /// of the destination peer, the second that of the source peer. In frames written to the TAP, a VLAN priority of 1
+    /// marks broadcasts that must not be relayed.
     Ovs,
     /// The worker threads, because the TAP is an ordinary port of the bridge. The threads learn and look up
     /// MAC addresses (wire.md 6.9), send broadcasts to all next hops, and relay received broadcasts.

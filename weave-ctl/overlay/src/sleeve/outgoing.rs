@@ -202,9 +202,8 @@ fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
     SleevePrefix::read(head)
 }
 
-/// Returns the frame behind the prefix. The kernel puts the VLAN tag 12 bytes behind the start of the prefix,
-/// which is 4 bytes behind the start of the frame. The tag is moved to its place, 12 bytes behind the start
-/// of the frame.
+/// Returns the frame behind the prefix. The kernel inserts a VLAN tag at offset 12 of the data, without knowing about
+/// the 8-byte prefix. The tag therefore lies at offset 4 of the frame, and is moved to offset 12.
 fn without_prefix(data: &mut [u8]) -> Option<&mut [u8]> {
     let flags = SleevePrefix::read(data)?.flags;
     let frame = data.get_mut(PREFIX_LEN..)?;

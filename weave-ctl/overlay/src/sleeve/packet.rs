@@ -15,7 +15,7 @@ pub(crate) const ETH_LEN: usize = 14;
 pub(crate) const NUMBER_LEN: usize = 8;
 /// Bytes in front of the first record of an unencrypted packet.
 pub(crate) const PLAIN_OVERHEAD: usize = NAME_LEN;
-/// Bytes in front of the first record of an encrypted packet: name, packet number, tag.
+/// Bytes in front of the first record of an encrypted packet: name, packet number, authentication tag.
 pub(crate) const SEALED_OVERHEAD: usize = NAME_LEN + NUMBER_LEN + super::cipher::TAG_LEN;
 /// Maximum UDP payload over IPv4, in bytes; also used over IPv6.
 pub(crate) const MAX_PAYLOAD: u16 = 65507;
@@ -208,8 +208,8 @@ pub(crate) fn append_special(packet: &mut Vec<u8>, src: PeerName, dst: PeerName,
 pub(crate) enum Kind {
     /// Frame of a container.
     Data,
-    /// Special frame, valid only if sent by the neighbour itself to this host. A provocation that arrives has
-    /// the format of an MTU test, and is treated as one.
+    /// Special frame, valid only if sent by the neighbour itself to this host. A [`SpecialFrame::MtuProvocation`] has
+    /// the format of an MTU test, and is treated as one if it arrives.
     Special(SpecialFrame),
     /// Fragmentation test with bytes other than zero, or another malformed special frame: to be dropped.
     Damaged,

@@ -86,7 +86,8 @@ impl Search {
         }
     }
 
-    /// Handles a change of the overlay in use. When frames return to this path, its MTU is tested at once.
+    /// Handles a change of the overlay in use; `standby` means that frames use another path. When frames return to this
+    /// path, its MTU is tested at once.
     pub(crate) fn set_standby(&mut self, now: Now, standby: bool) {
         if std::mem::replace(&mut self.standby, standby) != standby {
             let next = if standby {
@@ -111,7 +112,7 @@ impl Search {
             .then_some(self.max_payload.saturating_add(self.headers.ip_udp()))
     }
 
-    /// Returns whether a search is under way because packets of some size do not arrive.
+    /// Returns whether the current test has been lost so often that its size is the likely cause.
     #[must_use]
     pub(crate) fn is_searching(&self) -> bool {
         self.test.is_some_and(|test| test.sent > MAX_LOST_TESTS)
@@ -178,7 +179,7 @@ impl Search {
         self.bisect(now, purpose)
     }
 
-    /// Handles the timers that have expired by `now`.
+    /// Handles the timers that have expired by `now`. Returns the overlay MTU to test now, if any.
     pub(crate) fn tick(&mut self, now: Now) -> Option<u16> {
         let Some(test) = &mut self.test else {
             self.verify_at.filter(|at| *at <= now)?;

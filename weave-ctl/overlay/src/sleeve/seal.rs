@@ -83,8 +83,8 @@ impl Sealer {
         let Some((head, records)) = packet.split_first_chunk_mut::<SEALED_OVERHEAD>() else {
             return Err(SealError::Short(len));
         };
-        // The numbers need to be unique only, so that no memory ordering is required. A wrap to zero would
-        // take as many failed attempts as there are numbers.
+        // The numbers only have to be unique, so no memory ordering is required. The counter keeps growing after the
+        // last number, but would wrap to zero only after 2^63 further calls.
         let number = self.next[usize::from(df)].fetch_add(1, Ordering::Relaxed);
         if number & DF != 0 {
             return Err(SealError::Exhausted);

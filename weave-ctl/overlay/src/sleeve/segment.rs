@@ -19,7 +19,7 @@ pub(crate) const GSO_TCPV4: u8 = 1;
 pub(crate) const GSO_TCPV6: u8 = 4;
 /// Type of [`VnetHeader`]: UDP datagrams of equal size.
 pub(crate) const GSO_UDP_L4: u8 = 5;
-/// Flag in the type: only the first segment has the CWR flag.
+/// Flag in [`VnetHeader::gso_type`]: the packet has TCP's CWR flag, which only the first segment keeps.
 const GSO_ECN: u8 = 0x80;
 
 /// Offset of the checksum in the TCP header, in bytes.
@@ -86,7 +86,9 @@ pub(crate) struct Frames<'a> {
 
 #[derive(Debug, Clone, Copy)]
 struct Segmentation {
+    /// Offset of the IP header in the frame, in bytes.
     l3: usize,
+    /// Offset of the TCP or UDP header in the frame, in bytes.
     l4: usize,
     v6: bool,
     tcp: bool,

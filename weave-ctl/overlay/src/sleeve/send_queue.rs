@@ -318,7 +318,7 @@ fn transmit(context: &ThreadContext, connection: &Connection, df: bool, packets:
                 context.counters.sent_batches.count();
                 context.counters.sent_packets.count();
             }
-            // The remaining packets have the same length.
+            // The remaining packets are dropped too: all but the last have the same length.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
                 return on_send_error(context, connection, df, &error, count - done as u64);
             }
@@ -340,7 +340,7 @@ fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, err
     }
 }
 
-/// Reports the kernel's path MTU to a neighbour to the daemon's event loop.
+/// Asks the kernel for the MTU of the path to a neighbour, and reports it to the daemon's event loop.
 pub(crate) fn report_path_mtu(context: &ThreadContext, connection: &Connection) {
     if let Some(remote) = connection.state.remote
         && let Ok(path_mtu) = path_mtu(connection.state.local, remote)

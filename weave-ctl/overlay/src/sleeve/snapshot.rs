@@ -41,8 +41,8 @@ pub(crate) struct Shared {
     reports: [AtomicU64; 2],
 }
 
-/// Maximum number of events of each kind reported for one connection in [`REPORT_PERIOD_MS`]. Without
-/// encryption, any host can send special frames.
+/// Maximum number of events reported for one connection in [`REPORT_PERIOD_MS`], counted separately for the neighbour
+/// and for unauthenticated senders. Without encryption, any host can send special frames.
 const MAX_REPORTS: u64 = 32;
 /// Length of the rate limit's period, in milliseconds.
 const REPORT_PERIOD_MS: u64 = 100;

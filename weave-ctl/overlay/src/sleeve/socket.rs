@@ -175,7 +175,8 @@ impl AsFd for Socket {
     }
 }
 
-/// Control messages of `sendmmsg`, laid out as `CMSG_NXTHDR` expects them. `P` has the source address.
+/// Control messages of `sendmmsg`, laid out as `CMSG_NXTHDR` expects them. `P` is the `pktinfo` struct with the source
+/// address.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Controls<P> {
@@ -330,7 +331,7 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
 pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     let socket = RawSocket::new(Domain::for_address(remote), Type::DGRAM, Some(Protocol::UDP))?;
     sockopt::set_df(&socket, remote.ip(), true)?;
-    // A link-local address needs the zone of the remote one.
+    // The source address is built from `remote` to keep its scope ID, which a link-local address needs.
     let mut from = weave_types::socket_address::with_port(remote, 0);
     from.set_ip(local);
     socket.bind(&from.into())?;
@@ -357,8 +358,8 @@ pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     }
 }
 
-/// Waits until a descriptor is readable or closed, or a signal arrives. Returns which descriptors are ready. Missing ones
-/// never are.
+/// Waits until a descriptor is readable or closed, or a signal arrives. Returns which descriptors are ready. An entry
+/// that is `None` is never ready.
 pub(crate) fn wait<const N: usize>(on: [Option<BorrowedFd<'_>>; N]) -> io::Result<[bool; N]> {
     let mut polled = on.map(|fd| libc::pollfd {
         // The kernel ignores negative descriptors.

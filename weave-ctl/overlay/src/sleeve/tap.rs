@@ -30,8 +30,8 @@ impl Tap {
             })
             .enable(false)
             .build_sync()?;
-        // The kernel must not send IPv6 announcements through the TAP. The file does not exist if the kernel
-        // has no IPv6.
+        // Mode 1 gives the TAP no link-local address, so the kernel sends no IPv6 announcements through it. The file
+        // does not exist if the kernel has no IPv6.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/addr_gen_mode"), "1");
         first.enabled(true)?;
         let mut all = vec![first];

@@ -46,6 +46,7 @@ impl VxlanOut {
             self.flush();
         }
         let start = self.buffer.len();
+        // VXLAN header (RFC 7348): the flag "VNI is valid", then the 24-bit VNI.
         self.buffer.extend_from_slice(&[8, 0, 0, 0]);
         self.buffer.extend_from_slice(&(vni << 8).to_be_bytes());
         self.buffer.resize(start + HEADER_LEN + len, 0);

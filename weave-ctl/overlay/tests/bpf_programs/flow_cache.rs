@@ -10,7 +10,7 @@ const UNDERLAY: &str = "weave_underlay";
 
 type Change = fn(&mut Fixture);
 
-/// Returns programs that always run on one CPU, and so with one cache.
+/// Pins this thread to its CPU and returns a fixture. Each CPU has its own flow cache, and a test must stay with one.
 fn on_one_cpu(test: &str) -> Option<Fixture> {
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu().unwrap()).unwrap();
@@ -29,7 +29,8 @@ impl Fixture {
         self.set_remote_mac(REMOTE_MAC, THEIR_ID);
     }
 
-    /// Passes a packet that the program forwards, and so caches.
+    /// Creates the two containers, and passes a packet to the program twice, which fills the cache and then uses it.
+    /// Returns the verdict and the resulting packet.
     fn cache(&mut self, program: &str, packet: &[u8]) -> (u32, Vec<u8>) {
         self.two_containers(&["10.32.0.1", "fd00::1"]);
         let result = self.tc(program, packet);
@@ -91,7 +92,7 @@ fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
             other[bit / 8] ^= 1 << (bit % 8);
             fixture.cache(program, packet);
             let cached = fixture.tc(program, &other);
-            // Frames from an unknown address have no shortcut.
+            // Frames from an unknown MAC address bypass the cache, so this gives the uncached result.
             fixture.maps.set_mac(MacKey::new(source), None).unwrap();
             assert_eq!(cached, fixture.tc(program, &other), "{program}, bit {bit}");
         }

@@ -171,7 +171,7 @@ fn packets_for_other_peers_are_relayed() {
         XDP_DROP
     );
 
-    // The VXLAN device of the host changes to IPv4.
+    // A packet for an IPv4 neighbour is left to the host's VXLAN device, which replaces the outer headers.
     let before = fixture.maps.counters().unwrap();
     let packet = vxlan(THEIR_IP, IPV4_PEER, THEIR_ID, 64, &frame);
     assert_eq!(fixture.xdp(&packet).0, XDP_PASS);

@@ -11,7 +11,7 @@ fn pinned_maps_with_another_layout_are_not_reused() {
     assert!(!fixture.loaded.adopted);
     let again = loader::load(&dir).unwrap();
     assert!(again.adopted, "same version: state is kept");
-    // A map of another layout has the name of the pinned map.
+    // Simulates another layout: the map SENDERS is pinned under the name PEERS.
     let pin = loader::maps_dir(&dir).join("PEERS");
     std::fs::remove_file(&pin).unwrap();
     std::fs::rename(loader::maps_dir(&dir).join("SENDERS"), &pin).unwrap();

@@ -100,7 +100,8 @@ fn questions_for_a_known_address_are_not_flooded() {
                 return Treatment::Answered;
             }
             if counted.contains(&(to_owner, 1)) {
-                // Behind the VXLAN header of an IPv6 packet. The device adds that of ARP.
+                // The frame is at the end of the output: an IPv6 packet already has its VXLAN header, while ARP gets it
+                // later from the VXLAN device.
                 let inner = &out[out.len() - frame.len()..];
                 assert_eq!(inner, [&REMOTE_MAC, &frame[6..]].concat(), "{to_owner}");
                 return Treatment::ToOwner;
@@ -109,7 +110,8 @@ fn questions_for_a_known_address_are_not_flooded() {
             Treatment::Flooded
         };
         let receive_from_owner = |fixture: &mut Fixture| {
-            // As the VXLAN device delivers it. The program of a port learns in the same way.
+            // The answer is left to the VXLAN device, which this test does not have. The program of a port learns the
+            // owner in the same way, so it is run instead.
             let packet = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &answer);
             assert_eq!(
                 fixture.tc("weave_underlay", &packet).0,

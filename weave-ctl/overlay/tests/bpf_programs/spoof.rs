@@ -158,7 +158,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         fixture.mac(spoofed_mac).is_none(),
         "the address of a dropped frame must not be learnt"
     );
-    // Containers with any address, without address, and without restriction.
+    // A container that may use any IP address, one without IPv4 addresses, and one without source validation.
     for (source, passes) in [
         (Some(source(&identity(None))), true),
         (Some(source(&identity(Some(&[])))), false),
@@ -413,7 +413,8 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             assert!(counted.contains(&(counter, 1)), "{what}: {counted:?}");
         }
     }
-    // A container with any address is not a router either; one without a check may be one.
+    // Even a container that may use any address must not send router advertisements. Only a container without source
+    // validation may.
     let any = Identity {
         mac: LOCAL_MAC,
         addrs: None,

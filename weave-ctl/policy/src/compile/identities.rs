@@ -32,7 +32,7 @@ pub(super) struct Identities<'a> {
     pub(super) representatives: BTreeMap<u32, Remote<'a>>,
     /// Identities of containers, nodes and this host.
     known: BTreeSet<u32>,
-    /// Identities that each peer of a rule matches, as far as needed.
+    /// Cache of the identities that each peer of a rule matches.
     matched: HashMap<&'a Peer, BTreeSet<u32>>,
 }
 

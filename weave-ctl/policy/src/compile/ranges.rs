@@ -19,7 +19,8 @@ impl Decisions {
 
     /// Evaluates the rules at the positions `matching`, whose peers include `remote`.
     pub(super) fn new(set: &RuleSet<'_>, remote: &Remote<'_>, matching: impl Iterator<Item = usize>) -> Self {
-        // The kernel recognises packets of the host by their origin, not by their address.
+        // For ingress, the BPF programs recognise packets of the host by their origin, so the host's address matters
+        // only for egress.
         let is_host = remote.is_host && set.direction == Direction::Egress;
         let ranges = matching.flat_map(|position| {
             let ranges = set.rules[position].ports(set.subject, remote);
@@ -67,7 +68,8 @@ impl Decisions {
     }
 }
 
-/// Returns the fewest prefixes that cover a range: first port, and length in bits.
+/// Returns the fewest prefixes that cover a range: first port, and length in bits (up to 8 of the protocol, then 16 of
+/// the port number).
 pub(super) fn prefixes(mut range: Range<u32>) -> impl Iterator<Item = (Port, u8)> {
     std::iter::from_fn(move || {
         let first = range.start;

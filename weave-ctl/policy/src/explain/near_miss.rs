@@ -38,7 +38,7 @@ pub(super) fn closest(
         if placed.order() > denying.order() {
             differences.push(format!("`{}` did not come first", denying.document.id.name));
         }
-        // A rule without differences was skipped by a Pass.
+        // A rule that matches in every respect was skipped by a `Pass` rule, and is not suggested.
         (!differences.is_empty()).then_some((differences, is_foreign, placed))
     });
     let (differences, _, placed) =

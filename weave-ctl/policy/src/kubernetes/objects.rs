@@ -115,7 +115,8 @@ fn pod(value: &Value) -> Option<Pod> {
 
 fn service(value: &Value) -> Service {
     let spec = &value["spec"];
-    // Anybody who may create a Service can name any external address, but kube-proxy then really redirects it.
+    // External addresses count although the creator of a Service can choose them freely, because kube-proxy redirects
+    // them all the same.
     let own = items(&spec["clusterIPs"])
         .chain([&spec["clusterIP"]])
         .chain(items(&spec["externalIPs"]));

@@ -1,4 +1,4 @@
-//! Measures durable writes of 4 KB, which limit the latency of all requests that are saved to disk.
+//! Measures durable writes of 4 KB, which set a lower bound for the latency of all requests that are saved to disk.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,7 +1,6 @@
 //! `cargo xtask bench control`: performance, memory and traffic of the control plane.
 //!
-//! Uses real daemons on hosts of labs. The table shows results of Weave Net on a comparable machine beside the
-//! results.
+//! Uses real daemons on hosts of labs. For comparison, the table also shows results of Weave Net on a similar machine.
 
 mod cluster;
 pub mod disk;
@@ -22,12 +21,16 @@ use crate::shell::{heading, target};
 
 /// Results of Weave Net 2.8.1 on two cores, medians of three runs.
 mod weave_net {
+    /// Requests per second.
     pub const ALLOCATIONS: f64 = 1470.0;
     pub const FREES: f64 = 1420.0;
+    /// Latency of an allocation, in microseconds.
     pub const P50: f64 = 570.0;
     pub const P99: f64 = 3600.0;
+    /// Resident memory in MB, without addresses and with 1000.
     pub const MEMORY: f64 = 52.0;
     pub const MEMORY_1000: f64 = 61.0;
+    /// Seconds until one daemon answers, and until three have converged.
     pub const LAUNCH: f64 = 0.28;
     pub const THREE_PEERS: f64 = 1.4;
     /// CPU seconds per minute.

@@ -35,7 +35,8 @@ pub struct Rates {
     pub launch: f64,
     pub allocate: Series,
     pub free: Series,
-    /// Speed of the disk before and after the series.
+    /// Latency of the disk, measured before and after the series: the mean of both medians, and the worse 99th
+    /// percentile.
     pub disk: Disk,
     /// Resident memory before the first and after the last allocation, in MB.
     pub memory_before: f64,
@@ -90,7 +91,7 @@ pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<Rate
     })
 }
 
-/// Runs this program on the host, on the last core.
+/// Runs [`load`] in a new process in the host's network namespace, pinned to the last core.
 fn run_load_client(host: &Host, task: &str, addresses: usize, connections: usize) -> Result<Series> {
     let current_exe = std::env::current_exe()?;
     let core = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);

@@ -32,7 +32,8 @@ pub(super) struct RecentDenials {
 }
 
 impl Kernel {
-    /// Answers `weave policy watch`.
+    /// Answers `weave policy watch` with the lines added since `cursor`, which comes from the previous reply. Without a
+    /// cursor, the reply contains only the current cursor.
     pub(in crate::policy) async fn denials_since(&self, cursor: Option<u64>) -> Reply {
         let mut state = self.0.lock().await;
         state.read_samples();
@@ -155,6 +156,7 @@ impl State {
         if recent.logged.len() < MAX_LOGGED {
             recent.logged.push_back(Instant::now());
             if is_denied {
+                // Same wording as Weave Net's network policy controller (NPC).
                 tracing::warn!("{protocol} connection from {from} to {to} blocked by Weave NPC.");
             }
             tracing::info!("network policy: {line}");

@@ -12,7 +12,8 @@ use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 
-/// Ends the connections at these ports that the old policy allowed and the new one denies. `worlds`: old, then new.
+/// Ends the connections that the old policy allowed and the new one denies. `worlds`: the old and the new policy
+/// snapshot; `ports`: interface indices of the containers to check.
 pub(super) async fn end_forbidden(nl: &Netlink, bpf_dir: &Path, worlds: [Arc<World>; 2], ports: Vec<u32>) {
     if ports.is_empty() {
         return;

@@ -11,8 +11,8 @@ use super::TAG_LEN;
 
 /// Salt of the key derivation.
 const SALT: &[u8] = b"weave sleeve aes-gcm";
-/// Number of low bits of the packet number that share a key. The other bits are the epoch. One key of GCM should not
-/// protect more packets (RFC 9001 section 6.6).
+/// Number of low bits of the packet number that share a key. The other bits are the epoch, which selects the key. One
+/// GCM key should not protect more than 2^23 packets (RFC 9001 section 6.6).
 const EPOCH_SHIFT: u32 = 23;
 
 /// Returns whether this processor has instructions for AES-GCM.

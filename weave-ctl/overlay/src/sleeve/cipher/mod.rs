@@ -1,7 +1,8 @@
 //! XSalsa20-Poly1305 (NaCl secretbox) for one direction of one connection.
 //!
-//! XSalsa20 derives a subkey from the key and the first 16 bytes of the nonce. These bytes are constant here,
-//! so that each packet costs no more than Salsa20 with the last 8 bytes of the nonce, the packet number.
+//! XSalsa20 derives a subkey from the key and the first 16 bytes of the nonce. These bytes are constant here, so the
+//! subkey is derived only once. Each packet then needs only Salsa20 with the last 8 bytes of the nonce, the packet
+//! number.
 
 pub(crate) mod gcm;
 mod poly1305;
