@@ -160,7 +160,7 @@ pub fn count_sent(via: u32, size: Size) {
         }
     }
     if let Some(flag) = TRAFFIC.get_ptr_mut(via) {
-        // SAFETY: an aligned integer of the map. If two CPUs find it zero, the controller gets the event twice.
+        // SAFETY: an aligned integer of the map. If two CPUs find it zero, the daemon gets the event twice.
         unsafe {
             if *flag == 0 && EVENTS.output(Heartbeat::traffic(via), 0).is_ok() {
                 *flag = 1;

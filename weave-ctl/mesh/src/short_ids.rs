@@ -15,7 +15,6 @@ struct Slot {
     owner: Option<PeerName>,
     /// Other peers that claim the same short ID.
     others: BTreeSet<PeerName>,
-    ever_owned: bool,
 }
 
 /// Consequences of a change of the table.
@@ -23,8 +22,6 @@ struct Slot {
 pub(crate) struct Effect {
     /// The short ID has a new owner, or none, or its first one.
     pub(crate) changed: bool,
-    /// The short ID had another owner before, so forwarding state that was cached for it is out of date.
-    pub(crate) invalidate: bool,
     /// Peer that should pick a new short ID: it has lost this one, or a peer with a lower name claims it.
     pub(crate) displaced: Option<PeerName>,
 }
@@ -78,17 +75,13 @@ impl ShortIds {
                 slot.owner = Some(peer);
                 Effect {
                     changed: true,
-                    invalidate: true,
                     displaced: Some(owner),
                 }
             }
             None => {
-                let invalidate = slot.ever_owned;
-                slot.ever_owned = true;
                 slot.owner = Some(peer);
                 Effect {
                     changed: true,
-                    invalidate,
                     displaced: None,
                 }
             }
@@ -111,7 +104,6 @@ impl ShortIds {
         }
         Effect {
             changed: true,
-            invalidate: slot.owner.is_some(),
             displaced: None,
         }
     }
@@ -134,7 +126,6 @@ impl ShortIds {
         let changed = self.owner(id) != before;
         Effect {
             changed,
-            invalidate: changed,
             displaced: None,
         }
     }
@@ -190,11 +181,11 @@ mod tests {
     fn events() {
         let id = ShortId::new(0).unwrap();
         let mut table = ShortIds::default();
-        let first = Effect {
+        let only_changed = Effect {
             changed: true,
             ..Effect::default()
         };
-        assert_eq!(table.claim(id, peer(5)), first, "never used");
+        assert_eq!(table.claim(id, peer(5)), only_changed, "first claim");
         assert_eq!(
             table.claim(id, peer(7)),
             Effect::default(),
@@ -204,7 +195,6 @@ mod tests {
             table.claim(id, peer(3)),
             Effect {
                 changed: true,
-                invalidate: true,
                 displaced: Some(peer(5))
             },
             "lower name wins"
@@ -214,7 +204,6 @@ mod tests {
             table.release(id, peer(3)),
             Effect {
                 changed: true,
-                invalidate: true,
                 displaced: None
             }
         );
@@ -224,13 +213,12 @@ mod tests {
             Effect::default(),
             "a non-owner disappears"
         );
-        assert_eq!(table.release(id, peer(5)), first, "no others: free but used");
+        assert_eq!(table.release(id, peer(5)), only_changed, "no others: free");
         assert_eq!(table.owner(id), None);
         assert_eq!(
             table.claim(id, peer(9)),
             Effect {
                 changed: true,
-                invalidate: true,
                 displaced: None
             }
         );

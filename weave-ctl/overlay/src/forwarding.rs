@@ -32,8 +32,8 @@ pub struct FastPath {
     pub vxlan_ifindex: u32,
     /// Maximum inner IP packet size, in bytes.
     pub mtu: u32,
-    /// The path drops IP fragments of VXLAN packets ([`NextHop::NARROW`]). Packets longer than `mtu` are left to
-    /// userspace, which fragments them.
+    /// The kernel must not fragment VXLAN packets on this path; [`NextHop::NARROW`] gives the reasons. Packets longer
+    /// than `mtu` are left to userspace, which fragments them.
     pub narrow: bool,
     /// Packets in both directions must be protected by ESP.
     pub encrypted: bool,

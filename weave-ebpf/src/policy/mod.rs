@@ -157,7 +157,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) {
         bank: scratch.bank(),
         ifindex: scratch.packet.flow.ifindex,
     };
-    // SAFETY: the controller does not change the bank in use. A plain copy would become a loop over single bytes.
+    // SAFETY: the daemon does not change the bank in use. A plain copy would become a loop over single bytes.
     match POLICY_PORTS
         .get_ptr(key)
         .map(|port| unsafe { port.read_volatile() })
