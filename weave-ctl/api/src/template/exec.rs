@@ -189,6 +189,8 @@ impl<'t, 'd> Evaluator<'t, 'd> {
     fn term(&mut self, term: &'t Term, dot: &Val<'d>) -> Result<Val<'d>, ExecError> {
         self.step()?;
         let base = match &term.base {
+            // A computed text is copied for each use; a part of the report is only borrowed.
+            Base::Dot if matches!(dot, Cow::Owned(_)) => self.charge_text(dot.clone())?,
             Base::Dot => dot.clone(),
             Base::Constant(value) => Cow::Owned(value.clone()),
             Base::Pipe(pipe) => self.pipe(pipe, dot)?,

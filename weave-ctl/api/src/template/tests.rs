@@ -222,7 +222,8 @@ fn work_and_output_are_bounded() {
     let long = "{{json .}}".repeat(500);
     let wide = "{{printf \"%999999999d\" 1}}";
     let kept = format!("{{{{print {}}}}}", "(json .) ".repeat(500));
-    for format in [doubling.as_str(), &loops, &long, wide, &kept] {
+    let copied = format!("{{{{with json .}}}}{}{{{{end}}}}", "{{$copy := .}}".repeat(500));
+    for format in [doubling.as_str(), &loops, &long, wide, &kept, &copied] {
         let error = render_within(1 << 20, format, "04-three-dns.h1").unwrap_err();
         assert!(
             error.contains("too much") || error.contains("too large"),
