@@ -74,7 +74,7 @@ impl Receiver {
         );
         ensure!(
             !run(&connect(target, mesh, BLOCKED_LIMIT))?,
-            "{sender} connects to {target}"
+            "{sender} connects to the protected port {mesh} of {target}"
         );
         Ok(())
     }
@@ -135,7 +135,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ip(host.netns(), "address add fd17::1/64 dev anyname nodad")?;
         ip(bridged.netns(), "address add fd17::2/64 dev eth0 nodad")?;
         ip(bridged.netns(), "route add default via fd17::1")?;
-        // The daemon replaces its rules for the new network card, which resets the counters that `doctor` reads.
+        // Wait for the rules for the new network card, or their installation would reset the counters for `doctor`.
         wait_for("eth9 in the daemon's rules", LIMIT, || {
             let rules = host.exec(&["nft", "list", "table", "inet", "weave"])?.ok()?;
             Ok(rules.contains("\"eth9\"").then_some(()))

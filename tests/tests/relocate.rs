@@ -14,7 +14,7 @@ use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT, wait_for};
 
-/// Script that gives a host its own podman configuration and storage in the folder `$1`.
+/// Script that gives a host its own podman configuration and storage in the folder `$1`. `$2` is the host's name.
 const CONFIGURE: &str = r#"
 cd "$1"
 weave-ctl cni install --bin-dir "$1/cni" --conf-dir "$1/networks"
@@ -81,7 +81,7 @@ fn a_running_container_moves_with_its_connections() {
         }
         lab.launch_all(&[])?;
         // `here` and `there` are the login scripts of the source and destination host. No Docker is started: the engine
-        // only provides the namespaces.
+        // only provides the namespaces, and has no bridge ("none").
         let (here, there, namespaces) = (login(first)?, login(second)?, Engine::prepare(first, "none")?);
         let on = |login: &str, line: &str| process::run(namespaces.command("sh")?.args([login, line]), LIMIT);
 

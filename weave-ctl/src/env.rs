@@ -77,7 +77,8 @@ pub struct DockerEnv {
     pub context: Option<String>,
     /// `DOCKER_CONFIG`, or `~/.docker`.
     pub config_dir: PathBuf,
-    /// `-H` in `DOCKER_CLIENT_ARGS`, `DOCKER_CLIENT_HOST` or `DOCKER_HOST`.
+    /// Address at which Docker's client reaches the engine: `-H` in `DOCKER_CLIENT_ARGS`, `DOCKER_CLIENT_HOST` or
+    /// `DOCKER_HOST`.
     pub client: Option<String>,
     /// `PROXY_HOST`: host in the printed addresses of the proxy.
     pub given_proxy_host: Option<String>,
@@ -159,7 +160,8 @@ impl Env {
         }
     }
 
-    /// Reads variables through `lookup`. An empty variable counts as not set, except for the status address.
+    /// Reads variables through `lookup`. An empty variable counts as not set, except for `WEAVE_STATUS_ADDR` and
+    /// `ORIG_DOCKER_HOST`.
     #[must_use]
     pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Self {
         let set = |name: &str| lookup(name).filter(|v| !v.is_empty());

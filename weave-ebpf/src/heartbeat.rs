@@ -10,7 +10,7 @@ use crate::receive::is_protected;
 
 /// Passes a heartbeat on to the daemon. The heartbeat's frame begins with `eth`, after `outer_len` bytes of outer
 /// headers. An unknown source address `outer_src` is accepted here and left to the daemon, because the address of a
-/// peer may change.
+/// peer may change. `dst` and `src` are the short IDs of the peers. The packet itself is always dropped.
 #[inline(always)]
 pub fn report(ctx: &TcContext, eth: &EthHdr, outer_len: u32, outer_src: Ipv6, (dst, src): (u32, u32)) -> i32 {
     if sender(&outer_src).is_some_and(|sender| !is_protected(ctx, sender)) {

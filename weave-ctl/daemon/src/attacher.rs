@@ -32,7 +32,7 @@ use super::policy::{self, Description};
 
 /// Maximum number of containers processed at the same time.
 const MAX_CONCURRENT: usize = 16;
-/// First and longest delay between attempts for a container that was already running when the daemon started.
+/// First and longest delay between attempts to attach a container.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
@@ -55,7 +55,7 @@ pub(crate) struct Attacher {
     context: Arc<AttacherContext>,
     /// Limits the number of containers processed at the same time.
     permits: Arc<Semaphore>,
-    /// Last addresses of stopped containers, which are claimed again at the next start.
+    /// IPv4 addresses of each container's latest attachment, which are claimed again at its next start.
     last_addresses: Arc<Mutex<HashMap<String, Vec<Cidr>>>>,
 }
 
@@ -104,7 +104,7 @@ struct Failed {
 /// Retry policy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// The container has just started: one attempt.
+    /// The container has just started: retry only while Docker does not answer or the container's state is unknown.
     Started,
     /// The container was running when the daemon started: retry while it runs.
     AlreadyRunning,
@@ -120,7 +120,8 @@ impl Attacher {
         }
     }
 
-    /// Starts the work for a container event in the background. The event loop has already received the event.
+    /// Starts the work for a container event in the background. The event loop must have received the event
+    /// first, so that the allocator treats the container as alive.
     pub(crate) fn on_event(&self, event: &ContainerEvent) {
         match event {
             ContainerEvent::Started(id) => self.start_task(id, Mode::Started),
@@ -265,7 +266,7 @@ impl Attacher {
             for event in events {
                 self.context.events.send(Event::Container(event)).await;
             }
-            // The state may have changed between the query and the report. Later changes are reported after this one.
+            // Ask again, as the state may have changed before the report. Any later change arrives as a Docker event.
             let latest = weave_docker::container_state(&self.context.docker, id).await;
             if latest == state || latest == ContainerState::Unknown {
                 return latest;

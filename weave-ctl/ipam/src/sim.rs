@@ -115,6 +115,7 @@ struct Node {
     /// Changes that could not be saved because the disk is full.
     unsaved: Vec<Changes>,
     state: NodeState,
+    /// Network partition; only nodes in the same partition reach each other.
     group: u8,
     requests: HashMap<RequestId, Request>,
 }
@@ -122,9 +123,13 @@ struct Node {
 /// Initialisation mode of the simulated peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum InitKind {
+    /// The first ring is given at launch.
     Seeds,
+    /// Vote without a given number of peers.
     Guess,
+    /// Vote with the exact number of peers.
     Count,
+    /// Some peers vote, and the others observe.
     Observers,
 }
 
@@ -139,7 +144,7 @@ struct World {
     now: Now,
     nodes: Vec<Node>,
     in_flight: Vec<Message>,
-    /// Users of addresses according to the replies and releases.
+    /// Node index and container ID that hold each address, as the clients see it.
     users: HashMap<Address, (usize, String)>,
     allocation_range: Cidr,
     next_request: RequestId,
@@ -147,7 +152,7 @@ struct World {
     chaos: bool,
     /// Probability of a crash before, and again after, the changes of a step are saved; also of a full disk.
     crash: f64,
-    /// Probability that a partition event changes the partitions.
+    /// Probability that new partitions are drawn when `random_event` picks that case.
     split: f64,
     replies_received: usize,
     /// `--reclaim-after` of all peers.
@@ -590,10 +595,7 @@ impl World {
     /// Releases addresses until all pending requests, and one more for each peer, can be served.
     fn make_room(&mut self) {
         let limit = (self.allocation_range.size() / 4) as usize;
-        let mut users: Vec<(usize, String)> = self.users.values().cloned().collect();
-        users.sort();
-        users.dedup();
-        // Includes addresses whose clients never received the reply.
+        // The disks also have the addresses whose clients never received the reply.
         let disks: BTreeMap<usize, Vec<String>> = (0..self.nodes.len())
             .map(|n| {
                 let records = self.nodes[n].disk.iter().flat_map(|d| d.owned.values());

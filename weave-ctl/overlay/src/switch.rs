@@ -19,10 +19,10 @@ pub const FASTDP: &str = "fastdp";
 /// Tag of the control message that reports whether the other end's heartbeats arrive: one byte. Only for
 /// peers that support it: Weave Net 2 would crash (wire.md 12.2).
 pub(crate) const CONTROL_HEARTBEAT_STATUS: u8 = 0x40;
-/// Tag of the control message that reports whether the sender sends frames on the path: one byte. Heartbeats
-/// are frequent while either end does. True until the first report.
+/// Tag of the control message that reports whether the sender has traffic on the path: one byte. Traffic is assumed
+/// until the first report. Heartbeats are frequent while either end has traffic.
 pub(crate) const CONTROL_TRAFFIC: u8 = 0x41;
-/// Tag of the control message that announces the sender's new overlay MTU: bytes, u32 in network byte order.
+/// Tag of the control message that announces the sender's new overlay MTU in bytes, as a big-endian u32.
 /// The initial MTU is in the handshake.
 pub const CONTROL_MTU: u8 = 0x42;
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
@@ -72,7 +72,7 @@ pub struct SwitchConfig<'a> {
     pub sleeve: Result<Option<SocketAddr>, String>,
     /// Kind of the headers on sleeve. If sleeve is encrypted, so is the fast path.
     pub headers: Headers,
-    /// The remote supports frequent heartbeats and [`CONTROL_HEARTBEAT_STATUS`].
+    /// The remote supports frequent heartbeats, [`CONTROL_HEARTBEAT_STATUS`] and [`CONTROL_MTU`].
     pub quick: bool,
 }
 
@@ -188,7 +188,8 @@ impl Switch {
         self.sleeve.as_ref().map(|(_, forwarder)| forwarder)
     }
 
-    /// Overlay in use, or `None` before the first path has worked.
+    /// Overlay in use, or `None` before the first path has worked. Also `None` after the fast path was disabled, until
+    /// sleeve works.
     #[must_use]
     pub fn overlay(&self) -> Option<Overlay> {
         self.overlay
@@ -342,8 +343,7 @@ impl Switch {
     }
 
     /// Handles the remote's report on whether heartbeats arrive there on the fast path. If they do not, this
-    /// host sends a heartbeat on sleeve: the remote leaves the fast path only after that sign of life. A
-    /// daemon that is merely busy must not interrupt the traffic that its kernel still carries.
+    /// host sends a heartbeat on sleeve: the remote leaves the fast path only after that sign of life.
     fn on_reception_report(&mut self, now: Now, receives: bool) -> Vec<Action> {
         self.peer_misses_heartbeats = !receives;
         let actions = self
@@ -443,6 +443,8 @@ impl Switch {
             self.overlay = Some(Overlay::Fastdp);
         } else {
             let since = *self.fastdp_down_since.get_or_insert(now);
+            // The fast path is left only if the remote daemon shows that it is alive. A silent daemon may just be busy,
+            // while its kernel still forwards.
             let alive = self.peer_misses_heartbeats
                 || self
                     .sleeve()

@@ -96,10 +96,10 @@ impl Fixture {
         self.engine.accept().await.unwrap().0
     }
 
-    /// Reads one request to the engine and sends this response.
+    /// Acts as the engine: reads one request, sends `answer`, and returns the request.
     async fn serve(&self, answer: &str) -> String {
         let mut stream = self.accept().await;
-        let request = read_request(&mut stream).await;
+        let request = read_message(&mut stream).await;
         stream.write_all(answer.as_bytes()).await.unwrap();
         request
     }
@@ -128,7 +128,7 @@ async fn read_head(stream: &mut UnixStream) -> String {
 }
 
 /// Reads a head, and a body by its length.
-async fn read_request(stream: &mut UnixStream) -> String {
+async fn read_message(stream: &mut UnixStream) -> String {
     let head = read_head(stream).await;
     let length = head
         .lines()
@@ -196,7 +196,7 @@ async fn requests_of_old_clients_are_adapted() {
     client.shutdown().await.unwrap();
     let mut engine = fixture.accept().await;
     assert!(read_head(&mut engine).await.starts_with("GET /info HTTP/1.0\r\n"));
-    assert_eq!(engine.read(&mut [0]).await.unwrap(), 0, "the end is passed on");
+    assert_eq!(engine.read(&mut [0]).await.unwrap(), 0, "EOF reaches the engine");
     engine
         .write_all(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{\"a\":1}")
         .await
@@ -209,7 +209,7 @@ async fn requests_of_old_clients_are_adapted() {
         "{all}"
     );
 
-    // The end of the client's side is forwarded after the request, never before.
+    // The client's EOF is forwarded after the request, never before.
     for _ in 0..20 {
         let mut client = fixture.client().await;
         let request = "POST /auth HTTP/1.1\r\nHost: docker\r\nContent-Length: 5\r\n\r\nhello";
@@ -266,6 +266,7 @@ async fn a_disconnect_of_the_client_is_forwarded() {
 #[tokio::test]
 async fn error_if_docker_does_not_listen() {
     let mut fixture = Fixture::new().await;
+    // Replacing the listener closes the engine's socket.
     let nowhere = fixture.socket.with_file_name("none");
     fixture.engine = UnixListener::bind(&nowhere).unwrap();
     let mut client = fixture.client().await;
@@ -386,7 +387,7 @@ async fn requests_to_create_a_container_are_rewritten() {
     );
     expect(&mut client, r#"{"Id":"abc"}"#).await;
 
-    // Forwarded byte for byte, without any request of the proxy.
+    // Forwarded byte for byte, without a request of the proxy to inspect the image.
     for body in [
         r#"{"Image":"i", "Env":["WEAVE_CIDR=none"] }"#,
         r#"{"HostConfig":{"NetworkMode":"host"}}"#,
@@ -432,6 +433,7 @@ async fn requests_to_create_a_container_are_rewritten() {
     fixture.end().await;
 }
 
+/// Inspection of a container whose command waits in `/w/w`.
 const WAITING: &str = r#"{"Id":"abc","Config":{"Entrypoint":["/w/w","e"],"Hostname":"h"},"HostConfig":{"NetworkMode":"default"},"Mounts":[{"Destination":"/w"}]}"#;
 
 #[tokio::test]
@@ -565,7 +567,7 @@ async fn inspection_shows_the_weave_address() {
             .await
             .unwrap();
         fixture.serve(&answer).await;
-        let got = read_request(&mut client).await;
+        let got = read_message(&mut client).await;
         let (head, body) = got.split_once("\r\n\r\n").unwrap();
         assert_eq!(body, expected);
         assert!(!head.contains("chunked"), "{head}");
