@@ -157,3 +157,46 @@ impl Client {
         })
     }
 }
+
+/// Reaches the server `name` at all addresses with both protocols, and returns the open connections.
+///
+/// # Errors
+/// If this does not happen within the time limit.
+pub fn reach(namespace: &str, addresses: &[SocketAddr], name: &str) -> Result<Vec<Client>> {
+    let all = addresses
+        .iter()
+        .flat_map(|to| PROTOCOLS.map(|protocol| Client::reach(namespace, protocol, *to, name)));
+    all.collect()
+}
+
+/// Checks that no server answers at any of the addresses, by either protocol. Each attempt names the client's namespace.
+///
+/// # Errors
+/// If one does.
+pub fn check_closed(attempts: &[(&str, &[SocketAddr])]) -> Result<()> {
+    let answer = |from, protocol, to| Client::connect(from, protocol, to)?.request();
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for &(from, addresses) in attempts {
+            for (&to, protocol) in addresses
+                .iter()
+                .flat_map(|to| PROTOCOLS.map(|protocol| (to, protocol)))
+            {
+                threads.push((
+                    from,
+                    to,
+                    protocol,
+                    scope.spawn(move || answer(from, protocol, to).ok()),
+                ));
+            }
+        }
+        threads.into_iter().try_for_each(|(from, to, protocol, thread)| {
+            let answer = thread.join().ok().context("a client has panicked")?;
+            ensure!(
+                answer.is_none(),
+                "{from} reaches {to} by {protocol:?}: {answer:?}"
+            );
+            Ok(())
+        })
+    })
+}

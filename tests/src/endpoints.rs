@@ -258,3 +258,47 @@ From 10.32.0.1 icmp_seq=3 Destination Host Unreachable
         assert_eq!(longest_ping_gap(""), 0);
     }
 }
+
+/// Returns a port at an IPv4 address of the default range, and at the IPv6 address that it implies.
+#[must_use]
+pub fn port_at(address: Ipv4Addr, port: u16) -> [std::net::SocketAddr; 2] {
+    both_families(address).map(|ip| (ip, port).into())
+}
+
+/// Routes the default ranges of weave from a machine through a host.
+///
+/// # Errors
+/// If the hosts lack IPv4 or IPv6.
+pub fn route_to_containers(machine: &Host, through: &Host) -> Result<()> {
+    let [ipv4, ipv6] = through.both_families()?;
+    let routes =
+        format!("ip route add 10.32.0.0/12 via {ipv4} && ip route add fd77:6561:7665::/64 via {ipv6}");
+    machine.sh(&routes).map(drop)
+}
+
+/// Gives a container default routes through an address of the bridge.
+///
+/// # Errors
+/// If the container has no address in that subnet.
+pub fn set_gateway(container: &Container, gateway: Ipv4Addr) -> Result<()> {
+    both_families(gateway).iter().try_for_each(|ip| {
+        container
+            .exec(&["ip", "route", "replace", "default", "via", &ip.to_string()])?
+            .ok()
+            .map(drop)
+    })
+}
+
+/// Returns the first address of a host's bridge.
+///
+/// # Errors
+/// If it has none.
+pub fn bridge_address(host: &Host) -> Result<Ipv4Addr> {
+    let first = host
+        .report()?
+        .host_addresses
+        .into_iter()
+        .next()
+        .context("the bridge has no address")?;
+    Ok(first.address.split('/').next().unwrap_or_default().parse()?)
+}

@@ -40,6 +40,13 @@ pub fn only_between(client: &str, server: &str, port: u16) -> [Value; 2] {
     ]
 }
 
+/// Returns a ClusterNetworkPolicy of the tier `Admin` that denies all egress from the app `client` to the app `server`.
+pub fn deny_egress(client: &str, server: &str) -> Value {
+    let pods = |app| json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": app}}}});
+    let spec = json!({"tier": "Admin", "priority": 1, "subject": pods(client), "egress": [{"action": "Deny", "to": [pods(server)]}]});
+    json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "deny"}, "spec": spec})
+}
+
 /// Runs `weave policy ARGS… -f FILE` on a file `policy.yaml` with this text.
 ///
 /// # Errors
@@ -79,6 +86,18 @@ pub fn denied(lab: &Lab) -> Result<u64> {
             .sum::<u64>())
     };
     lab.hosts().iter().map(of_host).sum()
+}
+
+/// Sends until the hosts deny a packet, and checks that the receiver gets none.
+pub fn check_dropped<T, E>(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> Result<T, E>) -> Result<()> {
+    let before = denied(lab)?;
+    wait_for("a denial", LIMIT, || {
+        let _ = send();
+        Ok((denied(lab)? > before).then_some(()))
+    })?;
+    receiver.set_nonblocking(true)?;
+    ensure!(receiver.recv(&mut [0]).is_err(), "the packet has arrived");
+    Ok(receiver.set_nonblocking(false)?)
 }
 
 /// Waits until all hosts know the labels of the container with an address.
@@ -141,6 +160,11 @@ impl App {
             wait_known(lab, app.ip)?;
         }
         Ok(apps)
+    }
+
+    /// Returns the container's IPv4 address.
+    pub fn ipv4(&self) -> Result<std::net::Ipv4Addr> {
+        Ok(self.ip.to_string().parse()?)
     }
 
     /// Calls a function in the container.

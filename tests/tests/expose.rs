@@ -240,13 +240,13 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
         let before = ruleset(host)?;
         host.launch(&[])?;
 
-        // Only a subnet that is exposed without `--without-masquerade` gets a rule for its source addresses.
+        // Only a subnet that is exposed without `--without-masquerade` is masqueraded.
         let first = single_address(&expose(host, &["--without-masquerade"])?)?;
         let given = "10.99.0.1/24";
         ensure!(expose(host, &[given])? == [Ipv4Addr::new(10, 99, 0, 1)]);
         let rules = ruleset(host)?;
         ensure!(
-            rules.contains("ip saddr 10.99.0.0/24") && !rules.contains("ip saddr 10.32.0.0/12"),
+            rules.contains("!= 10.99.0.0/24 masquerade") && !rules.contains("!= 10.32.0.0/12 masquerade"),
             "{rules}"
         );
         let (container, address) = host.attached("c")?;

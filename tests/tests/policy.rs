@@ -1,6 +1,8 @@
 //! Network policy without Kubernetes (control.md 6).
 #![allow(clippy::unwrap_used)]
 
+#[path = "policy/attacks.rs"]
+mod attacks;
 #[path = "policy/cases.rs"]
 mod cases;
 #[path = "policy/commands.rs"]
@@ -13,3 +15,5 @@ mod pods;
 mod programs;
 #[path = "policy/replies.rs"]
 mod replies;
+#[path = "policy/routed.rs"]
+mod routed;

@@ -1,12 +1,13 @@
 //! Tests of `weave service` with real TCP and UDP servers. All hosts have Docker's rules and a default-drop firewall.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::echo::{Client, PROTOCOLS, Protocol, Server};
-use weave_tests::engine::Engine;
-use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, host_firewall};
+use socket2::SockRef;
+use weave_tests::echo::{Client, Protocol, Server, reach};
+use weave_tests::engine::{self, Engine};
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, host_firewall, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Runs `weave` with the space-separated arguments in `line`, and returns its output.
@@ -33,14 +34,6 @@ fn overlay_addresses(host: &Host, container: &str, port: u16) -> Result<[SocketA
         .filter_map(|word| word.split_once('/')?.0.parse::<IpAddr>().ok());
     let all: Vec<SocketAddr> = ips.map(|ip| (ip, port).into()).collect();
     all.try_into().ok().context(line)
-}
-
-/// Reaches the server `name` at all addresses with both protocols, and returns the open connections.
-fn reach(from: &str, addresses: &[SocketAddr], name: &str) -> Result<Vec<Client>> {
-    addresses
-        .iter()
-        .flat_map(|to| PROTOCOLS.map(|protocol| Client::reach(from, protocol, *to, name)))
-        .collect()
 }
 
 /// Waits until the output of a `weave` command contains `part`.
@@ -381,4 +374,35 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
             })
             .map(drop)
         });
+}
+
+#[test]
+fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
+    Plan::mesh(3).test("relayshare", |lab: &Lab| {
+        let (host, greedy, other) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
+        host.launch(&[])?;
+        // The kernel completes connections to this listener, and nobody has to accept them.
+        let (container, _server) = start_web(host, "web", &[])?;
+        let sink = netns::inside(container.netns(), || Ok(TcpListener::bind("[::]:4423")?))?;
+        SockRef::from(&sink).listen(8192)?;
+        weave(host, "service export eth0:2211 web:4422")?;
+        weave(host, "service export eth0:2212/tcp web:4423")?;
+        let exported = SocketAddr::new(host.address(), 2211);
+        let open = reach(other.netns(), &[exported], "web")?;
+
+        // The daemon relays 4096 connections at a time, and ends the oldest of the greedy client.
+        let first = Client::reach(greedy.netns(), Protocol::Tcp, exported, "web")?;
+        let hoard = "import resource, signal, socket, sys\n\
+            resource.setrlimit(resource.RLIMIT_NOFILE, (5000, 5000))\n\
+            held = [socket.create_connection((sys.argv[1], 2212)) for _ in range(4200)]\n\
+            signal.pause()";
+        engine::need("python3")?;
+        let _hoarding = greedy.spawn(&["python3", "-c", hoard, &host.address().to_string()])?;
+        wait_for("the end of the oldest connection", LIMIT, || {
+            Ok(first.request().err())
+        })?;
+        reach(other.netns(), &[exported], "web")?;
+        open[0].request().map(drop)
+    });
 }

@@ -15,8 +15,15 @@ pub const MAP_VERSION: u32 = 1;
 pub const MAX_ADDRESSES: u32 = 1 << 20;
 /// Maximum number of port prefixes of all rule sets in one bank.
 pub const MAX_RULES: u32 = 1 << 20;
-/// Default size of the table of flows that have no socket of their own.
-pub const DEFAULT_FLOWS: u32 = 16384;
+/// Default number of tracked flows for each container and direction.
+pub const DEFAULT_FLOWS: u32 = 65536;
+/// Number of flows in a [`FlowSet`]. With seven, the kernel needs 512 bytes for a set.
+pub const FLOW_WAYS: usize = 7;
+/// Number of levels of a container's table of flows.
+pub const FLOW_LEVELS: u32 = 3;
+/// Time after a port's first rules in which packets of older UDP conversations are expected, in seconds. Keepalives
+/// come at least this often, as NAT routers forget a flow after this time.
+pub const GRACE_S: u32 = 30;
 /// Maximum number of rules whose denials are counted separately.
 pub const MAX_COUNTED_RULES: u32 = 16384;
 /// Maximum number of destination ports whose blocked connections are counted separately.
@@ -33,6 +40,27 @@ pub const SCTP: u8 = 132;
 
 /// Lowest port that Linux gives to clients by default (`ip_local_port_range`).
 pub const FIRST_CLIENT_PORT: u16 = 32768;
+
+/// Values of `skb->priority` by which weave's sockets and firewall rules mark packets on their way through this host.
+/// The kernel clears the field when a packet arrives from a container or a network. The firewall mark would not do, as
+/// other programs have claimed all its bits.
+pub mod stamp {
+    /// The packet needs no ingress rule: a process of this host has sent it, or its real sender has been judged.
+    pub const TRUSTED: u32 = 0x7765_0100;
+    /// The packet belongs to a connection of `weave service`.
+    pub const SERVICE: u32 = 0x7765_0200;
+    /// Network policy denies the packet's connection.
+    pub const DENIED: u32 = 0x7765_0300;
+
+    /// Stamp in the notation of nftables and tc.
+    pub struct Text(pub u32);
+
+    impl core::fmt::Display for Text {
+        fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+            write!(f, "{:x}:{:x}", self.0 >> 16, self.0 & 0xffff)
+        }
+    }
+}
 
 /// Direction of a packet or connection, seen from the container whose rules apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -87,6 +115,34 @@ impl Settings {
     pub const ALLOW_MULTICAST: u32 = 4;
 }
 
+/// Value of the only entry of `POLICY_HOST`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+pub struct HostSettings {
+    /// MAC address of the bridge, as [`mac_word`] returns it.
+    pub mac: u64,
+    /// Secret of the hash of flows, so that nobody can aim at the set of another's flow.
+    pub seed: u32,
+    /// Number of sets in the last level of each table of flows.
+    pub flow_sets: u32,
+}
+
+impl HostSettings {
+    /// Returns the number of sets in a level of a table of flows. Each level is eight times as large as the one before.
+    #[must_use]
+    #[inline(always)]
+    pub const fn sets_in(&self, level: u32) -> u32 {
+        (self.flow_sets >> (3 * (FLOW_LEVELS - 1 - level))) + 1
+    }
+}
+
+/// Returns a MAC address as an integer whose lowest bit is the group bit.
+#[must_use]
+#[inline(always)]
+pub const fn mac_word([a, b, c, d, e, f]: [u8; 6]) -> u64 {
+    u64::from_le_bytes([a, b, c, d, e, f, 0, 0])
+}
+
 /// Key of `POLICY_PORTS`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
@@ -104,8 +160,8 @@ pub struct PortRules {
     pub rule_sets: [u32; 2],
     /// ID of the container's network namespace in that of the host; negative if unknown.
     pub netns_id: i32,
-    /// End of the grace period after the port got its first rules, in seconds of the kernel's monotonic clock; 0 for
-    /// none. Until then, a packet that looks like a reply to an earlier request is not remembered as a new request.
+    /// End of [`GRACE_S`], in seconds of the kernel's monotonic clock; 0 for none. Until then, the ports of an unknown
+    /// UDP flow decide which end has begun it.
     pub grace_until_s: u32,
 }
 
@@ -143,6 +199,8 @@ impl AddressIdentity {
     pub const ANYONE: u32 = 0;
     /// Identity of frames whose addresses or ports cannot be read.
     pub const UNREADABLE: u32 = 1;
+    /// Identity of all receivers of a flooded frame together. It has only verdicts that deny.
+    pub const EVERYONE: u32 = u32::MAX;
     /// Owner of the addresses of this host.
     pub const HOST: u32 = 1;
 }
@@ -192,7 +250,7 @@ impl Verdict {
         action: Self::DENY,
         rule: 1,
     };
-    /// The source address is not the container's.
+    /// The address at the container's end is not one of its own.
     pub const SPOOFED: Self = Self {
         action: Self::DENY,
         rule: 2,
@@ -204,9 +262,11 @@ impl Verdict {
     };
     /// Lowest number of a rule of a policy document.
     pub const FIRST_RULE: u32 = 16;
+    /// Bit in the number of a rule that denies only because no NetworkPolicy allows.
+    pub const ISOLATION: u32 = 1 << 31;
 }
 
-/// Key of `POLICY_FLOWS`: the packets between two sockets, in both directions.
+/// Packets between two sockets, in both directions.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
 pub struct Flow {
@@ -229,18 +289,70 @@ pub struct Flow {
 impl Flow {
     /// Protocol of the entries for the remaining fragments of an allowed packet. They have no ports.
     pub const FRAGMENTS: u32 = 256;
+
+    /// Returns the fields as words.
+    #[must_use]
+    #[inline(always)]
+    pub fn words(&self) -> &[u64; 6] {
+        bytemuck::cast_ref(self)
+    }
+
+    /// Compares without a branch, which spares the verifier most of its work.
+    #[must_use]
+    #[inline(always)]
+    pub fn is_same(&self, other: &Self) -> bool {
+        let (ours, theirs) = (self.words(), other.words());
+        (0..6).fold(0, |bits, i| bits | ours[i] ^ theirs[i]) == 0
+    }
 }
 
-/// Value of `POLICY_FLOWS`.
+/// Key of `POLICY_TRACKED`. Each port has two tables, one for each direction in which flows begin, so that neither
+/// another container nor a client can push out the flows that a container has begun.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct FlowSetKey {
+    /// Interface index of the container's port.
+    pub ifindex: u32,
+    /// [`Direction`] of the first packets in the highest byte's lowest bit, the level above it, the index below it.
+    pub set: u32,
+}
+
+impl FlowSetKey {
+    /// Length of the key, in bits.
+    pub const BITS: u32 = 64;
+
+    #[must_use]
+    #[inline(always)]
+    pub const fn new(ifindex: u32, origin: Direction, level: u32, index: u32) -> Self {
+        let set = level << 25 | (origin as u32) << 24 | index;
+        Self { ifindex, set }
+    }
+
+    /// Returns the port and the direction, which identify a table.
+    #[must_use]
+    pub const fn table(self) -> (u32, u32) {
+        (self.ifindex, self.set >> 24 & 1)
+    }
+}
+
+/// Value of `POLICY_TRACKED`: flows with the same hash. A flow that finds its set full goes to the next level.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Pod, Zeroable)]
+pub struct FlowSet {
+    pub ways: [FlowState; FLOW_WAYS],
+}
+
+/// Tracked flow.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Pod, Zeroable)]
 pub struct FlowState {
+    pub flow: Flow,
     /// End of the entry's life, in seconds of the kernel's monotonic clock.
     pub expires_s: u32,
-    /// [`Direction`] of the first packet.
-    pub direction: u32,
     /// [`AddressIdentity::owner`] of the other end.
     pub owner: u32,
+    /// 1 if the container has sent a TCP FIN.
+    pub is_closing: u64,
 }
 
 /// Item of the ring buffer `POLICY_EVENTS`: a sample of the denied packets.
@@ -272,20 +384,31 @@ pub const fn protocol_port(protocol: u8, port: u16) -> u32 {
 pub mod test_run {
     /// Input: interface index of the port.
     pub const PORT: usize = 0;
-    /// Input: 1 if only the rules are consulted, and nothing is counted or remembered.
-    pub const DRY_RUN: usize = 1;
+    /// Input: [`Mode`].
+    pub const MODE: usize = 1;
     /// Output: [`super::Verdict::action`].
     pub const ACTION: usize = 2;
     /// Output: [`super::Verdict::rule`].
     pub const RULE: usize = 3;
-    /// Input: replaces `ingress_ifindex`, which a test run cannot set on Linux 5.10.
-    pub const INGRESS_IFINDEX: usize = 4;
+
+    /// Treatment of the frame.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[repr(u32)]
+    pub enum Mode {
+        /// The frame is treated like a real one.
+        Real = 0,
+        /// Only the rules are consulted, and nothing is counted or remembered.
+        Dry = 1,
+        /// The frame's flow is remembered, whatever the rules say.
+        Remember = 2,
+    }
 }
 
 crate::map_types!(
     AddressKey,
-    Flow,
-    FlowState,
+    FlowSet,
+    FlowSetKey,
+    HostSettings,
     AddressIdentity,
     PortKey,
     PortRules,

@@ -1,21 +1,23 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
 use weave_net::expose::OWNER;
+use weave_net::gateway::Use;
 use weave_net::{NetError, Netlink, expose as exposed_addresses};
 use weave_types::address::{IpNetwork, ipv4};
 
 use super::address;
 use super::names::Names;
 use super::owner::Owner;
-use super::{Context, Outcome, need_root, out};
+use super::{Context, Outcome, need_root, note, out};
 
 /// Give this host addresses on the network, so that it can reach containers, and print them
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    override_usage = "weave expose [ADDR ...] [-h FQDN] [--without-masquerade]",
+    override_usage = "weave expose [ADDR ...] [-h FQDN] [--without-masquerade | --for-services]",
     after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades\n\
-    it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1.\n\n\
+    it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1. Every machine with a route\n\
+    to this host then reaches every port of the subnet's containers; 'weave service export' opens a single port.\n\n\
     Examples:\n  weave expose\n  weave expose net:10.2.0.0/16 -h host1.weave.local\n  \
     weave expose 10.3.0.1/24 --without-masquerade"
 )]
@@ -29,6 +31,9 @@ pub(crate) struct ExposeArgs {
     /// Do not translate the source addresses of traffic between the network and other networks
     #[arg(long)]
     without_masquerade: bool,
+    /// Admit only this host's services ('weave service'); the addresses go with the last service
+    #[arg(long, conflicts_with = "without_masquerade")]
+    for_services: bool,
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
@@ -61,7 +66,9 @@ fn owner(context: &Context) -> Owner {
 pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
     let wanted = addresses(&args.addresses)?;
     need_root()?;
-    let addrs = add(wanted, args.without_masquerade, context).await?;
+    let options = args.without_masquerade.then_some(("skipNAT", "true"));
+    let options = options.or(args.for_services.then_some(("use", Use::Service.name())));
+    let addrs = add(wanted, options.as_slice(), context).await?;
     if let Some(name) = &args.name {
         for cidr in &addrs {
             Names::for_owner(context, OWNER).add(cidr.ip(), name).await;
@@ -71,20 +78,19 @@ pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
     Ok(())
 }
 
-/// Gives the bridge the wanted addresses, and returns them.
+/// Gives the bridge the wanted addresses, and returns them. `options` are those of `POST /expose`.
 pub(super) async fn add(
     wanted: Vec<address::AddressArg>,
-    without_masquerade: bool,
+    options: &[(&str, &str)],
     context: &Context,
 ) -> Result<Vec<IpNetwork>, super::Failure> {
     let nl = Netlink::current().await?;
     let addrs = owner(context).take(wanted, &nl, &context.env.bridge).await?;
-    let skip = without_masquerade.then_some(("skipNAT", "true"));
     for cidr in &addrs {
         context
             .env
             .client()
-            .call("POST", &format!("/expose/{cidr}"), skip.as_slice())
+            .call("POST", &format!("/expose/{cidr}"), options)
             .await?;
     }
     Ok(addrs)
@@ -93,15 +99,6 @@ pub(super) async fn add(
 pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
     let wanted = addresses(&args.addresses)?;
     need_root()?;
-    out(&address::line(&remove(wanted, context).await?));
-    Ok(())
-}
-
-/// Removes the wanted addresses from the bridge, and returns them.
-pub(super) async fn remove(
-    wanted: Vec<address::AddressArg>,
-    context: &Context,
-) -> Result<Vec<IpNetwork>, super::Failure> {
     let owner = owner(context);
     let mut addrs: Vec<IpNetwork> = Vec::new();
     for address in wanted {
@@ -113,6 +110,21 @@ pub(super) async fn remove(
             address::AddressArg::Plain(cidr) => addrs.push(cidr),
         }
     }
+    if !remove(&addrs, None, context).await?.is_empty() {
+        note(
+            "The address stays for this host's services or containers: see 'weave status'. Another 'weave hide' removes it.",
+        );
+    }
+    out(&address::line(&addrs));
+    Ok(())
+}
+
+/// Removes a use of these addresses (control.md 7.4), and releases those that the bridge no longer has. Returns the others.
+pub(super) async fn remove(
+    addrs: &[IpNetwork],
+    purpose: Option<Use>,
+    context: &Context,
+) -> Result<Vec<IpNetwork>, super::Failure> {
     let nl = Netlink::current().await?;
     let bridge = nl
         .find_link(&context.env.bridge)
@@ -120,15 +132,30 @@ pub(super) async fn remove(
         .ok_or(NetError::NotAttached)?;
     let exposed = exposed_addresses::addresses(&nl, &bridge).await?;
     let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
-    for cidr in &addrs {
+    let query = purpose
+        .map(|purpose| format!("?use={}", purpose.name()))
+        .unwrap_or_default();
+    let mut kept = Vec::new();
+    for cidr in addrs {
         // The address is removed with its prefix length on the bridge, whatever the argument says.
-        for found in exposed.iter().filter(|found| found.ip() == cidr.ip()) {
-            client.call("DELETE", &format!("/expose/{found}"), &[]).await?;
+        let is_same = |found: &&IpNetwork| found.ip() == cidr.ip();
+        for found in exposed.iter().filter(is_same) {
+            client
+                .call("DELETE", &format!("/expose/{found}{query}"), &[])
+                .await?;
+        }
+        if exposed_addresses::addresses(&nl, &bridge)
+            .await?
+            .iter()
+            .any(|found| is_same(&found))
+        {
+            kept.push(*cidr);
+            continue;
         }
         names.remove(cidr.ip(), None).await;
         for cidr in ipv4(&[*cidr]) {
-            owner.free(cidr).await?;
+            owner(context).free(cidr).await?;
         }
     }
-    Ok(addrs)
+    Ok(kept)
 }

@@ -8,7 +8,7 @@ use weave_daemon::standby;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_folders::WaitFolders;
 use weave_net::xfrm::Xfrm;
-use weave_net::{NetError, Netlink, bridge, expose, firewall, interconnect};
+use weave_net::{NetError, Netlink, bridge, firewall, gateway, interconnect};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::vxlan_name;
 
@@ -107,7 +107,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
             weave_overlay::policy::remove_filters(&link.name);
         }
     }
-    let rules = expose::clear(nl.ns()).await;
+    let rules = gateway::clear(nl.ns()).await;
     let others = firewall::clear(nl.ns(), bridge).await;
     let joined = interconnect::clear(nl.ns()).await;
     let services = weave_net::service::clear(nl).await;

@@ -4,10 +4,11 @@ use std::net::Ipv4Addr;
 
 use weave_docker::container;
 use weave_net::expose::OWNER;
+use weave_net::gateway::Use;
 use weave_net::service::{Kind, Listen, Target};
 use weave_net::{Netlink, bridge, ps};
 use weave_report::Report;
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, IpNetwork};
 
 use super::address::AddressArg;
 use super::client::segment;
@@ -85,8 +86,30 @@ pub(super) async fn service(args: ServiceArgs, context: &Context) -> Outcome {
             .call("GET", "/status/services", &[])
             .await
             .map(|page| out(&page)),
-        Action::Remove { port } => client.call("DELETE", &path(&parse(&port)?), &[]).await.map(drop),
+        Action::Remove { port } => {
+            client.call("DELETE", &path(&parse(&port)?), &[]).await?;
+            release_addresses(None, context).await
+        }
     }
+}
+
+/// Gives up the addresses that this host has for services: all if no service is left, and otherwise those that it did
+/// not have for them in the report `before`.
+async fn release_addresses(before: Option<&Report>, context: &Context) -> Outcome {
+    let for_services = |report: &Report| {
+        let addresses = report.host_addresses.iter();
+        let addresses = addresses.filter(|one| one.uses.iter().any(|name| name == Use::Service.name()));
+        Vec::from_iter(addresses.filter_map(|one| one.address.parse::<IpNetwork>().ok()))
+    };
+    let now = context.env.client().report().await?;
+    let mut unused = for_services(&now);
+    if !now.services.is_empty() {
+        let needed = for_services(before.unwrap_or(&now));
+        unused.retain(|address| !needed.contains(address));
+    }
+    expose::remove(&unused, Some(Use::Service), context)
+        .await
+        .map(drop)
 }
 
 fn parse<T: std::str::FromStr<Err = String>>(text: &str) -> Result<T, Failure> {
@@ -113,7 +136,7 @@ async fn add(kind: Kind, new: &NewService, context: &Context) -> Outcome {
 }
 
 /// Sends a service to the daemon, and prints its problems. Before that, gives this host the addresses that it needs to
-/// reach the targets, as `weave expose` does. Returns the daemon's report after the change.
+/// reach the targets. Returns the daemon's report after the change.
 async fn change<'a>(
     method: &str,
     mapping: &'a Mapping,
@@ -129,18 +152,27 @@ async fn change<'a>(
     need_root()?;
     let client = context.env.client();
     // This fails with the usual message if the daemon is not running.
-    client.report().await?;
-    let subnets = missing_subnets(&targets, context).await?;
-    let added = expose::add(subnets.clone(), false, context).await?;
-    form.extend(mapping.targets.iter().map(|target| ("target", target.as_str())));
-    if let Err(refusal) = client.call(method, &path(&listen), &form).await {
+    let before = client.report().await?;
+    let options = [("use", Use::Service.name())];
+    let sent = async {
+        // The addresses that the host has for other reasons must outlast these reasons.
+        for one in &before.host_addresses {
+            client
+                .call("POST", &format!("/expose/{}", one.address), &options)
+                .await?;
+        }
+        let added = expose::add(missing_subnets(&targets, context).await?, &options, context).await?;
+        form.extend(mapping.targets.iter().map(|target| ("target", target.as_str())));
+        client.call(method, &path(&listen), &form).await.map(|_| added)
+    };
+    let sent: Result<_, Failure> = sent.await;
+    if sent.is_err() {
         // The first error is reported.
-        let _ = expose::remove(subnets, context).await;
-        return Err(refusal);
+        let _ = release_addresses(Some(&before), context).await;
     }
-    for address in added {
+    for address in sent? {
         note(&format!(
-            "This host now has the address {address} on the weave network, as if 'weave expose' had been run."
+            "This host now has the address {address} on the weave network, for its services only."
         ));
     }
     let report = client.report().await?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use weave_common::policy::test_run::Mode;
 use weave_common::policy::{ICMP, SCTP, Settings, TCP, UDP, Verdict};
 use weave_overlay::policy::Enforcer;
 use weave_overlay::policy::probe::{TestFrame, first_frame, frame};
@@ -124,7 +125,7 @@ impl Kernel {
             .chain(counters.blocked().values())
             .sum();
         ensure!(
-            counted == 0 && counters.flows() == 0 && counters.next_sample().is_none(),
+            counted == 0 && self.0.flows.fullest() == 0 && counters.next_sample().is_none(),
             "dry runs have left traces"
         );
         Ok(count)
@@ -136,7 +137,7 @@ impl Kernel {
             ifindex,
             bytes,
             is_from_host: false,
-            is_dry_run: false,
+            mode: Mode::Real,
         };
         self.0.test(direction, &frame).unwrap().action != Verdict::DENY
     }

@@ -6,20 +6,8 @@ use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_tests::lab::{Lab, Options, Plan, netns};
-use weave_tests::policy::{self, App, apply, network_policy, only_between};
+use weave_tests::policy::{self, App, apply, check_dropped, network_policy, only_between};
 use weave_tests::process::{LIMIT, wait_for};
-
-/// Checks that the hosts drop a packet, and that the receiver gets none.
-fn check_dropped(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> std::io::Result<usize>) -> Result<()> {
-    let before = policy::denied(lab)?;
-    wait_for("a denial", LIMIT, || {
-        let _ = send();
-        Ok((policy::denied(lab)? > before).then_some(()))
-    })?;
-    receiver.set_nonblocking(true)?;
-    ensure!(receiver.recv(&mut [0]).is_err(), "the packet has arrived");
-    Ok(receiver.set_nonblocking(false)?)
-}
 
 /// Runs all scenarios with a client that may only reach port 80 of a server, and an outsider on the client's host.
 fn check_replies(lab: &Lab) -> Result<()> {
@@ -134,29 +122,9 @@ fn replies_pass_without_the_fast_path() {
         .test("pol-reply2", check_replies);
 }
 
-/// Opens 3000 TCP connections while UDP flows overrun a table of only 16 entries.
+/// Opens 3000 TCP connections while they and UDP flows overrun tables of only 16 entries.
 #[test]
-fn tcp_does_not_need_the_table_of_flows() {
+fn a_full_table_of_flows_neither_refuses_new_tcp_connections_nor_breaks_an_open_one() {
     let plan = Plan::mesh(2).options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
     plan.test("pol-many", |lab| policy::many_connections(lab, 3000));
-}
-
-/// The client's socket proves that the packets are replies, so they must not create entries in the table of flows.
-#[test]
-fn replies_to_a_connected_udp_socket_are_not_taken_for_requests() {
-    Plan::mesh(1).test("pol-udp", |lab| {
-        let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-        let (socket, echo) = (client.udp(4000)?, server.udp(80)?);
-        socket.connect((server.ip, 80))?;
-        let [mut egress, _] = only_between("client", "server", 80);
-        for types in [json!(["Egress"]), json!(["Egress", "Ingress"])] {
-            egress["spec"]["policyTypes"] = types;
-            apply(host, std::slice::from_ref(&egress))?;
-            socket.send(b"x")?;
-            echo.send_to(b"x", policy::receive_sender_address(&echo)?)?;
-            policy::receive_sender_address(&socket)?;
-            ensure!(policy::report(host)?.usage.flows == 0);
-        }
-        Ok(())
-    });
 }

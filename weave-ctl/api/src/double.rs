@@ -12,6 +12,7 @@ use weave_dns::names::Filter;
 use weave_docker::attachment::{AttachedAddress, Attachment};
 use weave_ipam::adopt::Adopted;
 use weave_mesh::crypto::Password;
+use weave_net::gateway::Use;
 use weave_policy::request as policy;
 use weave_report::Report;
 use weave_types::address::{Address, Cidr, IpNetwork};
@@ -322,7 +323,7 @@ impl NameCalls for Double {
 }
 
 impl ExposeCalls for Double {
-    async fn expose(&self, cidr: IpNetwork, masquerade: bool) -> Result<(), BackendError> {
+    async fn expose(&self, cidr: IpNetwork, _: Use, masquerade: bool) -> Result<(), BackendError> {
         self.call(format!("expose {cidr} {masquerade}"));
         if cidr.prefix() == 32 {
             return Err(BackendError::Internal("the program nft is missing".to_owned()));
@@ -330,7 +331,7 @@ impl ExposeCalls for Double {
         Ok(())
     }
 
-    async fn hide(&self, cidr: IpNetwork) -> Result<(), BackendError> {
+    async fn hide(&self, cidr: IpNetwork, _: Option<Use>) -> Result<(), BackendError> {
         self.call(format!("hide {cidr}"));
         Ok(())
     }

@@ -1,10 +1,27 @@
-//! Services of `weave service` on the status pages.
+//! Addresses of the bridge, and services of `weave service`, on the status pages.
 
 use std::fmt::Write as _;
 
-use weave_report::service::{ServiceStatus, TargetStatus};
+use weave_report::service::{HostAddress, ServiceStatus, TargetStatus};
 
 use crate::status::line;
+
+/// Adds the section of the summary that says who is let in, if the bridge has addresses.
+pub(crate) fn host_addresses(out: &mut String, addresses: &[HostAddress]) {
+    if !addresses.is_empty() {
+        out.push('\n');
+        line(out, "Service", "host");
+    }
+    for HostAddress {
+        address,
+        uses,
+        admits,
+    } in addresses
+    {
+        line(out, "Address", &format!("{address} ({})", uses.join(", ")));
+        line(out, "Admits", admits);
+    }
+}
 
 /// Adds the section of the summary, if there are services.
 pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {

@@ -151,6 +151,7 @@ fn summary(report: &Report) -> String {
         out.push('\n');
         sleeve_service(&mut out, sleeve, &report.router.connections);
     }
+    service_status::host_addresses(&mut out, &report.host_addresses);
     service_status::summary(&mut out, &report.services);
     if let Some(repairs) = &report.repairs {
         out.push('\n');

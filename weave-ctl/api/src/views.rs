@@ -42,6 +42,10 @@ fn summary(report: &Report) -> Value {
     add("FastDatapath", report.fast_datapath.as_ref().map(fast_datapath));
     add("Sleeve", report.sleeve.as_ref().map(|s| sleeve(s, connections)));
     add(
+        "HostAddresses",
+        (!report.host_addresses.is_empty()).then(|| json!(report.host_addresses)),
+    );
+    add(
         "Services",
         (!report.services.is_empty()).then(|| json!(report.services)),
     );

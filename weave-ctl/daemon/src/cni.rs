@@ -25,6 +25,7 @@ use weave_cni::version::Version;
 use weave_ipam::operations::{EXPOSE, IpamError};
 use weave_net::attach::{AttachRequest, PodInterface};
 use weave_net::bandwidth::{Limit, Limits};
+use weave_net::gateway::Use;
 use weave_net::{NetError, Netlink, Netns, ipv6, mac_text, parse_mac, pod, restore_guard};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
@@ -301,29 +302,29 @@ impl Handle {
     }
 
     /// Returns an address of the bridge, preferably in the subnet of a container, and the IPv6 address that it implies.
-    /// Allocates and exposes an address if the bridge has none.
+    /// Allocates an address if the bridge has none, and makes it a gateway.
     async fn bridge_addresses(&self, subnet: Cidr) -> Result<Vec<IpAddr>, CniError> {
         let _exposing = self.cni.exposing.lock().await;
-        let exposed: Vec<Cidr> = ipv4(&self.exposure.addresses().await).collect();
-        let inside = exposed.iter().find(|cidr| subnet.range().contains(cidr.addr));
-        let cidr = match inside.or(exposed.first()) {
+        let with_use = |purpose| Vec::from_iter(ipv4(&self.exposure.addresses(purpose)));
+        let (any, routing) = (with_use(Use::Service), with_use(Use::Gateway));
+        let inside = any.iter().find(|cidr| subnet.range().contains(cidr.addr));
+        let cidr = match inside.or(routing.first()) {
             Some(found) => *found,
-            None => self.expose_bridge(subnet).await?,
+            None => self.allocate_for_bridge(subnet).await?,
         };
+        let exposed = self.expose(cidr.into(), Use::Gateway, true).await;
+        let action = format!("unable to expose bridge {:?}", self.cni.bridge);
+        exposed.map_err(|error| failed(&action, &error))?;
         let all = ipv6::complete(self.ipv6, &[cidr.into()]);
         Ok(all.iter().map(IpNetwork::ip).collect())
     }
 
-    async fn expose_bridge(&self, subnet: Cidr) -> Result<Cidr, CniError> {
+    async fn allocate_for_bridge(&self, subnet: Cidr) -> Result<Cidr, CniError> {
         let allocated = self.allocate(EXPOSE.to_owned(), Some(subnet), false);
         let timed_out = |_| Err(BackendError::Internal("no address is available yet".to_owned()));
         let cidr = tokio::time::timeout(ALLOCATION_TIMEOUT, allocated).await;
         let cidr = cidr.unwrap_or_else(timed_out);
-        let cidr = cidr.map_err(|error| failed("unable to allocate IP address for bridge", &error))?;
-        let exposed = self.expose(cidr.into(), true).await;
-        let action = format!("unable to expose bridge {:?}", self.cni.bridge);
-        exposed.map_err(|error| failed(&action, &error))?;
-        Ok(cidr)
+        cidr.map_err(|error| failed("unable to allocate IP address for bridge", &error))
     }
 
     async fn attach(&self, request: &Request, plan: &Plan, ns: Netns) -> Result<Interface, CniError> {

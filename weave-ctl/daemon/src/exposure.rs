@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use weave_api::backend::BackendError;
 use weave_api::http::expose::ExposeCalls;
-use weave_net::expose::{self, Bridges, Exposed};
+use weave_net::expose::{self, Exposed};
+use weave_net::gateway::{self, Bridges, Use};
 use weave_net::{NetError, Netlink, ipv6};
+use weave_report::service::HostAddress;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -25,6 +27,8 @@ pub(crate) struct Exposure {
     ipv6: Option<Ipv6Range>,
     /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
     list: Arc<Mutex<Vec<Exposed>>>,
+    /// Copy of `list` for readers that must not wait for the firewall.
+    published: watch::Sender<Vec<Exposed>>,
     /// Address ranges of this host for which traffic from outside is not masqueraded (`--no-masq-local`).
     local: Arc<Mutex<Vec<Cidr>>>,
     /// Firewall rules as the kernel listed them after they were installed.
@@ -32,14 +36,25 @@ pub(crate) struct Exposure {
 }
 
 impl ExposeCalls for Handle {
-    async fn expose(&self, cidr: IpNetwork, masquerade: bool) -> Result<(), BackendError> {
-        self.exposure
-            .expose(Exposed { cidr, masquerade }, &self.events)
-            .await
+    async fn expose(&self, cidr: IpNetwork, purpose: Use, masquerade: bool) -> Result<(), BackendError> {
+        let add = |list: &mut _| expose::add_use(list, cidr, purpose, masquerade);
+        // Other uses are asked for with each container or service, and cost nothing if they exist.
+        if self
+            .exposure
+            .change(cidr, add, purpose == Use::Expose, &self.events)
+            .await?
+        {
+            self.enforce_policy_again().await?;
+        }
+        Ok(())
     }
 
-    async fn hide(&self, cidr: IpNetwork) -> Result<(), BackendError> {
-        self.exposure.hide(cidr, &self.events).await
+    async fn hide(&self, cidr: IpNetwork, purpose: Option<Use>) -> Result<(), BackendError> {
+        let remove = |list: &mut _| expose::remove_use(list, cidr, purpose);
+        self.exposure
+            .change(cidr, remove, purpose.is_none(), &self.events)
+            .await
+            .map(drop)
     }
 }
 
@@ -52,17 +67,13 @@ impl Exposure {
         list: Vec<Exposed>,
         ipv6: Option<Ipv6Range>,
     ) -> Self {
-        for exposed in &expose::complete(&list, ipv6) {
-            if let Err(error) = expose::add_address(&nl, &bridges.weave, exposed.cidr).await {
-                tracing::warn!("cannot restore the exposed address {}: {error}", exposed.cidr);
-            }
-        }
         let exposure = Self {
             nl,
             bridges: Arc::new(bridges),
             traffic_rules,
             ipv6,
             list: Arc::new(Mutex::new(list.clone())),
+            published: watch::Sender::new(list.clone()),
             local: Arc::default(),
             rules: Arc::default(),
         };
@@ -71,17 +82,45 @@ impl Exposure {
         {
             tracing::warn!("cannot install the firewall rules for exposed addresses: {error}");
         }
+        for cidr in exposure.wanted_addresses(&list).await {
+            if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
+                tracing::warn!("cannot restore the exposed address {cidr}: {error}");
+            }
+        }
         exposure
     }
 
-    /// Returns the exposed addresses.
-    pub(crate) async fn addresses(&self) -> Vec<IpNetwork> {
-        self.list
-            .lock()
-            .await
-            .iter()
-            .map(|exposed| exposed.cidr)
+    /// Returns the addresses that the bridge should have. Without its rules, an address would admit everybody.
+    async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
+        let has_rules = self.rules.lock().await.is_some();
+        let all = expose::complete(list, self.ipv6).into_iter();
+        all.filter(|one| has_rules || one.uses.contains(&Use::Expose))
+            .map(|one| one.cidr)
             .collect()
+    }
+
+    /// Returns the addresses that have this use or a wider one.
+    pub(crate) fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
+        let list = self.published.borrow();
+        list.iter()
+            .filter(|one| one.uses.last() >= Some(&purpose))
+            .map(|one| one.cidr)
+            .collect()
+    }
+
+    /// Returns the addresses for the report.
+    pub(crate) fn status(&self) -> Vec<HostAddress> {
+        let describe = |one: &Exposed| HostAddress {
+            address: one.cidr.to_string(),
+            uses: one.uses.iter().map(|purpose| purpose.name().to_owned()).collect(),
+            admits: one
+                .uses
+                .last()
+                .map(|widest| widest.admits())
+                .unwrap_or_default()
+                .to_owned(),
+        };
+        self.published.borrow().iter().map(describe).collect()
     }
 
     /// Sets the address ranges for which traffic from outside is not masqueraded.
@@ -116,10 +155,7 @@ impl Exposure {
         let Ok((bridge, present)) = state.await else {
             return;
         };
-        for cidr in expose::complete(&list, self.ipv6)
-            .iter()
-            .map(|exposed| exposed.cidr)
-        {
+        for cidr in self.wanted_addresses(&list).await {
             if cidr.is_ipv6() && bridge.mtu < ipv6::MIN_MTU {
                 continue;
             }
@@ -143,63 +179,58 @@ impl Exposure {
     pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
         let list = self.list.lock().await;
         let wanted = self.rules.lock().await.clone();
-        if !list.is_empty() && wanted.is_some() && expose::rules(self.nl.ns()).await != wanted {
+        if !list.is_empty() && (wanted.is_none() || gateway::rules(self.nl.ns()).await != wanted) {
             let what = "the firewall rules for exposed addresses had been changed".to_owned();
             repairs.add("rules", what, self.apply(&list).await);
         }
     }
 
-    /// Adds an address to the bridge, with its firewall rules. An existing address is updated.
+    /// Changes the entry of one address in the list, on the disk and in the kernel. `always`: also if the list stays as it
+    /// is. Returns whether the list has changed.
     ///
     /// # Errors
     /// Fails if the kernel or the disk refuses the change, which is then undone.
-    pub(crate) async fn expose(&self, exposed: Exposed, events: &Events) -> Result<(), BackendError> {
+    async fn change(
+        &self,
+        cidr: IpNetwork,
+        edit: impl FnOnce(&mut Vec<Exposed>),
+        always: bool,
+        events: &Events,
+    ) -> Result<bool, BackendError> {
         let mut list = self.list.lock().await;
-        let mut new: Vec<Exposed> = list.clone();
-        match new.iter_mut().find(|e| e.cidr == exposed.cidr) {
-            Some(known) => *known = exposed,
-            None => new.push(exposed),
+        let mut new = list.clone();
+        edit(&mut new);
+        if new == *list && !always {
+            return Ok(false);
         }
         save(&new, events).await?;
-        // The rules come first: they fail if a program is missing on the host.
-        let mut done = self.apply(&new).await;
-        if done.is_ok() {
-            let bridge = self.nl.find_link(&self.bridges.weave).await;
-            let mtu_allows_ipv6 =
-                bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
-            for one in expose::complete(&[exposed], self.ipv6.filter(|_| mtu_allows_ipv6)) {
-                let added = expose::add_address(&self.nl, &self.bridges.weave, one.cidr).await;
-                done = done.and(added.map_err(internal));
-            }
-        }
-        if done.is_err() {
-            // Undoes the change; the first error is reported.
-            let _ = self.apply(&list).await;
+        if let Err(error) = self.install(cidr, &new).await {
+            // The first error is reported.
+            let _ = self.install(cidr, &list).await;
             let _ = save(&list, events).await;
-            return done;
+            return Err(error);
         }
-        *list = new;
-        Ok(())
+        self.published.send_replace(new.clone());
+        Ok(std::mem::replace(&mut *list, new) != *list)
     }
 
-    /// Removes an address from the bridge, and the rules of its subnet unless another address needs them.
-    ///
-    /// # Errors
-    /// Fails if the kernel or the disk refuses the change. If only the update of the firewall rules fails, the removal
-    /// of the address is not undone.
-    pub(crate) async fn hide(&self, cidr: IpNetwork, events: &Events) -> Result<(), BackendError> {
-        let mut list = self.list.lock().await;
-        let new: Vec<Exposed> = list.iter().copied().filter(|e| e.cidr != cidr).collect();
-        save(&new, events).await?;
-        for address in ipv6::complete(self.ipv6, &[cidr]) {
-            if let Err(error) = expose::remove_address(&self.nl, &self.bridges.weave, address).await {
-                let _ = save(&list, events).await;
-                return Err(internal(error));
+    /// Installs the rules of a list, and adds or removes one address accordingly. The address never exists without its
+    /// rules.
+    async fn install(&self, cidr: IpNetwork, list: &[Exposed]) -> Result<(), BackendError> {
+        let (nl, name) = (&self.nl, &self.bridges.weave);
+        if list.iter().all(|one| one.cidr != cidr) {
+            for address in ipv6::complete(self.ipv6, &[cidr]) {
+                expose::remove_address(nl, name, address)
+                    .await
+                    .map_err(internal)?;
             }
+            return self.apply(list).await;
         }
-        if new != *list {
-            self.apply(&new).await?;
-            *list = new;
+        self.apply(list).await?;
+        let bridge = nl.find_link(name).await;
+        let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
+        for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &[cidr]) {
+            expose::add_address(nl, name, address).await.map_err(internal)?;
         }
         Ok(())
     }
@@ -208,11 +239,13 @@ impl Exposure {
         let list = &expose::complete(list, self.ipv6);
         let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
         let local = ipv6::complete(self.ipv6, &local);
-        let applied = expose::apply(self.nl.ns(), &self.bridges, list, &local).await;
-        *self.rules.lock().await = expose::rules(self.nl.ns()).await;
+        let applied = gateway::apply(self.nl.ns(), &self.bridges, list, &local).await;
+        *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
         applied.map_err(internal)?;
-        let subnets = expose::subnets(list).into_keys().collect();
-        self.traffic_rules.expose(subnets).await.map_err(internal)
+        self.traffic_rules
+            .expose(gateway::subnets(list))
+            .await
+            .map_err(internal)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use weave_net::Netlink;
 use weave_net::firewall::subscription::Subscription;
 
-use super::event::{Event, Events};
+use super::event::{CallPhase, Event, Events};
 use super::exposure::Exposure;
 use super::port_rules::PortRules;
 use super::repairs::Repairs;
@@ -50,6 +50,12 @@ pub(crate) async fn watch(
         traffic_rules.repair(is_poll, &mut repairs).await;
         if !is_poll {
             services.check_rules();
+            events
+                .send(Event::Call(
+                    CallPhase::AtOnce,
+                    Box::new(|daemon| daemon.check_policy_firewall()),
+                ))
+                .await;
             exposure.repair_rules(&mut repairs).await;
             port_rules.repair(&mut repairs).await;
         }

@@ -28,6 +28,7 @@ use weave_types::name::PeerName;
 
 pub(crate) use admit::attach;
 use discover::Discovery;
+pub(crate) use kernel::Enforced;
 use kernel::{Kernel, Outcome};
 pub(crate) use ports::Description;
 use ports::Ports;
@@ -147,6 +148,12 @@ impl Daemon {
         if self.policy.last_attempt.outcome.is_enabled {
             self.policy.kernel.clone().adopt(self.world()).await;
         }
+    }
+
+    /// Restores the rules of network policy in nftables if another program has changed them.
+    pub(super) fn check_policy_firewall(&self) {
+        let (nl, events) = (self.host.nl.clone(), self.events.clone());
+        tokio::spawn(self.policy.kernel.clone().check_firewall(nl, events));
     }
 
     /// Propagates the changes of this iteration of the event loop to other hosts, the disk and the kernel.
@@ -336,6 +343,9 @@ impl Daemon {
         let receipts = self.channels.policy.take_receipts();
         if !self.policy.last_attempt.outcome.is_enabled {
             if !self.has_policies() {
+                self.host
+                    .enforced
+                    .send_if_modified(|known| known.replace(Arc::default()).is_none());
                 return self.on_enforced(attempt, receipts);
             }
             // The filters find the maps of the fast path by their pins.
@@ -344,6 +354,7 @@ impl Daemon {
         }
         self.policy.is_enforcing = true;
         attempt.world = Arc::new(self.world());
+        self.host.enforced.send_replace(Some(Arc::clone(&attempt.world)));
         let ports = self.policy.ports.filtered(self.options.spoof_check);
         let (kernel, nl, events) = (
             self.policy.kernel.clone(),

@@ -53,6 +53,7 @@ impl Daemon {
         let ipv6_prefix = self.options.ipv6().map(|range| range.prefix().to_string());
         let ipam = ipam.map(|ipam| weave_report::Ipam { ipv6_prefix, ..ipam });
         Report {
+            host_addresses: self.host.exposure.status(),
             services: Vec::new(),
             ready: true,
             version: weave_types::VERSION.to_owned(),

@@ -18,6 +18,7 @@ use weave_api::backend::BackendError;
 use weave_api::http::peers::PeerCalls as _;
 use weave_api::launched::Launched;
 use weave_dns::server::Server;
+use weave_net::gateway;
 use weave_net::link::Link;
 use weave_net::range_change::RangeChange;
 use weave_net::{Netlink, expose, ipv6};
@@ -289,21 +290,20 @@ async fn restore_host(
     port_rules: PortRules,
     (saved, bridge): (&[expose::Exposed], Option<&Link>),
 ) -> anyhow::Result<Host> {
-    let subnets = expose::subnets(&expose::complete(saved, options.ipv6()))
-        .into_keys()
-        .collect();
+    let subnets = gateway::subnets(&expose::complete(saved, options.ipv6()));
     let traffic_rules = TrafficRules::install(&nl, options, subnets).await;
     let on_bridge = match bridge {
         Some(link) => expose::addresses(&nl, link).await?,
         None => Vec::new(),
     };
     let earlier = bridge.and_then(ipv6::stored_range);
-    let exposed = expose::merge_exposed(saved, &on_bridge, earlier);
+    let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
+    let exposed = expose::merge_exposed(saved, &on_bridge, earlier, &rules);
     change_range(&nl, &options.bridge, earlier, options.ipv6());
     if exposed != saved {
         store.save_exposed(&exposed)?;
     }
-    let bridges = expose::Bridges {
+    let bridges = gateway::Bridges {
         weave: options.bridge.clone(),
         docker: options.docker_bridge.clone(),
     };

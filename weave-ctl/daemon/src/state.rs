@@ -89,6 +89,8 @@ pub(crate) struct Host {
     pub(crate) port_rules: PortRules,
     /// Firewall rules that let container traffic pass.
     pub(crate) traffic_rules: TrafficRules,
+    /// Network policy in force, for the relays of services.
+    pub(crate) enforced: crate::policy::Enforced,
     /// History of automatic repairs.
     pub(crate) repair_log: RepairLog,
 }
@@ -111,6 +113,7 @@ impl Host {
             exposure,
             port_rules,
             traffic_rules,
+            enforced: crate::policy::Enforced::default(),
             repair_log: RepairLog::new(Now::ZERO),
         }
     }

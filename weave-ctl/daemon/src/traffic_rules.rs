@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use weave_net::firewall::iptables::{self, Chains};
 use weave_net::firewall::{Traffic, blocking_chains, firewalld};
+use weave_net::gateway::Subnet;
 use weave_net::link::Link;
 use weave_net::service::rules::Frontend;
 use weave_net::{NetError, Netlink};
@@ -31,10 +32,10 @@ struct State {
 
 impl TrafficRules {
     /// Installs the rules, including those for exposed subnets. Errors are only logged.
-    pub(crate) async fn install(nl: &Netlink, options: &LaunchOptions, exposed: BTreeSet<String>) -> Self {
+    pub(crate) async fn install(nl: &Netlink, options: &LaunchOptions, subnets: Vec<Subnet>) -> Self {
         let state = State {
             traffic: Traffic {
-                exposed,
+                subnets,
                 ..options.traffic()
             },
             chains: Chains::default(),
@@ -71,10 +72,10 @@ impl TrafficRules {
     ///
     /// # Errors
     /// Fails if the firewall refuses the rules.
-    pub(crate) async fn expose(&self, subnets: BTreeSet<String>) -> Result<(), NetError> {
+    pub(crate) async fn expose(&self, subnets: Vec<Subnet>) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
-        if state.traffic.exposed != subnets {
-            state.traffic.exposed = subnets;
+        if state.traffic.subnets != subnets {
+            state.traffic.subnets = subnets;
             state.update(&self.nl, false).await?;
         }
         Ok(())

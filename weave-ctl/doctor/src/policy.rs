@@ -18,8 +18,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     });
     let (flows, capacity) = (policy.usage.flows, policy.usage.flow_capacity as usize);
     let full = (flows * 10 > capacity * 9).then(|| {
-        Finding::note("policy-flows", format!("the connection tracking table of network policy is almost full: {flows} of {capacity} entries"))
-            .why("late UDP, ICMP and SCTP replies may be dropped; TCP connections of containers do not need the table")
+        Finding::note("policy-flows", format!("a container has almost filled its table of flows for network policy: {flows} of {capacity} entries"))
+            .why("late replies of or to this container may be dropped; other containers have tables of their own")
             .run(format!("launch with WEAVE_POLICY_FLOWS={}", capacity * 4))
     });
     failing.chain(incomplete).chain(full).collect()

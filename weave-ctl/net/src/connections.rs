@@ -32,6 +32,8 @@ pub struct Connection {
     /// Whether the remote end opened the connection. If the TCP counters are inconclusive, this is assumed if the local
     /// port has a listener, or if only the remote port is ephemeral.
     pub is_accepted: bool,
+    family: u8,
+    id: SocketId,
 }
 
 /// Returns the network namespaces that have a name or a process, by their ID in the namespace of `nl`.
@@ -43,18 +45,35 @@ pub async fn namespaces_by_id(nl: &Netlink) -> Result<BTreeMap<i32, Netns>, NetE
         .collect())
 }
 
-/// Aborts the unwanted connections in the namespace of the calling thread, and returns their number. Their processes
-/// get `ECONNABORTED`, and the remote ends of TCP connections get a reset.
+/// Aborts connections in the namespace of the calling thread. Their processes get `ECONNABORTED`, and the remote ends of
+/// TCP connections get a reset.
 ///
 /// # Errors
 /// `EOPNOTSUPP` if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
-pub fn abort(is_unwanted: impl Fn(&Connection) -> bool) -> io::Result<usize> {
+pub fn abort(connections: &[Connection]) -> io::Result<()> {
+    let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
+    connections.iter().try_for_each(|one| {
+        exchange(
+            &socket,
+            (SOCK_DESTROY, NLM_F_ACK),
+            [one.family, one.protocol],
+            &one.id,
+        )
+        .map(drop)
+    })
+}
+
+/// Returns the connections in the namespace of the calling thread.
+///
+/// # Errors
+/// If the kernel refuses.
+pub fn list() -> io::Result<Vec<Connection>> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
     let range: Vec<u16> = range.split_whitespace().flat_map(str::parse).collect();
     let is_client =
         |end: SocketAddr| matches!(range[..], [first, last] if (first..=last).contains(&end.port()));
-    let mut count = 0;
+    let mut connections = Vec::new();
     for protocol in [TCP, UDP] {
         let mut sockets = Vec::new();
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
@@ -75,18 +94,17 @@ pub fn abort(is_unwanted: impl Fn(&Connection) -> bool) -> io::Result<usize> {
             let looks_accepted =
                 listeners.contains(&local.port()) || !is_client(local) && remote.port() >= FIRST_CLIENT_PORT;
             let is_accepted = is_accepted.unwrap_or(looks_accepted);
-            if is_unwanted(&Connection {
+            connections.push(Connection {
                 protocol,
                 local,
                 remote,
                 is_accepted,
-            }) {
-                exchange(&socket, (SOCK_DESTROY, NLM_F_ACK), [family, protocol], &id)?;
-                count += 1;
-            }
+                family,
+                id,
+            });
         }
     }
-    Ok(count)
+    Ok(connections)
 }
 
 /// Returns the local and the remote end of a socket.

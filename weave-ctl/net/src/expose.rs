@@ -1,11 +1,7 @@
-//! Exposed subnets: addresses of the bridge and the NAT rules through which hosts and containers reach each other
-//! (control.md 7.3, 7.4).
-//!
-//! The rules are in the nftables tables `ip weave` and `ip6 weave`, each of which is replaced in one transaction at
-//! each change. These tables cannot accept packets that another firewall table drops: see [`super::firewall`].
+//! Addresses of the bridge, through which the host and containers reach each other (control.md 7.4). Their firewall
+//! rules are in [`super::gateway`].
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
@@ -15,34 +11,65 @@ use serde::{Deserialize, Serialize};
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::firewall::nft::{self, FAMILIES};
+use super::gateway::{self, Use};
 use super::link::Link;
 use super::netlink::RequestKind;
-use super::{NetError, Netlink, Netns, arp, ipv6, underlay};
+use super::{NetError, Netlink, arp, ipv6, underlay};
 
 /// Owner of the bridge's addresses in IPAM and of their names in DNS.
 pub const OWNER: &str = "weave:expose";
-/// Name of the nftables tables.
-const TABLE: &str = "weave";
 /// Metric of the routes that the kernel creates for IPv6 addresses (`IP6_RT_PRIO_ADDRCONF`).
 const IPV6_METRIC: u32 = 256;
 
-/// Address of the bridge that exposes a subnet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Address of the bridge.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposed {
-    /// Address and exposed subnet.
+    /// Address and subnet.
     pub cidr: IpNetwork,
-    /// Whether traffic between the subnet and other networks is masqueraded with an address of this host.
+    /// Whether [`Use::Expose`] masquerades traffic between the subnet and other networks with an address of this host.
     pub masquerade: bool,
+    /// Purposes for which the address is needed; never empty.
+    #[serde(default = "only_expose")]
+    pub uses: BTreeSet<Use>,
 }
 
-/// Names of the bridges in the rules.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bridges {
-    /// Bridge of weave.
-    pub weave: String,
-    /// Bridge of Docker, from which forwarding to the weave bridge is dropped; empty if there is none.
-    pub docker: String,
+/// Returns the uses of an address about which nothing else is known: earlier versions and Weave Net have no others.
+fn only_expose() -> BTreeSet<Use> {
+    [Use::Expose].into()
+}
+
+impl Exposed {
+    #[must_use]
+    pub fn new(cidr: IpNetwork, purpose: Use, masquerade: bool) -> Self {
+        Self {
+            cidr,
+            masquerade,
+            uses: [purpose].into(),
+        }
+    }
+}
+
+/// Adds a use to an address, and the address to the list if it is new. Only [`Use::Expose`] changes `masquerade`.
+pub fn add_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Use, masquerade: bool) {
+    match list.iter_mut().find(|known| known.cidr == cidr) {
+        Some(known) => {
+            known.uses.insert(purpose);
+            if purpose == Use::Expose {
+                known.masquerade = masquerade;
+            }
+        }
+        None => list.push(Exposed::new(cidr, purpose, masquerade)),
+    }
+}
+
+/// Removes a use of an address, and the address with its last use. Without `purpose`, as for `weave hide`, that is
+/// [`Use::Expose`] if the address has it, and otherwise every use.
+pub fn remove_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Option<Use>) {
+    list.retain_mut(|known| {
+        let is_kept =
+            known.cidr != cidr || known.uses.remove(&purpose.unwrap_or(Use::Expose)) || purpose.is_some();
+        is_kept && !known.uses.is_empty()
+    });
 }
 
 /// Returns the exposed addresses, followed by the IPv6 addresses that they imply.
@@ -50,7 +77,7 @@ pub struct Bridges {
 pub fn complete(exposed: &[Exposed], range: Option<Ipv6Range>) -> Vec<Exposed> {
     let implied = |one: &Exposed| {
         let cidr = ipv4(&[one.cidr]).find_map(|cidr| range?.implied(cidr))?.into();
-        Some(Exposed { cidr, ..*one })
+        Some(Exposed { cidr, ..one.clone() })
     };
     let mut all = exposed.to_vec();
     for one in exposed.iter().filter_map(implied) {
@@ -131,17 +158,6 @@ fn ipv6_route(bridge: &Link, cidr: Ipv6Network) -> Option<RouteMessage> {
     (cidr.prefix() < 128).then_some(route)
 }
 
-/// Returns the tables of weave in the format of `nft list`, if they exist.
-pub async fn rules(ns: &Netns) -> Option<String> {
-    let mut rules = None;
-    for (family, _) in FAMILIES {
-        if let Some(listed) = nft::list(ns, family, TABLE, None).await {
-            *rules.get_or_insert_default() += listed.as_str();
-        }
-    }
-    rules
-}
-
 /// Removes an address from the bridge. Idempotent.
 pub async fn remove_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Result<(), NetError> {
     match nl.find_link(bridge).await? {
@@ -150,121 +166,23 @@ pub async fn remove_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Resu
     }
 }
 
-/// Replaces the rules with those for the given exposed subnets. Packets to addresses within `local` are not
-/// masqueraded.
-///
-/// # Errors
-/// If `nft` is missing or fails. The previous rules then stay in place.
-pub async fn apply(
-    ns: &Netns,
-    bridges: &Bridges,
-    exposed: &[Exposed],
-    local: &[IpNetwork],
-) -> Result<(), NetError> {
-    let subnets = subnets(exposed);
-    for (family, multicast) in FAMILIES {
-        let ipv6 = family == "ip6";
-        let is_ours = |net: &str| net.contains(':') == ipv6;
-        let ours = subnets.iter().filter(|(net, _)| is_ours(net));
-        let ours: Vec<(&str, bool)> = ours
-            .map(|(net, masquerade)| (net.as_str(), *masquerade))
-            .collect();
-        if ours.is_empty() {
-            clear_table(ns, family).await?;
-            continue;
-        }
-        let local = local.iter().map(ToString::to_string);
-        let local: Vec<String> = local.filter(|net| is_ours(net)).collect();
-        nft::run_script(ns, script((family, multicast), bridges, &ours, &local)?).await?;
-    }
-    Ok(())
-}
-
-/// Removes the rules.
-///
-/// # Errors
-/// If the kernel refuses.
-pub async fn clear(ns: &Netns) -> Result<(), NetError> {
-    for (family, _) in FAMILIES {
-        clear_table(ns, family).await?;
-    }
-    Ok(())
-}
-
-async fn clear_table(ns: &Netns, family: &str) -> Result<(), NetError> {
-    match nft::remove_table(ns, family, TABLE).await {
-        // The error is ignored, because the kernel may have been built without tables for IPv6.
-        Err(_) if family == "ip6" => Ok(()),
-        other => other,
-    }
-}
-
-/// Returns the exposed subnets and whether each is masqueraded. One address with masquerading is sufficient for its
-/// whole subnet.
-pub fn subnets(exposed: &[Exposed]) -> BTreeMap<String, bool> {
-    let mut subnets = BTreeMap::new();
-    for one in exposed {
-        *subnets.entry(network_of(one.cidr)).or_default() |= one.masquerade;
-    }
-    subnets
-}
-
 /// Returns the subnet of an address in CIDR notation.
 #[must_use]
 pub fn network_of(cidr: IpNetwork) -> String {
     format!("{}/{}", cidr.network(), cidr.prefix())
 }
 
-fn script(
-    (family, multicast): (&str, &str),
-    bridges: &Bridges,
-    subnets: &[(&str, bool)],
-    local: &[String],
-) -> Result<String, NetError> {
-    let mut text = nft::delete_table(family, TABLE);
-    text += &format!(
-        "table {family} {TABLE} {{\nchain forward {{\ntype filter hook forward priority -1; policy accept;\n"
-    );
-    if nft::is_safe_name(&bridges.weave) {
-        // Connection tracking misses the packets on the fast path, so it may mark the other packets as invalid,
-        // and kube-proxy's rules would then drop them.
-        let _ = writeln!(
-            text,
-            "iifname \"{0}\" oifname \"{0}\" ct state invalid notrack",
-            bridges.weave
-        );
-    }
-    if bridges.docker != bridges.weave && !bridges.docker.is_empty() {
-        // Containers on Docker's bridge must not reach the weave network through the host.
-        for name in [&bridges.docker, &bridges.weave] {
-            if !nft::is_safe_name(name) {
-                return Err(NetError::BadName(name.clone()));
-            }
-        }
-        let _ = writeln!(
-            text,
-            "iifname \"{}\" oifname \"{}\" drop",
-            bridges.docker, bridges.weave
-        );
-    }
-    text += "}\nchain postrouting {\ntype nat hook postrouting priority 100; policy accept;\n";
-    if !local.is_empty() {
-        let _ = writeln!(text, "{family} daddr {{ {} }} return", local.join(", "));
-    }
-    for (net, _) in subnets.iter().filter(|(_, masquerade)| *masquerade) {
-        let _ = writeln!(text, "{family} saddr {net} {family} daddr {multicast} return");
-        let _ = writeln!(text, "{family} daddr {net} {family} saddr != {net} masquerade");
-        let _ = writeln!(text, "{family} saddr {net} {family} daddr != {net} masquerade");
-    }
-    text += "}\n}\n";
-    Ok(text)
-}
-
 /// Returns the exposed addresses at the start of the daemon: all saved ones, even if the bridge has lost them, and
 /// those that Weave Net or an administrator has added to the bridge. IPv6 addresses derived from `earlier`, the
-/// range of the previous daemon, are omitted.
+/// range of the previous daemon, are omitted. An address that was lost with the data directory keeps the uses that
+/// `rules`, the result of [`gateway::rules`], give it.
 #[must_use]
-pub fn merge_exposed(saved: &[Exposed], on_bridge: &[IpNetwork], earlier: Option<Ipv6Range>) -> Vec<Exposed> {
+pub fn merge_exposed(
+    saved: &[Exposed],
+    on_bridge: &[IpNetwork],
+    earlier: Option<Ipv6Range>,
+    rules: &str,
+) -> Vec<Exposed> {
     let is_implied = |cidr: &IpNetwork| ipv6::is_implied(earlier, cidr.ip());
     let new = on_bridge
         .iter()
@@ -272,8 +190,11 @@ pub fn merge_exposed(saved: &[Exposed], on_bridge: &[IpNetwork], earlier: Option
     let new = new.map(|cidr| Exposed {
         cidr: *cidr,
         masquerade: true,
+        uses: Some(gateway::listed_uses(rules, *cidr))
+            .filter(|uses| !uses.is_empty())
+            .unwrap_or_else(only_expose),
     });
-    saved.iter().copied().chain(new).collect()
+    saved.iter().cloned().chain(new).collect()
 }
 
 /// Returns an exposed address that is in one of the given subnets and is therefore reachable from there.
@@ -290,79 +211,7 @@ mod tests {
     use crate::testing::{ip, new_host};
 
     fn exposed(cidr: &str, masquerade: bool) -> Exposed {
-        Exposed {
-            cidr: cidr.parse().unwrap(),
-            masquerade,
-        }
-    }
-
-    fn bridges() -> Bridges {
-        Bridges {
-            weave: "weave".to_owned(),
-            docker: "docker0".to_owned(),
-        }
-    }
-
-    async fn list(ns: &Netns) -> String {
-        nft::run_program(ns, "nft", &["list", "ruleset"], String::new())
-            .await
-            .unwrap()
-    }
-
-    fn has_programs() -> bool {
-        let found = ["nft", "iptables"].map(|p| std::process::Command::new(p).arg("-V").output().is_ok());
-        if found != [true, true] {
-            use std::io::Write as _;
-            let _ = writeln!(std::io::stderr(), "skipped: nft or iptables is missing");
-        }
-        found == [true, true]
-    }
-
-    #[tokio::test]
-    async fn rules_match_the_exposed_subnets_and_other_tables_are_unchanged() {
-        let Some(nl) = new_host().await else { return };
-        if !has_programs() {
-            return;
-        }
-        let ns = nl.ns();
-        let foreign = "table ip foreign {\n\tchain c {\n\t\tip saddr 10.32.0.0/12 accept\n\t}\n}\n";
-        nft::run_script(ns, foreign.to_owned()).await.unwrap();
-        let all = [
-            exposed("10.32.0.5/12", true),
-            exposed("10.32.0.6/12", false),
-            exposed("10.99.0.1/24", false),
-            exposed("fd77::5/64", true),
-        ];
-        for _ in 0..2 {
-            apply(ns, &bridges(), &all, &[]).await.unwrap();
-            let rules = list(ns).await;
-            assert_eq!(rules.matches("masquerade").count(), 4, "{rules}");
-            for rule in [
-                "ip6 saddr fd77::/64 ip6 daddr ff00::/8 return",
-                "ip6 saddr fd77::/64 ip6 daddr != fd77::/64 masquerade",
-                "ip saddr 10.32.0.0/12 ip daddr 224.0.0.0/4 return",
-                "ip daddr 10.32.0.0/12 ip saddr != 10.32.0.0/12 masquerade",
-                "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 masquerade",
-            ] {
-                assert_eq!(rules.matches(rule).count(), 1, "{rule} in {rules}");
-            }
-            assert!(!rules.contains("10.99.0.0/24"), "{rules}");
-            let separate = "iifname \"docker0\" oifname \"weave\" drop";
-            assert_eq!(rules.matches(separate).count(), 2, "for each family: {rules}");
-        }
-        let local = ["10.32.0.0/13", "10.44.0.0/14"].map(|c| c.parse().unwrap());
-        apply(ns, &bridges(), &all, &local).await.unwrap();
-        let rules = list(ns).await;
-        assert!(
-            rules.contains("ip daddr { 10.32.0.0/13, 10.44.0.0/14 } return"),
-            "{rules}"
-        );
-        // Masquerading of a subnet remains while one of its addresses requires it.
-        apply(ns, &bridges(), &all[..1], &[]).await.unwrap();
-        assert_eq!(list(ns).await.matches("masquerade").count(), 2);
-        apply(ns, &bridges(), &[], &[]).await.unwrap();
-        assert_eq!(list(ns).await, foreign);
-        clear(ns).await.unwrap();
+        Exposed::new(cidr.parse().unwrap(), Use::Expose, masquerade)
     }
 
     #[tokio::test]
@@ -394,17 +243,17 @@ mod tests {
     fn saved_addresses_are_merged_with_those_of_the_bridge() {
         let saved = [exposed("10.32.0.5/12", false), exposed("10.99.0.1/24", true)];
         assert_eq!(
-            merge_exposed(&saved, &[], None),
+            merge_exposed(&saved, &[], None, ""),
             saved,
             "saved addresses that the bridge has lost"
         );
         let on_bridge = ["10.77.0.1/24", "10.32.0.5/12"].map(|c| c.parse().unwrap());
-        let all = [saved[0], saved[1], exposed("10.77.0.1/24", true)];
-        assert_eq!(merge_exposed(&saved, &on_bridge, None), all);
+        let all = [saved[0].clone(), saved[1].clone(), exposed("10.77.0.1/24", true)];
+        assert_eq!(merge_exposed(&saved, &on_bridge, None, ""), all);
         let range = Ipv6Range::new("10.32.0.0/12".parse().unwrap(), "fd77::/64").ok();
         let on_bridge = ["fd77::5/64", "fd00:1::1/64"].map(|c| c.parse().unwrap());
-        let all = [saved[0], saved[1], exposed("fd00:1::1/64", true)];
-        assert_eq!(merge_exposed(&saved, &on_bridge, range), all);
+        let all = [saved[0].clone(), saved[1].clone(), exposed("fd00:1::1/64", true)];
+        assert_eq!(merge_exposed(&saved, &on_bridge, range, ""), all);
     }
 
     #[test]

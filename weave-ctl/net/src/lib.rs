@@ -18,6 +18,7 @@ pub(crate) mod error;
 pub mod expose;
 mod filter;
 pub mod firewall;
+pub mod gateway;
 pub mod hosts_file;
 pub mod identity;
 pub mod interconnect;

@@ -29,7 +29,7 @@ pub struct Path {
     /// Address of the router, unless the remote host is on the local network.
     pub(crate) gateway: Option<IpAddr>,
     /// Source address.
-    pub(crate) source: IpAddr,
+    pub source: IpAddr,
     /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU, the route's MTU and the discovered path
     /// MTU.
     pub mtu: u32,

@@ -9,7 +9,7 @@ mod numbering;
 mod ranges;
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use weave_common::policy::{AddressIdentity, MAX_ADDRESSES, MAX_RULES, PortRules, Verdict};
@@ -17,8 +17,8 @@ use weave_mesh::reconcile::hash;
 
 use crate::Direction;
 use crate::block::Block;
-use crate::document::{Action, DocumentId};
-use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
+use crate::document::{Action, DocumentId, Peer, Tier};
+use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet, RuleSetKey};
 use crate::workload::{Port, Workload};
 use crate::world::{Remote, World};
 use identities::{Identities, IdentityProperties};
@@ -62,9 +62,6 @@ pub struct RuleName {
     "the policies of this host need more than {MAX_RULES} entries in the kernel: use fewer ports, address blocks or documents"
 )]
 pub struct TooLarge;
-
-/// Properties on which the rule set of a container depends: direction, documents, and the container's named ports.
-type RuleSetKey = (Direction, BTreeSet<DocumentId>, BTreeSet<(String, Port)>);
 
 /// Compiler. It keeps the numbers of identities and rule sets, so that a small change touches few entries.
 #[derive(Default)]
@@ -132,17 +129,7 @@ impl Compiler {
         if set.rules.is_empty() {
             return PortRules::OPEN;
         }
-        let documents: BTreeSet<&DocumentId> = set.rules.iter().map(|placed| &placed.document.id).collect();
-        let uses_names =
-            set.direction == Direction::Ingress && set.rules.iter().any(PlacedRule::has_named_ports);
-        let ports = if uses_names {
-            set.subject.ports.clone()
-        } else {
-            BTreeSet::new()
-        };
-        let number = self
-            .rule_sets
-            .number((set.direction, documents.into_iter().cloned().collect(), ports));
+        let number = self.rule_sets.number(set.key());
         sets.entry(number).or_insert(set);
         number
     }
@@ -197,11 +184,29 @@ impl Tables {
             add(AddressIdentity::ANYONE, ports, decision)?;
         }
 
+        let mut named = BTreeMap::new();
         for (identity, positions) in identities.named_by(set) {
             let matching = positions.into_iter().chain(for_anyone.iter().copied());
             let decisions = Decisions::new(set, &identities.representatives[&identity], matching);
             for (ports, decision) in decisions.differences(&anyone) {
                 add(identity, ports, decision)?;
+            }
+            named.insert(identity, decisions);
+        }
+
+        // A flooded frame reaches every container, so it is denied where the rules single out any of them.
+        let receivers = identities
+            .known
+            .iter()
+            .filter(|_| set.direction == Direction::Egress);
+        for identity in receivers {
+            let is_excepted = is_excepted(set, identities.representatives[identity].addresses);
+            let is_explicit =
+                |position: usize| is_excepted || set.rules[position].rule.tier != Tier::Isolation;
+            for (ports, decision) in named.get(identity).unwrap_or(&anyone).ranges() {
+                if matches!(decision, Decision::Denied(position) if is_explicit(position)) {
+                    add(AddressIdentity::EVERYONE, ports, decision)?;
+                }
             }
         }
 
@@ -234,7 +239,10 @@ impl Tables {
         };
         let mut number = hash(format!("{placed} {}", name.is_audit).as_bytes()) as u32;
         loop {
-            number = number.wrapping_add(1).max(Verdict::FIRST_RULE);
+            number = (number.wrapping_add(1) & !Verdict::ISOLATION).max(Verdict::FIRST_RULE);
+            if placed.rule.tier == Tier::Isolation {
+                number |= Verdict::ISOLATION;
+            }
             match self.rules.entry(number) {
                 Entry::Occupied(taken) if *taken.get() != name => {}
                 entry => {
@@ -244,4 +252,10 @@ impl Tables {
             }
         }
     }
+}
+
+/// Returns whether the `except` of any rule contains these addresses.
+fn is_excepted(set: &RuleSet<'_>, addresses: Block) -> bool {
+    let mut peers = set.rules.iter().flat_map(|placed| &placed.rule.peers);
+    peers.any(|peer| matches!(peer, Peer::Addresses { except, .. } if except.iter().any(|block| block.contains(addresses))))
 }

@@ -4,7 +4,7 @@ mod near_miss;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use weave_common::policy::{ICMP, ICMPV6, Verdict};
 
@@ -27,6 +27,18 @@ pub struct Probe {
     pub port: Port,
     /// Whether a process of this host sends it.
     pub is_from_host: bool,
+}
+
+/// Connection that this host passes on for `weave service`.
+#[derive(Clone, Copy, Debug)]
+pub struct Forwarded {
+    /// Address of this host to which clients connect.
+    pub frontend: SocketAddr,
+    /// Number of the IP protocol.
+    pub protocol: u8,
+    pub target: SocketAddr,
+    /// Address of this host that the target sees instead of the client's.
+    pub source: IpAddr,
 }
 
 /// Returns the addresses of `NAME`, `NAMESPACE/NAME`, `netns:NAME` or an address.
@@ -253,13 +265,14 @@ fn rule_line(placed: &PlacedRule<'_>) -> String {
 
 /// Says whether a connection is allowed, and why. For a container on this host, `kernel` asks the loaded BPF programs,
 /// whose verdict overrides the documents. A container on another host is judged by the documents alone, which that host
-/// has as well.
+/// has as well. `forwarded` lists the services of this host.
 ///
 /// # Errors
 /// Fails if an end is unknown, or the kernel cannot be asked.
 pub fn check(
     world: &World,
     (from, to, mut port): (&str, &str, Port),
+    forwarded: &[Forwarded],
     mut kernel: impl FnMut(&Probe) -> Result<Verdict, String>,
 ) -> Result<Reply, String> {
     let (sources, destinations) = (addresses(world, from)?, addresses(world, to)?);
@@ -273,20 +286,42 @@ pub fn check(
         port.protocol = ICMPV6;
     }
     let backends = world.backends(destination, port);
-    let mut sides = vec![(Direction::Egress, destination, port)];
+    // Each check has a direction, the two ends, the port, and whether the BPF programs at a local port make it.
+    let mut sides = vec![(Direction::Egress, source, destination, port, true)];
     sides.extend(
         backends
             .iter()
-            .map(|backend| (Direction::Ingress, backend.address, backend.port)),
+            .map(|backend| (Direction::Ingress, source, backend.address, backend.port, true)),
     );
-    sides.extend(
-        backends
-            .is_empty()
-            .then_some((Direction::Ingress, destination, port)),
-    );
+    let frontend = SocketAddr::new(destination, port.number);
+    for one in forwarded
+        .iter()
+        .filter(|one| (one.frontend, one.protocol) == (frontend, port.protocol))
+    {
+        let (target, number) = (one.target.ip(), one.target.port());
+        let port = Port { number, ..port };
+        let client = if source.is_loopback() || world.remote(source).is_host {
+            one.source
+        } else {
+            source
+        };
+        sides.extend(
+            Direction::BOTH
+                .into_iter()
+                .rev()
+                .map(|direction| (direction, client, target, port, false)),
+        );
+        if client != one.source && world.workload(target).is_some() && world.port_of(target).is_none() {
+            sides.push((Direction::Ingress, one.source, target, port, false));
+        }
+    }
+    if sides.len() == 1 {
+        sides.push((Direction::Ingress, source, destination, port, true));
+    }
 
     let (mut reasons, mut denied) = (String::new(), false);
-    for (direction, destination, port) in sides.into_iter().filter(|_| source != destination) {
+    for (direction, source, destination, port, is_direct) in sides.into_iter().filter(|side| side.1 != side.2)
+    {
         let (own, other) = if direction == Direction::Egress {
             (source, destination)
         } else {
@@ -294,12 +329,8 @@ pub fn check(
         };
         let ifindex = world.port_of(own);
         let (mut action, reason) = match world.workload(own) {
-            Some(workload) => explain_side(
-                &RuleSet::new(world, workload, direction),
-                other,
-                port,
-                ifindex.is_some(),
-            ),
+            Some(workload) => explain_side(&RuleSet::new(world, workload, direction), own, other, port),
+            None if !is_direct => continue,
             None => (
                 Verdict::ALLOW,
                 "not a known container, so no policy applies".to_owned(),
@@ -310,13 +341,17 @@ pub fn check(
         } else {
             ""
         };
+        let behind = match is_direct {
+            true => String::new(),
+            false => format!(" {} {} {port}", peers_field(direction), name_of(world, other)),
+        };
         let _ = writeln!(
             reasons,
-            "  {} of {}{place}: {reason}",
+            "  {} of {}{place}{behind}: {reason}",
             direction.name(),
             name_of(world, own)
         );
-        if let Some(ifindex) = ifindex {
+        if let Some(ifindex) = ifindex.filter(|_| is_direct) {
             let is_from_host = world.remote(source).is_host;
             let enforced = kernel(&Probe {
                 ifindex,
@@ -346,10 +381,8 @@ pub fn check(
 }
 
 /// Returns the [`Verdict::action`] of one end, with its reason.
-fn explain_side(set: &RuleSet<'_>, other: IpAddr, port: Port, is_local: bool) -> (u32, String) {
-    let mut remote = set.world.remote(other);
-    remote.is_host &= is_local;
-    let (decision, remote, judged_port) = set.decide_for(other, remote, port);
+fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> (u32, String) {
+    let (decision, remote, judged_port) = set.decide_for(other, set.world.remote_of(own, other), port);
     let mut reason = match decision {
         Decision::Open if set.rules.is_empty() => "open, no policy selects it".to_owned(),
         Decision::Open => "open, no enforced rule matches".to_owned(),

@@ -13,6 +13,7 @@ pub mod explain;
 mod field;
 pub mod gossip;
 pub mod kubernetes;
+pub mod netfilter;
 mod parse;
 pub mod records;
 pub mod request;

@@ -1,5 +1,6 @@
 //! Policy evaluation: the ordered rules of a container, and the one that decides about a connection.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -7,7 +8,7 @@ use std::ops::Range;
 use weave_common::policy::{Verdict, protocol_port};
 
 use crate::Direction;
-use crate::document::{Action, Document, Ports, Rule, Tier};
+use crate::document::{Action, Document, DocumentId, Ports, Rule, Tier};
 use crate::workload::{Port, Workload};
 use crate::world::{Remote, World};
 
@@ -126,6 +127,9 @@ impl Decision {
     }
 }
 
+/// Properties on which the rule set of a container depends: direction, documents, and the container's named ports.
+pub(crate) type RuleSetKey = (Direction, BTreeSet<DocumentId>, BTreeSet<(String, Port)>);
+
 /// Rules of one container for one direction, in the order of evaluation.
 pub struct RuleSet<'a> {
     pub(crate) world: &'a World,
@@ -150,6 +154,19 @@ impl<'a> RuleSet<'a> {
             direction,
             rules,
         }
+    }
+
+    /// Returns a key that is equal for containers whose rules have the same effect.
+    pub(crate) fn key(&self) -> RuleSetKey {
+        let documents: BTreeSet<&DocumentId> = self.rules.iter().map(|placed| &placed.document.id).collect();
+        let uses_names =
+            self.direction == Direction::Ingress && self.rules.iter().any(PlacedRule::has_named_ports);
+        let ports = if uses_names {
+            self.subject.ports.clone()
+        } else {
+            BTreeSet::new()
+        };
+        (self.direction, documents.into_iter().cloned().collect(), ports)
     }
 
     /// Decides about a connection with the address `remote` and the destination port `port`.

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crate::Direction;
 use crate::block::Block;
 use crate::document::{Document, NAME_LABEL, Peer, Pods};
+use crate::rules::{Decision, RuleSet};
 use crate::workload::{Labels, Port, Workload};
 
 /// Input of [`crate::compile`] and [`crate::explain`].
@@ -155,6 +157,38 @@ impl World {
             .policy
             .as_ref()
             .is_some_and(|policy| self.selects(&policy.subject, workload))
+    }
+
+    /// Returns whether this host may pass a connection from `client` on to `target`: neither the egress rules of the one
+    /// nor the ingress rules of the other deny it, on whichever host they run.
+    #[must_use]
+    pub fn allows(&self, client: IpAddr, target: IpAddr, port: Port) -> bool {
+        // Processes of this host need no rule here, and other hosts know them by the bridge's address.
+        if client.is_loopback() || self.remote(client).is_host {
+            return true;
+        }
+        let sides = [
+            (Direction::Egress, client, target),
+            (Direction::Ingress, target, client),
+        ];
+        sides
+            .into_iter()
+            .all(|(direction, own, other)| match self.workload(own) {
+                Some(workload) => {
+                    let remote = self.remote_of(own, other);
+                    let (decision, ..) =
+                        RuleSet::new(self, workload, direction).decide_for(other, remote, port);
+                    client == target || !matches!(decision, Decision::Denied(_))
+                }
+                None => self.port_of(own).is_none() || self.enforced_on(None).is_none(),
+            })
+    }
+
+    /// Returns the address `other` as the container at `own` sees it: this host is its own host only if it runs here.
+    pub(crate) fn remote_of(&self, own: IpAddr, other: IpAddr) -> Remote<'_> {
+        let mut remote = self.remote(other);
+        remote.is_host = other.is_loopback() || remote.is_host && self.port_of(own).is_some();
+        remote
     }
 
     /// Returns the port of the container on this host that has an address.

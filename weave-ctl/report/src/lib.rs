@@ -53,6 +53,9 @@ pub struct Report {
     /// Extension: network policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<policy::Policy>,
+    /// Extension: addresses of this host on the weave network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_addresses: Vec<service::HostAddress>,
     /// Extension: exported, imported and routed ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<service::ServiceStatus>,

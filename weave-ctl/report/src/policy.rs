@@ -28,9 +28,9 @@ pub struct PolicyUsage {
     pub restricted: usize,
     /// Number of entries in the map of rules.
     pub rule_entries: usize,
-    /// Number of live entries in the flow table, which recognises replies for flows without a connected socket.
+    /// Number of live entries in the fullest of the containers' tables of flows, by which replies are recognised.
     pub flows: usize,
-    /// Size of that table.
+    /// Size of each table.
     pub flow_capacity: u32,
     pub denied: Vec<DeniedPackets>,
     /// Blocked attempts to connect: protocol, destination port, and number of attempts.

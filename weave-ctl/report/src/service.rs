@@ -1,9 +1,22 @@
-//! State of the services of `weave service` (docs/services.md).
+//! Ways into the weave network through this host: its addresses there, and the services of `weave service`
+//! (docs/services.md).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+
+/// Address of the bridge (control.md 7.4).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct HostAddress {
+    /// Address with its prefix length.
+    pub address: String,
+    /// Any of `service`, `gateway` and `expose`.
+    pub uses: Vec<String>,
+    /// Description of who reaches containers through the address.
+    pub admits: String,
+}
 
 /// Exported, imported or routed port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

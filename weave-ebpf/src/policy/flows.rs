@@ -1,67 +1,21 @@
-//! Recognition of replies: by the container's sockets, and for flows without a connected socket by a small table.
+//! Recognition of replies (control.md 6.3).
+//!
+//! A container can make up any socket. Its sockets therefore prove only that an incoming packet is a reply, which the
+//! container could have asked for anyway. An outgoing packet is a reply only if the table has seen the request arrive.
 
 use aya_ebpf::programs::TcContext;
-use weave_common::policy::{Direction, FIRST_CLIENT_PORT, Flow, FlowState, ICMP, ICMPV6, TCP};
+use weave_common::policy::Direction::{self, Egress, Ingress};
+use weave_common::policy::{FIRST_CLIENT_PORT, Flow, GRACE_S, PortRules, TCP, UDP, Verdict};
 
-use super::maps::{POLICY_FLOWS, Scratch, now_s};
-use super::parse::{self, Kind, Packet};
+use super::maps::{Scratch, now_s};
+use super::parse::{self, Kind};
 use super::rules;
 use super::socket::{self, Socket};
+use super::table::{self, Subject};
 
-/// Returns the time for which a silent flow stays in the table, in seconds. The values are those of Linux's conntrack.
-#[inline(always)]
-fn lifetime_s(flow: &Flow) -> u32 {
-    match u8::try_from(flow.protocol) {
-        Ok(TCP) => 5 * 24 * 3600,
-        Ok(ICMP | ICMPV6) | Err(_) => 30,
-        Ok(_) => 120,
-    }
-}
-
-/// Direction of a flow's first packet according to the table, relative to the current packet.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum FlowOrigin {
-    Unknown,
-    SameDirection,
-    OppositeDirection,
-}
-
-/// Looks up a packet's flow. `owner` identifies the container that has the remote address now, or is 0 if that does not
-/// matter; an entry of another owner is ignored. The entry's life is extended if the result equals `renew`.
-#[inline(never)]
-fn look_up_origin(packet: &Packet, owner: u32, renew: FlowOrigin) -> FlowOrigin {
-    // SAFETY: fields are integers that are read and written one by one; the memory of an evicted entry stays valid.
-    let Some(state) = POLICY_FLOWS
-        .get_ptr_mut(&packet.flow)
-        .map(|state| unsafe { &mut *state })
-    else {
-        return FlowOrigin::Unknown;
-    };
-    let now = now_s();
-    if state.expires_s < now || state.owner != owner && state.owner != 0 && owner != 0 {
-        return FlowOrigin::Unknown;
-    }
-    let origin = if state.direction == packet.direction as u32 {
-        FlowOrigin::SameDirection
-    } else {
-        FlowOrigin::OppositeDirection
-    };
-    if origin == renew {
-        state.expires_s = now + lifetime_s(&packet.flow);
-    }
-    origin
-}
-
-#[inline(never)]
-fn remember(packet: &Packet, owner: u32) {
-    let state = FlowState {
-        expires_s: now_s() + lifetime_s(&packet.flow),
-        direction: packet.direction as u32,
-        owner,
-    };
-    // A full table evicts its oldest entries. After any other failure the flow's next packet tries again.
-    let _ = POLICY_FLOWS.insert(&packet.flow, state, 0);
-}
+/// Part of [`GRACE_S`] in which a UDP flow between two client ports counts as begun by the container, in seconds. It is
+/// short, because new clients of a server at such a port get no answer meanwhile.
+const SHORT_GRACE_S: u32 = 3;
 
 /// Returns whether a packet belongs to an allowed connection, although the rules would not let it begin one.
 #[inline(never)]
@@ -70,7 +24,8 @@ pub fn belongs_to_connection(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         Kind::Request => false,
         Kind::Error => quotes_known_flow(ctx, scratch),
         Kind::Fragment => {
-            look_up_origin(fragment_key(scratch), 0, FlowOrigin::Unknown) == FlowOrigin::SameDirection
+            set_fragment_key(scratch);
+            table::has(scratch, Subject::Related, scratch.packet.direction)
         }
         _ => is_reply(ctx, scratch),
     }
@@ -78,31 +33,32 @@ pub fn belongs_to_connection(ctx: &TcContext, scratch: &mut Scratch) -> bool {
 
 #[inline(always)]
 fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
-    let socket = socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple);
-    let packet = &scratch.packet;
-    if !rules::allows_reverse(scratch) {
-        // A TCP reset still passes: the daemon ends connections that new rules forbid, and the other end should notice.
-        return packet.kind == Kind::Reset
-            && (socket == Socket::Connected
-                || look_up_origin(packet, 0, FlowOrigin::Unknown) != FlowOrigin::Unknown);
+    let (direction, is_tcp) = (scratch.packet.direction, scratch.packet.has_protocol(TCP));
+    let is_allowed = rules::allows_reverse(scratch);
+    // A TCP reset passes even if the connection is forbidden now, so that the other end notices its end.
+    let is_reset = scratch.packet.kind == Kind::Reset;
+    if !is_allowed && !is_reset {
+        return false;
     }
-    match (packet.direction, packet.kind, socket) {
-        (_, _, Socket::Connected) if packet.has_protocol(TCP) => return true,
-        (Direction::Ingress, _, Socket::Connecting)
-        // Neither a SYN cookie nor "connection refused" has a socket.
-        | (Direction::Egress, Kind::SynAck, Socket::Listening)
-        | (Direction::Egress, Kind::Reset, _) => return true,
-        _ => {}
+    if !(is_tcp && direction == Ingress) && table::renew(scratch, direction.reverse()) {
+        return true;
     }
-    match look_up_origin(packet, scratch.remote.owner, FlowOrigin::OppositeDirection) {
-        FlowOrigin::OppositeDirection => {
-            scratch.is_in_table = true;
-            true
+    if direction == Egress {
+        if is_reset {
+            return table::has(scratch, Subject::Packet, Egress);
         }
-        FlowOrigin::SameDirection => false,
-        // A container can connect a UDP socket without having received anything, so the socket does not prove that an
-        // outgoing packet is a reply.
-        FlowOrigin::Unknown => packet.direction == Direction::Ingress && socket == Socket::Connected,
+        // Otherwise the next packet from the other end would begin this forbidden conversation anew.
+        if guess_origin(scratch) == Some(Egress) {
+            table::add(scratch, Subject::Packet, Egress);
+        }
+        return false;
+    }
+    match socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple) {
+        Socket::Connected if is_tcp => true,
+        Socket::Connecting if is_allowed => true,
+        // The UDP flow is older than the port's rules, or was pushed out of the table.
+        Socket::Connected => !table::has(scratch, Subject::Packet, Ingress),
+        _ => is_tcp && table::renew(scratch, Egress),
     }
 }
 
@@ -113,13 +69,17 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if matches!(quoted.kind, Kind::Unreadable | Kind::Fragment) {
         return false;
     }
-    let origin = look_up_origin(quoted, 0, FlowOrigin::Unknown);
+    let has_arrived = table::has(scratch, Subject::Related, Ingress);
     match error.direction {
-        Direction::Egress => origin != FlowOrigin::Unknown && quoted.flow.remote == error.flow.remote,
+        Egress => has_arrived && quoted.flow.remote == error.flow.remote,
         // Any router on the way may send the error.
-        Direction::Ingress => {
-            let socket = socket::find(ctx, quoted, scratch.port.netns_id, &mut scratch.tuple);
-            origin != FlowOrigin::Unknown || matches!(socket, Socket::Connected | Socket::Connecting)
+        Ingress => {
+            has_arrived
+                || table::has(scratch, Subject::Related, Egress)
+                || matches!(
+                    socket::find(ctx, quoted, scratch.port.netns_id, &mut scratch.tuple),
+                    Socket::Connected | Socket::Connecting
+                )
         }
     }
 }
@@ -127,50 +87,74 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
 /// Makes sure that replies to an allowed packet will be recognised.
 #[inline(never)]
 pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
-    let packet = &scratch.packet;
-    if !matches!(packet.kind, Kind::Request | Kind::Data) || parse::is_multicast(packet) {
+    let (direction, kind) = (scratch.packet.direction, scratch.packet.kind);
+    if !matches!(kind, Kind::Request | Kind::Data | Kind::Reset) || parse::is_multicast(&scratch.packet) {
         return;
     }
-    let has_socket = match socket::find(ctx, packet, scratch.port.netns_id, &mut scratch.tuple) {
-        Socket::Missing => false,
-        Socket::Listening => packet.kind == Kind::Request && packet.direction == Direction::Ingress,
-        // A packet to a connected UDP socket is a reply, unless the container could not have asked for it.
-        Socket::Connecting | Socket::Connected => {
-            packet.has_protocol(TCP)
-                || packet.direction == Direction::Egress
-                || rules::allows_reverse(scratch)
+    let is_tcp = scratch.packet.has_protocol(TCP);
+    let has_egress_rules = rules::rule_set(scratch, Egress) != PortRules::OPEN;
+    if is_tcp && !(direction == Ingress && has_egress_rules) {
+        if has_egress_rules && (scratch.packet.has_fin || kind == Kind::Reset) {
+            table::renew(scratch, Ingress);
         }
-    };
-    if has_socket {
+        match socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple) {
+            Socket::Missing => {}
+            Socket::Listening if direction == Egress => {}
+            _ => return,
+        }
+    }
+    if kind == Kind::Request {
+        return table::add(scratch, Subject::Packet, direction);
+    }
+    if table::renew(scratch, direction) || table::renew(scratch, direction.reverse()) || kind == Kind::Reset {
         return;
     }
-    scratch.is_in_table = true;
-    let is_new = packet.kind == Kind::Request
-        || look_up_origin(packet, scratch.remote.owner, FlowOrigin::SameDirection) == FlowOrigin::Unknown;
-    if is_new && !is_old_reply(scratch) {
-        remember(&scratch.packet, scratch.remote.owner);
+    // A TCP connection whose entry was pushed out gets a new one, unless the container seems to have opened it.
+    if !(is_tcp && direction == Ingress && client_ports(scratch) == (true, false)) {
+        let origin = guess_origin(scratch).unwrap_or(direction);
+        table::add(scratch, Subject::Packet, origin);
     }
 }
 
-/// Returns whether the packet looks like a reply to a request older than the port's rules. Remembering it as a request
-/// would let the client go on, although the rules may forbid that now.
+/// Returns the direction in which an unknown UDP flow has begun, if it may be older than the port's rules. Taking a
+/// reply for a request would let a conversation go on that the rules forbid.
+#[inline(never)]
+fn guess_origin(scratch: &Scratch) -> Option<Direction> {
+    let (now, grace_until) = (now_s(), scratch.port.grace_until_s);
+    if !scratch.packet.has_protocol(UDP) || now >= grace_until {
+        return None;
+    }
+    match client_ports(scratch) {
+        (true, false) => Some(Egress),
+        (false, true) => Some(Ingress),
+        (false, false) => None,
+        (true, true) => {
+            let is_early = scratch.packet.direction == Egress || now + GRACE_S < grace_until + SHORT_GRACE_S;
+            let inbound = rules::verdict(scratch, Ingress);
+            let is_server = inbound.action == Verdict::ALLOW && inbound.rule >= Verdict::FIRST_RULE;
+            (is_early && !is_server).then_some(Egress)
+        }
+    }
+}
+
+/// Returns whether the local and the remote port are among those that Linux gives to clients.
 #[inline(always)]
-fn is_old_reply(scratch: &Scratch) -> bool {
-    let is_client = |direction| u16::from_be(scratch.packet.port_towards(direction)) >= FIRST_CLIENT_PORT;
-    let direction = scratch.packet.direction;
-    is_client(direction) && !is_client(direction.reverse()) && now_s() < scratch.port.grace_until_s
+fn client_ports(scratch: &Scratch) -> (bool, bool) {
+    let is_client = |port| u16::from_be(port) >= FIRST_CLIENT_PORT;
+    let flow = &scratch.packet.flow;
+    (is_client(flow.local_port), is_client(flow.remote_port))
 }
 
 /// Lets the remaining fragments of an allowed packet pass.
 #[inline(never)]
 pub fn expect_fragments(scratch: &mut Scratch) {
-    remember(fragment_key(scratch), 0);
+    set_fragment_key(scratch);
+    table::add(scratch, Subject::Related, scratch.packet.direction);
 }
 
-/// Returns the key that all fragments of the packet share.
+/// Sets `scratch.related` to the key that all fragments of the packet share.
 #[inline(always)]
-fn fragment_key(scratch: &mut Scratch) -> &Packet {
-    scratch.related.direction = scratch.packet.direction;
+fn set_fragment_key(scratch: &mut Scratch) {
     scratch.related.flow = Flow {
         local_port: 0,
         remote_port: 0,
@@ -178,5 +162,4 @@ fn fragment_key(scratch: &mut Scratch) -> &Packet {
         packet_id: scratch.packet.id,
         ..scratch.packet.flow
     };
-    &scratch.related
 }

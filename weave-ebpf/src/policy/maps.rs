@@ -1,12 +1,12 @@
 //! Maps of network policy, and the working memory for one packet.
 
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
-use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
+use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, PerCpuArray, PerCpuHashMap, RingBuf};
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use aya_ebpf::macros::btf_map;
 use weave_common::MAX_SOURCES;
 use weave_common::policy::{
-    AddressIdentity, AddressKey, DEFAULT_FLOWS, DENIAL_RING_SIZE, Denial, Flow, FlowState, MAX_ADDRESSES,
+    AddressIdentity, AddressKey, DENIAL_RING_SIZE, Denial, FlowSet, FlowSetKey, HostSettings, MAX_ADDRESSES,
     MAX_COUNTED_PORTS, MAX_COUNTED_RULES, MAX_RULES, PortKey, PortRules, RuleKey, Settings, Verdict,
 };
 
@@ -17,6 +17,9 @@ const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map]
 pub static POLICY: Array<Settings, 1> = Array::new();
+
+#[btf_map]
+pub static POLICY_HOST: Array<HostSettings, 1> = Array::new();
 
 /// Rule sets of each container's port.
 #[btf_map]
@@ -32,9 +35,10 @@ pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSE
 #[btf_map]
 pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> = LpmTrie::new();
 
-/// Flows for which the container has no connected socket.
+/// Tables of flows of all ports. Each table limits its own size. The map is a trie, because a hash map would take memory
+/// for the largest number of entries.
 #[btf_map]
-pub static POLICY_FLOWS: LruHashMap<Flow, FlowState, { DEFAULT_FLOWS as usize }> = LruHashMap::new();
+pub static POLICY_TRACKED: LpmTrie<FlowSetKey, FlowSet, { 1 << 26 }> = LpmTrie::new();
 
 /// Denied packets by the number of their rule. The daemon creates the entries.
 #[btf_map]
@@ -63,7 +67,12 @@ pub struct Scratch {
     pub denial: Denial,
     /// Argument of the search for a socket: `struct bpf_sock_tuple`.
     pub tuple: [u64; 5],
+    /// Stays zero.
+    pub empty_set: FlowSet,
     pub settings: Settings,
+    pub host: HostSettings,
+    /// Destination of the frame, as `mac_word` returns it.
+    pub to_mac: u64,
     pub port: PortRules,
     /// Other end of the packet's flow.
     pub remote: AddressIdentity,
@@ -73,10 +82,10 @@ pub struct Scratch {
     pub samples: u32,
     /// Only the rules are consulted, and nothing is counted or remembered.
     pub is_dry_run: bool,
-    /// The packet comes from a process of this host, or from the container itself (control.md 6.7).
+    /// The packet needs no ingress rule (control.md 6.7).
     pub is_trusted: bool,
-    /// The packet or its replies depend on an entry in `POLICY_FLOWS`.
-    pub is_in_table: bool,
+    /// Index of this entry in `POLICY_JOBS`.
+    pub job: u32,
 }
 
 impl Scratch {
@@ -85,6 +94,12 @@ impl Scratch {
     #[inline(always)]
     pub fn bank(&self) -> u32 {
         self.settings.generation & 1
+    }
+
+    /// Returns whether the frame goes to a group of MAC addresses, and so may reach every container.
+    #[inline(always)]
+    pub fn is_flooded(&self) -> bool {
+        self.to_mac & 1 != 0
     }
 }
 

@@ -1,7 +1,8 @@
 //! Network policy: decides whether a packet may enter or leave a container (control.md 6).
 //!
 //! A packet passes if the rules allow a connection in its direction, or if it is a reply in a connection that the rules
-//! allow in the opposite direction. The container's own sockets prove that such a connection exists.
+//! allow in the opposite direction. A table of flows, or for incoming packets the container's own
+//! sockets, prove that such a connection exists.
 #![expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy of a key would need the stack"
@@ -14,15 +15,17 @@ mod parse;
 mod report;
 mod rules;
 mod socket;
+mod table;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
-use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, test_run};
+use weave_common::policy::test_run::{self, Mode};
+use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, mac_word, stamp};
 
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, ifindex};
-use crate::spoof;
-use maps::{POLICY, POLICY_JOBS, POLICY_PORTS, Scratch};
+use crate::{spoof, spoof_ipv6};
+use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::Kind;
 
 /// Interface on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached to it.
@@ -31,8 +34,9 @@ const LOOPBACK: u32 = 1;
 // Flags of `policy_verdict`.
 const EGRESS: u32 = Direction::Egress as u32;
 const TEST: u32 = 2;
-const DRY_RUN: u32 = 4;
-const TRUSTED: u32 = 8;
+const DRY_RUN: u32 = (Mode::Dry as u32) << 2;
+const REMEMBER: u32 = (Mode::Remember as u32) << 2;
+const TRUSTED: u32 = 16;
 
 /// Returns whether the frame may pass the container's `port`. The fast path calls this, because its redirections skip
 /// the port's filters.
@@ -44,30 +48,24 @@ pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
 /// Applies network policy to a frame in a filter at a container's port, which works with and without the fast path.
 #[inline(always)]
 pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
-    let Some(settings) = settings() else { return NEXT };
     let (skb, is_test) = (ctx.skb.skb, ifindex(ctx) == LOOPBACK);
     // SAFETY: reads fields of the context. Volatile, as the verifier refuses a choice between their addresses.
-    let (test, real) = unsafe {
+    let (test, arrived_at, priority) = unsafe {
         let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
-        let flags = if input(test_run::DRY_RUN) == 0 {
-            TEST
-        } else {
-            TEST | DRY_RUN
-        };
-        let real = (
-            ifindex(ctx),
-            (&raw const (*skb).ingress_ifindex).read_volatile(),
-            0,
-        );
         (
-            (input(test_run::PORT), input(test_run::INGRESS_IFINDEX), flags),
-            real,
+            (input(test_run::PORT), TEST | (input(test_run::MODE) & 3) << 2),
+            (&raw const (*skb).ingress_ifindex).read_volatile(),
+            (&raw const (*skb).priority).read_volatile(),
         )
     };
-    let (port, arrived_at, mut flags) = if is_test { test } else { real };
-    // Packets from this host (no ingress interface) and from the container itself are trusted. The source address
-    // cannot show this, because masqueraded packets of others also have the host's address.
-    if direction == Direction::Ingress && (arrived_at == 0 || arrived_at == port) {
+    let (port, mut flags) = if is_test { test } else { (ifindex(ctx), 0) };
+    // The daemon has flows remembered before it switches the first rules on.
+    let Some(settings) = settings().or((flags & REMEMBER != 0).then_some(0)) else {
+        return NEXT;
+    };
+    // Neither the source address nor a missing ingress interface shows that this host has sent a packet: masquerading
+    // and reassembly give both to the packets of others.
+    if direction == Direction::Ingress && (priority == stamp::TRUSTED || arrived_at == port) {
         flags |= TRUSTED;
     }
     if direction == Direction::Egress && !is_test && is_spoofed(ctx, port) {
@@ -116,12 +114,13 @@ fn verdict(ctx: &TcContext, settings: u64, port: u32, flags: u32) -> Verdict {
 #[inline(never)]
 unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u32, flags: u32) -> u64 {
     // Real packets can interrupt a test run, which therefore has memory of its own.
-    let Some(scratch) = POLICY_JOBS.get_ptr_mut(u32::from(flags & TEST != 0)) else {
+    let job = u32::from(flags & TEST != 0);
+    let Some(scratch) = POLICY_JOBS.get_ptr_mut(job) else {
         return bytemuck::cast(Verdict::CLOSED);
     };
     // SAFETY: the entry belongs to this CPU, on which programs with the same entry do not interrupt each other.
     let scratch = unsafe { &mut *scratch };
-    scratch.settings = bytemuck::cast(settings);
+    (scratch.job, scratch.settings) = (job, bytemuck::cast(settings));
     scratch.packet.flow.ifindex = port;
     scratch.packet.direction = if flags & EGRESS == 0 {
         Direction::Ingress
@@ -130,19 +129,26 @@ unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u3
     };
     scratch.is_dry_run = flags & DRY_RUN != 0;
     scratch.is_trusted = flags & TRUSTED != 0;
-    set_verdict(&TcContext::new(skb), scratch);
+    set_verdict(&TcContext::new(skb), scratch, flags & REMEMBER != 0);
     bytemuck::cast(scratch.verdict)
 }
 
 /// Sets `scratch.verdict`.
 #[inline(always)]
-fn set_verdict(ctx: &TcContext, scratch: &mut Scratch) {
+fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     scratch.verdict = Verdict::OPEN;
-    parse::frame(ctx, &mut scratch.packet);
-    if scratch.packet.kind == Kind::Exempt || cache::allows(scratch) {
+    scratch.to_mac = parse::frame(ctx, &mut scratch.packet);
+    if scratch.packet.kind == Kind::Exempt || !only_remembers && cache::allows(scratch) {
         return;
     }
-    scratch.is_in_table = false;
+    // SAFETY: the entry consists of integers. A plain copy would become a loop over single bytes.
+    if let Some(host) = POLICY_HOST.get_ptr(0).map(|host| unsafe { host.read_volatile() }) {
+        scratch.host = host;
+    }
+    if only_remembers {
+        scratch.remote.owner = 0;
+        return table::add(scratch, table::Subject::Packet, scratch.packet.direction);
+    }
     evaluate(ctx, scratch);
     if scratch.verdict.action == Verdict::ALLOW {
         cache::add(scratch);
@@ -153,6 +159,9 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch) {
 
 #[inline(always)]
 fn evaluate(ctx: &TcContext, scratch: &mut Scratch) {
+    if scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0 && is_misaddressed(scratch) {
+        return scratch.verdict = Verdict::SPOOFED;
+    }
     let key = PortKey {
         bank: scratch.bank(),
         ifindex: scratch.packet.flow.ifindex,
@@ -179,5 +188,24 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) {
     }
     if scratch.verdict.action != Verdict::DENY && scratch.packet.has_more_fragments {
         flows::expect_fragments(scratch);
+    }
+}
+
+/// Returns whether a frame to the container's MAC address has a destination that is not one of its IP addresses. The
+/// sender's rules were checked for that destination, but the container would accept a broadcast address, or that of
+/// another of its interfaces.
+#[inline(never)]
+fn is_misaddressed(scratch: &Scratch) -> bool {
+    let packet = &scratch.packet;
+    if packet.direction == Direction::Egress || packet.kind == Kind::Unreadable || scratch.is_trusted {
+        return false;
+    }
+    let Some(own) = source(packet.flow.ifindex).filter(|own| mac_word(own.mac) == scratch.to_mac) else {
+        return false;
+    };
+    if packet.is_ipv6 {
+        !spoof_ipv6::has_ip(own, packet.flow.local)
+    } else {
+        !spoof::has_ip(own, ((packet.flow.local[1] >> 32) as u32).to_ne_bytes())
     }
 }

@@ -3,7 +3,7 @@
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::programs::TcContext;
 use network_types::ip::{IpProto, Ipv4Hdr, Ipv6Hdr};
-use weave_common::policy::{Direction, Flow, ICMP, ICMPV6, SCTP, TCP, UDP};
+use weave_common::policy::{Direction, Flow, ICMP, ICMPV6, SCTP, TCP, UDP, mac_word};
 use weave_common::{Ipv6, ipv4_mapped};
 
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, eth};
@@ -59,6 +59,8 @@ pub struct Packet {
     pub kind: Kind,
     pub is_ipv6: bool,
     pub has_more_fragments: bool,
+    /// The packet has the TCP flag FIN.
+    pub has_fin: bool,
     /// Only the start of the packet is there, inside an ICMP error.
     is_quoted: bool,
 }
@@ -120,10 +122,11 @@ impl Packet {
     }
 }
 
-/// Parses the frame into `packet`, whose interface index and direction must be set already.
+/// Parses the frame into `packet`, whose interface index and direction must be set already. Returns the destination's
+/// MAC address as a [`mac_word`].
 #[inline(always)]
-pub fn frame(ctx: &TcContext, packet: &mut Packet) {
-    let ether_type = eth(ctx).map_or(0, |eth| eth.ether_type);
+pub fn frame(ctx: &TcContext, packet: &mut Packet) -> u64 {
+    let (ether_type, to_mac) = eth(ctx).map_or((0, 0), |eth| (eth.ether_type, mac_word(eth.dst_addr)));
     match ether_type {
         ETH_P_IP | ETH_P_IPV6 => {
             packet.is_ipv6 = ether_type == ETH_P_IPV6;
@@ -134,6 +137,7 @@ pub fn frame(ctx: &TcContext, packet: &mut Packet) {
         ETH_P_ARP if ctx.len() <= MAX_ARP => packet.kind = Kind::Exempt,
         _ => packet.kind = Kind::Unreadable,
     }
+    to_mac
 }
 
 /// Reads the packet that the ICMP error `error` quotes.
@@ -150,7 +154,7 @@ pub fn quoted(ctx: &TcContext, error: &Packet, packet: &mut Packet) {
 #[inline(never)]
 fn ip(ctx: &TcContext, packet: &mut Packet) {
     packet.end = ctx.len();
-    packet.has_more_fragments = false;
+    (packet.has_more_fragments, packet.has_fin) = (false, false);
     (
         packet.flow.local_port,
         packet.flow.remote_port,
@@ -260,11 +264,13 @@ fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
 
 /// Reads the flags of a TCP header (RFC 9293 section 3.1).
 #[inline(always)]
-fn tcp(packet: &Packet) -> Kind {
+fn tcp(packet: &mut Packet) -> Kind {
+    const FIN: u8 = 0x01;
     const SYN: u8 = 0x02;
     const RST: u8 = 0x04;
     const ACK: u8 = 0x10;
     let flags = packet.header.0[13];
+    packet.has_fin = flags & FIN != 0;
     if flags & (SYN | RST) == 0 {
         Kind::Data
     } else if flags & (SYN | ACK) == SYN {

@@ -10,74 +10,100 @@ use super::parse::{Kind, Packet, is_multicast};
 /// Sets `scratch.remote`, and `scratch.verdict` as if the packet began a connection.
 #[inline(never)]
 pub fn evaluate_as_request(scratch: &mut Scratch) {
-    if scratch.packet.kind == Kind::Unreadable {
+    let direction = scratch.packet.direction;
+    identify_remote(scratch);
+    if scratch.is_trusted {
+        return scratch.verdict = Verdict::HOST;
+    }
+    let needs_no_rule = scratch.settings.flags & Settings::ALLOW_MULTICAST != 0
+        && scratch.packet.kind != Kind::Unreadable
+        && is_optional_group(&scratch.packet);
+    let counts = |verdict: &Verdict| {
+        !needs_no_rule || verdict.action != Verdict::ALLOW && verdict.rule & Verdict::ISOLATION == 0
+    };
+    scratch.verdict = Some(verdict(scratch, direction))
+        .filter(counts)
+        .unwrap_or(Verdict::OPEN);
+    if direction == Direction::Egress
+        && scratch.is_flooded()
+        && scratch.verdict.action != Verdict::DENY
+        && let Some(denial) = look_up(scratch, direction, AddressIdentity::EVERYONE).filter(counts)
+    {
+        scratch.verdict = denial;
+    }
+}
+
+#[inline(always)]
+fn identify_remote(scratch: &mut Scratch) {
+    let key = AddressKey {
+        bank: scratch.bank(),
+        address: ip_bytes(scratch.packet.flow.remote),
+    };
+    scratch.remote = POLICY_ADDRS
+        .get(&full_length_key(key).0)
+        .copied()
+        .unwrap_or_default();
+    // Other hosts have some of this host's addresses too, such as that of Docker's bridge. The frame goes where its MAC
+    // address says.
+    let misses_host = scratch.remote.owner == AddressIdentity::HOST
+        && scratch.packet.direction == Direction::Egress
+        && scratch.to_mac != scratch.host.mac;
+    if scratch.packet.kind == Kind::Unreadable || misses_host {
         scratch.remote = AddressIdentity {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
         };
-    } else {
-        let key = AddressKey {
-            bank: scratch.bank(),
-            address: ip_bytes(scratch.packet.flow.remote),
-        };
-        scratch.remote = POLICY_ADDRS
-            .get(&full_length_key(key).0)
-            .copied()
-            .unwrap_or_default();
-        if scratch.settings.flags & Settings::ALLOW_MULTICAST != 0 && is_optional_group(&scratch.packet) {
-            return;
-        }
     }
-    // IPv6 fragments lose their ingress interface when the host's firewall reassembles and fragments them again, and
-    // then seem to come from this host. Fragments are therefore trusted only if they also have the host's address.
-    let is_whole = !scratch.packet.has_more_fragments
-        && !matches!(scratch.packet.kind, Kind::Fragment | Kind::Unreadable);
-    scratch.verdict = if scratch.is_trusted && (is_whole || scratch.remote.owner == AddressIdentity::HOST) {
-        Verdict::HOST
-    } else {
-        verdict(scratch, scratch.packet.direction)
-    };
 }
 
 /// Returns whether the rules allow the connection in which the packet would be a reply.
-#[inline(never)]
+#[inline(always)]
 pub fn allows_reverse(scratch: &Scratch) -> bool {
     let direction = scratch.packet.direction.reverse();
     direction == Direction::Ingress && scratch.remote.owner == AddressIdentity::HOST
         || verdict(scratch, direction).action != Verdict::DENY
 }
 
+/// Returns the verdict for a connection in this direction between the ends of the packet.
+#[inline(never)]
+pub fn verdict(scratch: &Scratch, direction: Direction) -> Verdict {
+    if rule_set(scratch, direction) == PortRules::OPEN {
+        return Verdict::OPEN;
+    }
+    look_up(scratch, direction, scratch.remote.identity)
+        .or_else(|| look_up(scratch, direction, AddressIdentity::ANYONE))
+        .unwrap_or(Verdict::CLOSED)
+}
+
+/// Returns the number of the port's rule set for a direction.
 #[inline(always)]
-fn verdict(scratch: &Scratch, direction: Direction) -> Verdict {
+pub fn rule_set(scratch: &Scratch, direction: Direction) -> u32 {
     let [ingress, egress] = scratch.port.rule_sets;
-    let rule_set = if direction == Direction::Ingress {
+    if direction == Direction::Ingress {
         ingress
     } else {
         egress
-    };
-    if rule_set == PortRules::OPEN {
-        return Verdict::OPEN;
     }
-    let mut key = full_length_key(RuleKey {
-        rule_set,
-        identity: scratch.remote.identity,
+}
+
+#[inline(always)]
+fn look_up(scratch: &Scratch, direction: Direction, identity: u32) -> Option<Verdict> {
+    let key = full_length_key(RuleKey {
+        rule_set: rule_set(scratch, direction),
+        identity,
         bank: scratch.bank() as u8,
         protocol: scratch.packet.flow.protocol as u8,
         port: scratch.packet.port_towards(direction).to_ne_bytes(),
     });
-    if let Some(verdict) = POLICY_RULES.get(&key.0) {
-        return *verdict;
-    }
-    key.0.data.identity = AddressIdentity::ANYONE;
-    POLICY_RULES.get(&key.0).copied().unwrap_or(Verdict::CLOSED)
+    POLICY_RULES.get(&key.0).copied()
 }
 
 /// Aligned key of a longest-prefix map. The compiler would write the packed `Key` byte by byte.
 #[repr(align(8))]
-struct Aligned<K>(Key<K>);
+pub struct Aligned<K>(pub Key<K>);
 
 #[inline(always)]
-fn full_length_key<K>(key: K) -> Aligned<K> {
+pub fn full_length_key<K>(key: K) -> Aligned<K> {
     Aligned(Key::new(8 * size_of::<K>() as u32, key))
 }
 

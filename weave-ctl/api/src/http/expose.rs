@@ -3,6 +3,7 @@
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::post;
+use weave_net::gateway::Use;
 use weave_types::address::{self, IpNetwork};
 
 use super::params::Params;
@@ -12,11 +13,12 @@ use crate::backend::{Backend, BackendError, Call};
 
 /// Calls to the daemon about addresses of the bridge.
 pub trait ExposeCalls {
-    /// `POST /expose/{cidr}`: adds an address to the bridge. The route puts `unable to expose: ` before the text of an
-    /// `Internal`.
-    fn expose(&self, cidr: IpNetwork, masquerade: bool) -> impl Call<()>;
-    /// `DELETE /expose/{ip}/{len}`: removes an address from the bridge; a missing address is not an error.
-    fn hide(&self, cidr: IpNetwork) -> impl Call<()>;
+    /// `POST /expose/{cidr}`: adds an address to the bridge, or a use to the address. The route puts `unable to expose: `
+    /// before the text of an `Internal`.
+    fn expose(&self, cidr: IpNetwork, purpose: Use, masquerade: bool) -> impl Call<()>;
+    /// `DELETE /expose/{ip}/{len}`: removes a use of an address, as [`weave_net::expose::remove_use`] does; a missing
+    /// address is not an error.
+    fn hide(&self, cidr: IpNetwork, purpose: Option<Use>) -> impl Call<()>;
 }
 
 pub(super) fn routes<B: Backend>() -> Router<B> {
@@ -38,7 +40,9 @@ async fn expose<B: Backend>(
             ))
         })?,
     };
-    let exposed = backend.expose(cidr, !skip_nat).await;
+    let exposed = backend
+        .expose(cidr, purpose(&params)?.unwrap_or(Use::Expose), !skip_nat)
+        .await;
     exposed.map_err(|error| match error {
         BackendError::Internal(why) => BackendError::Internal(format!("unable to expose: {why}")),
         other => other,
@@ -46,9 +50,24 @@ async fn expose<B: Backend>(
     Ok(reply::no_content())
 }
 
-async fn hide<B: Backend>(State(backend): State<B>, Path((ip, len)): Path<(String, String)>) -> RouteResult {
-    backend.hide(address(&ip, &len)?).await?;
+async fn hide<B: Backend>(
+    State(backend): State<B>,
+    Path((ip, len)): Path<(String, String)>,
+    params: Params,
+) -> RouteResult {
+    backend.hide(address(&ip, &len)?, purpose(&params)?).await?;
     Ok(reply::no_content())
+}
+
+/// Reads the parameter `use`.
+fn purpose(params: &Params) -> Result<Option<Use>, BackendError> {
+    let parse = |text| {
+        let found = Use::ALL.into_iter().find(|purpose| purpose.name() == text);
+        found.ok_or_else(|| {
+            BackendError::BadRequest(format!("unknown use {text:?}: give service, gateway or expose"))
+        })
+    };
+    params.first("use").map(parse).transpose()
 }
 
 fn address(ip: &str, len: &str) -> Result<IpNetwork, BackendError> {

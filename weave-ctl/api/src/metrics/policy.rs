@@ -39,12 +39,12 @@ pub(super) fn policy(page: &mut Page, policy: &Policy) {
     );
     page.gauge(
         "weave_policy_flows",
-        "Entries in the table of flows without a connected socket.",
+        "Entries in the fullest table of flows of any container.",
         usage.flows,
     );
     page.gauge(
         "weave_policy_flows_capacity",
-        "Size of the table of flows without a connected socket.",
+        "Size of each table of flows of a container.",
         usage.flow_capacity,
     );
     let denied = usage.denied.iter().map(|rule| {

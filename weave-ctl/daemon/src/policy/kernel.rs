@@ -1,21 +1,22 @@
 //! Enforces network policy in the kernel, outside the daemon's loop: writes the rules, ends connections that they
 //! forbid, and repairs what other programs change.
 
+mod connections;
 mod denials;
-mod resets;
+mod routed;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::task::block_in_place;
 use weave_common::policy::{PortRules, Settings, Verdict};
-use weave_net::Netlink;
+use weave_net::{Netlink, expose};
 use weave_overlay::policy::{Enforcer, FilteredPort, HOOKS, pins};
 use weave_policy::compile::{Compiler, Tables};
-use weave_policy::explain::{self, Probe};
+use weave_policy::explain::{self, Forwarded, Probe};
 use weave_policy::request::Reply;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
@@ -25,6 +26,7 @@ use crate::options::LaunchOptions;
 use crate::overlays::one_line;
 use crate::repairs::Repairs;
 use denials::RecentDenials;
+use routed::RoutedRules;
 
 /// Minimum interval at which maps and filters are checked.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -55,10 +57,17 @@ impl Outcome {
 #[derive(Clone)]
 pub(super) struct Kernel(Arc<Mutex<State>>);
 
+/// Policy in force; `None` until the daemon knows it.
+pub(crate) type Enforced = watch::Sender<Option<Arc<World>>>;
+
 #[derive(Default)]
 struct State {
     bpf_dir: PathBuf,
+    bridge: String,
     allow_multicast: bool,
+    /// Whether routed connections are judged in nftables. On Kubernetes nodes the rules for Services do that.
+    judges_routed: bool,
+    routed: RoutedRules,
     /// Loaded with the first policy.
     enforcer: Option<Enforcer>,
     compiler: Compiler,
@@ -76,7 +85,9 @@ impl Kernel {
         let (bpf_dir, allow_multicast) = (options.paths.bpf_dir.clone(), options.policy.allow_multicast);
         Self(Arc::new(Mutex::new(State {
             bpf_dir,
+            bridge: options.bridge.clone(),
             allow_multicast,
+            judges_routed: !options.policy.kubernetes,
             ..State::default()
         })))
     }
@@ -94,29 +105,24 @@ impl Kernel {
         ports: BTreeMap<u32, FilteredPort>,
     ) -> Outcome {
         let mut state = self.0.lock().await;
-        match block_in_place(|| state.write(&world, &ports)) {
-            Ok(failed_ports) => {
-                let earlier = std::mem::replace(&mut state.world, Arc::clone(&world));
-                if world.may_forbid_more_than(&earlier) {
-                    resets::end_forbidden(
-                        nl,
-                        &state.bpf_dir,
-                        [earlier, Arc::clone(&world)],
-                        state.restricted().collect(),
-                    )
-                    .await;
-                }
-                Outcome {
-                    is_enabled: world.policies().next().is_some(),
-                    failure: None,
-                    failed_ports,
-                }
-            }
+        match state.enforce(nl, &world, &ports).await {
+            Ok(failed_ports) => Outcome {
+                is_enabled: world.policies().next().is_some(),
+                failure: None,
+                failed_ports,
+            },
             Err(error) => Outcome {
                 is_enabled: pins::is_enabled(&state.bpf_dir),
                 failure: Some(one_line(&error)),
                 ..Outcome::default()
             },
+        }
+    }
+
+    /// Has the rules in nftables written again if another program has changed them.
+    pub(super) async fn check_firewall(self, nl: Netlink, events: Events) {
+        if self.0.lock().await.routed.was_changed(nl.ns()).await {
+            report_repair(&events, "the firewall rules of network policy had been changed").await;
         }
     }
 
@@ -147,21 +153,17 @@ impl Kernel {
         );
         if was_changed {
             state.flags = None;
-            let mut repairs = Repairs::default();
-            let what = "the maps or filters of network policy had been changed".to_owned();
-            repairs.add("policy", what, Ok::<(), String>(()));
-            events.send(Event::Repaired(repairs)).await;
-            events
-                .send(Event::Call(
-                    CallPhase::AtOnce,
-                    Box::new(|daemon| daemon.policy.touch()),
-                ))
-                .await;
+            report_repair(&events, "the maps or filters of network policy had been changed").await;
         }
     }
 
     /// Answers `weave policy check`.
-    pub(super) async fn check(&self, world: &World, question: (&str, &str, Port)) -> Result<Reply, String> {
+    pub(super) async fn check(
+        &self,
+        world: &World,
+        question: (&str, &str, Port),
+        forwarded: &[Forwarded],
+    ) -> Result<Reply, String> {
         let mut state = self.0.lock().await;
         let ask = |probe: &Probe| match &mut state.enforcer {
             Some(enforcer) => enforcer
@@ -169,25 +171,87 @@ impl Kernel {
                 .map_err(|error| one_line(&error)),
             None => Ok(Verdict::OPEN),
         };
-        block_in_place(|| explain::check(world, question, ask))
+        block_in_place(|| explain::check(world, question, forwarded, ask))
     }
 }
 
+/// Counts a repair, and has the policy enforced again.
+async fn report_repair(events: &Events, what: &str) {
+    let mut repairs = Repairs::default();
+    repairs.add("policy", what.to_owned(), Ok::<(), String>(()));
+    events.send(Event::Repaired(repairs)).await;
+    events
+        .send(Event::Call(
+            CallPhase::AtOnce,
+            Box::new(|daemon| daemon.policy.touch()),
+        ))
+        .await;
+}
+
 impl State {
-    /// Compiles the rules and writes them to the kernel. Returns the ports that did not get their filters.
-    fn write(
+    /// Puts a snapshot in force, also for existing connections. Returns the ports that did not get their filters.
+    async fn enforce(
         &mut self,
-        world: &World,
+        nl: &Netlink,
+        world: &Arc<World>,
         ports: &BTreeMap<u32, FilteredPort>,
     ) -> anyhow::Result<BTreeMap<u32, String>> {
         // Pending samples of denied packets are read first, because they refer to rules and containers that this update
         // may remove.
         self.read_samples();
-        let enforcer = match &mut self.enforcer {
+        let bridge = nl.link(&self.bridge).await?;
+        let routes = self.judges_routed && !expose::addresses(nl, &bridge).await?.is_empty();
+        // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
+        // the others from being updated.
+        let routed = self
+            .routed
+            .apply(nl.ns(), routes.then_some((world, &bridge.name)))
+            .await;
+
+        let mut enforcer = match self.enforcer.take() {
             Some(enforcer) => enforcer,
-            empty => empty.insert(Enforcer::load(&self.bpf_dir)?),
+            None => block_in_place(|| Enforcer::load(&self.bpf_dir))?,
         };
-        let tables = self.compiler.compile(world)?;
+        let written = async {
+            enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;
+            let tables = block_in_place(|| self.compiler.compile(world))?;
+            let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
+            for container in &untracked {
+                container.track_accepted(&mut enforcer).await;
+            }
+            let failed = block_in_place(|| self.write(&mut enforcer, world, tables, ports))?;
+            // Further connections may have been accepted meanwhile.
+            for container in &untracked {
+                container.track_accepted(&mut enforcer).await;
+            }
+            let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
+            if world.may_forbid_more_than(&earlier) {
+                let ends = match routes {
+                    true => connections::real_ends(nl).await,
+                    false => connections::RealEnds::new(),
+                };
+                for container in connections::containers(nl, world, self.restricted().collect()).await {
+                    container
+                        .end_forbidden(&mut enforcer, [&earlier, world], &ends)
+                        .await;
+                }
+            }
+            anyhow::Ok(failed)
+        };
+        let written = written.await;
+        self.enforcer = Some(enforcer);
+        routed?;
+        written
+    }
+
+    /// Writes compiled rules to the kernel. Returns the ports that did not get their filters.
+    fn write(
+        &mut self,
+        enforcer: &mut Enforcer,
+        world: &World,
+        tables: Tables,
+        ports: &BTreeMap<u32, FilteredPort>,
+    ) -> anyhow::Result<BTreeMap<u32, String>> {
         let (mut flags, mut failed) = (0, BTreeMap::new());
         if world.policies().next().is_none() {
             enforcer.disable(ports)?;

@@ -39,7 +39,11 @@ impl PolicyCalls for Handle {
                         daemon.answer_when_enforced(None, answer)
                     })
                     .await?;
-                let reply = kernel().await?.check(&world().await?, (&from, &to, port)).await;
+                let forwarded = self.services.forwarded();
+                let reply = kernel()
+                    .await?
+                    .check(&world().await?, (&from, &to, port), &forwarded)
+                    .await;
                 Ok(Reply {
                     warnings,
                     ..reply.map_err(BadRequest)?
@@ -134,6 +138,19 @@ impl Handle {
             warnings,
             ..text.into()
         })
+    }
+
+    /// Waits until the policy in force takes account of a change of this host's addresses.
+    pub(crate) async fn enforce_policy_again(&self) -> Result<(), BackendError> {
+        let enforced = self.events.ask(CallPhase::AtOnce, |daemon, answer| {
+            if !daemon.policy.last_attempt.outcome.is_enabled || daemon.options.policy.kubernetes {
+                return send(answer, Ok(Vec::new()));
+            }
+            daemon.policy.touch();
+            daemon.answer_when_enforced(None, answer);
+        });
+        // `status` and `doctor` report a failure.
+        enforced.await.map(drop)
     }
 
     /// Waits for the disk; returns a warning if it fails.

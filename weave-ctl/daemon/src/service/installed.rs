@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use weave_net::firewall::mesh_ports;
 use weave_net::identity::Identity;
 use weave_net::link::Link;
@@ -14,12 +15,14 @@ use weave_net::service::conntrack::{self, Flow};
 use weave_net::service::rules::{self, Forward, Frontend};
 use weave_net::service::{self, Kind, Protocol, Service, reply_route};
 use weave_net::{NetError, Netlink, ipv6, underlay};
+use weave_policy::explain::Forwarded;
 use weave_types::address::IpNetwork;
 
 use super::plan::{HostState, Plan, Planner, Route};
 use super::relay::Relay;
 use super::targets::Findings;
 use crate::options::LaunchOptions;
+use crate::policy::Enforced;
 use crate::state::Host;
 use crate::traffic_rules::TrafficRules;
 
@@ -30,6 +33,7 @@ const ROUTE_AGE: Duration = Duration::from_secs(30);
 pub(super) struct Installed {
     nl: Netlink,
     traffic_rules: TrafficRules,
+    policy: Enforced,
     bridge: String,
     /// Ranges from which containers get their addresses.
     ranges: Vec<IpNetwork>,
@@ -38,6 +42,10 @@ pub(super) struct Installed {
     relays: BTreeMap<Frontend, Relay>,
     /// Results of [`reply_route::ensure`] with their time, by interface index, server and protocol.
     reply_routes: BTreeMap<(u32, SocketAddr, Protocol), (bool, Instant)>,
+    /// Addresses from which this host reaches the targets.
+    sources: BTreeMap<IpAddr, IpAddr>,
+    /// Targets of all frontends, for `weave policy check`.
+    pub(super) forwarded: watch::Sender<Vec<Forwarded>>,
     forwards: Vec<Forward>,
     /// Rules as the kernel listed them after their installation; `None` if they are not installed.
     listed: Option<String>,
@@ -49,11 +57,14 @@ impl Installed {
         Self {
             nl: host.nl.clone(),
             traffic_rules: host.traffic_rules.clone(),
+            policy: host.enforced.clone(),
             bridge: options.bridge.clone(),
             ranges: ipv6::complete(options.ipv6(), &range),
             links: Vec::new(),
             relays: BTreeMap::new(),
             reply_routes: BTreeMap::new(),
+            sources: BTreeMap::new(),
+            forwarded: watch::Sender::default(),
             forwards: Vec::new(),
             listed: None,
         }
@@ -96,6 +107,7 @@ impl Installed {
     /// Returns the plans of the services, after adding the routes that they need in containers.
     pub(super) async fn plan(&mut self, services: &[(&Service, Findings)]) -> Result<Vec<Plan>, NetError> {
         let mut plans = Vec::new();
+        self.sources.clear();
         self.reply_routes
             .retain(|_, (_, written)| !services.is_empty() && written.elapsed() < ROUTE_AGE);
         if services.is_empty() {
@@ -128,14 +140,17 @@ impl Installed {
         {
             return Route::Unusable("the target is the service itself");
         }
-        match underlay::path_to(&self.nl, target.ip()).await {
+        let path = underlay::path_to(&self.nl, target.ip()).await;
+        self.sources
+            .extend(path.iter().map(|path| (target.ip(), path.source)));
+        match path {
             Ok(path) if path.local => Route::Local,
             Ok(path) if path.device == self.bridge => {
                 Route::Overlay(self.route_replies(service, target).await)
             }
-            _ if self.ranges.iter().any(|range| range.contains(target.ip())) => {
-                Route::Unusable("this host has no address in its subnet: run 'weave expose net:SUBNET'")
-            }
+            _ if self.ranges.iter().any(|range| range.contains(target.ip())) => Route::Unusable(
+                "this host has no address in its subnet: run 'weave expose --for-services net:SUBNET'",
+            ),
             Ok(_) => Route::External,
             Err(_) => Route::Unusable("no route"),
         }
@@ -170,6 +185,16 @@ impl Installed {
     /// of the previous daemon in place.
     pub(super) async fn apply(&mut self, plans: &mut [Plan], keep_rules: bool) -> Result<(), NetError> {
         let forwards = self.update_relays(plans).await;
+        let mut forwarded = Vec::new();
+        for (&(frontend, protocol), choice) in plans.iter().flat_map(|plan| &plan.frontends) {
+            forwarded.extend(choice.targets.iter().map(|target| Forwarded {
+                frontend,
+                protocol: protocol as u8,
+                target: *target,
+                source: *self.sources.get(&target.ip()).unwrap_or(&frontend.ip()),
+            }));
+        }
+        self.forwarded.send_replace(forwarded);
         let frontends: BTreeSet<Frontend> = self.relays.keys().copied().collect();
         self.traffic_rules.admit_services(frontends).await;
         if keep_rules || forwards == self.forwards && self.listed.is_some() != plans.is_empty() {
@@ -198,7 +223,7 @@ impl Installed {
                     Some(relay) => Ok(relay),
                     // An address has moved to the interface of another service with the same port.
                     None if self.relays.contains_key(frontend) => Err(std::io::ErrorKind::AddrInUse.into()),
-                    None => Relay::start(*frontend).await,
+                    None => Relay::start(*frontend, &self.policy).await,
                 };
                 let report = |error| {
                     plan.status
@@ -231,7 +256,8 @@ fn is_stale(flow: Flow, old: &[Forward], new: &[Forward]) -> bool {
         return old.iter().any(|forward| forward.frontend == flow.frontend);
     };
     let mut destinations = forward.destinations.iter();
-    let is_valid =
-        destinations.any(|to| to.address == flow.destination && (to.keeps_client || !flow.keeps_client));
+    let is_valid = destinations.any(|to| {
+        to.address == flow.destination && (to.keeps_client || flow.seen_as.ip() != flow.client.ip())
+    });
     flow.frontend.1 == Protocol::Udp && !is_valid && flow.destination != forward.relay
 }

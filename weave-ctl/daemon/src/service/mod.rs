@@ -9,6 +9,7 @@ mod plan;
 mod probe;
 mod relay;
 mod requests;
+mod sessions;
 mod targets;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use weave_api::backend::BackendError;
 use weave_api::http::services::{ServiceCalls, ServiceChange};
 use weave_net::NetError;
 use weave_net::service::Service;
+use weave_policy::explain::Forwarded;
 use weave_report::service::ServiceStatus;
 
 use self::installed::Installed;
@@ -44,6 +46,7 @@ pub(crate) struct ServiceManager {
     changes: mpsc::Sender<(ServiceChange, Answer<()>)>,
     firewall_changed: Arc<Notify>,
     status: watch::Receiver<Vec<ServiceStatus>>,
+    forwarded: watch::Receiver<Vec<Forwarded>>,
 }
 
 impl ServiceCalls for Handle {
@@ -74,6 +77,7 @@ impl ServiceManager {
             changes,
             firewall_changed: Arc::default(),
             status: worker.status.subscribe(),
+            forwarded: worker.installed.forwarded.subscribe(),
         };
         let task = worker.run(saved, requests, services.firewall_changed.clone());
         (services, task)
@@ -89,6 +93,11 @@ impl ServiceManager {
     /// Asks the task to check the rules, and to restore them if another program has changed them.
     pub(crate) fn check_rules(&self) {
         self.firewall_changed.notify_one();
+    }
+
+    /// Returns where the connections of all services go.
+    pub(crate) fn forwarded(&self) -> Vec<Forwarded> {
+        self.forwarded.borrow().clone()
     }
 
     /// Returns the state of all services.

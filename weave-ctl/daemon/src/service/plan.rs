@@ -120,7 +120,9 @@ impl Planner<'_> {
             frontends.insert(frontend, Choice { targets, in_kernel });
         }
         let no_address = match service.kind {
-            Kind::Import => "this host has no address on the weave network: run 'weave expose'",
+            Kind::Import => {
+                "this host has no address on the weave network: run 'weave expose --for-services'"
+            }
             Kind::Export | Kind::Route => "this host has no such address or interface at present",
         };
         let status = ServiceStatus {

@@ -4,12 +4,11 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpSocket;
 use tokio::time::timeout;
 use weave_net::service::Protocol;
 use weave_types::sockopt;
 
-use super::relay::connect_udp;
+use super::relay::{connect_udp, tcp_socket};
 
 /// Time limit of a probe. The kernel needs 3 s to report that an address is unreachable.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
@@ -45,11 +44,7 @@ pub(super) async fn health(address: SocketAddr, only: Option<Protocol>) -> Healt
 /// Probes a TCP port. The server's SYN-ACK is answered with a reset instead of an ACK, as HAProxy does, so that the
 /// server program never sees a connection.
 async fn tcp(address: SocketAddr) -> io::Result<()> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()
-    } else {
-        TcpSocket::new_v6()
-    }?;
+    let socket = tcp_socket(address)?;
     sockopt::set(&socket, libc::IPPROTO_TCP, libc::TCP_QUICKACK, 0)?;
     timeout(TIME_LIMIT, socket.connect(address))
         .await??

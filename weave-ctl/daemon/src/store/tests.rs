@@ -68,10 +68,11 @@ fn fill(store: &Store) -> Stored {
     store.save_ipam(&Changes::all(state(3))).unwrap();
     store.save_direct_peers(&peers).unwrap();
     store.set_flag("peer-reclaim", "ok").unwrap();
-    let exposed = vec![Exposed {
-        cidr: "10.32.0.5/12".parse().unwrap(),
-        masquerade: false,
-    }];
+    let exposed = vec![Exposed::new(
+        "10.32.0.5/12".parse().unwrap(),
+        weave_net::gateway::Use::Gateway,
+        false,
+    )];
     store.save_exposed(&exposed).unwrap();
     let attachment = Attachment {
         addresses: vec![AttachedAddress::parse("net:10.32.0.9/12").unwrap()],

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use serde_json::Value;
 
 use super::{Traffic, mesh_ports, nft};
+use crate::gateway::{self, Use};
 use crate::{NetError, Netlink, expose, ipv6};
 use weave_types::address::IpNetwork;
 
@@ -67,14 +68,13 @@ struct Routes {
 impl Routes {
     async fn find(nl: &Netlink, traffic: &Traffic) -> Result<Self, NetError> {
         let links = nl.links().await?;
-        let mut subnets: BTreeSet<IpNetwork> = traffic
-            .exposed
-            .iter()
-            .filter_map(|net| net.parse().ok())
-            .collect();
+        let mut subnets: BTreeSet<IpNetwork> = traffic.routed().map(|subnet| subnet.network).collect();
         let bridge = links.iter().find(|link| link.name == traffic.bridge);
         if let Some(bridge) = bridge {
             let addresses = expose::addresses(nl, bridge).await?.into_iter();
+            let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
+            let addresses =
+                addresses.filter(|one| gateway::listed_uses(&rules, *one).last() != Some(&Use::Service));
             subnets.extend(addresses.filter_map(|one| IpNetwork::new(one.network(), one.prefix()).ok()));
         }
         let ipv6 = bridge.and_then(ipv6::range_of).is_some();

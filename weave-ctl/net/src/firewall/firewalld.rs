@@ -1,6 +1,6 @@
 //! Adds the weave bridge to firewalld, which drops packets from unknown interfaces. The bridge gets its own zone, which
-//! accepts all traffic, and a policy that allows traffic from other machines into that zone. Other machines can still
-//! only reach exposed subnets, because no other subnet has a route.
+//! accepts all traffic, and a policy that allows traffic from other machines into that zone. The rules of
+//! [`crate::gateway`] decide what they reach there.
 //!
 //! Zone and policy are part of firewalld's permanent configuration and survive restarts and reloads. A new zone
 //! requires a reload, which discards all changes that are not permanent. If such changes exist, weave does not reload

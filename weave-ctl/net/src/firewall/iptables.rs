@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::{Traffic, nft};
+use crate::gateway::Use;
 use crate::{NetError, Netns};
 
 /// Built-in chains and the chains of weave to which they jump first.
@@ -268,18 +269,23 @@ impl Table {
             }
             text += &accept(&format!("-i {weave} -o {weave}"));
             let _ = writeln!(text, ":{EXPOSE} - [0:0]\n-A {chain} -o {weave} -j {EXPOSE}");
-            let exposed = traffic
-                .exposed
-                .iter()
-                .filter(|net| net.contains(':') == self.ipv6);
-            let exposed: Vec<&String> = exposed.collect();
-            if exposed.is_empty() {
+            let routed = Vec::from_iter(
+                traffic
+                    .routed()
+                    .filter(|subnet| subnet.network.is_ipv6() == self.ipv6),
+            );
+            if routed.is_empty() {
                 continue;
             }
             text += &accept(&format!("-i {weave} ! -o {weave}"));
             text += &accept(&format!("-o {weave} -m conntrack --ctstate RELATED,ESTABLISHED"));
-            for net in exposed {
-                let _ = writeln!(text, "-A {EXPOSE} -d {net} -j ACCEPT");
+            for subnet in routed {
+                let only = if subnet.access == Use::Expose {
+                    ""
+                } else {
+                    " -m conntrack --ctstate DNAT"
+                };
+                let _ = writeln!(text, "-A {EXPOSE} -d {}{only} -j ACCEPT", subnet.network);
             }
         }
         Ok(text)
@@ -361,6 +367,7 @@ mod tests {
     use std::io::Write as _;
 
     use super::*;
+    use crate::gateway::Subnet;
     use crate::testing::new_netns;
 
     const FIREWALL: &str = "*filter\n:INPUT DROP [0:0]\n:FORWARD ACCEPT [0:0]\n:DOCKER-USER - [0:0]\n\
@@ -377,7 +384,11 @@ mod tests {
             bridge: "weave".to_owned(),
             dns: Some(53),
             dns_bridges: set(&["weave", "docker0"]),
-            exposed: set(exposed),
+            subnets: Vec::from_iter(exposed.iter().map(|network| Subnet {
+                network: network.parse().unwrap(),
+                access: Use::Expose,
+                masquerade: true,
+            })),
             ..Traffic::default()
         }
     }

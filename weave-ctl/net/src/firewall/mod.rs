@@ -12,11 +12,13 @@ pub mod firewalld;
 pub mod iptables;
 pub mod mesh_ports;
 pub(crate) mod nft;
+pub mod policy_table;
 pub mod subscription;
 pub mod weave_net_rules;
 
 use std::collections::BTreeSet;
 
+use super::gateway::{Subnet, Use};
 use super::link::{Link, container_bridges};
 use super::service::rules::Frontend;
 use super::{NetError, Netns};
@@ -30,13 +32,18 @@ pub struct Traffic {
     pub dns: Option<u16>,
     /// Bridges from which containers send queries to WeaveDNS.
     pub dns_bridges: BTreeSet<String>,
-    /// Exposed subnets, whose traffic from and to other networks is forwarded by the host.
-    pub exposed: BTreeSet<String>,
+    /// Subnets in which the bridge has an address.
+    pub subnets: Vec<Subnet>,
     /// Addresses of services, whose translated connections are accepted.
     pub services: BTreeSet<Frontend>,
 }
 
 impl Traffic {
+    /// Returns the subnets for which the host is a router, and not only the place of services.
+    fn routed(&self) -> impl Iterator<Item = &Subnet> {
+        self.subnets.iter().filter(|subnet| subnet.access != Use::Service)
+    }
+
     /// Allows DNS queries from the weave bridge and from all bridges that have only containers as ports.
     pub fn set_dns_bridges(&mut self, links: &[Link], docker: &str) {
         let bridges = container_bridges(links, docker).map(|bridge| bridge.name.as_str());
@@ -49,8 +56,8 @@ impl Traffic {
     }
 }
 
-/// Removes the table of [`mesh_ports`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
-/// modules, such as [`super::expose`] and [`super::service`], stay.
+/// Removes the tables of [`mesh_ports`] and [`policy_table`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
+/// modules, such as [`super::gateway`] and [`super::service`], stay.
 ///
 /// # Errors
 /// The first error. All other rules are removed nevertheless.
@@ -58,5 +65,6 @@ pub async fn clear(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let mesh_ports = mesh_ports::clear(ns).await;
     let chains = iptables::clear(ns).await;
     let zone = firewalld::remove_bridge(ns, bridge).await;
-    mesh_ports.and(chains).and(zone)
+    let policy = policy_table::apply(ns, None).await;
+    mesh_ports.and(policy).and(chains).and(zone)
 }

@@ -1,5 +1,5 @@
-//! Deletes entries of the kernel's connection tracking. A UDP client that keeps sending would otherwise stay with its
-//! first target for ever. Numbers are from `linux/netfilter/nfnetlink_conntrack.h`.
+//! Lists and deletes entries of the kernel's connection tracking. A UDP client that keeps sending would otherwise stay
+//! with its first target for ever. Numbers are from `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -32,8 +32,28 @@ pub struct Flow {
     pub frontend: Frontend,
     /// Destination after translation.
     pub destination: SocketAddr,
-    /// Whether the destination sees the client's IP address.
-    pub keeps_client: bool,
+    pub client: SocketAddr,
+    /// Source after translation.
+    pub seen_as: SocketAddr,
+}
+
+/// Returns the flows whose source or destination is translated.
+///
+/// # Errors
+/// If the kernel refuses to list the flows.
+pub async fn translated(ns: &Netns) -> Result<Vec<Flow>, NetError> {
+    let listed = ns.run(|| {
+        let mut flows = Vec::new();
+        sweep(|flow| {
+            let is_translated = (flow.client, flow.frontend.0) != (flow.seen_as, flow.destination);
+            flows.extend(is_translated.then_some(flow));
+            false
+        })
+        .map(|()| flows)
+    });
+    listed
+        .await?
+        .map_err(|error| NetError::kernel("list tracked connections", error))
 }
 
 /// Deletes the flows for which `is_stale` returns true. Their next packet passes the NAT rules again.
@@ -45,7 +65,7 @@ pub async fn delete(ns: &Netns, is_stale: impl Fn(Flow) -> bool + Send + 'static
     done.map_err(|error| NetError::kernel("delete tracked connections", error))
 }
 
-fn sweep(is_stale: impl Fn(Flow) -> bool) -> io::Result<()> {
+fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
     let (lister, deleter) = (Socket::new(NETLINK_NETFILTER)?, Socket::new(NETLINK_NETFILTER)?);
     send(&lister, IPCTNL_MSG_CT_GET, NLM_F_DUMP, &ALL_FAMILIES)?;
     loop {
@@ -54,7 +74,7 @@ fn sweep(is_stale: impl Fn(Flow) -> bool) -> io::Result<()> {
             if let Some(result) = message.result() {
                 return result;
             }
-            if flow(message.body).is_some_and(&is_stale) {
+            if flow(message.body).is_some_and(&mut is_stale) {
                 // The listed entry is sent back to name the flow. No reply is read: the flow may have ended meanwhile.
                 send(&deleter, IPCTNL_MSG_CT_DELETE, 0, message.body)?;
             }
@@ -71,11 +91,12 @@ fn send(socket: &Socket, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
 fn flow(entry: &[u8]) -> Option<Flow> {
     let attributes = entry.get(ALL_FAMILIES.len()..)?;
     let (protocol, client, frontend) = tuple(find(attributes, CTA_TUPLE_ORIG)?)?;
-    let (_, destination, seen) = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
+    let (_, destination, seen_as) = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
     Some(Flow {
         frontend: (frontend, protocol),
         destination,
-        keeps_client: seen.ip() == client.ip(),
+        client,
+        seen_as,
     })
 }
 

@@ -1,10 +1,12 @@
 //! NAT rules of all services, in the nftables table `inet weave-services`, which is replaced in one transaction. The
-//! rules see only the first packet of a connection; connection tracking translates the others. No marks are used,
-//! because other programs use them too.
+//! rules see only the first packet of a connection; connection tracking translates the others. The packets of
+//! clients get a stamp, by which [`crate::gateway`] admits them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+
+use weave_common::policy::stamp::{SERVICE, Text};
 
 use super::Protocol;
 use crate::firewall::nft;
@@ -48,6 +50,7 @@ struct Chains {
     input: String,
     postrouting: String,
     balancers: String,
+    stamps: String,
 }
 
 impl Chains {
@@ -67,6 +70,11 @@ impl Chains {
             address.port()
         );
 
+        let _ = writeln!(
+            self.stamps,
+            "{translated} meta priority set {} return",
+            Text(SERVICE)
+        );
         let _ = writeln!(self.balancers, "chain frontend{number} {{");
         for (done, destination) in forward.destinations.iter().enumerate() {
             // Each rule takes its share of the connections that the rules before it have left.
@@ -136,17 +144,35 @@ pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
         chains.add(number, forward);
     }
     let mut script = nft::delete_table(FAMILY, TABLE);
-    let _ = write!(script, "table {FAMILY} {TABLE} {{\n{}", chains.balancers);
+    let _ = write!(
+        script,
+        "table {FAMILY} {TABLE} {{\n{}chain stamp {{\n{}}}\n",
+        chains.balancers, chains.stamps
+    );
+    let stamp = "ct status dnat ct direction original jump stamp\n".to_owned();
+    // The relay takes a client with an address of this host for one of its processes.
+    let borrowed = format!(
+        "meta priority {} iifname != \"lo\" fib saddr type local drop\n",
+        Text(SERVICE)
+    );
     // The first chain that translates a connection decides. These run just before those of iptables and `weave expose`.
-    for (kind, hook, priority, rules) in [
-        ("nat", "prerouting", -101, chains.prerouting),
-        ("nat", "output", -101, chains.output),
-        ("nat", "postrouting", 99, chains.postrouting),
-        ("filter", "input", -1, chains.input),
+    for (name, kind, hook, priority, rules) in [
+        ("prerouting", "nat", "prerouting", -101, chains.prerouting),
+        ("output", "nat", "output", -101, chains.output),
+        ("postrouting", "nat", "postrouting", 99, chains.postrouting),
+        (
+            "input",
+            "filter",
+            "input",
+            -2,
+            format!("{stamp}{borrowed}{}", chains.input),
+        ),
+        ("forward", "filter", "forward", -2, stamp.clone()),
+        ("sent", "filter", "output", -2, stamp),
     ] {
         let _ = writeln!(
             script,
-            "chain {hook} {{\ntype {kind} hook {hook} priority {priority}; policy accept;\n{rules}}}"
+            "chain {name} {{\ntype {kind} hook {hook} priority {priority}; policy accept;\n{rules}}}"
         );
     }
     nft::run_script(ns, script + "}\n").await

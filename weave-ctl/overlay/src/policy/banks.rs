@@ -1,14 +1,16 @@
 //! Atomic update of the network policy maps, which hold two copies (banks) of ports, addresses and rules: writes the
 //! differences into the bank that is not in use, then switches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use aya::Pod;
 use aya::maps::lpm_trie::Key;
 use aya::maps::{Array, LpmTrie, MapData};
-use weave_common::policy::{AddressIdentity, AddressKey, PortKey, PortRules, RuleKey, Settings, Verdict};
+use weave_common::policy::{
+    AddressIdentity, AddressKey, GRACE_S, PortKey, PortRules, RuleKey, Settings, Verdict,
+};
 use weave_policy::compile::Tables;
 
 use super::pins;
@@ -17,8 +19,6 @@ use crate::fastdp::table::Table;
 
 /// Time after a switch during which the old bank is not written. Programs that still read it need microseconds.
 const SWITCH_GRACE: Duration = Duration::from_millis(2);
-/// Time after a port's first rules in which replies to earlier requests are expected, in seconds.
-const REPLY_GRACE_S: u32 = 3;
 
 pub(super) struct Banks {
     map: Array<MapData, Settings>,
@@ -51,6 +51,24 @@ impl Banks {
             | (self.ports.take_repaired()? > 0)
             | self.addresses.reread()?
             | self.rules.reread()?)
+    }
+
+    /// Returns the rule sets that a port has now; `None` if it is closed.
+    pub(super) fn rule_sets(&self, ifindex: u32) -> Option<[u32; 2]> {
+        let bank = self.settings.generation & 1;
+        let rules = self.ports.written().get(&PortKey { bank, ifindex });
+        let is_open = self.settings.flags & Settings::CLOSE_UNKNOWN == 0;
+        rules
+            .map(|rules| rules.rule_sets)
+            .or(is_open.then_some([PortRules::OPEN; 2]))
+    }
+
+    /// Returns the ports that have rules now.
+    pub(super) fn restricted(&self) -> BTreeSet<u32> {
+        let ports = self.ports.written().iter().filter(|(key, rules)| {
+            key.bank == self.settings.generation & 1 && rules.rule_sets != [PortRules::OPEN; 2]
+        });
+        ports.map(|(key, _)| key.ifindex).collect()
     }
 
     /// Writes the tables into the unused bank, and switches to that bank. Blocks for up to [`SWITCH_GRACE`] first.
@@ -94,7 +112,7 @@ impl Banks {
                 _ if rules.rule_sets == [PortRules::OPEN; 2] => 0,
                 Some(before) if before.rule_sets != [PortRules::OPEN; 2] => before.grace_until_s,
                 None if self.settings.flags & Settings::CLOSE_UNKNOWN != 0 => 0,
-                _ => monotonic_s() + REPLY_GRACE_S,
+                _ => monotonic_s() + GRACE_S,
             };
             ports.insert(
                 PortKey { bank, ifindex },

@@ -1,15 +1,13 @@
-//! Maps that the programs of network policy write: counters, samples of denials, and the table of flows.
+//! Maps that the programs of network policy write: counters, and samples of denials.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use aya::maps::{MapData, PerCpuHashMap, PerCpuValues, RingBuf};
-use weave_common::policy::{Denial, Flow, FlowState, MAX_COUNTED_RULES, TCP, UDP, Verdict, protocol_port};
+use weave_common::policy::{Denial, MAX_COUNTED_RULES, TCP, UDP, Verdict, protocol_port};
 
-use super::banks::monotonic_s;
 use super::pins;
 use crate::fastdp::maps::open;
-use crate::fastdp::table::Hash;
 
 type CounterMap = PerCpuHashMap<MapData, u32, u64>;
 
@@ -18,7 +16,6 @@ pub struct Counters {
     /// Keys of `denied`.
     rules: BTreeSet<u32>,
     blocked: CounterMap,
-    flows: Hash<Flow, FlowState>,
     samples: RingBuf<MapData>,
 }
 
@@ -35,7 +32,6 @@ impl Counters {
             rules: denied.keys().collect::<Result<_, _>>()?,
             denied,
             blocked,
-            flows: Hash::open(bpf_dir, pins::FLOWS)?,
             samples: open(bpf_dir, pins::EVENTS)?,
         })
     }
@@ -68,13 +64,6 @@ impl Counters {
     #[must_use]
     pub fn blocked(&self) -> BTreeMap<u32, u64> {
         sums(&self.blocked)
-    }
-
-    /// Returns the number of live entries in the table of flows without a socket.
-    #[must_use]
-    pub fn flows(&self) -> usize {
-        let (entries, now) = (self.flows.entries().unwrap_or_default(), monotonic_s());
-        entries.iter().filter(|(_, state)| state.expires_s >= now).count()
     }
 
     /// Returns the next sample of a denied packet.

@@ -4,17 +4,19 @@
 
 mod banks;
 mod counters;
+mod flows;
 pub mod pins;
 pub mod probe;
-mod resets;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use aya::Ebpf;
 use weave_common::Source;
-use weave_common::policy::{Direction, Verdict};
+use weave_common::policy::test_run::Mode;
+use weave_common::policy::{Direction, PortRules, TCP, Verdict};
 use weave_policy::compile::Tables;
 
 use crate::fastdp::attach::{self, Hook};
@@ -22,8 +24,8 @@ use crate::fastdp::loader;
 use crate::fastdp::table::Table;
 use banks::Banks;
 pub use counters::Counters;
+pub use flows::Flows;
 use probe::TestFrame;
-pub use resets::permit_reset;
 
 /// Hooks of the filters, for each [`Direction`].
 pub const HOOKS: [Hook; 2] = [Hook::PodIn, Hook::PodOut];
@@ -43,6 +45,7 @@ pub struct Enforcer {
     banks: Banks,
     sources: Table<u32, Source>,
     pub counters: Counters,
+    pub flows: Flows,
     /// Interface indices of the ports that have the filters.
     filtered: BTreeSet<u32>,
 }
@@ -59,6 +62,7 @@ impl Enforcer {
             banks: Banks::open(bpf_dir)?,
             sources: Table::open(bpf_dir, pins::SOURCES)?,
             counters: Counters::open(bpf_dir)?,
+            flows: Flows::open(bpf_dir)?,
             filtered: BTreeSet::new(),
         })
     }
@@ -68,7 +72,51 @@ impl Enforcer {
     pub fn set_rules(&mut self, tables: &Tables, flags: u32) -> anyhow::Result<()> {
         let denying = tables.rules.iter().filter(|(_, name)| name.denies);
         self.counters.set_rules(denying.map(|(number, _)| *number))?;
-        Ok(self.banks.commit(tables, flags)?)
+        let before = self.banks.restricted();
+        self.banks.commit(tables, flags)?;
+        (&before - &self.banks.restricted())
+            .into_iter()
+            .for_each(|ifindex| self.flows.remove(ifindex));
+        self.flows.is_new = false;
+        Ok(())
+    }
+
+    /// Returns the ports that have egress rules in `tables`, and may have accepted TCP connections that the programs have
+    /// not tracked. These need [`Self::track`].
+    #[must_use]
+    pub fn untracked(&self, tables: &Tables) -> Vec<u32> {
+        let has_egress_rules = |sets: [u32; 2]| sets[Direction::Egress as usize] != PortRules::OPEN;
+        let untracked = tables.ports.iter().filter(|(ifindex, new)| {
+            let old = self.banks.rule_sets(**ifindex);
+            has_egress_rules(new.rule_sets)
+                && old.is_some_and(|old| self.flows.is_new || !has_egress_rules(old))
+        });
+        untracked.map(|(ifindex, _)| *ifindex).collect()
+    }
+
+    /// Enters a TCP connection that the container behind a port has accepted.
+    pub fn track(&mut self, ifindex: u32, local: SocketAddr, remote: SocketAddr) -> anyhow::Result<()> {
+        self.remember(ifindex, Direction::Ingress, probe::acknowledgement(remote, local))
+    }
+
+    /// Lets the reset of a TCP connection leave a port, although the rules forbid the connection.
+    pub fn permit_reset(
+        &mut self,
+        ifindex: u32,
+        local: SocketAddr,
+        remote: SocketAddr,
+    ) -> anyhow::Result<()> {
+        self.remember(ifindex, Direction::Egress, probe::first_frame(TCP, local, remote))
+    }
+
+    fn remember(&mut self, ifindex: u32, origin: Direction, bytes: Vec<u8>) -> anyhow::Result<()> {
+        let frame = TestFrame {
+            ifindex,
+            bytes,
+            is_from_host: false,
+            mode: Mode::Remember,
+        };
+        self.test(origin, &frame).map(drop)
     }
 
     /// Attaches the filters to these ports, by interface index. Returns the ports for which that failed, with the reason.
@@ -117,7 +165,9 @@ impl Enforcer {
     /// Lets all packets pass, and removes the filters from the ports.
     pub fn disable(&mut self, ports: &BTreeMap<u32, FilteredPort>) -> anyhow::Result<()> {
         self.counters.set_rules(std::iter::empty())?;
+        let before = self.banks.restricted();
         self.banks.clear()?;
+        before.into_iter().for_each(|ifindex| self.flows.remove(ifindex));
         ports.values().for_each(|port| remove_filters(&port.name));
         self.filtered.clear();
         Ok(())
@@ -126,13 +176,15 @@ impl Enforcer {
     /// Returns whether another process has changed the maps. The next [`Self::set_rules`] repairs them.
     pub fn was_changed(&mut self) -> anyhow::Result<bool> {
         let pins = loader::restore_pins(&self.ebpf, &self.bpf_dir, pins::MAPS)?;
-        Ok(self.banks.reread()? | (self.sources.take_repaired()? + pins > 0))
+        Ok(self.banks.reread()? | self.flows.was_changed() | (self.sources.take_repaired()? + pins > 0))
     }
 
     /// Runs a frame through the loaded program of a port, without sending it.
     pub fn test(&mut self, direction: Direction, frame: &TestFrame) -> anyhow::Result<Verdict> {
         let program = loader::program(&mut self.ebpf, HOOKS[direction as usize])?;
-        frame.run(program).context("cannot run the BPF program")
+        frame
+            .run(program, self.flows.host_mac())
+            .context("cannot run the BPF program")
     }
 }
 

@@ -12,11 +12,14 @@ pub(crate) const SETTINGS: &str = "POLICY";
 pub(super) const PORTS: &str = "POLICY_PORTS";
 pub(super) const ADDRESSES: &str = "POLICY_ADDRS";
 pub(super) const RULES: &str = "POLICY_RULES";
-pub(super) const FLOWS: &str = "POLICY_FLOWS";
+pub(super) const HOST: &str = "POLICY_HOST";
+pub(super) const TRACKED: &str = "POLICY_TRACKED";
 pub(super) const DENIED: &str = "POLICY_DENIED";
 pub(super) const BLOCKED: &str = "POLICY_BLOCKED";
 pub(super) const EVENTS: &str = "POLICY_EVENTS";
-pub(crate) const MAPS: [&str; 8] = [SETTINGS, PORTS, ADDRESSES, RULES, FLOWS, DENIED, BLOCKED, EVENTS];
+pub(crate) const MAPS: [&str; 9] = [
+    SETTINGS, HOST, PORTS, ADDRESSES, RULES, TRACKED, DENIED, BLOCKED, EVENTS,
+];
 /// File name under which the policy programs pin their own map for source validation.
 pub(crate) const SOURCES: &str = "POLICY_SOURCES";
 
@@ -36,8 +39,7 @@ pub fn is_enabled(bpf_dir: &Path) -> bool {
     })
 }
 
-/// Returns the capacity of the map that tracks flows for which a container has no connected socket:
-/// `WEAVE_POLICY_FLOWS`, or the default.
+/// Returns the number of flows that are tracked for each container and direction: `WEAVE_POLICY_FLOWS`, or the default.
 ///
 /// # Errors
 /// The text for an invalid value.
@@ -53,13 +55,9 @@ pub fn flow_capacity() -> Result<u32, String> {
 
 /// Makes a loader use the pinned maps, and pin those that it creates.
 pub(crate) fn use_pinned_maps(loader: &mut EbpfLoader<'_>, bpf_dir: &Path) {
-    let (dir, capacity) = (dir(bpf_dir), flow_capacity().unwrap_or(DEFAULT_FLOWS));
-    let pinned = MapData::from_pin(dir.join(FLOWS)).and_then(|map| map.info());
-    if pinned.is_ok_and(|info| info.max_entries() != capacity) {
-        // If this fails, the table only keeps its size.
-        let _ = std::fs::remove_file(dir.join(FLOWS));
-    }
-    loader.map_max_entries(FLOWS, capacity);
+    let dir = dir(bpf_dir);
+    // Earlier versions had one table of flows for all containers.
+    let _ = std::fs::remove_file(dir.join("POLICY_FLOWS"));
     for name in MAPS {
         loader.map_pin_path(name, dir.join(name));
     }

@@ -3,12 +3,14 @@
 use std::net::{IpAddr, SocketAddr};
 
 use aya::programs::{ProgramError, SchedClassifier, TestRun as _, TestRunOptions};
-use weave_common::policy::{FIRST_CLIENT_PORT, ICMP, ICMPV6, TCP, Verdict, test_run};
+use weave_common::policy::test_run::{self, Mode};
+use weave_common::policy::{FIRST_CLIENT_PORT, ICMP, ICMPV6, TCP, Verdict, stamp};
 use weave_common::{host_ip, ip_bytes};
 use weave_policy::explain::Probe;
 
-// Offset of the field `cb` in `struct __sk_buff`, and size of the output buffer, both in words of 32 bits. The kernel
-// demands room for the whole structure.
+// Offsets of the fields `priority` and `cb` in `struct __sk_buff`, and size of the output buffer, all in words of 32
+// bits. The kernel demands room for the whole structure.
+const PRIORITY: usize = 8;
 const CB: usize = 12;
 const CONTEXT_WORDS: usize = 128;
 
@@ -19,8 +21,7 @@ pub struct TestFrame {
     pub bytes: Vec<u8>,
     /// Whether a process of this host sends the frame.
     pub is_from_host: bool,
-    /// Whether only the rules are consulted, and nothing is counted or remembered.
-    pub is_dry_run: bool,
+    pub mode: Mode,
 }
 
 impl From<&Probe> for TestFrame {
@@ -33,19 +34,24 @@ impl From<&Probe> for TestFrame {
             ifindex: probe.ifindex,
             bytes: first_frame(probe.port.protocol, source.into(), destination.into()),
             is_from_host: probe.is_from_host,
-            is_dry_run: true,
+            mode: Mode::Dry,
         }
     }
 }
 
 impl TestFrame {
-    pub(super) fn run(&self, program: &SchedClassifier) -> Result<Verdict, ProgramError> {
+    /// Runs the frame. If it has no destination MAC address, it gets `host_mac`.
+    pub(super) fn run(&self, program: &SchedClassifier, host_mac: [u8; 6]) -> Result<Verdict, ProgramError> {
+        let bytes = match self.bytes.strip_prefix(&[0; 6]) {
+            Some(rest) => [&host_mac, rest].concat(),
+            None => self.bytes.clone(),
+        };
         let (mut input, mut output) = ([[0; 4]; CB + 5], [[0; 4]; CONTEXT_WORDS]);
-        input[CB + test_run::INGRESS_IFINDEX] = if self.is_from_host { 0 } else { u32::MAX }.to_ne_bytes();
+        input[PRIORITY] = if self.is_from_host { stamp::TRUSTED } else { 0 }.to_ne_bytes();
         input[CB + test_run::PORT] = self.ifindex.to_ne_bytes();
-        input[CB + test_run::DRY_RUN] = u32::from(self.is_dry_run).to_ne_bytes();
+        input[CB + test_run::MODE] = (self.mode as u32).to_ne_bytes();
         program.test_run(TestRunOptions {
-            data_in: Some(&self.bytes),
+            data_in: Some(&bytes),
             ctx_in: Some(input.as_flattened()),
             ctx_out: Some(output.as_flattened_mut()),
             ..TestRunOptions::default()
@@ -72,6 +78,14 @@ pub fn first_frame(protocol: u8, source: SocketAddr, destination: SocketAddr) ->
         _ => {}
     }
     frame(protocol, source.ip(), destination.ip(), &payload)
+}
+
+/// Returns a TCP segment without data, and with the flag ACK.
+pub(super) fn acknowledgement(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
+    let mut frame = first_frame(TCP, source, destination);
+    let flags = frame.len() - 20 + 13;
+    frame[flags] = 0x10;
+    frame
 }
 
 /// Returns an Ethernet frame with an IP packet, without MAC addresses and checksum.

@@ -31,7 +31,7 @@ pub(super) struct Identities<'a> {
     /// One member of each identity.
     pub(super) representatives: BTreeMap<u32, Remote<'a>>,
     /// Identities of containers, nodes and this host.
-    known: BTreeSet<u32>,
+    pub(super) known: BTreeSet<u32>,
     /// Cache of the identities that each peer of a rule matches.
     matched: HashMap<&'a Peer, BTreeSet<u32>>,
 }

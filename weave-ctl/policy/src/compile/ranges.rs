@@ -54,15 +54,18 @@ impl Decisions {
             .map_or(Decision::Open, |(_, decision)| *decision)
     }
 
-    /// Returns the ranges for which `other` does not have the same decision throughout.
-    pub(super) fn differences(&self, other: &Self) -> impl Iterator<Item = (Range<u32>, Decision)> {
+    /// Returns each range of ports with its decision.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (Range<u32>, Decision)> {
         let ends = self.0.keys().skip(1).chain([&ALL_PORTS.end]);
-        let ranges = self
-            .0
+        self.0
             .iter()
             .zip(ends)
-            .map(|((start, decision), end)| (*start..*end, *decision));
-        ranges.filter(|(range, decision)| {
+            .map(|((start, decision), end)| (*start..*end, *decision))
+    }
+
+    /// Returns the ranges for which `other` does not have the same decision throughout.
+    pub(super) fn differences(&self, other: &Self) -> impl Iterator<Item = (Range<u32>, Decision)> {
+        self.ranges().filter(|(range, decision)| {
             other.at(range.start) != *decision || other.0.range(range.start + 1..range.end).next().is_some()
         })
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use weave_common::ip_addr;
 use weave_common::policy::{Denial, Verdict};
-use weave_overlay::policy::pins;
+use weave_overlay::policy::{Enforcer, pins};
 use weave_policy::Direction;
 use weave_policy::request::Reply;
 use weave_policy::workload::{Port, has_ports, protocol_name};
@@ -53,7 +53,7 @@ impl Kernel {
     /// Reads the counters.
     pub(in crate::policy) async fn usage(&self) -> PolicyUsage {
         let state = self.0.lock().await;
-        let Some(counters) = state.enforcer.as_ref().map(|enforcer| &enforcer.counters) else {
+        let Some(Enforcer { counters, flows, .. }) = &state.enforcer else {
             return PolicyUsage::default();
         };
         let denied = counters
@@ -71,7 +71,7 @@ impl Kernel {
         PolicyUsage {
             restricted: state.restricted().count(),
             rule_entries: state.tables.verdicts.len(),
-            flows: counters.flows(),
+            flows: flows.fullest(),
             flow_capacity: pins::flow_capacity().unwrap_or_default(),
             denied: denied
                 .map(|(rule, packets)| DeniedPackets {
@@ -91,7 +91,7 @@ impl State {
         let rule = match name {
             Some(name) => &name.rule,
             None if number == Verdict::CLOSED.rule => "container with unknown labels",
-            None if number == Verdict::SPOOFED.rule => "forged source address",
+            None if number == Verdict::SPOOFED.rule => "address that is not the container's",
             None => "other rules",
         };
         DeniedPackets {

@@ -1,0 +1,164 @@
+//! An address of the bridge admits only what it was taken for (control.md 7.4). In each test the last host is a machine on
+//! the LAN that runs no weave, and has a route to the containers through the first.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use anyhow::{Result, ensure};
+use weave_tests::echo::{Server, check_closed, reach};
+use weave_tests::endpoints::{bridge_address, port_at, route_to_containers, set_gateway};
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay};
+use weave_tests::runtime::{Runtime, address, config};
+
+/// Port of all servers. The lab's firewall leaves it open on the hosts.
+const PORT: u16 = 22;
+
+/// Returns a port at the addresses of a host's `eth0`.
+fn on_lan(host: &Host, port: u16) -> Result<[SocketAddr; 2]> {
+    Ok(host.both_families()?.map(|ip| (ip, port).into()))
+}
+
+/// Starts servers on the first host and on the LAN machine, and returns both machines.
+fn set_up(lab: &Lab) -> Result<(&Host, &Host, [Server; 2])> {
+    let (host, lan) = (lab.host(1)?, lab.host(lab.hosts().len())?);
+    host.enable_forwarding()?;
+    host.launch(&[])?;
+    route_to_containers(lan, host)?;
+    let servers = [
+        Server::start(host.netns(), PORT, "host")?,
+        Server::start(lan.netns(), PORT, "lan")?,
+    ];
+    Ok((host, lan, servers))
+}
+
+fn serve(host: &Host, name: &'static str, addresses: &[&str]) -> Result<(Container, Ipv4Addr, Server)> {
+    let container = host.container(name)?;
+    let ip = host.attach(&container, addresses)?[0];
+    let server = Server::start(container.netns(), PORT, name)?;
+    Ok((container, ip, server))
+}
+
+fn check_status(host: &Host, part: &str) -> Result<()> {
+    let status = host.weave(&["status"])?.ok()?;
+    ensure!(status.contains(part), "{status}");
+    Ok(())
+}
+
+fn dual_stack(hosts: u8) -> Plan {
+    Plan::mesh(hosts).underlay(Underlay::Both).without_firewall()
+}
+
+#[test]
+fn an_exported_port_opens_nothing_else() {
+    dual_stack(3).test("gw-export", |lab| {
+        let ((host, lan, _servers), other) = (set_up(lab)?, lab.host(2)?);
+        other.launch(&[&host.address().to_string()])?;
+        let ((web, web_ip, _web), (_db, db_ip, _db_server)) =
+            (serve(host, "web", &[])?, serve(other, "db", &[])?);
+        reach(web.netns(), &port_at(db_ip, PORT), "db")?;
+        let export = format!("weave-ctl service export eth0:8080 {web_ip}:{PORT}");
+        host.sh(&export)?;
+        let bridge = bridge_address(host)?;
+        set_gateway(&web, bridge)?;
+        let containers = [port_at(web_ip, PORT), port_at(db_ip, PORT)].concat();
+        let check_only_the_port = || {
+            for client in [lan.netns(), host.netns(), web.netns()] {
+                reach(client, &on_lan(host, 8080)?, "web")?;
+            }
+            check_status(host, "Admits: only clients of this host's services")?;
+            check_closed(&[
+                (lan.netns(), &containers),
+                (lan.netns(), &port_at(bridge, PORT)),
+                (host.netns(), &containers),
+                (web.netns(), &port_at(bridge, PORT)),
+                (web.netns(), &on_lan(host, PORT)?),
+                (web.netns(), &on_lan(lan, PORT)?),
+            ])
+        };
+        check_only_the_port()?;
+
+        // `expose` opens the subnet, and `hide` leaves what the service needs.
+        host.weave(&["expose"])?.ok()?;
+        reach(lan.netns(), &port_at(db_ip, PORT), "db")?;
+        reach(web.netns(), &on_lan(lan, PORT)?, "lan")?;
+        check_status(host, "every machine with a route")?;
+        host.weave(&["hide"])?.ok()?;
+        check_only_the_port()?;
+
+        // The address goes with the last service.
+        host.sh(&format!(
+            "weave-ctl service import 3322 127.0.0.1:{PORT} && weave-ctl service remove 8080"
+        ))?;
+        reach(web.netns(), &port_at(bridge, 3322), "host")?;
+        host.sh("weave-ctl service remove 3322")?;
+        let left = host.sh("ip address show weave scope global; nft list tables")?;
+        ensure!(!left.contains("inet 10.") && !left.contains("ip weave"), "{left}");
+
+        // The address does not turn into an exposed one when the data directory is lost.
+        host.sh(&export)?;
+        host.kill_daemon()?;
+        std::fs::remove_file(host.data_dir().join("weave.redb"))?;
+        host.launch(&[&other.address().to_string()])?;
+        check_status(host, "(service)")?;
+        check_closed(&[(lan.netns(), &containers)])
+    });
+}
+
+/// The hosts have the firewall of Docker and ufw, whose rules weave must not open either.
+#[test]
+fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
+    Plan::mesh(2).underlay(Underlay::Both).test("gw-cni", |lab| {
+        let (host, lan, _servers) = set_up(lab)?;
+        lan.open_port("udp", PORT)?;
+        let pod = host.container("pod")?;
+        let ip = address(
+            &Runtime::new(host)?
+                .call("ADD", &pod, "eth0", &config("1.0.0"))?
+                .ok()?,
+        )?;
+        let _server = Server::start(pod.netns(), PORT, "pod")?;
+        host.sh(&format!(
+            "iptables -t nat -A PREROUTING -p tcp --dport 8080 -j DNAT --to {ip}:{PORT}"
+        ))?;
+        host.sh(&format!(
+            "iptables -t nat -A PREROUTING -p udp --dport 8080 -j DNAT --to {ip}:{PORT}"
+        ))?;
+        check_status(host, "(gateway)")?;
+        // Each of weave's two rule sets keeps the machine out by itself.
+        for change in [
+            "true",
+            "iptables -P FORWARD ACCEPT && ip6tables -P FORWARD ACCEPT",
+        ] {
+            host.sh(change)?;
+            reach(pod.netns(), &on_lan(lan, PORT)?, "lan")?;
+            reach(host.netns(), &port_at(ip, PORT), "pod")?;
+            reach(lan.netns(), &on_lan(host, 8080)?[..1], "pod")?;
+            check_closed(&[(lan.netns(), &port_at(ip, PORT))])?;
+        }
+        let accepted = host.sh("iptables -S WEAVE-EXPOSE")?;
+        ensure!(accepted.contains("--ctstate DNAT -j ACCEPT"), "{accepted}");
+        Ok(())
+    });
+}
+
+#[test]
+fn no_host_routes_between_subnets() {
+    dual_stack(2).test("gw-subnets", |lab| {
+        let (host, lan, _servers) = set_up(lab)?;
+        let mut members = Vec::new();
+        for (name, subnet) in [("shop", "net:10.32.1.0/24"), ("wiki", "net:10.32.2.0/24")] {
+            let (container, ip, server) = serve(host, name, &[subnet])?;
+            set_gateway(&container, host.weave(&["expose", subnet])?.ok()?.trim().parse()?)?;
+            reach(container.netns(), &on_lan(lan, PORT)?, "lan")?;
+            reach(lan.netns(), &port_at(ip, PORT), name)?;
+            members.push((container, port_at(ip, PORT), server));
+        }
+        // A redirect would let the second round pass the host by.
+        for _ in 0..2 {
+            check_closed(&[
+                (members[0].0.netns(), &members[1].1),
+                (members[1].0.netns(), &members[0].1),
+            ])?;
+        }
+        Ok(())
+    });
+}

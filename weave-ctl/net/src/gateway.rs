@@ -1,0 +1,429 @@
+//! Firewall rules that decide what passes between the weave network and this host, or the networks behind it
+//! (control.md 7.4).
+//!
+//! An address of the bridge gives the host a route, and with it everybody who can send through the host. These rules
+//! narrow that down to the use for which the address was taken. They are in the nftables tables `ip weave` and
+//! `ip6 weave`, each of which is replaced in one transaction. The tables cannot accept packets that another firewall
+//! table drops: see [`super::firewall`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use serde::{Deserialize, Serialize};
+use weave_common::policy::stamp::{SERVICE, TRUSTED, Text};
+use weave_types::address::IpNetwork;
+
+use super::expose::Exposed;
+use super::firewall::nft::{self, FAMILIES};
+use super::{NetError, Netns};
+
+/// Name of the nftables tables.
+const TABLE: &str = "weave";
+
+/// Purpose of an address of the bridge. Each admits all that those before it admit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Use {
+    /// `weave service`.
+    Service,
+    /// Default gateway of the containers of CNI and podman.
+    Gateway,
+    /// `weave expose`, and a node of Kubernetes.
+    Expose,
+}
+
+impl Use {
+    pub const ALL: [Self; 3] = [Self::Service, Self::Gateway, Self::Expose];
+
+    /// Returns the name in the HTTP interface and in the report.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Service => "service",
+            Self::Gateway => "gateway",
+            Self::Expose => "expose",
+        }
+    }
+
+    /// Says who reaches containers through an address with this use.
+    #[must_use]
+    pub fn admits(self) -> &'static str {
+        match self {
+            Self::Service => "only clients of this host's services",
+            Self::Gateway => "this host, and clients of its published ports",
+            Self::Expose => "this host, and if it forwards, every machine with a route to it",
+        }
+    }
+}
+
+/// Subnet in which the bridge has an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Subnet {
+    pub network: IpNetwork,
+    /// Widest use of the bridge's addresses in the subnet.
+    pub access: Use,
+    /// Whether traffic between the subnet and other networks is masqueraded. One address that asks for it is enough.
+    pub masquerade: bool,
+}
+
+/// Returns the subnets of the addresses, the smallest first.
+#[must_use]
+pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
+    let mut subnets = BTreeMap::new();
+    for one in exposed {
+        let (Some(&access), Ok(network)) = (
+            one.uses.last(),
+            IpNetwork::new(one.cidr.network(), one.cidr.prefix()),
+        ) else {
+            continue;
+        };
+        let masquerade = access == Use::Gateway || access == Use::Expose && one.masquerade;
+        let new = Subnet {
+            network,
+            access,
+            masquerade,
+        };
+        let known = subnets
+            .entry((std::cmp::Reverse(network.prefix()), network))
+            .or_insert(new);
+        known.access = known.access.max(access);
+        known.masquerade |= masquerade;
+    }
+    subnets.into_values().collect()
+}
+
+/// Names of the bridges in the rules.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bridges {
+    /// Bridge of weave.
+    pub weave: String,
+    /// Bridge of Docker, from which forwarding to the weave bridge is dropped; empty if there is none.
+    pub docker: String,
+}
+
+/// Returns the tables in the format of `nft list`, if they exist.
+pub async fn rules(ns: &Netns) -> Option<String> {
+    let mut rules = None;
+    for (family, _) in FAMILIES {
+        if let Some(listed) = nft::list(ns, family, TABLE, None).await {
+            *rules.get_or_insert_default() += listed.as_str();
+        }
+    }
+    rules
+}
+
+/// Returns the uses of an address according to [`rules`], which outlive the data directory.
+pub(crate) fn listed_uses(rules: &str, cidr: IpNetwork) -> BTreeSet<Use> {
+    let is_listed = |purpose: &Use| rules.contains(&comment(cidr, *purpose));
+    Use::ALL.into_iter().filter(is_listed).collect()
+}
+
+fn comment(cidr: IpNetwork, purpose: Use) -> String {
+    format!("comment \"{cidr} {}\"", purpose.name())
+}
+
+/// Replaces the rules with those for these addresses of the bridge. Packets to addresses within `local` are not
+/// masqueraded.
+///
+/// # Errors
+/// If `nft` is missing or fails. The previous rules then stay in place.
+pub async fn apply(
+    ns: &Netns,
+    bridges: &Bridges,
+    exposed: &[Exposed],
+    local: &[IpNetwork],
+) -> Result<(), NetError> {
+    for (family, multicast) in FAMILIES {
+        let is_ours = |cidr: &IpNetwork| nft::family(cidr.is_ipv6()) == family;
+        let exposed = Vec::from_iter(exposed.iter().filter(|one| is_ours(&one.cidr)).cloned());
+        if exposed.is_empty() {
+            clear_table(ns, family).await?;
+            continue;
+        }
+        let mut names = [&bridges.weave, &bridges.docker].into_iter();
+        if let Some(name) = names.find(|name| !name.is_empty() && !nft::is_safe_name(name)) {
+            return Err(NetError::BadName(name.clone()));
+        }
+        let table = Table {
+            family,
+            bridges,
+            subnets: subnets(&exposed),
+        };
+        let local = Vec::from_iter(local.iter().copied().filter(is_ours));
+        let mut script = nft::delete_table(family, TABLE);
+        let _ = writeln!(script, "table {family} {TABLE} {{\nchain addresses {{");
+        for one in &exposed {
+            script.extend(
+                one.uses
+                    .iter()
+                    .map(|purpose| format!("return {}\n", comment(one.cidr, *purpose))),
+            );
+        }
+        let _ = write!(
+            script,
+            "}}\n{}{}}}\n",
+            table.filters(),
+            table.masquerading(multicast, &local)
+        );
+        nft::run_script(ns, script).await?;
+    }
+    Ok(())
+}
+
+/// Removes the rules.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn clear(ns: &Netns) -> Result<(), NetError> {
+    for (family, _) in FAMILIES {
+        clear_table(ns, family).await?;
+    }
+    Ok(())
+}
+
+async fn clear_table(ns: &Netns, family: &str) -> Result<(), NetError> {
+    match nft::remove_table(ns, family, TABLE).await {
+        // The error is ignored, because the kernel may have been built without tables for IPv6.
+        Err(_) if family == "ip6" => Ok(()),
+        other => other,
+    }
+}
+
+/// Input of the table of one family.
+struct Table<'a> {
+    family: &'static str,
+    bridges: &'a Bridges,
+    subnets: Vec<Subnet>,
+}
+
+impl Table<'_> {
+    /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues with `rest`.
+    fn each(&self, field: &str, rest: impl Fn(Use) -> String) -> String {
+        let rule = |subnet: &Subnet| {
+            format!(
+                "{} {field} {} {}\n",
+                self.family,
+                subnet.network,
+                rest(subnet.access)
+            )
+        };
+        self.subnets.iter().map(rule).collect()
+    }
+
+    /// As [`Self::each`], with the verdict `closed` for the subnets that only services use, and `open` for the others.
+    fn gate(&self, field: &str, open: &str, closed: &str) -> String {
+        self.each(field, |access| {
+            if access == Use::Service { closed } else { open }.to_owned()
+        })
+    }
+
+    fn filters(&self) -> String {
+        let Bridges { weave, docker } = self.bridges;
+        let (service, trusted) = (Text(SERVICE), Text(TRUSTED));
+        let (redirect, discovery) = match self.family {
+            "ip" => ("icmp type redirect", ""),
+            _ => (
+                "icmpv6 type nd-redirect",
+                "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
+            ),
+        };
+        let from_docker = match docker.is_empty() || docker == weave {
+            true => String::new(),
+            false => format!("iifname \"{docker}\" oifname \"{weave}\" drop"),
+        };
+        // Sources outside the subnets belong to containers that are routers.
+        let other_sources = match self.subnets.iter().any(|subnet| subnet.access == Use::Expose) {
+            true => "accept",
+            false => "drop",
+        };
+        let all = |field, verdict: &str| self.each(field, |_| verdict.to_owned());
+        let forwarded = self.each("daddr", |access| {
+            match access {
+                Use::Service => "drop",
+                Use::Gateway => "goto translated",
+                Use::Expose => "accept",
+            }
+            .to_owned()
+        });
+        let chains = [
+            (
+                "admitted",
+                format!(
+                    "ct direction reply accept\nct state related accept\nmeta priority {service} accept\n{discovery}"
+                ),
+            ),
+            ("translated", "ct status dnat accept\ndrop".to_owned()),
+            // Network policy knows containers by their addresses, which nobody outside may borrow.
+            ("not_container", all("saddr", "drop")),
+            (
+                "from_containers",
+                format!("jump admitted\n{}", self.gate("saddr", "accept", "drop")),
+            ),
+            (
+                "to_containers",
+                format!("jump not_container\njump admitted\n{forwarded}"),
+            ),
+            ("to_bridge", self.gate("daddr", "accept", "goto service_address")),
+            ("service_address", "jump admitted\ndrop".to_owned()),
+            (
+                "opened_by_host",
+                self.gate("daddr", "return", "reject") + &self.gate("saddr", "return", "reject"),
+            ),
+            // The stamp lets the packet pass the container's ingress rules. IPVS also sends others' packets this way.
+            (
+                "from_host",
+                format!(
+                    "ct state new meta priority != {service} meta priority != {trusted} fib daddr type != local \
+                     jump opened_by_host\nfib saddr type local meta priority set {trusted}"
+                ),
+            ),
+            ("to_subnets", all("daddr", "drop")),
+            (
+                "routed_back",
+                format!(
+                    "ct status dnat accept\n{}ct direction reply accept\ngoto to_subnets",
+                    all("saddr", "goto to_subnets")
+                ),
+            ),
+        ];
+        let hooks = [
+            // Connection tracking misses the packets on the fast path, so it may mark the other packets as invalid, and
+            // kube-proxy's rules would then drop them.
+            (
+                "forward",
+                format!(
+                    "iifname \"{weave}\" oifname \"{weave}\" ct state invalid notrack\n\
+                     iifname \"{weave}\" oifname \"{weave}\" accept\n{from_docker}\n\
+                     oifname \"{weave}\" goto to_containers\n\
+                     iifname \"{weave}\" jump from_containers\niifname \"{weave}\" {other_sources}"
+                ),
+            ),
+            (
+                "input",
+                format!(
+                    "iifname \"lo\" accept\niifname \"{weave}\" jump from_containers\n\
+                     iifname != \"{weave}\" meta priority {service} jump not_container\ngoto to_bridge"
+                ),
+            ),
+            // A redirect would teach a container to send straight into another subnet. The outgoing interface is that
+            // from before the translation of the destination.
+            (
+                "output",
+                format!(
+                    "oifname \"{weave}\" {redirect} drop\noifname \"{weave}\" goto from_host\n{}",
+                    all("daddr", "goto from_host")
+                ),
+            ),
+            // The forward hook also sees bridged frames (br_netfilter). Here only routed packets have an incoming
+            // interface (since Linux 5.5).
+            (
+                "postrouting",
+                format!("iifname \"{weave}\" oifname \"{weave}\" goto routed_back"),
+            ),
+        ];
+        let chains = chains
+            .iter()
+            .map(|(name, rules)| format!("chain {name} {{\n{rules}\n}}\n"));
+        let hooks = hooks.iter().map(|(hook, rules)| {
+            format!("chain {hook} {{\ntype filter hook {hook} priority -1; policy accept;\n{rules}\n}}\n")
+        });
+        chains.chain(hooks).collect()
+    }
+
+    fn masquerading(&self, multicast: &str, local: &[IpNetwork]) -> String {
+        let ip = self.family;
+        let mut text =
+            "chain source_nat {\ntype nat hook postrouting priority 100; policy accept;\n".to_owned();
+        if !local.is_empty() {
+            let local = Vec::from_iter(local.iter().map(ToString::to_string));
+            let _ = writeln!(text, "{ip} daddr {{ {} }} return", local.join(", "));
+        }
+        for Subnet { network: net, .. } in self.subnets.iter().filter(|subnet| subnet.masquerade) {
+            let _ = writeln!(text, "{ip} saddr {net} {ip} daddr {multicast} return");
+            let _ = writeln!(text, "{ip} daddr {net} {ip} saddr != {net} masquerade");
+            let _ = writeln!(text, "{ip} saddr {net} {ip} daddr != {net} masquerade");
+        }
+        text + "}\n"
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::testing::new_host;
+
+    fn exposed(cidr: &str, masquerade: bool) -> Exposed {
+        Exposed::new(cidr.parse().unwrap(), Use::Expose, masquerade)
+    }
+
+    fn bridges() -> Bridges {
+        Bridges {
+            weave: "weave".to_owned(),
+            docker: "docker0".to_owned(),
+        }
+    }
+
+    async fn list(ns: &Netns) -> String {
+        nft::run_program(ns, "nft", &["list", "ruleset"], String::new())
+            .await
+            .unwrap()
+    }
+
+    fn has_programs() -> bool {
+        let found = ["nft", "iptables"].map(|p| std::process::Command::new(p).arg("-V").output().is_ok());
+        if found != [true, true] {
+            use std::io::Write as _;
+            let _ = writeln!(std::io::stderr(), "skipped: nft or iptables is missing");
+        }
+        found == [true, true]
+    }
+
+    #[tokio::test]
+    async fn rules_match_the_exposed_subnets_and_other_tables_are_unchanged() {
+        let Some(nl) = new_host().await else { return };
+        if !has_programs() {
+            return;
+        }
+        let ns = nl.ns();
+        let foreign = "table ip foreign {\n\tchain c {\n\t\tip saddr 10.32.0.0/12 accept\n\t}\n}\n";
+        nft::run_script(ns, foreign.to_owned()).await.unwrap();
+        let all = [
+            exposed("10.32.0.5/12", true),
+            exposed("10.32.0.6/12", false),
+            exposed("10.99.0.1/24", false),
+            exposed("fd77::5/64", true),
+        ];
+        for _ in 0..2 {
+            apply(ns, &bridges(), &all, &[]).await.unwrap();
+            let rules = list(ns).await;
+            assert_eq!(listed_uses(&rules, all[0].cidr), all[0].uses);
+            assert_eq!(rules.matches("masquerade").count(), 4, "{rules}");
+            for rule in [
+                "ip6 saddr fd77::/64 ip6 daddr ff00::/8 return",
+                "ip6 saddr fd77::/64 ip6 daddr != fd77::/64 masquerade",
+                "ip saddr 10.32.0.0/12 ip daddr 224.0.0.0/4 return",
+                "ip daddr 10.32.0.0/12 ip saddr != 10.32.0.0/12 masquerade",
+                "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 masquerade",
+            ] {
+                assert_eq!(rules.matches(rule).count(), 1, "{rule} in {rules}");
+            }
+            assert!(!rules.contains("!= 10.99.0.0/24"), "{rules}");
+            let separate = "iifname \"docker0\" oifname \"weave\" drop";
+            assert_eq!(rules.matches(separate).count(), 2, "for each family: {rules}");
+        }
+        let local = ["10.32.0.0/13", "10.44.0.0/14"].map(|c| c.parse().unwrap());
+        apply(ns, &bridges(), &all, &local).await.unwrap();
+        let rules = list(ns).await;
+        assert!(
+            rules.contains("ip daddr { 10.32.0.0/13, 10.44.0.0/14 } return"),
+            "{rules}"
+        );
+        // Masquerading of a subnet remains while one of its addresses requires it.
+        apply(ns, &bridges(), &all[..1], &[]).await.unwrap();
+        assert_eq!(list(ns).await.matches("masquerade").count(), 2);
+        apply(ns, &bridges(), &[], &[]).await.unwrap();
+        assert_eq!(list(ns).await, foreign);
+        clear(ns).await.unwrap();
+    }
+}

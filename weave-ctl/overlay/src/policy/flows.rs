@@ -1,0 +1,94 @@
+//! Tables in which the BPF programs track the flows of each container. The daemon sizes, counts and removes them.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::path::Path;
+
+use aya::maps::lpm_trie::Key;
+use aya::maps::{Array, LpmTrie, MapData};
+use weave_common::policy::{Direction, FLOW_LEVELS, FLOW_WAYS, FlowSet, FlowSetKey, HostSettings, mac_word};
+
+use super::banks::monotonic_s;
+use super::pins;
+use crate::fastdp::maps::{MapsError, failed, open};
+
+/// Tables of flows, with the settings of this host that the programs need besides the rules.
+pub struct Flows {
+    sets: LpmTrie<MapData, FlowSetKey, FlowSet>,
+    map: Array<MapData, HostSettings>,
+    host: HostSettings,
+    /// The tables were empty when they were opened, and the connections that exist have not been entered yet.
+    pub(super) is_new: bool,
+}
+
+impl Flows {
+    /// Opens the tables, and empties them if their size is to change.
+    pub(super) fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
+        let map: Array<MapData, HostSettings> = open(bpf_dir, pins::HOST)?;
+        let host = map.get(&0, 0).map_err(failed(pins::HOST))?;
+        let flow_sets = pins::flow_capacity().unwrap_or_default() / FLOW_WAYS as u32;
+        let mut flows = Self {
+            sets: open(bpf_dir, pins::TRACKED)?,
+            map,
+            host,
+            is_new: host.flow_sets != flow_sets,
+        };
+        if flows.is_new {
+            (flows.host.flow_sets, flows.host.seed) = (flow_sets, RandomState::new().hash_one(0) as u32);
+            flows.write()?;
+            for key in Vec::from_iter(flows.sets.keys().map_while(Result::ok)) {
+                flows.sets.remove(&key).map_err(failed(pins::TRACKED))?;
+            }
+        }
+        Ok(flows)
+    }
+
+    /// Sets the MAC address of the bridge: only frames to it reach this host.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn set_host_mac(&mut self, mac: [u8; 6]) -> Result<(), MapsError> {
+        self.host.mac = mac_word(mac);
+        self.write()
+    }
+
+    pub(super) fn host_mac(&self) -> [u8; 6] {
+        let [mac @ .., _, _] = self.host.mac.to_le_bytes();
+        mac
+    }
+
+    /// Returns whether another program has changed the settings.
+    pub(super) fn was_changed(&self) -> bool {
+        self.map.get(&0, 0).ok() != Some(self.host)
+    }
+
+    fn write(&mut self) -> Result<(), MapsError> {
+        self.map.set(0, self.host, 0).map_err(failed(pins::HOST))
+    }
+
+    /// Removes the tables of a port.
+    pub(super) fn remove(&mut self, ifindex: u32) {
+        for origin in Direction::BOTH {
+            for level in 0..FLOW_LEVELS {
+                let keys =
+                    (0..self.host.sets_in(level)).map(|index| FlowSetKey::new(ifindex, origin, level, index));
+                let removed = keys.filter(|key| self.sets.remove(&Key::new(FlowSetKey::BITS, *key)).is_ok());
+                // A level is used only after the one before it.
+                if removed.count() == 0 {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns the number of live entries in the fullest table.
+    #[must_use]
+    pub fn fullest(&self) -> usize {
+        let (mut tables, now) = (BTreeMap::new(), monotonic_s());
+        for (key, set) in self.sets.iter().map_while(Result::ok) {
+            let live = set.ways.iter().filter(|state| state.expires_s >= now);
+            *tables.entry(key.data().table()).or_default() += live.count();
+        }
+        tables.into_values().max().unwrap_or(0)
+    }
+}

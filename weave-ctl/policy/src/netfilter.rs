@@ -1,0 +1,183 @@
+//! Network policy as nftables rules, for the connections that this host routes or translates (control.md 6.7).
+//!
+//! The BPF programs see a packet before the host translates its destination, and after it has masqueraded its source.
+//! Only connection tracking knows the real sender and the real target. These rules judge them, for the containers of all
+//! hosts: no other host can.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::ops::Range;
+
+use weave_common::policy::stamp::{DENIED, TRUSTED, Text};
+
+use crate::Direction;
+use crate::block::Block;
+use crate::document::{Action, Peer, Ports, join};
+use crate::rules::{ALL_PORTS, PlacedRule, RuleSet};
+use crate::workload::{Port, has_ports};
+use crate::world::{Remote, World};
+
+/// Maximum length of a comment in nftables, in bytes.
+const MAX_COMMENT: usize = 127;
+
+/// Returns the chains of an `inet` table; `None` if no enforced rule applies to any container.
+#[must_use]
+pub fn chains(world: &World, bridge: &str) -> Option<String> {
+    let (mut text, mut numbers) = (String::new(), BTreeMap::new());
+    let mut jumps: BTreeMap<(Direction, &str), Vec<String>> = BTreeMap::new();
+    for (address, holder) in &world.holders {
+        for direction in Direction::BOTH {
+            let mut set = RuleSet::new(world, &holder.workload, direction);
+            set.rules.retain(|placed| !placed.document.is_audit);
+            if set.rules.is_empty() {
+                continue;
+            }
+            let next = numbers.len();
+            let number = *numbers.entry(set.key()).or_insert_with(|| {
+                write_rule_set(&mut text, &set, next);
+                next
+            });
+            let jump = format!("{address} : jump rules{number}_0");
+            jumps
+                .entry((direction, family((*address).into())))
+                .or_default()
+                .push(jump);
+        }
+    }
+    if jumps.is_empty() {
+        return None;
+    }
+    let (denied, trusted) = (Text(DENIED), Text(TRUSTED));
+    // The BPF programs see the real ends of an untranslated packet to a container.
+    let _ = writeln!(
+        text,
+        "chain judge {{\nmeta priority {trusted} return\nct state related return\n\
+         oifname \"{bridge}\" ct status & (snat | dnat) == 0 return"
+    );
+    for ((direction, ip), jumps) in jumps.iter().rev() {
+        let container = match direction {
+            Direction::Egress => "ct original".to_owned(),
+            Direction::Ingress => format!("meta priority != {denied} ct status snat ct reply"),
+        };
+        let _ = writeln!(text, "{container} {ip} saddr vmap {{ {} }}", jumps.join(", "));
+    }
+    // Masquerading is decided after the first packet was forwarded, and only the forward hook can send a reset.
+    // The daemon resets the sockets of containers, which that reset misses behind br_netfilter.
+    let _ = write!(
+        text,
+        "}}\nchain forward {{\ntype filter hook forward priority 10; policy accept;\n\
+         ct status confirmed tcp flags rst accept\nct status confirmed jump judge\n\
+         meta priority {denied} meta l4proto tcp reject with tcp reset\nmeta priority {denied} drop\n}}\n\
+         chain postrouting {{\ntype filter hook postrouting priority 110; policy accept;\n\
+         ct status & confirmed == 0 jump judge\nmeta priority {denied} drop\n}}\n"
+    );
+    Some(text)
+}
+
+/// Writes a chain for each tier of a rule set. They leave their verdict in the packet's stamp.
+fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
+    let tiers = Vec::from_iter(set.rules.chunk_by(|a, b| a.rule.tier == b.rule.tier));
+    for (at, tier) in tiers.iter().enumerate() {
+        let pass = match at + 1 {
+            next if next < tiers.len() => format!("goto rules{number}_{next}"),
+            _ => "return".to_owned(),
+        };
+        let _ = writeln!(text, "chain rules{number}_{at} {{");
+        if at == 0 && set.direction == Direction::Ingress {
+            let _ = writeln!(text, "meta priority set {}", Text(TRUSTED));
+        }
+        for placed in *tier {
+            let action = match placed.rule.action {
+                Action::Accept => "return".to_owned(),
+                Action::Pass => pass.clone(),
+                Action::Deny => {
+                    let name = placed.to_string();
+                    let name = name
+                        .chars()
+                        .filter(|c| c.is_ascii_alphanumeric() || " ,./-".contains(*c));
+                    let name = String::from_iter(name.take(MAX_COMMENT));
+                    format!(
+                        "counter meta priority set {} return comment \"{name}\"",
+                        Text(DENIED)
+                    )
+                }
+            };
+            for condition in conditions(set, placed) {
+                let _ = writeln!(text, "{condition}{action}");
+            }
+        }
+        let _ = writeln!(text, "{pass}\n}}");
+    }
+}
+
+/// Returns the matches of nftables, any of which makes a rule apply.
+fn conditions(set: &RuleSet<'_>, placed: &PlacedRule<'_>) -> Vec<String> {
+    let (world, peers) = (set.world, &placed.rule.peers);
+    let other_end = |block| match set.direction {
+        Direction::Ingress => format!("ct original {} saddr", family(block)),
+        Direction::Egress => format!("ct reply {} saddr", family(block)),
+    };
+    let common = placed.ports(set.subject, &Remote::outside(Block::IPV6));
+    let mut ends = Vec::from_iter(peers.is_empty().then(|| (String::new(), common.clone())));
+    for peer in peers {
+        if let Peer::Addresses { block, except } = peer {
+            let except = except
+                .iter()
+                .map(|except| format!("{} != {except} ", other_end(*block)));
+            ends.push((
+                format!("{} {block} {}", other_end(*block), join(except, "")),
+                common.clone(),
+            ));
+        }
+    }
+    // A named port depends on the container at the other end, also where a block of addresses has matched it.
+    let has_names = placed
+        .rule
+        .ports
+        .iter()
+        .any(|ports| matches!(ports, Ports::Named(..)));
+    let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
+    for address in world.holders.keys() {
+        let remote = world.remote(*address);
+        let is_named =
+            |peer: &Peer| (has_names || matches!(peer, Peer::Pods(_))) && world.matches(peer, &remote);
+        if peers.is_empty() && has_names || peers.iter().any(is_named) {
+            let ports = placed
+                .ports(set.subject, &remote)
+                .into_iter()
+                .map(|range| (range.start, range.end));
+            let key = (other_end(remote.addresses), Vec::from_iter(ports));
+            groups.entry(key).or_default().push(address);
+        }
+    }
+    for ((end, ports), addresses) in groups {
+        let ports = ports.into_iter().map(|(start, end)| start..end);
+        ends.push((format!("{end} {{ {} }} ", join(addresses, ", ")), ports.collect()));
+    }
+    let with_ports = |(end, ports): &(String, Vec<Range<u32>>)| {
+        Vec::from_iter(ports.iter().map(|range| format!("{end}{}", port_match(range))))
+    };
+    ends.iter().flat_map(with_ports).collect()
+}
+
+/// Returns the match for all ports, or for a range of [`Port::index`] within one protocol.
+fn port_match(range: &Range<u32>) -> String {
+    let [first, last] = [range.start, range.end - 1].map(Port::from_index);
+    match last.number - first.number {
+        _ if *range == ALL_PORTS => String::new(),
+        _ if !has_ports(first.protocol) => format!("meta l4proto {} ", first.protocol),
+        0 => format!(
+            "meta l4proto {} ct reply proto-src {} ",
+            first.protocol, first.number
+        ),
+        _ => format!(
+            "meta l4proto {} ct reply proto-src {}-{} ",
+            first.protocol, first.number, last.number
+        ),
+    }
+}
+
+fn family(block: Block) -> &'static str {
+    if block.is_ipv4() { "ip" } else { "ip6" }
+}
