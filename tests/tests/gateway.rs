@@ -5,7 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Result, ensure};
 use weave_tests::echo::{Server, check_closed, reach};
-use weave_tests::endpoints::{bridge_address, port_at, route_to_containers, set_gateway};
+use weave_tests::endpoints::{
+    bridge_address, flush_neighbour_table, port_at, route_to_containers, set_gateway,
+};
 use weave_tests::lab::{Container, Host, Lab, Plan, Underlay};
 use weave_tests::runtime::{Runtime, address, config};
 
@@ -88,6 +90,8 @@ fn an_exported_port_opens_nothing_else() {
         host.sh(&format!(
             "weave-ctl service import 3322 127.0.0.1:{PORT} && weave-ctl service remove 8080"
         ))?;
+        flush_neighbour_table(&web)?;
+        host.sh("ip neighbour flush dev weave")?;
         reach(web.netns(), &port_at(bridge, 3322), "host")?;
         host.sh("weave-ctl service remove 3322")?;
         let left = host.sh("ip address show weave scope global; nft list tables")?;

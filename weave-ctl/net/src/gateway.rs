@@ -278,10 +278,11 @@ impl Table<'_> {
                 ),
             ),
             ("to_subnets", all("daddr", "drop")),
+            // The kernel's own neighbour discovery has an incoming interface too.
             (
                 "routed_back",
                 format!(
-                    "ct status dnat accept\n{}ct direction reply accept\ngoto to_subnets",
+                    "{discovery}\nct status dnat accept\n{}ct direction reply accept\ngoto to_subnets",
                     all("saddr", "goto to_subnets")
                 ),
             ),
