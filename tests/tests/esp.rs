@@ -416,8 +416,8 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
         one.container.wait_ping(two.ip)?;
 
         // Without a password, both hosts return to the unencrypted fast path.
-        relaunch(first, second, &[])?;
-        relaunch(second, first, &[])?;
+        relaunch(first, second, &["--no-password"])?;
+        relaunch(second, first, &["--no-password"])?;
         wait_both(first, second, "established fastdp")?;
         one.container.wait_ping(two.ip)
     });

@@ -1,10 +1,12 @@
-//! Change of the cluster's password while it is in use.
+//! The cluster's password: its change while it is in use, and what a stranger learns about it.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
 
 use anyhow::{Result, ensure};
 use weave_tests::endpoints::{answered, attach_all, longest_ping_gap};
-use weave_tests::lab::{Host, Lab, Options, Plan};
+use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{Background, LIMIT, wait_for};
 
 const OLD_PASSWORD: &str = "correct horse battery staple";
@@ -106,8 +108,13 @@ fn a_password_change_loses_no_packets() {
         check_no_loss(to_second)?;
         check_no_loss(to_third)?;
 
-        // After the change, only the new password is accepted.
+        // A host that is launched with the replaced password uses the new one.
         third.weave(&["stop"])?.ok()?;
+        third.launch(&[&first.address().to_string()])?;
+        first.wait_connection_to(third, &[ENCRYPTED])?;
+
+        // A host that knows only the old password is refused.
+        third.weave(&["reset"])?.ok()?;
         third.launch(&[&first.address().to_string()])?;
         wait_for("the old password to be refused", LIMIT, || {
             let page = third.weave(&["status", "connections"])?.ok()?;
@@ -118,5 +125,33 @@ fn a_password_change_loses_no_packets() {
         third.weave(&["stop"])?.ok()?;
         third.launch(&["--password-file", &file, &first.address().to_string()])?;
         second.wait_connection_to(third, &[ENCRYPTED]).map(drop)
+    });
+}
+
+/// Any encrypted message would let the stranger test passwords offline.
+#[test]
+fn a_stranger_receives_nothing_encrypted() {
+    let plan = Plan::mesh(2).options(Options::new().password(OLD_PASSWORD));
+    plan.test("guess", |lab: &Lab| {
+        let (host, stranger) = (lab.host(1)?, lab.host(2)?);
+        host.launch(&[])?;
+        let hello = [b"weave\x02\x02\x01".as_slice(), &[9; 32]].concat();
+        let guess = [[0, 0, 0, 40].as_slice(), &[7; 40]].concat();
+        for (message, answer) in [(&[][..], &b""[..]), (&guess, b"\0\0\0\x0ewrong password")] {
+            let received = netns::inside(stranger.netns(), || {
+                let mut stream = TcpStream::connect((host.address(), 6783))?;
+                stream.set_read_timeout(Some(LIMIT))?;
+                stream.write_all(&[&hello, message].concat())?;
+                stream.read_exact(&mut vec![0; hello.len()])?;
+                // The stream stays open until the daemon has answered: closing it may cause a reset.
+                let mut received = vec![0; answer.len()];
+                stream.read_exact(&mut received)?;
+                let _may_be_reset = stream.shutdown(Shutdown::Write);
+                let _may_be_reset = stream.read_to_end(&mut received);
+                Ok(received)
+            })?;
+            ensure!(received == answer, "{received:?}");
+        }
+        Ok(())
     });
 }

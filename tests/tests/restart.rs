@@ -36,15 +36,10 @@ fn crash_daemon(host: &Host) -> Result<()> {
     })
 }
 
-/// Checks that no supervisor, daemon or saved password is left.
+/// Checks that no supervisor or daemon is left.
 fn check_stopped(host: &Host) -> Result<()> {
     ensure!(supervisor(host).is_none(), "the supervisor still runs");
     ensure!(host.daemon_pids().is_empty(), "a daemon still runs");
-    let folders = [host.run_dir(), host.data_dir()];
-    let kept = folders
-        .iter()
-        .any(|folder| folder.join("weave-password").exists());
-    ensure!(!kept, "the password file still exists");
     Ok(())
 }
 

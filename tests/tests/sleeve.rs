@@ -369,7 +369,9 @@ fn the_password_appears_in_no_output_file_or_command_line() {
 
         for host in lab.hosts() {
             for folder in [host.run_dir(), host.data_dir()] {
-                let found = files_with(&folder, SECRET);
+                // The saved password has mode 0600, as tests/tests/saved_options.rs checks.
+                let mut found = files_with(&folder, SECRET);
+                found.retain(|file| !file.ends_with("weave-password"));
                 ensure!(found.is_empty(), "the password is in {found:?}");
             }
             for args in [

@@ -216,13 +216,16 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
     let parsed = command
         .try_get_matches_from_mut(std::iter::once("weave".to_owned()).chain(args))
         .and_then(|matches| {
-            let mut command = Command::from_arg_matches(&matches)?;
-            if let (Command::Launch(launch), Some(matches)) =
-                (&mut command, matches.subcommand_matches("launch"))
-            {
+            let mut parsed = Command::from_arg_matches(&matches)?;
+            if let (Command::Launch(launch), Some(matches), Some(definition)) = (
+                &mut parsed,
+                matches.subcommand_matches("launch"),
+                command.find_subcommand("launch"),
+            ) {
                 launch.other = launch::find(matches);
+                launch.given = launch::saved::given(definition, matches);
             }
-            Ok(command)
+            Ok(parsed)
         });
     parsed.map_err(|e| match e.kind() {
         clap::error::ErrorKind::DisplayHelp => {
@@ -263,10 +266,7 @@ fn suggestion(error: Option<&clap::Error>) -> String {
 
 fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
     match command {
-        Command::Launch(mut options) => {
-            options.other.notes.extend(context.env.notes.iter().cloned());
-            launch::launch(*options, context, args)
-        }
+        Command::Launch(options) => launch::launch(*options, context, args),
         Command::Version(_) => query::version(context),
         Command::Cni(args) => cni::cni(&args),
         Command::Kube(args) => kube::kube(args, context),

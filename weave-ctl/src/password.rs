@@ -9,15 +9,14 @@ use weave_report::password::PasswordChange;
 use zeroize::Zeroizing;
 
 use super::launch::{check_password, read_password};
-use super::{Context, Failure, Outcome, note, out, restart};
+use super::{Context, Failure, Outcome, note, out};
 
 /// Change the password of a running network
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "1. Run 'weave password change' on each host, in any order. Both passwords are valid from then on.\n\
     2. Run 'weave password status' on each host, until no neighbour uses the previous password.\n\
-    3. Save the new password for the next start: the file for --password-file, or WEAVE_PASSWORD in \
-    /etc/default/weave.\n\
+    3. Put the new password wherever you keep the previous one, such as the file for --password-file.\n\
     4. Run 'weave password finish' on each host, after which the previous password is invalid.\n\n\
     Connections stay open, and no packet is lost.\n\n\
     Examples:\n  openssl rand -base64 24 > new && weave password change --password-file new\n  \
@@ -57,21 +56,9 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
             };
             check_password(&new)?.map(note);
             out(&client.post("/password", new.as_bytes()).await?);
-            match restart::change_password(&context.env.paths, &new) {
-                Ok(true) => note(
-                    "After a crash or a reboot this host uses the new password automatically. The next 'weave launch' needs it as well.",
-                ),
-                Ok(false) => note(
-                    "Before 'weave password finish', save the new password for the next start of this host: \
-                     the file for --password-file, or WEAVE_PASSWORD in /etc/default/weave.",
-                ),
-                Err(error) => {
-                    let text = format!(
-                        "the new password cannot be saved, so this host will use the previous one after a restart: {error}"
-                    );
-                    return Err(Failure::new(1, text));
-                }
-            }
+            note(
+                "This host has saved the new password. Put it into your password file or WEAVE_PASSWORD as well.",
+            );
         }
         Step::Status => {
             let report = client.report().await?;

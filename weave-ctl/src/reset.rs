@@ -12,6 +12,7 @@ use weave_net::{NetError, Netlink, bridge, firewall, gateway, interconnect};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::vxlan_name;
 
+use super::launch::saved;
 use super::{Context, Failure, Outcome, Paths, need_root, note, stop};
 
 /// Time for other peers to learn who takes over the addresses.
@@ -65,6 +66,7 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
     // The lock prevents a launch during the removal.
     let lock = Lock::acquire(&paths.run_dir).map_err(|e| Failure::new(1, e.to_string()))?;
     remove_all(paths, &context.env.bridge).await;
+    warn_on_error(saved::forget(paths));
     drop(lock);
     Ok(())
 }
@@ -153,7 +155,8 @@ pub(super) fn has_data(paths: &Paths) -> bool {
     !our_files(&paths.data_dir).is_empty()
 }
 
-/// Files of weave in a folder: data, log, lock and sockets all have names that begin with `weave`.
+/// Files of weave in a folder: data, log, lock and sockets all have names that begin with `weave`. The saved options and
+/// password are left out, because a Kubernetes node that discards its data must keep them.
 fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries
@@ -162,7 +165,7 @@ fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
             p.file_name()
                 .is_some_and(|n| n.as_encoded_bytes().starts_with(b"weave"))
         })
-        .filter(|p| !p.is_dir())
+        .filter(|p| !p.is_dir() && !saved::is_saved_file(p))
         .collect()
 }
 

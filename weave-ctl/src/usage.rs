@@ -9,7 +9,7 @@ weave --help | help
       completion    bash | zsh | fish
 
 weave launch        [--password <pass> | --password-file <file>]
-                      [--trusted-subnets <cidr>,...]
+                      [--no-password] [--trusted-subnets <cidr>,...]
                       [--peers-behind <cidr>,...] [--no-fastdp]
                       [--nickname <nickname>] [--name <mac>] [--port <port>]
                       [--host <address>] [--no-discovery]

@@ -193,7 +193,7 @@ impl Daemon {
             parts.options.host,
         );
         Ok(Self {
-            policy: PolicyState::restore(&parts.options, &parts.store)?,
+            policy: PolicyState::restore(&parts.options, &parts.store, &parts.channels.policy.records)?,
             options: parts.options,
             encryption: parts.encryption,
             local: parts.local,

@@ -12,6 +12,9 @@ use weave_report::password::{PasswordChange, PasswordMatch};
 use weave_types::trusted::TrustedSubnets;
 
 use super::core::Daemon;
+use crate::options::LaunchOptions;
+#[cfg(test)]
+use crate::saved_password::SavedPassword;
 
 /// Password and trusted subnets, which determine whether connections are encrypted.
 #[derive(Debug, Default)]
@@ -24,15 +27,33 @@ pub(crate) struct Encryption {
 }
 
 impl Encryption {
-    #[must_use]
+    #[cfg(test)]
     pub(crate) fn new(password: Option<Password>, trusted_subnets: TrustedSubnets) -> Self {
-        let passwords = password.map(|current| Passwords {
-            current,
-            previous: None,
-        });
+        let passwords = password.map(|current| SavedPassword::default().starting_with(current));
         Self {
             passwords: RwLock::new(passwords.map(Arc::new)),
             trusted_subnets,
+        }
+    }
+
+    /// Takes the password out of the options, and saves it for the next start. Without one, the saved password is
+    /// removed: `launch` has made sure that the user wants this.
+    pub(crate) fn start(options: &mut LaunchOptions) -> Self {
+        let saved = &options.saved_password;
+        let passwords = options
+            .password
+            .take()
+            .map(|current| saved.starting_with(current));
+        let result = match &passwords {
+            Some(passwords) => saved.save(passwords),
+            None => saved.forget(),
+        };
+        if let Err(error) = result {
+            tracing::warn!("cannot update the saved password: {error}");
+        }
+        Self {
+            passwords: RwLock::new(passwords.map(Arc::new)),
+            trusted_subnets: options.trusted_subnets.clone(),
         }
     }
 
@@ -99,7 +120,22 @@ impl Daemon {
                 self.send_password_proof(conn);
             }
         }
+        self.save_passwords()?;
         Ok(PasswordChange::text(self.password_change().as_ref()))
+    }
+
+    /// Saves the passwords after a step of their change.
+    fn save_passwords(&self) -> Result<(), BackendError> {
+        let saved = self
+            .encryption
+            .passwords()
+            .map(|passwords| self.options.saved_password.save(&passwords));
+        saved.transpose().map(drop).map_err(|error| {
+            BackendError::Internal(format!(
+                "the change is in force but cannot be saved, so this host may accept the previous password after a \
+                 restart; repeat the command once this is fixed: {error}"
+            ))
+        })
     }
 
     /// Ends the change: the previous password is no longer accepted. `force`: also disconnects neighbours that still
@@ -107,6 +143,7 @@ impl Daemon {
     pub(super) fn finish_password(&mut self, force: bool) -> Result<String, BackendError> {
         let change = self.password_change().filter(|change| change.begun);
         let (Some(passwords), Some(change)) = (self.encryption.passwords(), change) else {
+            self.save_passwords()?;
             return Ok("No change of the password is under way on this host.\n".to_owned());
         };
         if !force && !change.is_complete() {
@@ -125,6 +162,7 @@ impl Daemon {
             let error = "its password is no longer accepted".to_owned();
             self.mesh_input(Input::Closed { conn, error });
         }
+        self.save_passwords()?;
         Ok("The previous password is no longer accepted on this host.\n".to_owned())
     }
 

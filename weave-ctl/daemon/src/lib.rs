@@ -52,6 +52,7 @@ mod reconcile;
 mod repairs;
 mod report;
 mod saved_names;
+pub mod saved_password;
 mod saver;
 mod send_quota;
 mod service;

@@ -20,6 +20,8 @@ use weave_types::name::PeerName;
 use weave_types::paths::Paths;
 use weave_types::trusted::TrustedSubnets;
 
+use crate::saved_password::SavedPassword;
+
 /// All launch options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaunchOptions {
@@ -69,6 +71,8 @@ pub struct LaunchOptions {
     /// Password that encrypts traffic between peers; never empty.
     /// The daemon moves it into `Encryption` at its start, which leaves `None` here.
     pub password: Option<Password>,
+    /// Location in which the password is kept for the next start.
+    pub saved_password: SavedPassword,
     /// Networks in which only the control connection is encrypted.
     pub trusted_subnets: TrustedSubnets,
     /// Networks behind this host (containers, virtual machines) in which peers run that may use the mesh ports.

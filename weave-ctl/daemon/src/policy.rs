@@ -43,6 +43,12 @@ use crate::store::{self, Store, StoreError};
 const RECORD_PREFIX: &str = "policy:record:";
 const PORT_PREFIX: &str = "policy:port:";
 const OBJECT_PREFIX: &str = "policy:object:";
+/// Key that exists while [`PolicyState::documents_lost`] is set.
+const LOST_KEY: &str = "policy:lost";
+
+/// Reason why the rules in the kernel are left alone.
+const DOCUMENTS_LOST: &str = "the saved policies are lost, so the kernel keeps its earlier rules; connect this host to \
+                              one that has the policies, or give all of them to one 'weave policy apply'";
 
 /// Interval of the periodic tasks.
 const TICK: Duration = Duration::from_secs(1);
@@ -72,6 +78,10 @@ pub(crate) struct PolicyState {
     unsaved: store::Updates,
     /// Errors in the policy folder; `None` until it has been read.
     folder_problems: Option<Vec<String>>,
+    /// Problem to report if the policy folder does not exist, and documents from it are in force.
+    missing_folder: Option<String>,
+    /// Whether the kernel has rules whose documents are missing from the store.
+    documents_lost: bool,
     /// Number of errors since the start, for the report.
     errors: u64,
     next_tick: Now,
@@ -104,13 +114,24 @@ fn unix_ms() -> u64 {
 }
 
 impl PolicyState {
-    pub(crate) fn restore(options: &LaunchOptions, store: &Store) -> Result<Self, StoreError> {
+    pub(crate) fn restore(
+        options: &LaunchOptions,
+        store: &Store,
+        records: &Records,
+    ) -> Result<Self, StoreError> {
         let objects: BTreeMap<String, Value> = store.load_prefixed(OBJECT_PREFIX)?;
         let outcome = Outcome {
             is_enabled: pins::is_enabled(&options.paths.bpf_dir),
             ..Outcome::default()
         };
+        // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
+        let documents_lost = outcome.is_enabled
+            && !options.policy.kubernetes
+            && (!store.load_prefixed::<bool>(LOST_KEY)?.is_empty()
+                || objects.is_empty() && !records.knows_documents());
         Ok(Self {
+            missing_folder: None,
+            documents_lost,
             ports: Ports::restore(store.load_prefixed(PORT_PREFIX)?, options.policy.kubernetes),
             cluster: Cluster::restore(objects.values().filter(|_| options.policy.kubernetes)),
             kernel: Kernel::new(options),
@@ -123,7 +144,7 @@ impl PolicyState {
             is_enforcing: false,
             known_from: None,
             waiters: Vec::new(),
-            unsaved: store::Updates::new(),
+            unsaved: [(LOST_KEY.to_owned(), documents_lost.then_some(Value::Bool(true)))].into(),
             folder_problems: None,
             errors: 0,
             next_tick: Now::ZERO,
@@ -135,6 +156,14 @@ impl PolicyState {
     /// changed.
     pub(super) fn touch(&mut self) {
         self.revision += 1;
+    }
+
+    /// Lets the known documents replace the rules in the kernel again.
+    fn documents_found(&mut self) {
+        if std::mem::take(&mut self.documents_lost) {
+            self.unsaved.insert(LOST_KEY.to_owned(), None);
+            self.touch();
+        }
     }
 
     pub(super) fn next_deadline(&self) -> Now {
@@ -164,6 +193,9 @@ impl Daemon {
             self.tick_policy(now);
         }
         self.collect_changes();
+        if self.channels.policy.has_received && self.channels.policy.records.knows_documents() {
+            self.policy.documents_found();
+        }
         if !self.policy.unsaved.is_empty() && (is_tick || self.has_policies()) {
             self.queue_policy();
         }
@@ -205,6 +237,10 @@ impl Daemon {
 
     /// Takes the changes of ports, records and Kubernetes objects, and starts a new revision if there are any.
     fn collect_changes(&mut self) {
+        let labelled = self.policy.ports.take_labelled();
+        if !labelled.is_empty() {
+            tokio::spawn(discover::mark_labelled(self.host.nl.clone(), labelled));
+        }
         let ports = self.policy.ports.take_changes();
         // Other hosts may send back outdated records from an earlier run of this host.
         if !ports.is_empty() | self.channels.policy.take_contradicted() {
@@ -341,6 +377,11 @@ impl Daemon {
             ..Attempt::default()
         };
         let receipts = self.channels.policy.take_receipts();
+        if self.policy.documents_lost {
+            attempt.outcome.is_enabled = true;
+            attempt.outcome.failure = Some(DOCUMENTS_LOST.to_owned());
+            return self.on_enforced(attempt, receipts);
+        }
         if !self.policy.last_attempt.outcome.is_enabled {
             if !self.has_policies() {
                 self.host

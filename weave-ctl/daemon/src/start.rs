@@ -20,6 +20,7 @@ use weave_api::launched::Launched;
 use weave_dns::server::Server;
 use weave_net::gateway;
 use weave_net::link::Link;
+use weave_net::marks::Mark;
 use weave_net::range_change::RangeChange;
 use weave_net::{Netlink, expose, ipv6};
 use weave_types::ipv6_range::Ipv6Range;
@@ -66,8 +67,7 @@ pub fn run(options: LaunchOptions) -> anyhow::Result<()> {
         let mut options = options;
         let store = Arc::new(Store::open(options.paths.data_dir.join(store::FILE_NAME))?);
         // The password may change at run time, so it is kept in one place only.
-        let password = options.password.take();
-        let encryption = Arc::new(Encryption::new(password, options.trusted_subnets.clone()));
+        let encryption = Arc::new(Encryption::start(&mut options));
         // A change of the peer name ends the daemon and starts another one in this process.
         while start(options.clone(), &encryption, Arc::clone(&store), &mut signals).await?
             == ExitReason::Renamed
@@ -152,6 +152,7 @@ async fn start(
 
     let local = (identity.name, short_id);
     let resources = Resources::open(&mut options, &nl, local, bridge.is_some(), is_encrypted).await?;
+    mark_bridge(&nl, &options.bridge, is_encrypted).await;
     tracing::info!("Bridge type is {}", resources.overlays.bridge_type());
     if bridge
         .as_ref()
@@ -229,6 +230,18 @@ async fn start(
         Err(error) => return Err(error).context("cannot set the initial peers"),
     }
     run_until_stopped(running, services, signals).await
+}
+
+/// Records on the bridge whether this host has a password, for a launch that finds none of weave's files.
+async fn mark_bridge(nl: &Netlink, bridge: &str, is_encrypted: bool) {
+    let marked = async {
+        Mark::Encrypted
+            .set(nl, &nl.link(bridge).await?, is_encrypted)
+            .await
+    };
+    if let Err(error) = marked.await {
+        tracing::warn!("{error}");
+    }
 }
 
 /// Tells clients and systemd that the start is complete, and resumes work that waited for this.

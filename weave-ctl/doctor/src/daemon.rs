@@ -83,10 +83,13 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         found.push(
             Finding::warning(
                 "version-differs",
-                format!("the daemon is version {version}, but this command is version {}", facts.version),
+                format!(
+                    "the daemon is version {version}, but this command is version {}",
+                    facts.version
+                ),
             )
             .why("the daemon was not restarted after an update")
-            .run("weave stop --keep-traffic && weave launch --resume ... (with the options of the last launch)"),
+            .run("weave stop --keep-traffic && weave launch --resume"),
         );
     }
     for trouble in report.process.iter().flat_map(|process| &process.trouble) {
@@ -133,7 +136,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
             )
             .why("commands do not work; traffic between containers continues")
             .run("set WEAVE_HTTP_ADDR, if the daemon was launched with a different --http-addr")
-            .run("otherwise: weave stop && weave launch --resume ..."),
+            .run("otherwise: weave stop && weave launch --resume"),
         ),
         (Answer::Timeout, _) => found.push(
             Finding::problem(
@@ -141,7 +144,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
                 format!("the daemon at {address} accepts connections, but does not respond"),
             )
             .why("the daemon is stuck: changes in the cluster have no effect on this host, but traffic continues")
-            .run("weave stop && weave launch --resume ... (save the log first, and report the problem)"),
+            .run("weave stop && weave launch --resume (save the log first, and report the problem)"),
         ),
         (Answer::Other(why), _) => found.push(
             Finding::problem(
@@ -198,7 +201,7 @@ fn not_running(facts: &HostFacts) -> Finding {
     let launch = if never_launched {
         "weave launch PEER ..."
     } else {
-        "weave launch --resume ... (with the options of the last launch)"
+        "weave launch --resume"
     };
     Finding::problem("daemon-not-running", what)
         .why("without a daemon no addresses are allocated, and changes in the cluster have no effect on this host")

@@ -209,7 +209,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
 
 fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
     let name = &facts.bridge_name;
-    let relaunch = "weave stop && weave launch --resume ... (with the options of the last launch)";
+    let relaunch = "weave stop && weave launch --resume";
     if let Some(report) = report.filter(|report| report.process.is_some()) {
         let Some(bridge) = &facts.bridge else {
             found.push(

@@ -62,7 +62,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         Some(why) => found.push(
             Finding::warning("no-fast-path", format!("this host has no fast path: {why}"))
                 .why("all its traffic goes through userspace, which is much slower")
-                .run("fix the error above, then: weave stop && weave launch --resume ..."),
+                .run("fix the error above, then: weave stop && weave launch --resume"),
         ),
         None => {}
     }
@@ -73,7 +73,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 format!("this host cannot use the fallback overlay, sleeve: {why}"),
             )
             .why("peers that the fast path cannot reach are disconnected")
-            .run("fix the error above, then: weave stop && weave launch --resume ..."),
+            .run("fix the error above, then: weave stop && weave launch --resume"),
         );
     }
     // Without a fast path on this host, individual peers need no finding.

@@ -24,6 +24,7 @@ pub mod identity;
 pub mod interconnect;
 pub mod ipv6;
 pub mod link;
+pub mod marks;
 pub mod migration;
 mod multicast;
 mod namespaces;

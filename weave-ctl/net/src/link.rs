@@ -12,6 +12,7 @@ use rtnetlink::{AddressMessageBuilder, LinkUnspec};
 use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
 use super::bandwidth::{self, Limits};
+use super::marks::Mark;
 use super::netlink::RequestKind;
 use super::{Mac, NetError, Netlink, pair, underlay};
 
@@ -53,6 +54,8 @@ pub struct Link {
     pub xdp: bool,
     /// Bandwidth limits, if the device is the host end of a container's interface.
     pub bandwidth: Limits,
+    /// Marks that weave has put on the device.
+    pub marks: Vec<Mark>,
 }
 
 /// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge whose name
@@ -108,6 +111,7 @@ impl Link {
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(*nsid),
                 LinkAttribute::PropList(names) => {
                     link.bandwidth = bandwidth::stored(names);
+                    link.marks = Mark::all_in(names, link.index);
                     link.uses_netkit = pair::is_marked(names);
                 }
                 LinkAttribute::Xdp(xdp) => {

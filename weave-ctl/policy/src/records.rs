@@ -509,7 +509,8 @@ impl Records {
     }
 
     /// Returns whether any document exists or has been deleted.
-    pub(crate) fn knows_documents(&self) -> bool {
+    #[must_use]
+    pub fn knows_documents(&self) -> bool {
         !self.by_document.is_empty()
     }
 }

@@ -25,6 +25,9 @@ pub struct LaunchArgs {
     /// File with the password; a final newline is ignored
     #[arg(long, value_name = "FILE")]
     pub(super) password_file: Option<std::path::PathBuf>,
+    /// Run without a password although this host has had one; everyone who reaches its port can then join
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) no_password: Option<bool>,
     /// Subnets in which traffic between peers is not encrypted, if both peers list them
     #[arg(long, value_name = "CIDR,...")]
     pub(super) trusted_subnets: Option<String>,
@@ -56,7 +59,7 @@ pub struct LaunchArgs {
     /// Lowest protocol version accepted from peers, 1 or 2. Has no effect, as only version 2 is in use
     #[arg(long, value_name = "VERSION", allow_hyphen_values = true)]
     pub(super) min_protocol_version: Option<i64>,
-    /// Connect to the peers of the last run
+    /// Use the peers and the options of the last launch; options given here replace those
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) resume: Option<bool>,
     /// MTU of containers in bytes, or auto (WEAVE_MTU) [default: auto]
@@ -174,6 +177,9 @@ pub struct LaunchArgs {
     /// Weave Net flags that have no counterpart here.
     #[arg(skip)]
     pub(crate) other: super::other_flags::Found,
+    /// Options on the command line, in the form in which they are saved.
+    #[arg(skip)]
+    pub(crate) given: super::saved::Values,
 }
 
 impl LaunchArgs {

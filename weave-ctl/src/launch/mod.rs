@@ -8,6 +8,7 @@ mod other_flags;
 mod password;
 pub(super) mod plugin;
 mod proxy;
+pub(super) mod saved;
 mod spawn;
 mod start;
 #[cfg(test)]

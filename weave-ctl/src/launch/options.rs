@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use weave_daemon::options::{IpamOptions, LaunchOptions, Mtu};
+use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
 use weave_kube::settings::Settings;
 use weave_overlay::backend::Choice;
@@ -13,7 +14,7 @@ use weave_types::paths::absolute;
 
 use super::flags::LaunchArgs;
 use super::proxy::{docker_address, docker_daemons};
-use super::{dns, password, plugin, proxy};
+use super::{dns, password, plugin, proxy, saved};
 use crate::{Env, Failure};
 
 /// Default allocation range.
@@ -119,6 +120,9 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         no_fastdp: args.no_fastdp.unwrap_or(env.no_fastdp),
         no_masq_local: args.no_masq_local.unwrap_or(false),
         password,
+        saved_password: SavedPassword {
+            folders: saved::folders(&env.paths, args.data_dir.as_deref()),
+        },
         trusted_subnets,
         peers_behind,
         ipam: ipam(&args)?,

@@ -7,13 +7,17 @@ use std::io::{self, PipeReader, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use weave_daemon::options::LaunchOptions;
+use weave_daemon::store;
 use weave_mesh::crypto::Password;
+use weave_net::Netlink;
+use weave_net::marks::Mark;
 use zeroize::Zeroizing;
 
 use super::flags::LaunchArgs;
 use super::options::fatal;
 use crate::env::PASSWORD;
-use crate::{Env, Failure, note};
+use crate::{Env, Failure, Outcome, block_on, note};
 
 /// File from which the daemon reads its password.
 pub(super) const STDIN: &str = "/dev/stdin";
@@ -45,7 +49,72 @@ pub(super) fn choose(args: &LaunchArgs, env: &Env) -> Result<Option<Password>, F
         ));
     }
     check(&password)?;
+    if args.no_password == Some(true) && !password.is_empty() {
+        return Err(fatal(
+            "--no-password was given together with a password or WEAVE_PASSWORD: leave one of them out.",
+        ));
+    }
     Ok(Some(password).filter(|password| !password.is_empty()))
+}
+
+/// Uses the saved password if none was given, or one that `password change` has replaced. Returns a message about this.
+///
+/// # Errors
+/// Fails if the host has had a password, and the current one is lost.
+pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, Failure> {
+    let saved = &options.saved_password;
+    let message = match &options.password {
+        Some(given) if !saved.was_replaced(given) => return Ok(None),
+        Some(_) => Some(
+            "WARNING: 'weave password change' has replaced the given password, so this host uses the new one: update \
+             the password file or WEAVE_PASSWORD.",
+        ),
+        None if options.resume => None,
+        None => Some("NOTE: this host keeps the password of its last launch; --no-password removes it."),
+    };
+    if let Some(passwords) = saved.load() {
+        options.password = Some(passwords.current);
+        return Ok(message);
+    }
+    let evidence = match saved.evidence() {
+        Some(file) => Some(format!("{} exists", file.display())),
+        None => block_on(async {
+            let links = Netlink::current().await?.links().await?;
+            let bridge = links.iter().find(|link| link.marks.contains(&Mark::Encrypted));
+            Ok(bridge.map(|bridge| format!("the bridge {} is marked", bridge.name)))
+        })?,
+    };
+    evidence.map_or(Ok(None), |evidence| {
+        Err(refusal(&format!(
+            "has had a password ({evidence}), but the saved copy is lost"
+        )))
+    })
+}
+
+/// Refuses a launch without a password after a version that saved nothing, if that may have had one. Only its log can
+/// tell. Without the log, the launch is refused if the user relies on the last one with `resumes`.
+pub(super) fn check_earlier_version(options: &LaunchOptions, resumes: bool) -> Outcome {
+    let log = std::fs::read(options.paths.log()).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    match log
+        .lines()
+        .rfind(|line| line.contains("Communication between peers "))
+    {
+        Some(line) if line.contains("is encrypted") => {
+            Err(refusal("had a password in its last run, which was not saved"))
+        }
+        None if resumes && options.paths.data_dir.join(store::FILE_NAME).exists() => Err(refusal(
+            "may have had a password, but the options of its last launch were not saved",
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn refusal(why: &str) -> Failure {
+    fatal(format!(
+        "this host {why}. Give the current password with --password-file or WEAVE_PASSWORD, or launch with \
+         --no-password to let everyone join."
+    ))
 }
 
 /// Fails if the password is too long. Returns a warning if it is weak.

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use weave_daemon::lock::Lock;
 use weave_daemon::options::LaunchOptions;
+use weave_daemon::saved_password::{self, SavedPassword};
 use weave_docker::tls::CERT_PATH_VARIABLE;
 use weave_types::paths::absolute;
 
@@ -45,7 +46,6 @@ pub(super) fn start(
     paths: &Paths,
     once: bool,
 ) -> Result<Starting, Failure> {
-    restart::forget_password(paths);
     if once {
         if systemd::has_options() {
             restart::cancel(paths, true);
@@ -108,13 +108,10 @@ impl Starting {
         })
     }
 
-    /// Prevents further attempts after a failed start.
+    /// Prevents further attempts after a failed start. A supervisor has ended together with the daemon.
     pub(super) fn give_up(&self, paths: &Paths) {
         if let Parent::Systemd { was_enabled } = self.parent {
             restart::cancel(paths, !was_enabled);
-        } else {
-            // The supervisor has ended together with the daemon.
-            restart::forget_password(paths);
         }
     }
 
@@ -192,8 +189,11 @@ fn restartable_args(
 ) -> Result<Vec<String>, Failure> {
     let mut all = vec!["launch".to_owned(), "--foreground".to_owned()];
     if let Some(password) = &options.password {
-        let file = restart::save_password(folder, password);
-        let file = file.map_err(|e| failed(&format!("save the password in {}", folder.display()), &e))?;
+        let passwords = options.saved_password.starting_with(password.clone());
+        let folders = vec![folder.to_owned()];
+        let saved = SavedPassword { folders }.save(&passwords);
+        saved.map_err(|e| failed("save the password", &e))?;
+        let file = folder.join(saved_password::CURRENT);
         all.extend(["--password-file".to_owned(), file.display().to_string()]);
     }
     all.extend(

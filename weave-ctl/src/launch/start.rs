@@ -17,11 +17,12 @@ use super::flags::LaunchArgs;
 use super::options::checked;
 use super::password;
 use super::proxy;
+use super::saved::{self, Completed};
 use super::spawn::{self, Starting};
 use crate::client::Client;
 use crate::restart::{self, DETACHED, ONCE};
 use crate::targets::warn_unresolved;
-use crate::{Context, Failure, Outcome, block_on, need_root, note, out};
+use crate::{Command, Context, Failure, Outcome, block_on, need_root, note, out};
 use weave_api::launched::Launched;
 
 /// Exit status if a daemon is already running.
@@ -35,15 +36,30 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a progress message is printed to the terminal.
 const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 
-/// Runs `weave launch`. `words` are the arguments, beginning with `launch`.
-pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome {
+/// Runs `weave launch`. `given_words` are the arguments, beginning with `launch`.
+pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Outcome {
     // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
     let detached = detached_value.is_some();
+    // The options of a spawned daemon are complete. Other users than root cannot read the saved ones.
+    let completed = match !detached && need_root().is_ok() {
+        true => Some(saved::complete(&args, &context.env)?),
+        false => None,
+    };
+    let mut words = given_words.to_vec();
+    words.splice(
+        1..1,
+        completed.iter().flat_map(|completed| completed.restored.clone()),
+    );
+    let args = match crate::parse(&words)? {
+        Command::Launch(completed) => *completed,
+        _ => args,
+    };
+    let no_password = args.no_password.unwrap_or(false);
     let once = args.no_restart.unwrap_or(false);
     let foreground = args.foreground.unwrap_or(context.env.foreground) || detached;
-    let notes = args.other.notes.clone();
+    let mut notes = [args.other.notes.clone(), context.env.notes.clone()].concat();
     let mut options = checked(args, &context.env)?;
     options.launch = detached_value.filter(|value| value != ONCE);
     options.managed = foreground && (!detached || options.launch.is_some());
@@ -53,11 +69,18 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
     }
     // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
     // reads it from a pipe.
-    if foreground && !detached && password::exposed(words) {
-        let error = spawn::daemon_command(&options, words)?.exec();
+    if foreground && !detached && password::exposed(given_words) {
+        let error = spawn::daemon_command(&options, given_words)?.exec();
         return Err(Failure::new(1, format!("cannot start the daemon: {error}")));
     }
-    if !detached {
+    if !no_password {
+        password::keep(&mut options)?.map(note);
+    }
+    if let Some(completed) = &completed {
+        if !no_password && options.password.is_none() && !completed.has_record {
+            password::check_earlier_version(&options, options.resume && !foreground)?;
+        }
+        notes.extend(completed.notes.iter().cloned());
         notes
             .iter()
             .chain(&options.proxy.notes)
@@ -66,7 +89,7 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
     }
     wait_for_previous_daemon(&options.paths.run_dir);
     if foreground {
-        return run_in_foreground(options);
+        return run_in_foreground(options, completed);
     }
     if Lock::holder(&options.paths.run_dir).is_some() {
         return Err(already_running());
@@ -86,12 +109,15 @@ pub fn launch(args: LaunchArgs, context: &Context, words: &[String]) -> Outcome 
     let absent = absent_addresses(&options).into_iter();
     let absent = absent.chain(absent_resolv_conf(&options));
     absent.for_each(|line| note(&format!("WARNING: {line}")));
-    let mut starting = spawn::start(&options, words, &context.env.paths, once)?;
+    let mut starting = spawn::start(&options, &words, &context.env.paths, once)?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
     if ready.as_ref().is_err_and(|failure| failure.code != RUNNING) {
         starting.give_up(&context.env.paths);
     }
     ready?;
+    if let Some(completed) = completed {
+        completed.save(&options);
+    }
     let daemon = Lock::holder(&options.paths.run_dir);
     drop(starting);
     block_on(async {
@@ -129,11 +155,14 @@ fn already_running() -> Failure {
 }
 
 /// Runs the daemon in this process.
-fn run_in_foreground(options: LaunchOptions) -> Outcome {
+fn run_in_foreground(options: LaunchOptions, completed: Option<Completed>) -> Outcome {
     let lock = Lock::acquire(&options.paths.run_dir).map_err(|e| match e {
         LockError::Held(_) => already_running(),
         LockError::File { .. } => Failure::new(1, e.to_string()),
     })?;
+    if let Some(completed) = completed {
+        completed.save(&options);
+    }
     if std::env::var_os(DETACHED).is_some() {
         // All paths are absolute by now, and the daemon must not keep a file system busy.
         let _ = std::env::set_current_dir("/");

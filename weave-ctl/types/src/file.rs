@@ -1,5 +1,7 @@
 //! Atomic replacement of small state files.
 
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::{fs, io};
 
@@ -12,4 +14,29 @@ pub fn replace(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
     let new = path.with_extension("new");
     fs::write(&new, content)?;
     fs::rename(new, path)
+}
+
+/// Like [`replace`], for a file that only its owner may read and that must survive a power failure. Creates the folder.
+/// A file that has this content already is left alone, so that a full or read-only disk is no error then.
+///
+/// # Errors
+/// Fails if the file cannot be written; the old file then remains.
+pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
+    if fs::read(path).is_ok_and(|old| old == content) {
+        return Ok(());
+    }
+    let folder = path.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(folder)?;
+    let new = path.with_extension("new");
+    // An old file may have wider permissions.
+    let _ = fs::remove_file(&new);
+    let mut file = fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&new)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(new, path)?;
+    fs::File::open(folder)?.sync_all()
 }

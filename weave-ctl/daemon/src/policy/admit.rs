@@ -5,10 +5,12 @@ use weave_cni::request::Request;
 use weave_docker::DockerContainer;
 use weave_net::attach::{AttachRequest, Attached, attach_admitted};
 use weave_net::link::Link;
+use weave_net::marks::Mark;
 use weave_net::{NetError, Netlink};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload, check_name};
 
+use super::discover::LABELS_LOST;
 use super::{Description, unix_ms};
 use crate::calls::send;
 use crate::core::Daemon;
@@ -72,11 +74,30 @@ pub(super) async fn admit(
     port: Link,
     description: Description,
 ) -> Result<Vec<String>, BackendError> {
-    let new = description.clone();
-    let lost = events.ask(CallPhase::AtOnce, move |daemon, answer| {
-        send(answer, Ok(daemon.policy.ports.lost_labels(port.index, &new)))
+    let (new, is_marked) = (description.clone(), port.marks.contains(&Mark::Labelled));
+    let checked = events.ask(CallPhase::Started, move |daemon, answer| {
+        let ports = &daemon.policy.ports;
+        let is_unknown = ports.get(port.index).is_none_or(|port| port.endpoint.is_none());
+        send(
+            answer,
+            Ok(match new {
+                // The request keeps the labels that the container has, so it must not replace lost ones by none.
+                Description::Default(_) if is_marked && is_unknown => (
+                    Description::Unknown,
+                    Some(format!("the container's labels are unknown: {LABELS_LOST}")),
+                ),
+                new => {
+                    let lost = ports.lost_labels(port.index, &new);
+                    (new, lost)
+                }
+            }),
+        )
     });
-    let lost = if port.up { lost.await? } else { None };
+    let (description, lost) = if port.up || is_marked {
+        checked.await?
+    } else {
+        (description, None)
+    };
     let admitted = events.ask(CallPhase::Started, move |daemon, answer| {
         daemon.set_namespace(port.index, port.peer_nsid);
         daemon.add_port(&port.name, port.index, port.alias.as_deref());

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weave_net::marks::Mark;
 use weave_net::ps::{self, AttachedContainer};
 use weave_net::{Netlink, bridge, container};
 use weave_policy::records::Endpoint;
@@ -18,6 +19,10 @@ use crate::event::{CallPhase, Event};
 
 /// Longest pause between searches for the same containers.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Reason why a marked port has no labels.
+pub(super) const LABELS_LOST: &str =
+    "they were lost with the data directory; attach the container again with its --label and --namespace";
 
 #[derive(Default)]
 pub(super) struct Discovery {
@@ -50,7 +55,9 @@ impl Daemon {
         }
         let ports = self.policy.ports.iter().filter(|(_, port)| port.is_incomplete());
         let ports: Vec<_> = ports
-            .filter_map(|(index, port)| Some((index, port.name.clone(), port.netns_id?)))
+            .filter_map(|(index, port)| {
+                Some((index, port.name.clone(), port.netns_id?, port.endpoint.is_none()))
+            })
             .collect();
         let discovery = &mut self.policy.discovery;
         discovery.is_urgent = false;
@@ -128,34 +135,64 @@ impl Daemon {
     }
 }
 
-/// Looks up the container behind each port. `ports`: interface index, name, and ID of the network namespace.
+/// Looks up the container behind each port. `ports`: interface index, name, ID of the network namespace, and whether
+/// the labels are missing, not only the addresses.
 async fn search(
     nl: &Netlink,
     bridge: &str,
     docker: &str,
-    ports: Vec<(u32, String, i32)>,
+    ports: Vec<(u32, String, i32, bool)>,
 ) -> Vec<(u32, Result<Endpoint, String>)> {
     let attached = ps::list_attached(nl, bridge).await.unwrap_or_default();
-    let search_one = async |name: &str, netns_id| {
+    let search_one = async |name: &str, netns_id, needs_labels: bool| {
         let interfaces = || attached.iter().filter(|found| found.netns_id == netns_id);
         let container = interfaces()
             .next()
             .ok_or("its network namespace has no process")?;
         let addresses: Vec<IpNetwork> = interfaces().flat_map(AttachedContainer::addresses).collect();
-        let endpoint = Endpoint::of_container(workload(docker, name, container).await?);
+        let workload = match docker_workload(docker, name, container).await? {
+            Some(workload) => workload,
+            None if needs_labels && is_marked(nl, name).await => return Err(LABELS_LOST.to_owned()),
+            None => Workload::of_container(&container.display, Labels::new())?,
+        };
+        let endpoint = Endpoint::of_container(workload);
         Ok(Endpoint {
             addresses: addresses.iter().map(IpNetwork::ip).collect(),
             ..endpoint
         })
     };
     let mut found = Vec::new();
-    for (ifindex, name, netns_id) in ports {
-        found.push((ifindex, search_one(&name, netns_id).await));
+    for (ifindex, name, netns_id, needs_labels) in ports {
+        found.push((ifindex, search_one(&name, netns_id, needs_labels).await));
     }
     found
 }
 
-async fn workload(docker: &str, port: &str, found: &AttachedContainer) -> Result<Workload, String> {
+/// Returns whether a port is marked as having labels, or may be.
+async fn is_marked(nl: &Netlink, port: &str) -> bool {
+    let link = nl.link(port).await.ok();
+    link.is_none_or(|link| link.marks.contains(&Mark::Labelled))
+}
+
+/// Marks ports whose containers have labels. If the saved labels are lost, such a container must not pass for one
+/// without labels, which no policy may select.
+pub(super) async fn mark_labelled(nl: Netlink, ports: Vec<u32>) {
+    for ifindex in ports {
+        if let Ok(Some(port)) = nl.link_by_index(ifindex).await
+            && let Err(error) = Mark::Labelled.set(&nl, &port, true).await
+        {
+            // The port may have been deleted, or marked by another task.
+            tracing::debug!("{error}");
+        }
+    }
+}
+
+/// Returns the labels that Docker has for a container; `None` if it is not one of Docker's.
+async fn docker_workload(
+    docker: &str,
+    port: &str,
+    found: &AttachedContainer,
+) -> Result<Option<Workload>, String> {
     let is_plugin_port = !port.starts_with(bridge::HOST_END);
     // The name of a port contains the PID of a Docker container, from which the container is found. The ports of CNI
     // are named differently.
@@ -166,10 +203,10 @@ async fn workload(docker: &str, port: &str, found: &AttachedContainer) -> Result
             .await
             .map_err(|error| error.to_string())?
         {
-            Some(container) => return Workload::of_container(&container.name, container.labels),
+            Some(container) => return Workload::of_container(&container.name, container.labels).map(Some),
             None if is_plugin_port => return Err("Docker does not know its container".to_owned()),
             None => {}
         }
     }
-    Workload::of_container(&found.display, Labels::new())
+    Ok(None)
 }

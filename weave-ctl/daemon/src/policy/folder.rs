@@ -23,13 +23,15 @@ const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 
 /// Inode, size and ctime (seconds, nanoseconds) by file name, `None` for an entry that is not a regular file; or the
 /// reason why the folder cannot be listed.
-type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, String>;
+type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, (io::ErrorKind, String)>;
 
 #[derive(Default)]
 struct Contents {
     /// Documents by file, `None` for an invalid file. The whole map is `None` if the folder cannot be listed.
     files: Option<BTreeMap<String, Option<Vec<Document>>>>,
     problems: Vec<String>,
+    /// Error about a folder that does not exist, which is normal on a host that never had one.
+    missing: Option<String>,
 }
 
 /// Follows the folder until the task is aborted.
@@ -69,11 +71,13 @@ fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Contents)> 
 }
 
 fn list(dir: &Path) -> Listing {
-    let failed = |error: io::Error| format!("cannot read the policy folder {}: {error}", dir.display());
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        entries => entries.map_err(failed)?,
+    let failed = |error: io::Error| {
+        (
+            error.kind(),
+            format!("cannot read the policy folder {}: {error}", dir.display()),
+        )
     };
+    let entries = std::fs::read_dir(dir).map_err(failed)?;
     let mut files = BTreeMap::new();
     for entry in entries {
         let name = entry
@@ -96,7 +100,11 @@ fn list(dir: &Path) -> Listing {
 
 fn read(dir: &Path, listing: &Listing) -> Contents {
     let (mut files, mut owners) = (BTreeMap::new(), BTreeMap::new());
-    let mut problems = Vec::from_iter(listing.as_ref().err().cloned());
+    let (mut problems, mut missing) = (Vec::new(), None);
+    match listing.as_ref().err().cloned() {
+        Some((io::ErrorKind::NotFound, why)) => missing = Some(why),
+        error => problems.extend(error.map(|(_, why)| why)),
+    }
     for (name, state) in listing.iter().flatten() {
         let path = dir.join(name).display().to_string();
         let text = state
@@ -120,11 +128,20 @@ fn read(dir: &Path, listing: &Listing) -> Contents {
     Contents {
         files: listing.is_ok().then_some(files),
         problems,
+        missing,
     }
 }
 
 impl Daemon {
-    fn on_folder(&mut self, Contents { files, mut problems }: Contents) {
+    fn on_folder(
+        &mut self,
+        Contents {
+            files,
+            mut problems,
+            missing,
+        }: Contents,
+    ) {
+        self.policy.missing_folder = missing;
         problems
             .extend(files.and_then(|files| self.channels.policy.records.set_folder(unix_ms(), &files).err()));
         let known = self.policy.folder_problems.take().unwrap_or_default();

@@ -57,6 +57,12 @@ impl Port {
             .is_none_or(|endpoint| endpoint.addresses.is_empty() && self.listed_addresses().is_none())
     }
 
+    /// Returns whether the container has labels. A namespace is given as a label, too.
+    fn has_labels(&self) -> bool {
+        let endpoint = self.endpoint.as_ref();
+        endpoint.is_some_and(|endpoint| !endpoint.workload.labels.is_empty())
+    }
+
     fn mac(&self) -> Option<Mac> {
         self.identity.as_ref().map(|identity| identity.mac)
     }
@@ -73,6 +79,7 @@ pub(crate) struct Ports {
     /// Labels of deleted ports with the time of deletion, by name.
     deleted: BTreeMap<String, (Endpoint, Now)>,
     changes: BTreeMap<String, Option<Value>>,
+    labelled: Vec<u32>,
 }
 
 impl Ports {
@@ -115,6 +122,9 @@ impl Ports {
                 .as_ref()
                 .map(|endpoint| json!([ifindex, port.mac(), endpoint]));
             self.changes.insert(port.name.clone(), saved);
+            if port.has_labels() && !self.get(ifindex).is_some_and(Port::has_labels) {
+                self.labelled.push(ifindex);
+            }
             self.by_index.insert(ifindex, port);
         }
     }
@@ -197,6 +207,11 @@ impl Ports {
     /// Returns the names of the ports that have changed, each with the value to save.
     pub(super) fn take_changes(&mut self) -> BTreeMap<String, Option<Value>> {
         std::mem::take(&mut self.changes)
+    }
+
+    /// Returns the ports that have got labels or a namespace since the last call.
+    pub(super) fn take_labelled(&mut self) -> Vec<u32> {
+        std::mem::take(&mut self.labelled)
     }
 
     pub(super) fn get(&self, ifindex: u32) -> Option<&Port> {

@@ -15,7 +15,7 @@ use weave_policy::workload::Labels;
 use weave_policy::{explain, yaml};
 
 use super::admit::admit;
-use super::{Description, unix_ms};
+use super::{DOCUMENTS_LOST, Description, unix_ms};
 use crate::calls::send;
 use crate::core::Daemon;
 use crate::event::CallPhase;
@@ -36,7 +36,10 @@ impl PolicyCalls for Handle {
                 let warnings = self
                     .events
                     .ask(CallPhase::Started, |daemon, answer| {
-                        daemon.answer_when_enforced(None, answer)
+                        match daemon.policy.documents_lost {
+                            true => send(answer, Err(BadRequest(DOCUMENTS_LOST.to_owned()))),
+                            false => daemon.answer_when_enforced(None, answer),
+                        }
                     })
                     .await?;
                 let forwarded = self.services.forwarded();
@@ -127,7 +130,10 @@ impl Handle {
     ) -> Result<Reply, BackendError> {
         let enforced = self.events.ask(CallPhase::Started, |daemon, answer| {
             match change(&mut daemon.channels.policy.records) {
-                Ok(()) => daemon.answer_when_enforced(None, answer),
+                Ok(()) => {
+                    daemon.policy.documents_found();
+                    daemon.answer_when_enforced(None, answer);
+                }
                 Err(why) => send(answer, Err(BadRequest(why))),
             }
         });

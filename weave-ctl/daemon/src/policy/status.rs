@@ -1,6 +1,7 @@
 //! Network policy in the daemon's report.
 
 use weave_api::backend::BackendError;
+use weave_policy::records::Published;
 use weave_report::policy::{Policy, PolicyUsage};
 
 use crate::core::Daemon;
@@ -24,6 +25,15 @@ impl Daemon {
     fn policy_report(&self) -> Option<Policy> {
         let (policy, is_kubernetes) = (&self.policy, self.options.policy.kubernetes);
         let mut problems = policy.folder_problems.clone().unwrap_or_default();
+        let is_from_folder =
+            |published: Published<'_>| published.origin == self.local.name && published.file.is_some();
+        if let Some(why) = &policy.missing_folder
+            && self.channels.policy.records.documents().any(is_from_folder)
+        {
+            problems.push(format!(
+                "{why}; its documents stay in force until it is back, or 'weave policy delete' withdraws them"
+            ));
+        }
         problems.extend(policy.cluster.problems());
         if is_kubernetes && !policy.cluster.has_synced() {
             problems.push(

@@ -29,6 +29,9 @@ pub const RETURNED: &str = "returned";
 /// Flag that is `yes` after a regular stop, and `no` while the daemon runs.
 pub(crate) const STOPPED: &str = "stopped";
 
+/// Flag that is `yes` if the last run had no password, and otherwise `no`.
+const OPEN: &str = "open";
+
 /// Flag with the number of consecutive starts after a crash.
 const RESTARTS: &str = "restarts";
 
@@ -77,6 +80,17 @@ impl SavedState {
         match is_encrypted {
             true => tracing::info!("Communication between peers via untrusted networks is encrypted."),
             false => tracing::info!("Communication between peers is unencrypted."),
+        }
+
+        // Anyone could join while this host had no password. The dialling end of a connection encrypts first, so
+        // dialling such a peer again would let it test passwords offline.
+        if is_encrypted && stored.flags.get(OPEN).is_some_and(|open| open == "yes") {
+            stored.remembered.clear();
+            store.save_updates(&[(store::KEY_REMEMBERED.to_owned(), None)].into());
+        }
+        let open = if is_encrypted { "no" } else { "yes" };
+        if stored.flags.get(OPEN).is_none_or(|known| known != open) {
+            store.set_flag(OPEN, open)?;
         }
 
         let returned = stored.flags.get(RETURNED).filter(|file| !file.is_empty());

@@ -31,6 +31,9 @@ const INBOUND_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that the remote gets to detect the reason for the end of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Unencrypted answer of a listener to a first message that it cannot decrypt. It is shorter than any encrypted message,
+/// so the remote reports `Unable to decrypt TCP msg`, as for the features of a peer with another password.
+const REFUSAL: &[u8] = b"wrong password";
 
 /// Error that ends a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -280,8 +283,23 @@ impl<'a> HandshakeParameters<'a> {
                 theirs,
             }
         };
-        writer.send(&self.ours.encode()).await.map_err(differs)?;
-        let frame = reader.frame(MAX_FEATURES).await.map_err(differs)?;
+        // Every encrypted message lets its receiver test passwords offline, so the listener sends none before the
+        // remote has proved that it knows the password. The dialling peer does not wait, in Weave Net neither.
+        let waits = self.secret.is_some() && !self.outbound;
+        let ours = self.ours.encode();
+        if !waits {
+            writer.send(&ours).await.map_err(differs)?;
+        }
+        let frame = reader.frame(MAX_FEATURES).await;
+        if waits && matches!(frame, Err(TransportError::Undecryptable(_))) {
+            writer.sealer = None;
+            // The first error is reported.
+            let _ = writer.send(REFUSAL).await;
+        }
+        let frame = frame.map_err(differs)?;
+        if waits {
+            writer.send(&ours).await.map_err(differs)?;
+        }
         // A remote that has encrypted this message knows the password.
         reader
             .authenticated()

@@ -1,0 +1,185 @@
+//! A host stays protected when a launch omits options, or finds files missing (control.md 8.3).
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use weave_tests::lab::{Host, Plan};
+use weave_tests::policy::{self, App, apply, network_policy, only_between};
+use weave_tests::process::{LIMIT, wait_for};
+
+const PASSWORD: &str = "correct horse battery staple";
+
+/// Stops the daemon, calls `between`, launches with these arguments, and returns the status.
+fn relaunch(host: &Host, between: impl FnOnce() -> Result<()>, args: &[&str]) -> Result<String> {
+    host.weave(&["stop"])?.ok()?;
+    between()?;
+    host.weave(&[&["launch"], args].concat())?.ok()?;
+    host.weave(&["status"])?.ok()
+}
+
+fn wait_doctor(host: &Host, text: &str) -> Result<()> {
+    wait_for(text, LIMIT, || {
+        let output = host.weave(&["doctor"])?;
+        ensure!(output.stdout.contains(text), "{output}");
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn a_host_keeps_its_password_and_its_options() {
+    Plan::mesh(1).test("saved", |lab| {
+        let host = lab.host(1)?;
+        let (data, run) = (host.data_dir(), host.run_dir());
+        let file = run.with_file_name("password");
+        fs::write(&file, PASSWORD)?;
+        let option = format!("--password-file={}", file.display());
+        host.launch(&[&option, "--nickname=first", "--allow-mcast=false"])?;
+        for name in ["weave-password", "weave-options.json"] {
+            for folder in [&data, &run] {
+                ensure!(fs::metadata(folder.join(name))?.permissions().mode() & 0o777 == 0o600);
+            }
+        }
+        let check = |status: String, nickname: &str| {
+            ensure!(
+                status.contains("Encryption: enabled") && status.contains(nickname),
+                "{status}"
+            );
+            Ok(())
+        };
+
+        // `--resume` uses the saved options, and saves those given with it. One copy is enough.
+        check(relaunch(host, || Ok(()), &["--resume"])?, "(first)")?;
+        check(
+            relaunch(
+                host,
+                || Ok(fs::remove_file(&file)?),
+                &["--resume", "--nickname=second"],
+            )?,
+            "(second)",
+        )?;
+        check(
+            relaunch(host, || Ok(fs::remove_dir_all(&run)?), &["--resume"])?,
+            "(second)",
+        )?;
+        check(
+            relaunch(host, || Ok(fs::remove_dir_all(&data)?), &["--resume"])?,
+            "(second)",
+        )?;
+
+        // Any other launch keeps the options that protect the host.
+        check(relaunch(host, || Ok(()), &["--nickname=third"])?, "(third)")?;
+        let saved = fs::read_to_string(data.join("weave-options.json"))?;
+        ensure!(
+            saved.contains("--allow-mcast") && !saved.contains("--no-restart"),
+            "{saved}"
+        );
+
+        // Empty copies are evidence of a password, and so is the bridge.
+        let check_refused = |evidence: &str| {
+            for args in [
+                &["launch"][..],
+                &["launch", "--resume"],
+                &["launch", "--foreground"],
+            ] {
+                let refusal = host.weave(args)?.fails_with(1)?;
+                ensure!(
+                    refusal.contains(evidence) && refusal.contains("--no-password"),
+                    "{refusal}"
+                );
+            }
+            Ok(())
+        };
+        host.weave(&["stop"])?.ok()?;
+        for folder in [&data, &run] {
+            fs::write(folder.join("weave-password"), "")?;
+        }
+        check_refused("weave-password exists")?;
+        for folder in [&data, &run] {
+            fs::remove_dir_all(folder)?;
+        }
+        check_refused("the bridge weave is marked")?;
+
+        // `--no-password` and `reset` remove the password for good.
+        let check_open = |status: String| {
+            ensure!(status.contains("Encryption: disabled"), "{status}");
+            Ok(())
+        };
+        check_open(relaunch(host, || Ok(()), &["--no-password", "--name=::1"])?)?;
+        check_open(relaunch(host, || Ok(()), &["--resume"])?)?;
+        check(
+            relaunch(host, || Ok(()), &["--resume", "--password", PASSWORD])?,
+            "",
+        )?;
+        host.weave(&["reset"])?.ok()?;
+        check_open(relaunch(host, || Ok(()), &["--name=::1"])?)?;
+
+        // An earlier version saved no options. Its log shows whether it had a password.
+        host.weave(&["stop"])?.ok()?;
+        for folder in [&data, &run] {
+            fs::remove_file(folder.join("weave-options.json"))?;
+        }
+        fs::write(
+            run.join("weave.log"),
+            "INFO: Communication between peers via untrusted networks is encrypted.",
+        )?;
+        check_refused("had a password in its last run")?;
+        fs::remove_file(run.join("weave.log"))?;
+        let refusal = host.weave(&["launch", "--resume"])?.fails_with(1)?;
+        ensure!(refusal.contains("may have had a password"), "{refusal}");
+        Ok(())
+    });
+}
+
+#[test]
+fn lost_policies_and_labels_open_nothing() {
+    Plan::mesh(1).test("lost-policy", |lab| {
+        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        let documents = only_between("client", "server", 80);
+        apply(host, &documents)?;
+        let listener = server.listen(80)?;
+        wait_for("the marks of three ports", LIMIT, || {
+            Ok((host.sh("ip link")?.matches("weave-labelled").count() == 3).then_some(()))
+        })?;
+
+        // Without its documents, the daemon leaves the kernel's rules alone, also after another restart.
+        relaunch(host, || Ok(fs::remove_dir_all(host.data_dir())?), &["--resume"])?;
+        wait_doctor(host, "the saved policies are lost")?;
+        let folder = host.run_dir().with_file_name("policies");
+        fs::create_dir(&folder)?;
+        fs::write(
+            folder.join("a.json"),
+            network_policy("filed", "nobody", json!({})).to_string(),
+        )?;
+        relaunch(
+            host,
+            || Ok(()),
+            &["--resume", &format!("--policy-dir={}", folder.display())],
+        )?;
+        wait_doctor(host, "the saved policies are lost")?;
+        client.connect(&listener)?;
+        outsider.cannot_connect(&listener)?;
+
+        // With the documents back, containers are blocked until they get their labels again.
+        apply(host, &documents)?;
+        wait_doctor(host, "lost with the data directory")?;
+        let attach = |app: &App, label: &[&str]| {
+            let (address, id) = (format!("{}/12", app.ip), app.container.id());
+            host.weave(&[&["attach"], label, &[&address, &id]].concat())?.ok()
+        };
+        attach(&outsider, &["--label=app=stranger"])?;
+        attach(&server, &[])?;
+        outsider.cannot_connect(&listener)?;
+        attach(&client, &["--label=app=client"])?;
+        attach(&server, &["--label=app=server"])?;
+        client.connect(&listener)?;
+        outsider.cannot_connect(&listener)?;
+
+        // A missing folder withdraws nothing.
+        fs::remove_dir_all(&folder)?;
+        wait_doctor(host, "its documents stay in force")?;
+        ensure!(policy::report(host)?.documents == 3);
+        Ok(())
+    });
+}

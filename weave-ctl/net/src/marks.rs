@@ -1,0 +1,54 @@
+//! Marks on network devices: evidence of a protection that outlives weave's files and processes. A mark is an
+//! alternative name of the device (Linux 5.5), so it lasts exactly as long as the device.
+
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use netlink_packet_route::link::{LinkAttribute, Prop};
+use rtnetlink::LinkUnspec;
+
+use super::link::Link;
+use super::netlink::RequestKind;
+use super::{NetError, Netlink};
+
+/// Fact that a mark records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mark {
+    /// On the bridge: the host was launched with a password.
+    Encrypted,
+    /// On a port: its container has labels.
+    Labelled,
+}
+
+impl Mark {
+    /// Returns the alternative name for a device. It contains the index, because names must be unique.
+    fn name(self, ifindex: u32) -> Prop {
+        Prop::AltIfName(match self {
+            Self::Encrypted => format!("weave-encrypted-{ifindex:x}"),
+            Self::Labelled => format!("weave-labelled-{ifindex:x}"),
+        })
+    }
+
+    /// Returns the marks among the alternative names of a device.
+    pub(crate) fn all_in(names: &[Prop], ifindex: u32) -> Vec<Self> {
+        let all = [Self::Encrypted, Self::Labelled].into_iter();
+        all.filter(|mark| names.contains(&mark.name(ifindex))).collect()
+    }
+
+    /// Adds the mark to a device, or removes it.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn set(self, nl: &Netlink, link: &Link, is_set: bool) -> Result<(), NetError> {
+        if link.marks.contains(&self) == is_set {
+            return Ok(());
+        }
+        let name = LinkUnspec::new_with_index(link.index)
+            .append_extra_attribute(LinkAttribute::PropList(vec![self.name(link.index)]))
+            .build();
+        let (kind, message) = match is_set {
+            true => (RequestKind::Create, Message::NewLinkProp(name)),
+            false => (RequestKind::Change, Message::DelLinkProp(name)),
+        };
+        let action = format!("change the alternative names of {}", link.name);
+        nl.request(&action, kind, message).await.map(drop)
+    }
+}

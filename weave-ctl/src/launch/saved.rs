@@ -1,0 +1,213 @@
+//! Options of the last launch, which outlive `weave stop` (control.md 8.3).
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::parser::ValueSource;
+use weave_daemon::options::LaunchOptions;
+use weave_daemon::saved_password::{self, SavedPassword};
+use weave_types::file::replace_private;
+use weave_types::paths::absolute;
+
+use super::flags::LaunchArgs;
+use super::options::fatal;
+use crate::{Env, Failure, Paths, note};
+
+const FILE: &str = "weave-options.json";
+const PASSWORD_FILE: &str = "--password-file";
+/// Options that concern one launch only.
+const NOT_SAVED: [&str; 4] = ["--foreground", "--kubernetes", "--no-password", "--resume"];
+/// Options without which a host is less protected. Every launch keeps them until it is given another value.
+const PROTECTING: [&str; 4] = ["--allow-mcast", "--host", PASSWORD_FILE, "--policy-dir"];
+/// Environment variables that are saved as the options for which they stand.
+const VARIABLES: [(&str, &str); 7] = [
+    ("DOCKER_BRIDGE", "--docker-bridge"),
+    ("WEAVE_BRIDGE", "--weave-bridge"),
+    ("WEAVE_HTTP_ADDR", "--http-addr"),
+    ("WEAVE_MTU", "--mtu"),
+    ("WEAVE_NO_FASTDP", "--no-fastdp"),
+    ("WEAVE_PORT", "--port"),
+    ("WEAVE_STATUS_ADDR", "--status-addr"),
+];
+
+/// Values by the name of their option, with its dashes.
+pub(crate) type Values = BTreeMap<String, Vec<String>>;
+
+/// Returns the options on the command line, except for the password. Paths are made absolute, because the next launch
+/// may run in another folder.
+pub(crate) fn given(command: &clap::Command, matches: &clap::ArgMatches) -> Values {
+    let option = |arg: &clap::Arg| {
+        let id = arg.get_id().as_str();
+        let name = match (arg.get_long(), arg.get_short()) {
+            _ if matches.value_source(id) != Some(ValueSource::CommandLine) => return None,
+            (Some("password"), _) => return None,
+            (Some(long), _) => format!("--{long}"),
+            (None, short) => format!("-{}", short?),
+        };
+        let is_path = matches.try_get_one::<PathBuf>(id).is_ok() || name == "--resolv-conf";
+        let values = matches.get_raw(id)?.map(|value| match is_path {
+            true => absolute(Path::new(value)).display().to_string(),
+            false => value.to_string_lossy().into_owned(),
+        });
+        Some((name, values.collect()))
+    };
+    command.get_arguments().filter_map(option).collect()
+}
+
+/// Returns the folders that hold a copy of the options and the password. The run directory is first, because it can be
+/// written when the disk cannot. The data directory of the environment is where a launch without options looks.
+pub(super) fn folders(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
+    let mut folders = vec![paths.run_dir.clone()];
+    folders.extend(data_dir.map(absolute));
+    folders.push(paths.data_dir.clone());
+    folders.dedup();
+    folders
+}
+
+/// Returns whether a file holds the options or the password.
+pub(crate) fn is_saved_file(path: &Path) -> bool {
+    saved_password::FILES
+        .iter()
+        .chain([&FILE])
+        .any(|name| path.ends_with(name))
+}
+
+/// Returns the first copy that can be read; `None` if there is no copy.
+fn load(folders: &[PathBuf]) -> Result<Option<Values>, String> {
+    let mut result = Ok(None);
+    for path in folders
+        .iter()
+        .map(|folder| folder.join(FILE))
+        .filter(|path| path.exists())
+    {
+        match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+            Ok(values) => return Ok(Some(values)),
+            Err(error) => {
+                result = Err(format!(
+                    "cannot read the options of the last launch from {}: {error}",
+                    path.display()
+                ))
+            }
+        }
+    }
+    result
+}
+
+/// Options of one launch, completed from those of the last one.
+#[derive(Debug, Default)]
+pub(super) struct Completed {
+    /// Arguments to add to the command line.
+    pub(super) restored: Vec<String>,
+    /// Messages for the user.
+    pub(super) notes: Vec<String>,
+    /// Whether options of an earlier launch were found.
+    pub(super) has_record: bool,
+    /// Options to save.
+    all: Values,
+}
+
+/// Adds saved options to the given ones: all of them for `--resume`, otherwise those that protect the host.
+pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failure> {
+    let mut completed = Completed {
+        all: args.given.clone(),
+        ..Completed::default()
+    };
+    let Completed {
+        restored,
+        notes,
+        has_record,
+        all,
+    } = &mut completed;
+    for (variable, option) in VARIABLES {
+        let value = std::env::var(variable).ok();
+        let value = value.filter(|value| !value.is_empty() || option == "--status-addr");
+        if let Some(value) = value {
+            let value = if option == "--no-fastdp" {
+                "true".to_owned()
+            } else {
+                value
+            };
+            all.entry(option.to_owned()).or_insert(vec![value]);
+        }
+    }
+    // Kubernetes and Docker keep the settings of their daemons: one that was removed there must not come back.
+    let is_configured = args.kubernetes || all.contains_key("--plugin-v2");
+    let resumes = args.resume == Some(true) && !is_configured;
+    let saved = match load(&folders(&env.paths, args.data_dir.as_deref())) {
+        Err(why) if resumes => {
+            return Err(fatal(format!(
+                "{why}. Launch with all options and peers, without --resume."
+            )));
+        }
+        Err(why) => {
+            notes.push(format!("WARNING: {why}"));
+            None
+        }
+        Ok(saved) => saved,
+    };
+    *has_record = saved.is_some();
+    let names_password =
+        args.password.is_some() || args.no_password == Some(true) || !env.password.is_empty();
+    for (name, values) in saved.unwrap_or_default() {
+        let is_wanted = match name.as_str() {
+            // The saved copy of the password replaces a file that is lost.
+            PASSWORD_FILE => !names_password && values.iter().all(|path| is_lasting(path)),
+            name => resumes || PROTECTING.contains(&name),
+        };
+        if is_wanted && !all.contains_key(&name) {
+            restored.extend(values.iter().map(|value| format!("{name}={value}")));
+            all.insert(name, values);
+        }
+    }
+    if !resumes && !restored.is_empty() {
+        notes.push(format!(
+            "NOTE: kept from the last launch, until another value is given: {}",
+            restored.join(" ")
+        ));
+    }
+    all.retain(|name, values| match name.as_str() {
+        PASSWORD_FILE => values.iter().all(|path| is_lasting(path)),
+        name if is_configured => PROTECTING.contains(&name),
+        name => !NOT_SAVED.contains(&name),
+    });
+    Ok(completed)
+}
+
+/// Returns whether a later launch may read its password from this file. Another user's file could have been put in the
+/// place of a deleted one.
+fn is_lasting(path: &str) -> bool {
+    let is_descriptor = ["/dev/stdin", "/dev/fd/", "/proc/"]
+        .iter()
+        .any(|start| path.starts_with(start));
+    let is_ours = |file: io::Result<fs::Metadata>| file.is_ok_and(|file| file.uid() == 0);
+    let is_filled = fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0);
+    !is_descriptor && is_filled && is_ours(fs::symlink_metadata(path)) && is_ours(fs::metadata(path))
+}
+
+impl Completed {
+    /// Saves the options for the next launch. A failure is only a warning, because a full disk must not prevent a start.
+    pub(super) fn save(&self, options: &LaunchOptions) {
+        let text = serde_json::to_vec(&self.all).unwrap_or_default();
+        for folder in &options.saved_password.folders {
+            if let Err(error) = replace_private(&folder.join(FILE), &text) {
+                note(&format!(
+                    "WARNING: cannot save the options of this launch in {}: {error}",
+                    folder.display()
+                ));
+            }
+        }
+    }
+}
+
+/// Removes the saved options and the saved password.
+pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
+    let saved = load(&folders(paths, None)).ok().flatten().unwrap_or_default();
+    let data_dir = saved.get("--data-dir").and_then(|values| values.first());
+    let folders = folders(paths, data_dir.map(Path::new));
+    folders
+        .iter()
+        .try_for_each(|folder| crate::reset::remove(&folder.join(FILE)))?;
+    SavedPassword { folders }.forget()
+}
