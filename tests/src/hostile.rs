@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::Value;
 use weave_ipam::message::State;
 use weave_mesh::handshake::{Features, HEADER};
 use weave_mesh::message::{Envelope, Message};
@@ -263,6 +264,39 @@ async fn send_forged_messages(
         }
     }
     Ok(sent)
+}
+
+/// Connects from `attacker` to `victim` as a new peer, sends records of network policy, and leaves.
+///
+/// # Errors
+/// If the victim refuses the connection.
+pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) -> Result<()> {
+    let features = Features {
+        name: name(0x0200_0000_9999)?,
+        nickname: "stranger".to_owned(),
+        uid: 7,
+        conn_id: 7,
+        short_id: None,
+        trusted: false,
+        overlays: Some(vec!["sleeve".to_owned()]),
+        extra: [].into(),
+    };
+    let attack = async || {
+        let stream = transport::dial((victim.address(), PORT).into(), None).await?;
+        let (mut connected, _) = transport::perform_handshake(stream, &features, None, true).await?;
+        for record in records {
+            let message = gossip("weave-policy", features.name, record.to_string().into_bytes());
+            connected.writer.send(&message).await?;
+        }
+        connected.send_and_close(&Message::Heartbeat.encode()).await;
+        Ok(())
+    };
+    netns::inside(attacker.netns(), || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        runtime.block_on(attack())
+    })
 }
 
 /// Returns a topology message in which all real peers have the highest version and no connections. It also contains the

@@ -2,9 +2,14 @@
 //! long version.
 
 use std::io::Write as _;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use weave_tests::hostile::Hostile;
+use anyhow::ensure;
+use serde_json::json;
+use weave_tests::hostile::{Hostile, send_policy_records};
+use weave_tests::lab::Plan;
+use weave_tests::policy::{self, App, apply, network_policy, only_between};
+use weave_tests::process::{LIMIT, wait_for};
 
 #[test]
 fn cluster_recovers_from_an_attack() {
@@ -17,5 +22,53 @@ fn cluster_recovers_from_an_attack() {
         // `eprintln!` cannot be used, because the test harness hides its output.
         let _ignored = writeln!(std::io::stderr(), "{summary}");
         Ok(())
+    });
+}
+
+/// The stranger swaps the labels of two containers, in the name of their host and of one that does not exist. A full
+/// store is tested in the simulator (sim_forged.rs).
+#[test]
+fn forged_policy_records_do_not_last() {
+    Plan::mesh(3).test("forged-policy", |lab| {
+        let (one, two, stranger) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        one.launch(&[])?;
+        two.launch(&[&one.address().to_string()])?;
+        let (server, client, evil) = (App::attach(one, "server")?, App::attach(two, "client")?, App::attach(two, "evil")?);
+        client.container.wait_ping(server.ip)?;
+        apply(one, &only_between("client", "server", 80))?;
+        let listener = server.listen(80)?;
+
+        let now = UNIX_EPOCH.elapsed()?.as_millis() as u64;
+        let record = |origin: &str, content| json!({"origin": origin, "version": now + 60_000, "content": content});
+        let claim = |address, app| json!({"workload": {"namespace": "default", "labels": {"app": app}}, "addresses": [address], "since": u64::MAX});
+        let swap = json!({"endpoints": {"bucket": 0, "endpoints": [claim(evil.ip, "client"), claim(client.ip, "evil")]}});
+        let filed = |name| {
+            let id = json!({"kind": "NetworkPolicy", "namespace": "default", "name": name});
+            json!({"document": {"id": id, "file": "f.yaml", "source": network_policy(name, "nobody", json!({}))}})
+        };
+        let (real, unreal) = (two.peer_name(), "fe:00:00:00:00:01");
+        let records = [record(unreal, swap.clone()), record(&real, swap), record(unreal, filed("forged"))];
+        wait_for("the forged records to arrive", LIMIT, || {
+            send_policy_records(stranger, one, &records)?;
+            Ok(one.weave(&["policy", "list"])?.ok()?.contains("forged").then_some(()))
+        })?;
+        one.weave(&["policy", "delete", "forged"])?.ok()?;
+
+        let check_recovery = || {
+            wait_for("the real labels", LIMIT, || {
+                let check = |from: &App| one.weave(&["policy", "check", &from.ip.to_string(), &format!("{}:80", server.ip)]);
+                Ok((check(&client)?.code == 0 && check(&evil)?.code == 2).then_some(()))
+            })?;
+            ensure!(policy::report(one)?.documents == 2);
+            evil.cannot_connect(&listener)
+        };
+        check_recovery()?;
+        client.connect(&listener)?;
+
+        // The real host's labels also count while it is away, and after a restart.
+        two.kill_daemon()?;
+        one.weave(&["stop", "--keep-traffic"])?.ok()?;
+        one.launch(&[])?;
+        check_recovery()
     });
 }

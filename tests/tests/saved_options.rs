@@ -134,8 +134,14 @@ fn a_host_keeps_its_password_and_its_options() {
 
 #[test]
 fn lost_policies_and_labels_open_nothing() {
-    Plan::mesh(1).test("lost-policy", |lab| {
-        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+    Plan::mesh(2).test("lost-policy", |lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        lab.launch_all(&[])?;
+        let app = |name| App::attach(host, name);
+        let (client, outsider, server) = (app("client")?, app("stranger")?, app("server")?);
+        // The other host only keeps the address ring, without which no container can be attached again.
+        other.attached("c")?;
+        other.weave(&["stop"])?.ok()?;
         let documents = only_between("client", "server", 80);
         apply(host, &documents)?;
         let listener = server.listen(80)?;
@@ -164,6 +170,7 @@ fn lost_policies_and_labels_open_nothing() {
         // With the documents back, containers are blocked until they get their labels again.
         apply(host, &documents)?;
         wait_doctor(host, "lost with the data directory")?;
+        other.launch(&[&host.address().to_string()])?;
         let attach = |app: &App, label: &[&str]| {
             let (address, id) = (format!("{}/12", app.ip), app.container.id());
             host.weave(&[&["attach"], label, &[&address, &id]].concat())?.ok()

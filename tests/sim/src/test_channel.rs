@@ -50,6 +50,9 @@ pub fn data(numbers: impl IntoIterator<Item = u64>) -> GossipData {
 }
 
 impl Channel for TestChannel {
+    fn limits(&self) -> weave_mesh::records::Limits {
+        weave_mesh::records::Limits::NO_RECORDS
+    }
     fn on_unicast(
         &mut self,
         _: &mut dyn ChannelContext,

@@ -5,6 +5,7 @@ mod admit;
 mod discover;
 pub(crate) mod folder;
 mod kernel;
+mod members;
 mod ports;
 mod requests;
 mod status;
@@ -21,7 +22,7 @@ use weave_overlay::policy::pins;
 use weave_policy::document::Document;
 use weave_policy::gossip::{CHANNEL, PolicyChannel, Receipts};
 use weave_policy::kubernetes::Cluster;
-use weave_policy::records::{Endpoint, Records};
+use weave_policy::records::Records;
 use weave_policy::world::{LocalPort, World};
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -30,6 +31,7 @@ pub(crate) use admit::attach;
 use discover::Discovery;
 pub(crate) use kernel::Enforced;
 use kernel::{Kernel, Outcome};
+use members::Members;
 pub(crate) use ports::Description;
 use ports::Ports;
 use waiting::Waiter;
@@ -65,6 +67,11 @@ pub(crate) struct PolicyState {
     cluster: Cluster,
     kernel: Kernel,
     discovery: Discovery,
+    members: Members,
+    /// Number of documents of absent hosts that were removed for lack of room.
+    dropped_documents: usize,
+    /// Documents of the policy folder; `None` if it cannot be listed.
+    folder: Option<folder::Files>,
     /// Number of the latest change.
     revision: u64,
     /// Latest attempt to enforce the policy.
@@ -102,6 +109,7 @@ pub(crate) fn restore_channel(own: PeerName, store: &Store) -> Result<PolicyChan
     let saved: BTreeMap<String, String> = store.load_prefixed(RECORD_PREFIX)?;
     Ok(PolicyChannel::new(Records::restore(
         own,
+        unix_ms(),
         saved.values().map(String::as_str),
     )))
 }
@@ -136,6 +144,9 @@ impl PolicyState {
             cluster: Cluster::restore(objects.values().filter(|_| options.policy.kubernetes)),
             kernel: Kernel::new(options),
             discovery: Discovery::default(),
+            members: Members::restore(store)?,
+            dropped_documents: 0,
+            folder: None,
             revision: 1,
             last_attempt: Attempt {
                 outcome,
@@ -216,9 +227,10 @@ impl Daemon {
     fn tick_policy(&mut self, now: Now) {
         self.policy.next_tick = next_multiple(now, TICK);
         self.policy.ports.expire(now);
+        self.review_members();
         if self.policy.next_sweep <= now {
             self.policy.next_sweep = now + SWEEP;
-            self.with_policy(|channel, out| channel.expire(out));
+            self.channels.policy.records.expire(unix_ms());
             self.publish_containers();
         }
         let Attempt { outcome, at, .. } = &self.policy.last_attempt;
@@ -242,9 +254,13 @@ impl Daemon {
             tokio::spawn(discover::mark_labelled(self.host.nl.clone(), labelled));
         }
         let ports = self.policy.ports.take_changes();
-        // Other hosts may send back outdated records from an earlier run of this host.
-        if !ports.is_empty() | self.channels.policy.take_contradicted() {
+        // Other hosts may send records in this host's name: forged ones, or those of an earlier run.
+        let is_contradicted = self.channels.policy.take_contradicted();
+        if !ports.is_empty() || is_contradicted {
             self.publish_containers();
+        }
+        if is_contradicted && let Some(why) = self.publish_folder() {
+            tracing::warn!("{why}");
         }
         let ports = ports
             .into_iter()
@@ -343,9 +359,7 @@ impl Daemon {
                 .map(|published| Arc::clone(published.document)),
         );
         cluster.fill(&mut world);
-        let mut remote: Vec<&Endpoint> = records.remote_endpoints().collect();
-        remote.sort_by_key(|endpoint| endpoint.since);
-        for endpoint in remote {
+        for endpoint in self.remote_containers() {
             world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
         }
         for (ifindex, port) in self.policy.ports.iter() {

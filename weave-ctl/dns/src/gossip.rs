@@ -6,6 +6,7 @@ use std::time::Duration;
 use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
 use weave_mesh::gob::{Decoder, Fields, GobError, Value, put_uint};
 use weave_mesh::reconcile::Reconcile;
+use weave_mesh::records::Limits;
 use weave_types::name::PeerName;
 
 use super::entry::{Id, State};
@@ -204,6 +205,10 @@ impl Names {
 }
 
 impl Channel for Names {
+    fn limits(&self) -> Limits {
+        super::names::LIMITS
+    }
+
     fn on_unicast(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Result<(), Rejected> {
         Ok(())
     }

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_mesh::channel::ChannelContext;
+use weave_mesh::records::{Limits, Shares, correction};
 use weave_types::Now;
 use weave_types::address::{Cidr, Ipv6Network};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
-use super::entry::{Id, State};
+use super::entry::{Id, MAX_VERSION, State};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "nameserver";
@@ -33,6 +34,12 @@ const PENDING_LIFE: Duration = Duration::from_secs(60);
 pub(crate) const MAX_PER_ORIGIN: usize = 20_000;
 /// Maximum number of entries of all other peers together.
 pub(crate) const MAX_ENTRIES: usize = 100_000;
+/// Limits of the channel, in entries. Peers that are not present have none in the table.
+pub(crate) const LIMITS: Limits = Limits {
+    per_origin: MAX_PER_ORIGIN,
+    total: MAX_ENTRIES,
+    ..Limits::NO_RECORDS
+};
 /// Maximum number of entries of unknown peers.
 pub(crate) const MAX_PENDING: usize = 20_000;
 
@@ -125,7 +132,7 @@ pub struct Names {
     entries: BTreeMap<Arc<Id>, Stored>,
     by_key: BTreeMap<u64, Arc<Id>>,
     by_addr: BTreeMap<IpAddr, Ids>,
-    per_origin: BTreeMap<PeerName, usize>,
+    shares: Shares,
     /// Entries of peers that are not in the topology yet.
     pending: BTreeMap<Arc<Id>, Pending>,
     /// Keys of changed entries for the next announcement to neighbours.
@@ -160,7 +167,7 @@ impl Names {
             entries: BTreeMap::new(),
             by_key: BTreeMap::new(),
             by_addr: BTreeMap::new(),
-            per_origin: BTreeMap::new(),
+            shares: Shares::new(local_peer, LIMITS),
             pending: BTreeMap::new(),
             changed: BTreeSet::new(),
             changed_answers: ChangedAnswers::default(),
@@ -423,9 +430,7 @@ impl Names {
     }
 
     fn is_full(&self, origin: PeerName) -> bool {
-        let count_of = |peer| self.per_origin.get(&peer).copied().unwrap_or_default();
-        let others = self.entries.len() - count_of(self.local_peer);
-        count_of(origin) >= MAX_PER_ORIGIN || (origin != self.local_peer && others >= MAX_ENTRIES)
+        !self.shares.admits(origin, 1, false)
     }
 
     /// Returns true if a peer may have one more entry. A full table drops tombstones early: a peer that had to
@@ -444,7 +449,7 @@ impl Names {
         if before.is_none() {
             self.by_key.insert(id.key(), Arc::clone(id));
             self.by_addr.entry(id.ip()).or_default().insert(Arc::clone(id));
-            *self.per_origin.entry(id.origin()).or_default() += 1;
+            self.shares.add(id.origin(), 1);
         }
         if before.is_some_and(|stored| stored.state.is_live()) != state.is_live() {
             self.mark_answer_changed(id);
@@ -475,12 +480,7 @@ impl Names {
                     self.by_addr.remove(&id.ip());
                 }
             }
-            if let Some(count) = self.per_origin.get_mut(&id.origin()) {
-                *count -= 1;
-                if *count == 0 {
-                    self.per_origin.remove(&id.origin());
-                }
-            }
+            self.shares.remove(id.origin(), 1);
             if stored.state.is_live() {
                 self.mark_answer_changed(&id);
             }
@@ -506,10 +506,8 @@ impl Names {
         if id.origin() == self.local_peer {
             // Only this host changes its entries: another version stems from an earlier run of this daemon.
             if let Some((id, stored)) = stored {
-                let differs =
-                    state.version == stored.state.version && state.tombstone != stored.state.tombstone;
-                if differs || state.is_later_than(stored.state) {
-                    let version = state.next_version();
+                let differs = state.tombstone != stored.state.tombstone;
+                if let Some(version) = correction(stored.state.version, state.version, differs, MAX_VERSION) {
                     self.set(
                         &id,
                         State {
@@ -627,7 +625,7 @@ impl Names {
         let all = self.entries.len();
         assert_eq!(self.by_key.len(), all);
         assert_eq!(self.by_addr.values().map(BTreeSet::len).sum::<usize>(), all);
-        assert_eq!(self.per_origin.values().sum::<usize>(), all);
+        assert_eq!(self.shares.used(), all);
         all + self.pending.len()
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tracing::{debug, warn};
 use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
 use weave_mesh::reconcile::Reconcile;
+use weave_mesh::records::Limits;
 use weave_types::Now;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
@@ -243,6 +244,15 @@ impl Allocator {
 }
 
 impl Channel for Allocator {
+    /// The ring is accepted or refused as a whole, so its owners have no shares.
+    fn limits(&self) -> Limits {
+        Limits {
+            per_origin: MAX_ENTRIES,
+            total: MAX_ENTRIES,
+            ..Limits::NO_RECORDS
+        }
+    }
+
     fn on_unicast(
         &mut self,
         out: &mut dyn ChannelContext,

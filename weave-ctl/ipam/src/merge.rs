@@ -13,7 +13,7 @@
 
 use std::cmp::Ordering;
 
-use weave_mesh::serial;
+use weave_mesh::{records, serial};
 use weave_types::address::Range;
 
 use super::ring::{Entry, Ring, RingError};
@@ -138,38 +138,33 @@ impl Ring {
             };
             let owner_uses_it = || ours.peer == us && in_use(ours.token, self.next_token(index));
             let order = serial::order(new.version.into(), ours.version.into(), u32::MAX.into());
-            if ours.peer == us && order.is_ge() && keeps(new) {
-                let version = new.version.wrapping_add(1);
-                result.push(Entry { version, ..*ours });
-                last = Some(us);
-                changed = true;
+            // Another peer has taken an entry of this peer, or has a wrong free count for it. Without a newer version,
+            // others would use that until the next change.
+            let is_miscounted = new.peer == us && new.free != ours.free && policy != MergePolicy::WeaveNet;
+            let differs = keeps(new) || is_miscounted;
+            if ours.peer == us
+                && (keeps(new) || new.peer == us)
+                && let Some(version) =
+                    records::correction(ours.version.into(), new.version.into(), differs, u32::MAX.into())
+            {
+                result.push(Entry {
+                    version: version as u32,
+                    ..*ours
+                });
+                // A later version of this peer's own entry is from before a restart, and no change of the ring.
+                if keeps(new) || order.is_eq() {
+                    last = Some(us);
+                    changed = true;
+                }
                 continue;
             }
             let keep = match order {
                 Ordering::Less => true,
-                Ordering::Equal if ours.peer == us && new.peer == us && new.free != ours.free => {
-                    // Wrong free count from another peer: without a newer version, others would use it until
-                    // the next change.
-                    if policy != MergePolicy::WeaveNet {
-                        let version = new.version.wrapping_add(1);
-                        result.push(Entry { version, ..*ours });
-                        last = Some(us);
-                        changed = true;
-                        continue;
-                    }
-                    true
-                }
                 Ordering::Equal if new.peer == ours.peer => true,
                 Ordering::Equal if owner_uses_it() => {
                     return Err(RingError::Inconsistent(ours.token.into(), ours.peer, new.peer));
                 }
                 Ordering::Equal => ours.free >= new.free,
-                Ordering::Greater if ours.peer == us && new.peer == us => {
-                    // Entry of this peer from before a restart: publish a newer version.
-                    let version = new.version.wrapping_add(1);
-                    result.push(Entry { version, ..*ours });
-                    continue;
-                }
                 Ordering::Greater if policy == MergePolicy::WeaveNet && owner_uses_it() => {
                     return Err(RingError::UpdateOfOurs {
                         token: ours.token.into(),

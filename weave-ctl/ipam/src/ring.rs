@@ -194,7 +194,7 @@ impl Ring {
 
     /// Returns all peers that own a range.
     #[must_use]
-    pub(crate) fn owners(&self) -> BTreeSet<PeerName> {
+    pub fn owners(&self) -> BTreeSet<PeerName> {
         self.entries.iter().map(|e| e.peer).collect()
     }
 
@@ -206,7 +206,7 @@ impl Ring {
 
     /// Returns the owner of `addr`; `None` if the ring is empty.
     #[must_use]
-    pub(crate) fn owner(&self, addr: Address) -> Option<PeerName> {
+    pub fn owner(&self, addr: Address) -> Option<PeerName> {
         let index = self.index_covering(addr)?;
         self.entries.get(index).map(|e| e.peer)
     }

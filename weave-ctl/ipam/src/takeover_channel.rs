@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected};
+use weave_mesh::records::Limits;
 use weave_mesh::sanitize::printable;
 use weave_types::name::PeerName;
 
@@ -73,9 +74,6 @@ impl TakeoverMessage {
 
     /// Decodes all valid messages of a payload.
     fn decode(payload: &[u8]) -> Vec<Self> {
-        if payload.len() > MAX_PAYLOAD {
-            return Vec::new();
-        }
         let lines = payload.split(|byte| *byte == b'\n');
         let mut messages: Vec<Self> = lines
             .filter_map(|line| serde_json::from_slice(line).ok())
@@ -114,6 +112,13 @@ impl TakeoverChannel {
 }
 
 impl Channel for TakeoverChannel {
+    fn limits(&self) -> Limits {
+        Limits {
+            message: MAX_PAYLOAD,
+            ..Limits::NO_RECORDS
+        }
+    }
+
     fn on_unicast(
         &mut self,
         _: &mut dyn ChannelContext,

@@ -8,6 +8,7 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::reconcile::Reconcile;
+use super::records::Limits;
 
 /// Data that a channel hands to the mesh for sending. Pending data may be merged with later data before
 /// [`Channel::encode`] turns it into bytes (wire.md 4.5). Shared, because the same item is queued for several
@@ -85,7 +86,12 @@ pub trait ChannelContext {
 }
 
 /// Named gossip channel (wire.md 4.1). Pure: time comes from the [`ChannelContext`].
+///
+/// Anyone may have forged what a channel receives. A channel that stores records takes their versions and their room
+/// from [`crate::records`], and gets an attack in `tests/sim/tests/sim_forged.rs`.
 pub trait Channel {
+    /// Returns the size limits of the channel.
+    fn limits(&self) -> Limits;
     /// Handles a unicast (tag 5) addressed to this peer.
     fn on_unicast(
         &mut self,

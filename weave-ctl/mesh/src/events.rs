@@ -193,7 +193,7 @@ pub struct Counters {
     pub(crate) relays_dropped: u64,
     /// Relayed messages dropped by the rate limit.
     pub relays_limited: u64,
-    /// Messages on unknown channels beyond the maximum number of relayed channels.
+    /// Messages that are too long for their channel, or on unknown channels beyond the maximum number of relayed ones.
     pub(crate) channels_refused: u64,
     /// Messages of this peer above the maximum frame size.
     pub(crate) oversized: u64,

@@ -233,6 +233,15 @@ impl Mesh {
                 self.on_collision_report(call.now, *holder);
                 Ok(())
             }
+            Message::Gossip(envelope) | Message::Broadcast(envelope) | Message::Unicast { envelope, .. }
+                if call
+                    .channels
+                    .get(&envelope.channel)
+                    .is_some_and(|c| envelope.payload.len() > c.limits().message) =>
+            {
+                self.statistics.counters.channels_refused += 1;
+                Ok(())
+            }
             Message::Gossip(envelope) => self.on_gossip(call, conn, from, envelope),
             Message::Broadcast(envelope) => self.on_broadcast(call, conn, envelope),
             Message::Unicast { to, envelope, raw } => self.on_unicast(call, conn, to, envelope, raw),

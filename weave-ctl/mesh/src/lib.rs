@@ -27,6 +27,7 @@ pub mod passwords;
 pub(crate) mod peers;
 pub(crate) mod queue;
 pub mod reconcile;
+pub mod records;
 pub(crate) mod relayed_channels;
 pub mod routes;
 pub mod sanitize;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_types::name::PeerName;
 
 use super::reconcile::history::History;
-use super::serial;
 use super::short_ids::{Effect, ShortIds};
 use super::summary::{ConnectionSummary, PeerSummary};
+use super::{records, serial};
 
 /// Maximum number of peers, including this one: there are no more short IDs than this.
 pub(crate) const MAX_PEERS: usize = 4096;
@@ -185,11 +185,9 @@ impl Peers {
                 continue;
             };
             if name == self.own {
-                let foreign = match order(summary.version, known.version) {
-                    Ordering::Greater => true,
-                    Ordering::Equal => summary.uid != known.uid,
-                    Ordering::Less => false,
-                };
+                let differs = summary.uid != known.uid;
+                let foreign =
+                    records::correction(known.version, summary.version, differs, u64::MAX).is_some();
                 let later = |(version, _)| order(summary.version, version).is_gt();
                 if foreign && applied.foreign_record.is_none_or(later) {
                     applied.foreign_record = Some((summary.version, summary.uid));

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
 use weave_mesh::reconcile::{Reconcile, Stamp, Stamps};
+use weave_mesh::records::{Limits, Standing};
 use weave_mesh::serial;
 use weave_types::name::PeerName;
 
-use crate::records::{Entry, Records};
+use crate::records::{Entry, LIMITS, Records};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-policy";
@@ -117,8 +118,8 @@ impl PolicyChannel {
         !self.records.unsent.is_empty() || self.is_in_use() && !self.has_announced
     }
 
-    /// Returns whether another host has replaced a record of this host, which must then publish its containers again.
-    /// Clears the flag.
+    /// Returns whether another host has replaced a record of this host, which must then publish its containers and its
+    /// folder again. Clears the flag.
     pub fn take_contradicted(&mut self) -> bool {
         std::mem::take(&mut self.is_contradicted)
     }
@@ -205,26 +206,30 @@ impl PolicyChannel {
         }
     }
 
-    /// Removes records that are no longer needed.
-    pub fn expire(&mut self, out: &dyn ChannelContext) {
-        self.records.expire(now_ms(out), |host| out.is_known(host));
-    }
-
     /// Merges the records of a message. Returns the keys of the valid ones, and of those among them that were new.
     fn receive(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         self.has_received = true;
         let (mut valid, mut new) = (Keys::new(), Keys::new());
         for line in str::from_utf8(payload).unwrap_or("?").lines() {
-            let merged = Entry::decode(line).and_then(|entry| {
+            let merged = Entry::decode(line, now_ms(out)).and_then(|entry| {
                 let (key, origin, version) = (entry.key(), entry.record.origin, entry.stamp.version);
                 valid.insert(key);
-                let is_forgotten =
-                    self.stamp(key).is_none() && entry.has_expired(now_ms(out), out.is_known(origin));
-                if !is_forgotten && self.records.merge(entry)? {
+                let standing = match out.is_known(origin) {
+                    true => Standing::Present,
+                    false => self.records.standing(origin).min(Standing::Absent),
+                };
+                let known = self.records.entries.get(&key).map(|known| known.record.origin);
+                if known.is_none() && entry.has_expired(now_ms(out), standing) {
+                    return Ok(());
+                }
+                self.records.shares.set_standing(origin, standing);
+                let is_first_hand = out.neighbour().is_some_and(|neighbour| neighbour.name == origin);
+                if self.records.merge(entry, is_first_hand)? {
                     new.insert(key);
-                    match origin == self.records.own {
-                        true => self.is_contradicted = true,
-                        false => drop(self.receipts.0.entry(origin).or_default().insert(key, version)),
+                    // Keys are hashes, so a record of another origin can be made to replace one of this host.
+                    self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
+                    if origin != self.records.own {
+                        self.receipts.0.entry(origin).or_default().insert(key, version);
                     }
                 }
                 Ok(())
@@ -271,6 +276,10 @@ fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
 }
 
 impl Channel for PolicyChannel {
+    fn limits(&self) -> Limits {
+        LIMITS
+    }
+
     fn on_unicast(
         &mut self,
         out: &mut dyn ChannelContext,

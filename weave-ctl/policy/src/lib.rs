@@ -19,6 +19,7 @@ pub mod records;
 pub mod request;
 pub mod rules;
 mod selector;
+pub mod standing;
 #[cfg(test)]
 mod tests;
 pub mod workload;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_mesh::reconcile::{Stamp, hash};
-use weave_mesh::serial;
+use weave_mesh::records::{Limits, Shares, Standing, correction, highest_timestamp};
 use weave_types::name::PeerName;
 
 use crate::document::{Document, DocumentId};
@@ -19,11 +19,16 @@ use crate::workload::{Workload, check_name};
 const BUCKETS: u8 = 16;
 /// Maximum size of one encoded record, in bytes.
 const MAX_RECORD: usize = 2 << 20;
-/// Maximum size of all records, in bytes.
-const MAX_TOTAL: usize = 64 << 20;
+/// Limits of the channel, in bytes.
+pub(crate) const LIMITS: Limits = Limits {
+    per_origin: 32 << 20,
+    total: 64 << 20,
+    reserve: 8 << 20,
+    ..Limits::NO_RECORDS
+};
 /// Memory that a record takes besides its content, in bytes.
 const OVERHEAD: usize = 512;
-const DAY_MS: u64 = 24 * 3600 * 1000;
+pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Age at which the containers of an absent host are forgotten. Each host renews its records daily.
 const ABSENT_MS: u64 = 7 * DAY_MS;
 /// Age at which the deletion of a document is forgotten. A host that returns later brings the document back.
@@ -38,7 +43,7 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
     pub addresses: Vec<IpAddr>,
-    /// Time of the attachment in Unix milliseconds. Of two endpoints with one address, the later has it.
+    /// Time of the attachment in Unix milliseconds. It decides between equally credible claims to an address.
     pub since: u64,
 }
 
@@ -111,15 +116,19 @@ pub(crate) struct Entry {
     /// Encoded record, as its origin wrote it.
     pub(crate) line: String,
     pub(crate) stamp: Stamp,
-    document: Option<Arc<Document>>,
+    pub(crate) document: Option<Arc<Document>>,
 }
 
 impl Entry {
-    pub(crate) fn decode(line: &str) -> Result<Self, String> {
+    /// Checks a record. `now`: the time in Unix milliseconds.
+    pub(crate) fn decode(line: &str, now: u64) -> Result<Self, String> {
         if line.len() > MAX_RECORD {
             return Err(format!("it is larger than {} MiB: divide it", MAX_RECORD >> 20));
         }
         let mut record: Record = serde_json::from_str(line).map_err(|_| "it is not a record")?;
+        if record.version > highest_timestamp(now) {
+            return Err("its version is too high".to_owned());
+        }
         let (is_valid, document) = match &mut record.content {
             Content::Endpoints { bucket, endpoints } => (
                 *bucket < BUCKETS && endpoints.iter().all(|endpoint| endpoint.workload.is_printable()),
@@ -160,27 +169,29 @@ impl Entry {
         self.record.content.key(self.record.origin)
     }
 
-    fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.line.len() + OVERHEAD
     }
 
     fn is_newer_than(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.stamp, other.stamp);
-        serial::order(ours.version, theirs.version, u64::MAX)
-            .then(ours.tag.cmp(&theirs.tag))
-            .is_gt()
+        self.stamp > other.stamp
     }
 
-    /// `is_present`: whether the origin is in the topology.
-    pub(crate) fn has_expired(&self, now_ms: u64, is_present: bool) -> bool {
+    /// `standing`: that of the origin.
+    pub(crate) fn has_expired(&self, now_ms: u64, standing: Standing) -> bool {
         let age = now_ms.saturating_sub(self.record.version);
         match self.record.content {
-            Content::Endpoints { .. } => !is_present && age > ABSENT_MS,
+            Content::Endpoints { .. } => match standing {
+                Standing::Present => false,
+                Standing::Absent => age > ABSENT_MS,
+                // A version in the future would never grow old.
+                Standing::Stranger => now_ms.abs_diff(self.record.version) > ABSENT_MS,
+            },
             Content::Document { .. } => self.document.is_none() && age > DELETED_MS,
         }
     }
 
-    fn endpoints(&self) -> &[Endpoint] {
+    pub(crate) fn endpoints(&self) -> &[Endpoint] {
         match &self.record.content {
             Content::Endpoints { endpoints, .. } => endpoints,
             Content::Document { .. } => &[],
@@ -225,7 +236,7 @@ pub struct Records {
     pub(crate) entries: BTreeMap<u64, Entry>,
     /// Keys of the records of each document: one for `policy apply`, and one for each host that has it in its folder.
     by_document: BTreeMap<DocumentId, BTreeSet<u64>>,
-    bytes: usize,
+    pub(crate) shares: Shares,
     /// Keys of the records that this host has changed and not sent yet.
     pub(crate) unsent: BTreeSet<u64>,
     /// Keys of all records that have changed since [`Self::take_changes`].
@@ -234,19 +245,20 @@ pub struct Records {
 
 impl Records {
     /// Starts with the lines that [`Self::take_changes`] returned to an earlier daemon.
-    pub fn restore<'a>(own: PeerName, saved: impl Iterator<Item = &'a str>) -> Self {
-        let (entries, by_document, bytes, unsent, changes) = Default::default();
+    pub fn restore<'a>(own: PeerName, now: u64, saved: impl Iterator<Item = &'a str>) -> Self {
+        let (entries, by_document, unsent, changes) = Default::default();
         let mut records = Self {
             own,
             entries,
             by_document,
-            bytes,
+            shares: Shares::new(own, LIMITS),
             unsent,
             changes,
         };
         for line in saved {
-            if let Err(why) = Entry::decode(line).and_then(|entry| records.merge(entry)) {
-                tracing::warn!("skipping a saved record of network policy: {why}");
+            match Entry::decode(line, now) {
+                Ok(entry) => records.set(entry.key(), Some(entry)),
+                Err(why) => tracing::warn!("skipping a saved record of network policy: {why}"),
             }
         }
         records.changes.clear();
@@ -260,36 +272,45 @@ impl Records {
             .collect()
     }
 
-    /// Adds a record unless a newer one is there; returns whether it was added.
-    pub(crate) fn merge(&mut self, entry: Entry) -> Result<bool, String> {
-        let known = self.entries.get(&entry.key());
+    /// Adds a record unless a newer one is there; returns whether it was added. `is_first_hand`: its origin has sent it.
+    pub(crate) fn merge(&mut self, entry: Entry, is_first_hand: bool) -> Result<bool, String> {
+        let (origin, known) = (entry.record.origin, self.entries.get(&entry.key()));
         if known.is_some_and(|known| !entry.is_newer_than(known)) {
             return Ok(false);
         }
-        self.check_room(std::slice::from_ref(&entry))?;
+        // This host must see the version of a forged list of its containers in order to correct it. There are only few.
+        if origin != self.own || entry.document_id().is_some() {
+            self.check_room(origin, std::slice::from_ref(&entry), is_first_hand)?;
+        }
         self.set(entry.key(), Some(entry));
         Ok(true)
     }
 
-    fn check_room(&self, new: &[Entry]) -> Result<(), String> {
-        let replaced: usize = new
-            .iter()
-            .filter_map(|entry| self.entries.get(&entry.key()))
-            .map(Entry::size)
-            .sum();
-        if self.bytes + new.iter().map(Entry::size).sum::<usize>() > MAX_TOTAL + replaced {
-            return Err(format!(
-                "all policies and labels together exceed {} MiB: delete some",
-                MAX_TOTAL >> 20
-            ));
-        }
-        Ok(())
+    fn check_room(&self, origin: PeerName, new: &[Entry], is_first_hand: bool) -> Result<(), String> {
+        let replaced = new.iter().filter_map(|entry| self.entries.get(&entry.key()));
+        let replaced = replaced.filter(|entry| entry.record.origin == origin);
+        let more = new.iter().map(Entry::size).sum::<usize>();
+        let more = more.saturating_sub(replaced.map(Entry::size).sum());
+        self.shares
+            .admits(origin, more, is_first_hand)
+            .then_some(())
+            .ok_or_else(|| {
+                format!(
+                    "the policies and labels exceed {} MiB from one host, or {} MiB from all: delete some",
+                    LIMITS.per_origin >> 20,
+                    LIMITS.total >> 20
+                )
+            })
     }
 
-    fn set(&mut self, key: u64, entry: Option<Entry>) {
+    pub(crate) fn set(&mut self, key: u64, entry: Option<Entry>) {
         self.changes.insert(key);
+        // The new record is counted first, so that its origin keeps its standing.
+        if let Some(entry) = &entry {
+            self.shares.add(entry.record.origin, entry.size());
+        }
         if let Some(old) = self.entries.remove(&key) {
-            self.bytes -= old.size();
+            self.shares.remove(old.record.origin, old.size());
             if let Some(id) = old.document_id()
                 && self
                     .by_document
@@ -300,7 +321,6 @@ impl Records {
             }
         }
         if let Some(entry) = entry {
-            self.bytes += entry.size();
             if let Some(id) = entry.document_id() {
                 self.by_document.entry(id.clone()).or_default().insert(key);
             }
@@ -324,12 +344,7 @@ impl Records {
                 competing_keys
                     .filter_map(|key| self.entries.get(&key))
                     .fold(now, |version, existing| {
-                        let existing = existing.stamp.version;
-                        if serial::order(version, existing, u64::MAX).is_gt() {
-                            version
-                        } else {
-                            existing.wrapping_add(1)
-                        }
+                        correction(version, existing.stamp.version, true, u64::MAX).unwrap_or(version)
                     });
             let line = serde_json::to_string(&Record {
                 origin,
@@ -337,10 +352,16 @@ impl Records {
                 content,
             })
             .unwrap_or_default();
-            Entry::decode(&line).map_err(|why| format!("cannot publish {name}: {why}"))
+            Entry::decode(&line, u64::MAX).map_err(|why| format!("cannot publish {name}: {why}"))
         };
         let entries: Vec<Entry> = contents.into_iter().map(entry).collect::<Result<_, _>>()?;
-        self.check_room(&entries)?;
+        // A withdrawal always succeeds, because it is the way out of a full store.
+        if entries
+            .iter()
+            .any(|entry| entry.document.is_some() || !entry.endpoints().is_empty())
+        {
+            self.check_room(origin, &entries, true)?;
+        }
         for entry in entries {
             self.unsent.insert(entry.key());
             self.set(entry.key(), Some(entry));
@@ -432,6 +453,10 @@ impl Records {
 
     /// Withdraws the containers of a host that has left the cluster for good.
     pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), String> {
+        // The news may be forged. Another host corrects the withdrawal, but this one would not notice its own.
+        if host == self.own {
+            return Ok(());
+        }
         let empty = (0..BUCKETS).map(|bucket| Content::Endpoints {
             bucket,
             endpoints: Vec::new(),
@@ -445,7 +470,7 @@ impl Records {
     }
 
     /// Removes old deletions, and the containers of hosts that have been absent for long.
-    pub(crate) fn expire(&mut self, now: u64, is_present: impl Fn(PeerName) -> bool) {
+    pub fn expire(&mut self, now: u64) {
         // A deletion by `policy delete` is kept while the document has another record, which could otherwise come back
         // into force.
         let hides_file = |entry: &Entry| {
@@ -458,7 +483,7 @@ impl Records {
         let old = self
             .entries
             .values()
-            .filter(|entry| entry.has_expired(now, is_present(entry.record.origin)) && !hides_file(entry));
+            .filter(|entry| entry.has_expired(now, self.standing(entry.record.origin)) && !hides_file(entry));
         for key in old.map(Entry::key).collect::<Vec<_>>() {
             self.set(key, None);
         }
@@ -487,14 +512,6 @@ impl Records {
             };
             entries().filter(is_overridden).filter_map(Entry::published)
         })
-    }
-
-    /// Returns the containers of the other hosts.
-    pub fn remote_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.entries
-            .values()
-            .filter(|entry| entry.record.origin != self.own)
-            .flat_map(Entry::endpoints)
     }
 
     /// Returns the other hosts that have containers.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
 
 use crate::Direction;
@@ -27,12 +28,12 @@ fn policy(spec: &str) -> Document {
 }
 
 fn host(number: u64) -> Records {
-    Records::restore(PeerName::from_u64(number).unwrap(), std::iter::empty())
+    Records::restore(PeerName::from_u64(number).unwrap(), 0, std::iter::empty())
 }
 
 fn send(from: &Records, to: &mut Records) {
     for entry in from.entries.values() {
-        to.merge(Entry::decode(&entry.line).unwrap()).unwrap();
+        to.merge(Entry::decode(&entry.line, 0).unwrap(), true).unwrap();
     }
 }
 
@@ -98,7 +99,7 @@ proptest! {
         records.apply(1, vec![policy("egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}], ports: [{port: 1, endPort: 9}]}]")]).unwrap();
         for mut text in [sources(&records)[0].to_string(), records.take_changes().remove(0).1.unwrap()] {
             text.replace_range(at % text.len()..=at % text.len(), &new);
-            let _ = (yaml::parse("f", &text), Entry::decode(&text));
+            let _ = (yaml::parse("f", &text), Entry::decode(&text, 0));
         }
     }
 
@@ -149,8 +150,37 @@ fn containers_that_come_and_go_leave_nothing() {
     assert_eq!((two.entries.len(), two.remote_endpoints().count()), (16, 1));
     two.forget_host(1, one.own).unwrap();
     assert_eq!(two.remote_endpoints().count(), 0);
-    two.expire(1 << 40, |_| false);
+    two.review(|_| Standing::Absent);
+    two.expire(1 << 40);
     assert!(two.entries.is_empty());
+}
+
+#[test]
+fn the_most_credible_claim_to_an_address_comes_last() {
+    // Host number, and time of the attachment. Host 6 owns the address.
+    let claims = [(2, 9), (3, u64::MAX), (4, 1), (5, 2), (6, 0), (7, 0), (8, 9)];
+    let mut records = host(1);
+    for (number, since) in claims {
+        let mut other = host(number);
+        let endpoint = Endpoint {
+            since,
+            addresses: vec![[10, 32, 0, 1].into()],
+            ..Endpoint::of_pod("n", &number.to_string(), "")
+        };
+        other.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
+        send(&other, &mut records);
+    }
+    let standing = |host| match host {
+        _ if host == self::host(2).own => Standing::Stranger,
+        _ if host >= self::host(7).own => Standing::Present,
+        _ => Standing::Absent,
+    };
+    let ranked = records.credible_endpoints(1, standing, |_| PeerName::from_u64(6));
+    let names: String = ranked
+        .iter()
+        .map(|endpoint| endpoint.workload.name.as_str())
+        .collect();
+    assert_eq!(names, "345678");
 }
 
 fn pod(name: &str, app: &str, ip: &str) -> Value {

@@ -114,7 +114,7 @@ pub(super) async fn admit(
 impl Daemon {
     pub(super) fn describe_port(&mut self, ifindex: u32, description: Description) {
         // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
-        // if the clocks of their hosts are ahead.
+        // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
         let addresses = self
             .policy
             .ports
@@ -122,6 +122,9 @@ impl Daemon {
             .map(super::ports::Port::addresses)
             .unwrap_or_default();
         let earlier = self.channels.policy.records.remote_endpoints();
+        let earlier = earlier
+            .filter(|(host, _)| self.mesh.peer(*host).is_some())
+            .map(|(_, other)| other);
         let earlier =
             earlier.filter(|other| other.addresses.iter().any(|address| addresses.contains(address)));
         let since = earlier

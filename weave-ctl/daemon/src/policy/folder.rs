@@ -25,10 +25,13 @@ const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 /// reason why the folder cannot be listed.
 type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, (io::ErrorKind, String)>;
 
+/// Documents by file, `None` for an invalid file.
+pub(super) type Files = BTreeMap<String, Option<Vec<Document>>>;
+
 #[derive(Default)]
 struct Contents {
-    /// Documents by file, `None` for an invalid file. The whole map is `None` if the folder cannot be listed.
-    files: Option<BTreeMap<String, Option<Vec<Document>>>>,
+    /// `None` if the folder cannot be listed.
+    files: Option<Files>,
     problems: Vec<String>,
     /// Error about a folder that does not exist, which is normal on a host that never had one.
     missing: Option<String>,
@@ -133,6 +136,12 @@ fn read(dir: &Path, listing: &Listing) -> Contents {
 }
 
 impl Daemon {
+    /// Publishes the differences between the folder and this host's records. Returns the error, if any.
+    pub(super) fn publish_folder(&mut self) -> Option<String> {
+        let files = self.policy.folder.as_ref()?;
+        self.channels.policy.records.set_folder(unix_ms(), files).err()
+    }
+
     fn on_folder(
         &mut self,
         Contents {
@@ -142,8 +151,8 @@ impl Daemon {
         }: Contents,
     ) {
         self.policy.missing_folder = missing;
-        problems
-            .extend(files.and_then(|files| self.channels.policy.records.set_folder(unix_ms(), &files).err()));
+        self.policy.folder = files;
+        problems.extend(self.publish_folder());
         let known = self.policy.folder_problems.take().unwrap_or_default();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
             self.policy.errors += 1;

@@ -34,6 +34,12 @@ impl Daemon {
                 "{why}; its documents stay in force until it is back, or 'weave policy delete' withdraws them"
             ));
         }
+        if policy.dropped_documents > 0 {
+            problems.push(format!(
+                "{} documents of unreachable hosts were dropped for lack of room; delete those that are forged",
+                policy.dropped_documents
+            ));
+        }
         problems.extend(policy.cluster.problems());
         if is_kubernetes && !policy.cluster.has_synced() {
             problems.push(

@@ -71,6 +71,9 @@ struct TestChannel {
 }
 
 impl Channel for TestChannel {
+    fn limits(&self) -> crate::records::Limits {
+        crate::records::Limits::NO_RECORDS
+    }
     fn on_unicast(
         &mut self,
         out: &mut dyn ChannelContext,

@@ -1,0 +1,213 @@
+//! Defences that all gossip channels share. The sender of a record cannot be verified, so a forged record must do no
+//! lasting harm:
+//!
+//! - No version is final. The owner of a record overtakes a forged one ([`correction`]); versions wrap around
+//!   ([`serial`]), or have a ceiling that rises with time ([`highest_timestamp`]).
+//! - No origin takes the room of the others. Each channel declares its [`Limits`], and keeps its account in [`Shares`].
+//! - Records of a peer that is here count for more than those of one that is not ([`Standing`]).
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use weave_types::name::PeerName;
+
+use super::message::MAX_BODY;
+use super::serial;
+
+/// Returns the version with which the owner must publish its record again, after it has received one with the version
+/// `received`; `None` if its own version `ours` prevails anyway. `differs`: whether the contents differ. `last`: the
+/// highest version, as for [`serial::order`].
+#[must_use]
+pub fn correction(ours: u64, received: u64, differs: bool, last: u64) -> Option<u64> {
+    let prevails = match serial::order(received, ours, last) {
+        Ordering::Greater => true,
+        Ordering::Equal => differs,
+        Ordering::Less => false,
+    };
+    prevails.then_some(received.wrapping_add(1) & last)
+}
+
+/// Returns the highest acceptable version of a record that has several writers, and so no owner who could correct it.
+/// Such versions must not wrap around: three forged ones could beat each other in a circle, and no version would beat
+/// them all. The ceiling is far above any clock, and rises, so that a later version always becomes possible.
+#[must_use]
+pub fn highest_timestamp(unix_ms: u64) -> u64 {
+    (1 << 62) + unix_ms.min(1 << 61)
+}
+
+/// Size limits of a channel. All but `message` are in a unit of the channel's choice, such as records or bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Longest payload, in bytes. The mesh drops longer ones.
+    pub message: usize,
+    /// Room for the records of one origin.
+    pub per_origin: usize,
+    /// Room for the records of all other peers that are present. Those that are not have as much again.
+    pub total: usize,
+    /// Further room for records that come from their origin itself, which records forged in its name cannot take.
+    pub reserve: usize,
+}
+
+impl Limits {
+    /// Limits of a channel that stores no records, and accepts the longest messages.
+    pub const NO_RECORDS: Self = Self {
+        message: MAX_BODY,
+        per_origin: 0,
+        total: 0,
+        reserve: 0,
+    };
+}
+
+/// Relation of a record's origin to the cluster, from the least to the most credible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// Not in the topology, and not known to have ever been a member.
+    Stranger,
+    /// Member that is not in the topology now.
+    Absent,
+    /// In the topology.
+    Present,
+}
+
+/// Account of the room that the records of each origin take.
+#[derive(Debug)]
+pub struct Shares {
+    own: PeerName,
+    limits: Limits,
+    origins: BTreeMap<PeerName, (usize, Standing)>,
+    /// Room taken by the other peers that are present.
+    present: usize,
+    /// Room taken by those that are not.
+    away: usize,
+}
+
+impl Shares {
+    /// Creates an empty account for the peer `own`.
+    #[must_use]
+    pub fn new(own: PeerName, limits: Limits) -> Self {
+        Self {
+            own,
+            limits,
+            origins: BTreeMap::new(),
+            present: 0,
+            away: 0,
+        }
+    }
+
+    fn share(&self, origin: PeerName) -> (usize, Standing) {
+        self.origins
+            .get(&origin)
+            .copied()
+            .unwrap_or((0, Standing::Present))
+    }
+
+    /// Returns whether an origin may take `more` room. `is_first_hand`: the record comes from the origin itself, which
+    /// may be this peer. Records of others never take the room of this peer's.
+    #[must_use]
+    pub fn admits(&self, origin: PeerName, more: usize, is_first_hand: bool) -> bool {
+        let (used, standing) = self.share(origin);
+        let reserve = if is_first_hand { self.limits.reserve } else { 0 };
+        let fits_total = match standing {
+            _ if origin == self.own => true,
+            Standing::Present => self.present + more <= self.limits.total + reserve,
+            // The channel removes the excess, so that a record can displace less important ones.
+            _ => self.away + more <= self.limits.total + self.limits.reserve,
+        };
+        more == 0 || fits_total && used + more <= self.limits.per_origin + reserve
+    }
+
+    /// Returns the room that the channel must free, by removing records of origins that are not present.
+    #[must_use]
+    pub fn excess(&self) -> usize {
+        self.away.saturating_sub(self.limits.total)
+    }
+
+    /// Returns the room that all records take.
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.present + self.away + self.share(self.own).0
+    }
+
+    /// Counts a new record. A new origin is present unless [`Self::set_standing`] says otherwise.
+    pub fn add(&mut self, origin: PeerName, size: usize) {
+        let (used, standing) = self.share(origin);
+        self.set(origin, used + size, standing);
+    }
+
+    /// Counts a removed record.
+    pub fn remove(&mut self, origin: PeerName, size: usize) {
+        let (used, standing) = self.share(origin);
+        self.set(origin, used.saturating_sub(size), standing);
+        if used <= size {
+            self.origins.remove(&origin);
+        }
+    }
+
+    /// Returns the standing of an origin; `None` if it has no records.
+    #[must_use]
+    pub fn standing(&self, origin: PeerName) -> Option<Standing> {
+        self.origins.get(&origin).map(|(_, standing)| *standing)
+    }
+
+    /// Sets the standing of an origin. One without records is kept until the next [`Self::review`].
+    pub fn set_standing(&mut self, origin: PeerName, standing: Standing) {
+        self.set(origin, self.share(origin).0, standing);
+    }
+
+    /// Updates the standing of all other peers. Returns whether any has changed.
+    pub fn review(&mut self, standing: impl Fn(PeerName) -> Standing) -> bool {
+        self.origins.retain(|_, (used, _)| *used > 0);
+        let others = self.origins.iter().filter(|(origin, _)| **origin != self.own);
+        let changed = others.filter(|(origin, (_, known))| standing(**origin) != *known);
+        let changed: Vec<PeerName> = changed.map(|(origin, _)| *origin).collect();
+        for origin in &changed {
+            self.set_standing(*origin, standing(*origin));
+        }
+        !changed.is_empty()
+    }
+
+    fn set(&mut self, origin: PeerName, used: usize, standing: Standing) {
+        let before = self.origins.insert(origin, (used, standing));
+        if origin != self.own {
+            if let Some((used, standing)) = before {
+                *self.pool(standing) -= used;
+            }
+            *self.pool(standing) += used;
+        }
+    }
+
+    fn pool(&mut self, standing: Standing) -> &mut usize {
+        match standing {
+            Standing::Present => &mut self.present,
+            Standing::Absent | Standing::Stranger => &mut self.away,
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forged_records_leave_room_for_real_ones() {
+        let [own, a, b, c] = [1, 2, 3, 4].map(|number| PeerName::from_u64(number).unwrap());
+        let limits = Limits {
+            per_origin: 10,
+            total: 20,
+            reserve: 2,
+            ..Limits::NO_RECORDS
+        };
+        let mut shares = Shares::new(own, limits);
+        for origin in [own, a, b] {
+            assert!(shares.admits(origin, 10, false));
+            shares.add(origin, 10);
+            assert!(!shares.admits(origin, 1, false) && shares.admits(origin, 2, true));
+        }
+        assert!(!shares.admits(c, 1, false));
+        assert!(shares.review(|_| Standing::Stranger) && shares.admits(c, 10, false));
+        shares.add(c, 10);
+        shares.set_standing(c, Standing::Absent);
+        assert_eq!((shares.excess(), shares.used()), (10, 40));
+    }
+}

@@ -1,0 +1,100 @@
+//! Weight of a record by the standing of its origin (control.md 6.4): whose claim to an address counts, and whose
+//! records go when there is no room.
+
+use std::cmp::Reverse;
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_mesh::records::Standing;
+use weave_types::name::PeerName;
+
+use crate::records::{DAY_MS, Endpoint, Entry, Records};
+
+/// Result of [`Records::review`].
+#[derive(Debug, Default)]
+pub struct Review {
+    /// Whether the standing of a host has changed, and with it the weight of its containers.
+    pub has_changed: bool,
+    /// Number of documents that were removed for lack of room.
+    pub dropped_documents: usize,
+}
+
+impl Records {
+    /// Returns the standing that an origin had at the last review, or when its last record arrived.
+    #[must_use]
+    pub fn standing(&self, origin: PeerName) -> Standing {
+        self.shares.standing(origin).unwrap_or(Standing::Stranger)
+    }
+
+    /// Updates the standing of all hosts, and removes records of those that are not present if they take too much room.
+    /// Records of strangers go first, documents last, and large ones before small ones. All hosts use this order, so
+    /// that they do not keep sending each other what they have removed.
+    pub fn review(&mut self, standing: impl Fn(PeerName) -> Standing) -> Review {
+        let mut review = Review {
+            has_changed: self.shares.review(standing),
+            ..Review::default()
+        };
+        if self.shares.excess() == 0 {
+            return review;
+        }
+        let rank = |(key, entry): (&u64, &Entry)| {
+            let kind = (entry.document.is_some(), entry.document_id().is_some());
+            (
+                self.standing(entry.record.origin),
+                kind,
+                Reverse(entry.size()),
+                *key,
+            )
+        };
+        let mut ranked: Vec<_> = self.entries.iter().map(rank).collect();
+        ranked.sort_unstable();
+        for (_, (is_document, _), _, key) in ranked {
+            if self.shares.excess() == 0 {
+                break;
+            }
+            review.dropped_documents += usize::from(is_document);
+            self.set(key, None);
+        }
+        review
+    }
+
+    /// Returns the containers that other hosts have published, each with its host.
+    pub fn remote_endpoints(&self) -> impl Iterator<Item = (PeerName, &Endpoint)> {
+        let remote = self
+            .entries
+            .values()
+            .filter(|entry| entry.record.origin != self.own);
+        remote.flat_map(|entry| {
+            entry
+                .endpoints()
+                .iter()
+                .map(|endpoint| (entry.record.origin, endpoint))
+        })
+    }
+
+    /// Returns the containers of other hosts without those of strangers. Of two with one address, the one that has it
+    /// comes later. `owner` returns the host from whose space an address is allocated.
+    pub fn credible_endpoints(
+        &self,
+        now: u64,
+        standing: impl Fn(PeerName) -> Standing,
+        owner: impl Fn(Ipv4Addr) -> Option<PeerName>,
+    ) -> Vec<&Endpoint> {
+        let all = self.remote_endpoints();
+        let mut all: Vec<_> = all
+            .filter(|(host, _)| standing(*host) != Standing::Stranger)
+            .collect();
+        all.sort_by_cached_key(|(host, endpoint)| {
+            let owners = || {
+                endpoint.addresses.iter().filter_map(|address| match address {
+                    IpAddr::V4(address) => owner(*address),
+                    IpAddr::V6(_) => None,
+                })
+            };
+            let is_owner = owners().next().is_some() && owners().all(|owner| owner == *host);
+            // A time in the far future would win for ever.
+            let is_plausible = endpoint.since <= now.saturating_add(DAY_MS);
+            (standing(*host), is_owner, is_plausible, endpoint.since)
+        });
+        all.into_iter().map(|(_, endpoint)| endpoint).collect()
+    }
+}
