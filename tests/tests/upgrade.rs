@@ -20,7 +20,8 @@ fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
         host.exec(&["tar", "-xzf", archive, "-C", &folder])?.ok()?;
         // Docker does not run yet, as during a boot, and so cannot report that the other containers are gone.
         let engine = Engine::prepare(host, "none")?;
-        engine.launch(&["--resume"])?;
+        // That version saved no options, so nothing shows that the host had no password.
+        engine.launch(&["--resume", "--no-password"])?;
 
         // Targets, address ring, DNS name, service, policy and exposed address are all restored.
         for (command, expected) in [
