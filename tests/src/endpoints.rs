@@ -239,26 +239,6 @@ pub fn connection_address(host: &Host, other: &Host) -> Result<String> {
         .context("the line has an unexpected format")
 }
 
-#[cfg(test)]
-mod tests {
-    use super::{answered, longest_ping_gap};
-
-    #[test]
-    fn ping_output_is_parsed() {
-        let printed = "PING 10.32.0.2 (10.32.0.2) 56(84) bytes of data.
-64 bytes from 10.32.0.2: icmp_seq=1 ttl=64 time=0.05 ms
-64 bytes from 10.32.0.2: icmp_seq=2 ttl=64 time=0.05 ms
-64 bytes from 10.32.0.2: icmp_seq=2 ttl=64 time=0.09 ms (DUP!)
-From 10.32.0.1 icmp_seq=3 Destination Host Unreachable
-64 bytes from 10.32.0.2: icmp_seq=7 ttl=64 time=0.05 ms
-64 bytes from 10.32.0.2: icmp_seq=6 ttl=64 time=40.2 ms
-";
-        assert_eq!(answered(printed), [1, 2, 7, 6]);
-        assert_eq!(longest_ping_gap(printed), 3);
-        assert_eq!(longest_ping_gap(""), 0);
-    }
-}
-
 /// Returns a port at an IPv4 address of the default range, and at the IPv6 address that it implies.
 #[must_use]
 pub fn port_at(address: Ipv4Addr, port: u16) -> [std::net::SocketAddr; 2] {
@@ -301,4 +281,24 @@ pub fn bridge_address(host: &Host) -> Result<Ipv4Addr> {
         .next()
         .context("the bridge has no address")?;
     Ok(first.address.split('/').next().unwrap_or_default().parse()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{answered, longest_ping_gap};
+
+    #[test]
+    fn ping_output_is_parsed() {
+        let printed = "PING 10.32.0.2 (10.32.0.2) 56(84) bytes of data.
+64 bytes from 10.32.0.2: icmp_seq=1 ttl=64 time=0.05 ms
+64 bytes from 10.32.0.2: icmp_seq=2 ttl=64 time=0.05 ms
+64 bytes from 10.32.0.2: icmp_seq=2 ttl=64 time=0.09 ms (DUP!)
+From 10.32.0.1 icmp_seq=3 Destination Host Unreachable
+64 bytes from 10.32.0.2: icmp_seq=7 ttl=64 time=0.05 ms
+64 bytes from 10.32.0.2: icmp_seq=6 ttl=64 time=40.2 ms
+";
+        assert_eq!(answered(printed), [1, 2, 7, 6]);
+        assert_eq!(longest_ping_gap(printed), 3);
+        assert_eq!(longest_ping_gap(""), 0);
+    }
 }
