@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::mem::zeroed;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use anyhow::{Context, Result};
@@ -131,6 +131,27 @@ pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u
     packet
 }
 
+/// Returns the EtherType and the IPv4 or IPv6 packet of a UDP datagram. The length of `payload` must be even.
+///
+/// # Errors
+/// If the addresses are of different families.
+pub fn udp_frame(source: SocketAddr, target: SocketAddr, payload: &[u8]) -> Result<Vec<u8>> {
+    let header = [source.port(), target.port(), 8 + payload.len() as u16, 0].map(u16::to_be_bytes);
+    let datagram = [header.as_flattened(), payload].concat();
+    match (source, target) {
+        (SocketAddr::V4(source), SocketAddr::V4(target)) => {
+            let mut packet = udp(*source.ip(), *target.ip(), 0, payload);
+            packet.splice(20.., datagram);
+            Ok(tagged(&[], libc::ETH_P_IP as u16, &packet))
+        }
+        (SocketAddr::V6(source), SocketAddr::V6(target)) => {
+            let packet = ipv6(*source.ip(), *target.ip(), libc::IPPROTO_UDP as u8, &datagram, 6);
+            Ok(tagged(&[], libc::ETH_P_IPV6 as u16, &packet))
+        }
+        _ => anyhow::bail!("{source} and {target} are of different families"),
+    }
+}
+
 /// Returns an ARP request for `target`, with `mac` and `source` as the sender's addresses.
 #[must_use]
 pub fn arp_request(mac: [u8; 6], source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
@@ -146,13 +167,18 @@ pub fn arp_request(mac: [u8; 6], source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> 
 /// discovery requires.
 #[must_use]
 pub fn icmpv6(source: Ipv6Addr, target: Ipv6Addr, message: &[u8]) -> Vec<u8> {
+    ipv6(source, target, libc::IPPROTO_ICMPV6 as u8, message, 2)
+}
+
+/// Returns an IPv6 packet with a message, whose checksum is filled in at the offset `sum_at`.
+fn ipv6(source: Ipv6Addr, target: Ipv6Addr, protocol: u8, message: &[u8], sum_at: usize) -> Vec<u8> {
     let len = (message.len() as u16).to_be_bytes();
     let addresses = [source.octets(), target.octets()].concat();
-    let pseudo = [&addresses[..], &[0, 0], &len, &[0, 0, 0, 58], message].concat();
-    let mut packet = vec![0x60, 0, 0, 0, len[0], len[1], 58, 255];
+    let pseudo = [&addresses[..], &[0, 0], &len, &[0, 0, 0, protocol], message].concat();
+    let mut packet = vec![0x60, 0, 0, 0, len[0], len[1], protocol, 255];
     packet.extend(addresses);
     packet.extend(message);
-    packet.splice(42..44, checksum(&pseudo).to_be_bytes());
+    packet.splice(40 + sum_at..42 + sum_at, checksum(&pseudo).to_be_bytes());
     packet
 }
 

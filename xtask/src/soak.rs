@@ -6,8 +6,8 @@ use anyhow::{Result, anyhow, ensure};
 use weave_tests::chaos::Chaos;
 use weave_tests::hostile::Hostile;
 use weave_tests::lab::{Options, Plan};
-use weave_tests::policy;
 use weave_tests::soak::Soak;
+use weave_tests::{policy, reachability};
 
 use crate::released::ensure_release_build_as_root;
 use crate::shell::{heading, target};
@@ -23,9 +23,12 @@ pub struct Args {
     /// Number of hosts in the chaos test
     #[arg(long, default_value_t = 10)]
     hosts: u8,
-    /// Seed of the chaos test, to repeat a run
+    /// Number of configurations in the reachability test, which takes as long as they need
+    #[arg(long, default_value_t = 200)]
+    configurations: usize,
+    /// Seed of the chaos or reachability test, to repeat a run
     #[arg(long)]
-    chaos_seed: Option<u64>,
+    seed: Option<u64>,
     /// Only test an attacker on the hosts' network against a cluster without a password
     #[arg(long)]
     hostile: bool,
@@ -43,6 +46,8 @@ enum Part {
     Sim,
     /// Network policy: a million connections, and a thousand containers that send as they start
     Policy,
+    /// Random configurations, probed from every side and compared with a reference model
+    Reachability,
 }
 
 /// Runs the parts one after another. The run continues after a failure of the sleeve part, but ends at any other
@@ -85,6 +90,9 @@ pub fn run(args: &Args) -> Result<()> {
         policy::many_starts(&plan().build("soak-starts")?, 1000)?;
         println!("No forbidden packet has passed, and no allowed one was lost.");
     }
+    if wanted(Part::Reachability) {
+        reachability(args)?;
+    }
     if wanted(Part::Sim) {
         heading(&format!("Simulated clusters for {minutes} minutes"));
         let time = Duration::from_secs_f64(minutes * 60.0);
@@ -101,7 +109,7 @@ fn seed_from_clock() -> u64 {
 
 fn chaos(args: &Args) -> Result<()> {
     let Args { minutes, hosts, .. } = args;
-    let seed = args.chaos_seed.unwrap_or_else(seed_from_clock);
+    let seed = args.seed.unwrap_or_else(seed_from_clock);
     heading(&format!(
         "Chaos for {minutes} minutes on {hosts} hosts, seed {seed}"
     ));
@@ -110,9 +118,7 @@ fn chaos(args: &Args) -> Result<()> {
         hosts: *hosts,
         time: Duration::from_secs_f64(minutes * 60.0),
         strict: true,
-        replay: format!(
-            "cargo xtask soak --only chaos --minutes {minutes} --hosts {hosts} --chaos-seed {seed}"
-        ),
+        replay: format!("cargo xtask soak --only chaos --minutes {minutes} --hosts {hosts} --seed {seed}"),
     };
     let lab = chaos
         .plan()
@@ -128,9 +134,25 @@ fn chaos(args: &Args) -> Result<()> {
     Ok(())
 }
 
+/// Runs one lab after another, each with the next seed.
+fn reachability(args: &Args) -> Result<()> {
+    let first = args.seed.unwrap_or_else(seed_from_clock);
+    heading(&format!(
+        "Reachability in {} configurations, from seed {first}",
+        args.configurations
+    ));
+    let mut summary = reachability::Summary::default();
+    for seed in (first..=u64::MAX).take(args.configurations.div_ceil(reachability::PER_LAB)) {
+        let lab = reachability::plan().build("reach")?;
+        reachability::run(&lab, seed, &mut summary).inspect_err(|_| eprintln!("{}", lab.diagnose()))?;
+        println!("seed {seed}: {summary}");
+    }
+    Ok(())
+}
+
 fn hostile(args: &Args) -> Result<()> {
     let hostile = Hostile {
-        seed: args.chaos_seed.unwrap_or_else(seed_from_clock),
+        seed: args.seed.unwrap_or_else(seed_from_clock),
         time: Duration::from_secs_f64(args.minutes * 60.0),
     };
     heading(&format!(

@@ -1,0 +1,290 @@
+//! Changes of a configuration: how they are drawn, and what they mean. [`super::site`] has their commands.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use super::config::{
+    BRIDGED, Config, Container, Firewall, HOSTS, PORTS, Presence, SUBNETS, Service, ServiceKind, Way,
+    in_subnet, lan, uplink,
+};
+use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
+use crate::random::Random;
+
+const APPS: [App; 3] = ["a", "b", "c"];
+const SERVICE_PORTS: [u16; 3] = [2000, 2001, 2002];
+const MAX_CONTAINERS: usize = 6;
+const MAX_POLICIES: u64 = 4;
+
+/// How a command names the target of a service.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Naming {
+    Ipv4,
+    Ipv6,
+    Both,
+    /// As a container of the same host.
+    Container(usize),
+}
+
+/// Something that an operator does on a host.
+#[derive(Clone, Debug)]
+pub(super) enum Change {
+    /// Attaches a new container, or a known one again with another label and bandwidth limit.
+    Attach(Container),
+    Detach(usize),
+    Expose {
+        subnet: usize,
+        without_masquerade: bool,
+    },
+    Hide {
+        subnet: usize,
+    },
+    AddService(Service, Naming),
+    RemoveService(Service),
+    ApplyPolicy(usize, Policy),
+    DeletePolicy(usize),
+    Forwarding(bool),
+    Firewall(Firewall),
+    Restart {
+        is_killed: bool,
+    },
+}
+
+impl Config {
+    /// Records a change. Addresses that weave allocates are entered afterwards.
+    pub fn apply(&mut self, host: usize, change: &Change) {
+        let this = &mut self.hosts[host];
+        match change.clone() {
+            Change::Attach(container) => {
+                this.subnets[container.subnets[0]].is_gateway |= container.way == Way::Cni;
+                self.containers.insert(container.number, container);
+            }
+            Change::Detach(number) => drop(self.containers.remove(&number)),
+            Change::Expose {
+                subnet,
+                without_masquerade,
+            } => {
+                this.subnets[subnet].is_exposed = true;
+                this.subnets[subnet].without_masquerade = without_masquerade;
+            }
+            Change::Hide { subnet } => {
+                let before = this.subnets[subnet];
+                this.subnets[subnet] = Presence {
+                    is_gateway: before.is_gateway && before.is_exposed,
+                    ..Presence::default()
+                };
+            }
+            Change::AddService(service, _) => this.services.push(service),
+            Change::RemoveService(service) => this.services.retain(|other| other.port != service.port),
+            Change::ApplyPolicy(number, policy) => drop(self.policies.insert(number, policy)),
+            Change::DeletePolicy(number) => drop(self.policies.remove(&number)),
+            Change::Forwarding(is_on) => this.forwards = is_on,
+            Change::Firewall(firewall) => this.firewall = firewall,
+            Change::Restart { .. } => {}
+        }
+    }
+}
+
+/// Source of random configurations and changes.
+pub(super) struct Dice {
+    pub random: Random,
+    containers_drawn: usize,
+}
+
+impl Dice {
+    pub fn new(seed: u64) -> Self {
+        Self {
+            random: Random::new(seed),
+            containers_drawn: 0,
+        }
+    }
+
+    /// Returns one of the items; `None` if there is none.
+    pub fn pick<T>(&mut self, items: impl IntoIterator<Item = T>) -> Option<T> {
+        let items = Vec::from_iter(items);
+        let index = self.random.below(items.len().max(1) as u64);
+        items.into_iter().nth(index as usize)
+    }
+
+    /// Returns one of the items with a probability of `percent` per cent.
+    fn maybe<T>(&mut self, percent: u64, items: impl IntoIterator<Item = T>) -> Option<T> {
+        self.pick(items).filter(|_| self.random.chance(percent))
+    }
+
+    /// Returns a configuration with only what is chosen at launch.
+    pub fn launch_options(&mut self) -> Config {
+        let mut config = Config {
+            has_password: self.random.chance(30),
+            ..Config::default()
+        };
+        // An engine and its containers take several times as long to start.
+        config.hosts[0].has_engine = self.random.chance(20);
+        for host in &mut config.hosts {
+            host.no_fastdp = self.random.chance(15);
+        }
+        config
+    }
+
+    /// Returns a change that is possible in this configuration, and its host.
+    pub fn change(&mut self, config: &Config) -> (usize, Change) {
+        loop {
+            let host = self.random.below(2) as usize;
+            if let Some(change) = self.try_change(config, host) {
+                return (host, change);
+            }
+        }
+    }
+
+    fn try_change(&mut self, config: &Config, host: usize) -> Option<Change> {
+        let (this, subnet) = (&config.hosts[host], self.subnet());
+        let own = config
+            .containers
+            .values()
+            .filter(|container| container.host == host);
+        let is_target = |container: &Container| {
+            let mut services = config.hosts.iter().flat_map(|host| &host.services);
+            services.any(|service| container.addresses.contains(service.target.ip()))
+        };
+        Some(match self.random.below(100) {
+            _ if config.containers.len() < 4 => self.attach(config, host)?,
+            0..6 if config.containers.len() < MAX_CONTAINERS => self.attach(config, host)?,
+            6..10 => Change::Detach(self.pick(own.filter(|container| !is_target(container)))?.number),
+            10..14 if !this.has_engine => Change::Attach(Container {
+                app: self.pick(APPS)?,
+                is_limited: self.random.chance(50),
+                ..self
+                    .pick(own.filter(|container| container.way == Way::Command))?
+                    .clone()
+            }),
+            14..24 if !this.subnets[subnet].is_exposed => Change::Expose {
+                subnet,
+                without_masquerade: self.random.chance(25),
+            },
+            24..31 if this.subnets[subnet].address.is_some() => Change::Hide { subnet },
+            31..53 => self.service(config, host)?,
+            53..61 => Change::RemoveService(*self.pick(&this.services)?),
+            61..81 => Change::ApplyPolicy(self.random.below(MAX_POLICIES) as usize, self.policy(config)?),
+            81..87 => Change::DeletePolicy(*self.pick(config.policies.keys())?),
+            87..91 => Change::Forwarding(!this.forwards),
+            91..95 => self.firewall(config, host)?,
+            95.. => Change::Restart {
+                is_killed: self.random.chance(50),
+            },
+            _ => return None,
+        })
+    }
+
+    pub fn firewall(&mut self, config: &Config, host: usize) -> Option<Change> {
+        let firewall = self.pick([Firewall::None, Firewall::Docker, Firewall::Ufw])?;
+        (!config.hosts[host].has_engine).then_some(Change::Firewall(firewall))
+    }
+
+    /// Prefers the first subnet, so that most containers have neighbours.
+    fn subnet(&mut self) -> usize {
+        usize::from(self.random.chance(30))
+    }
+
+    fn attach(&mut self, config: &Config, host: usize) -> Option<Change> {
+        let (this, subnet) = (&config.hosts[host], self.subnet());
+        let way = if this.has_engine {
+            self.pick([Way::Command, Way::Proxy, Way::Plugin])?
+        } else {
+            self.pick([Way::Command, Way::Command, Way::Command, Way::Cni])?
+        };
+        // CNI takes no address in a second subnet, but uses the one that the host has as the gateway.
+        if way == Way::Cni
+            && this.subnets[subnet].address.is_none()
+            && this.subnets[1 - subnet].address.is_some()
+        {
+            return None;
+        }
+        let in_both = matches!(way, Way::Command | Way::Proxy) && self.random.chance(20);
+        self.containers_drawn += 1;
+        Some(Change::Attach(Container {
+            number: self.containers_drawn,
+            host,
+            way,
+            app: self.pick(APPS)?,
+            subnets: if in_both { SUBNETS.to_vec() } else { vec![subnet] },
+            is_limited: self.random.chance(20),
+            addresses: Vec::new(),
+        }))
+    }
+
+    fn service(&mut self, config: &Config, host: usize) -> Option<Change> {
+        use ServiceKind::{Export, Import, Published, Route};
+        let (this, other) = (&config.hosts[host], &config.hosts[1 - host]);
+        let is_free = |port: &u16| this.services.iter().all(|service| service.port != *port);
+        let port = self.pick(SERVICE_PORTS.into_iter().filter(is_free))?;
+        let kind = self.pick([Export, Export, Import, Import, Route, Route, Published])?;
+        let container = self.pick(config.containers.values())?;
+        let mut naming = self.pick([Naming::Ipv4, Naming::Ipv6, Naming::Both, Naming::Both])?;
+        let mut target = SocketAddrV4::new(container.addresses[0], self.pick(PORTS)?);
+        match kind {
+            Published if container.host != host => return None,
+            Export if container.host == host && container.subnets.len() == 1 && self.random.chance(50) => {
+                naming = Naming::Container(container.number);
+            }
+            Import => target.set_ip(self.pick([lan(0), lan(1), Ipv4Addr::LOCALHOST, *target.ip()])?),
+            Route => {
+                let import = self.pick(other.services.iter().filter(|service| service.kind == Import))?;
+                let address = self.pick(other.subnets.iter().filter_map(|own| own.address))?;
+                target = SocketAddrV4::new(address, import.port);
+            }
+            Export | Published => {}
+        }
+        Some(Change::AddService(Service { kind, port, target }, naming))
+    }
+
+    fn policy(&mut self, config: &Config) -> Option<Policy> {
+        let tier = self.pick([
+            Tier::Admin,
+            Tier::Namespace,
+            Tier::Namespace,
+            Tier::Namespace,
+            Tier::Baseline,
+        ])?;
+        let direction = self.pick([Direction::Ingress, Direction::Egress])?;
+        let count = self.random.below(3) + u64::from(tier != Tier::Namespace);
+        let rules = (0..count).map(|_| self.rule(config, tier, direction));
+        Some(Policy {
+            rules: rules.collect::<Option<_>>()?,
+            tier,
+            subject: self.maybe(70, APPS),
+            direction,
+        })
+    }
+
+    fn rule(&mut self, config: &Config, tier: Tier, direction: Direction) -> Option<Rule> {
+        let is_cluster = tier != Tier::Namespace;
+        let (container, host) = (
+            self.pick(config.containers.values())?.addresses[0],
+            self.pick(HOSTS)?,
+        );
+        let (network, prefix, inside) = self.pick([
+            (Ipv4Addr::UNSPECIFIED, 0, Some(container)),
+            (Ipv4Addr::UNSPECIFIED, 0, Some(lan(host))),
+            (Ipv4Addr::from(container.to_bits() & !0xff), 24, Some(container)),
+            (in_subnet(0, 0), 24, None),
+            (Ipv4Addr::from(uplink(0).to_bits() & !0xff), 24, Some(lan(host))),
+            (lan(host), 32, None),
+            (container, 32, None),
+            (BRIDGED, 32, None),
+        ])?;
+        // A ClusterNetworkPolicy has blocks only for egress, and no `except`.
+        let peers = if self.random.chance(40) || (is_cluster && direction == Direction::Ingress) {
+            Peers::Containers(self.maybe(75, APPS))
+        } else {
+            let except = inside.filter(|_| !is_cluster && self.random.chance(50));
+            Peers::Block {
+                network,
+                prefix,
+                except,
+            }
+        };
+        let action = self.pick([Action::Accept, Action::Deny, Action::Deny, Action::Pass])?;
+        Some(Rule {
+            action: if is_cluster { action } else { Action::Accept },
+            peers,
+            port: self.maybe(40, [PORTS[0], PORTS[0], PORTS[1], SERVICE_PORTS[0]]),
+        })
+    }
+}

@@ -1,0 +1,202 @@
+//! A configuration: what has been set up on two hosts. Addresses are IPv4; each stands for its IPv6 twin as well.
+//!
+//! ```text
+//!   Lan(0) ─────┬──────────────────────┬───── Lan(1)      Lan(n) routes weave's range through Host(n)
+//!            Host(0)                Host(1)
+//!   Bridged(0) ─┤ docker0      docker0 ├─ Bridged(1)
+//!               └─ containers in two subnets ─┘           their default route is their host, if it has an address
+//! ```
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use super::rules::{App, End, Policy};
+
+pub(super) const HOSTS: [usize; 2] = [0, 1];
+pub(super) const SUBNETS: [usize; 2] = [0, 1];
+/// Ports at which every node has a TCP and a UDP server.
+pub(super) const PORTS: [u16; 2] = [80, 81];
+/// Address of each host on Docker's bridge.
+pub(super) const DOCKER0: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
+/// Address of each [`Node::Bridged`].
+pub(super) const BRIDGED: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 2);
+pub(super) const ALL_HOSTS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
+/// Multicast group that all containers join.
+pub(super) const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 1, 1);
+
+/// Returns the address of a host's `eth0`.
+pub(super) fn uplink(host: usize) -> Ipv4Addr {
+    Ipv4Addr::new(172, 30, 0, 1 + host as u8)
+}
+
+/// Returns the address of a [`Node::Lan`].
+pub(super) fn lan(host: usize) -> Ipv4Addr {
+    Ipv4Addr::new(172, 30, 0, 3 + host as u8)
+}
+
+/// Returns an address of one of weave's subnets, which have 24 bits.
+pub(super) fn in_subnet(subnet: usize, last: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 32, 1 + subnet as u8, last)
+}
+
+pub(super) fn subnet_of(ip: Ipv4Addr) -> Option<usize> {
+    SUBNETS
+        .into_iter()
+        .find(|subnet| in_subnet(*subnet, ip.octets()[3]) == ip)
+}
+
+/// Something that sends and receives: a network namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Node {
+    /// An attached container, by its number.
+    Container(usize),
+    Host(usize),
+    /// A machine without weave.
+    Lan(usize),
+    /// A container on Docker's bridge.
+    Bridged(usize),
+}
+
+/// How a container is attached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Way {
+    Command,
+    Cni,
+    Proxy,
+    Plugin,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Container {
+    pub number: usize,
+    pub host: usize,
+    pub way: Way,
+    pub app: App,
+    pub subnets: Vec<usize>,
+    pub is_limited: bool,
+    /// Addresses that weave has allocated.
+    pub addresses: Vec<Ipv4Addr>,
+}
+
+impl Container {
+    pub fn address_in(&self, subnet: Option<usize>) -> Option<Ipv4Addr> {
+        self.addresses.iter().copied().find(|ip| subnet_of(*ip) == subnet)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ServiceKind {
+    Export,
+    Import,
+    Route,
+    /// A DNAT rule of another program for clients at `eth0`, such as `podman run -p`.
+    Published,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Service {
+    pub kind: ServiceKind,
+    pub port: u16,
+    pub target: SocketAddrV4,
+}
+
+/// A host's place in one subnet. An address that is neither a gateway nor exposed is there for services.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Presence {
+    /// Address that weave has allocated.
+    pub address: Option<Ipv4Addr>,
+    pub is_gateway: bool,
+    pub is_exposed: bool,
+    pub without_masquerade: bool,
+}
+
+impl Presence {
+    /// Returns whether more passes than the connections of services.
+    pub fn is_open(&self) -> bool {
+        self.is_gateway || self.is_exposed
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Firewall {
+    #[default]
+    None,
+    /// FORWARD drops.
+    Docker,
+    /// INPUT drops as well.
+    Ufw,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Host {
+    /// Whether dockerd runs. It then owns the firewall, and all containers of the host.
+    pub has_engine: bool,
+    pub no_fastdp: bool,
+    pub forwards: bool,
+    pub firewall: Firewall,
+    pub subnets: [Presence; 2],
+    pub services: Vec<Service>,
+}
+
+impl Host {
+    pub fn has_weave_services(&self) -> bool {
+        self.services
+            .iter()
+            .any(|service| service.kind != ServiceKind::Published)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Config {
+    pub has_password: bool,
+    pub hosts: [Host; 2],
+    pub containers: BTreeMap<usize, Container>,
+    /// Policies by their number, which is also their priority.
+    pub policies: BTreeMap<usize, Policy>,
+}
+
+impl Config {
+    pub fn nodes(&self) -> Vec<Node> {
+        let fixed = HOSTS.map(|host| [Node::Host(host), Node::Lan(host), Node::Bridged(host)]);
+        let containers = self.containers.keys().copied().map(Node::Container);
+        containers.chain(fixed.into_iter().flatten()).collect()
+    }
+
+    pub fn addresses(&self, node: Node) -> Vec<Ipv4Addr> {
+        match node {
+            Node::Container(number) => self.containers[&number].addresses.clone(),
+            Node::Host(host) => {
+                let on_bridge = self.hosts[host].subnets.iter().filter_map(|own| own.address);
+                on_bridge.chain([uplink(host), DOCKER0]).collect()
+            }
+            Node::Lan(host) => vec![lan(host)],
+            Node::Bridged(_) => vec![BRIDGED],
+        }
+    }
+
+    pub fn container_at(&self, ip: Ipv4Addr) -> Option<&Container> {
+        let mut all = self.containers.values();
+        all.find(|container| container.addresses.contains(&ip))
+    }
+
+    /// Returns the host with this address; the first for [`DOCKER0`].
+    pub fn host_at(&self, ip: Ipv4Addr) -> Option<usize> {
+        let has = |host: &usize| self.addresses(Node::Host(*host)).contains(&ip);
+        HOSTS.into_iter().find(has)
+    }
+
+    pub fn end(&self, ip: Ipv4Addr) -> End {
+        (ip, self.container_at(ip).map(|container| container.app))
+    }
+
+    /// Returns a host's place in the subnet of an address.
+    pub fn presence(&self, host: usize, ip: Ipv4Addr) -> Presence {
+        subnet_of(ip).map_or_else(Presence::default, |subnet| self.hosts[host].subnets[subnet])
+    }
+
+    /// Returns the router of a container's default route.
+    pub fn router(&self, container: &Container) -> Option<Ipv4Addr> {
+        let mut own = container.addresses.iter();
+        own.find_map(|ip| self.presence(container.host, *ip).address)
+    }
+}

@@ -1,0 +1,86 @@
+//! Writes the model's policies as documents.
+
+use std::net::Ipv4Addr;
+
+use serde_json::{Value, json};
+
+use super::probes::twin;
+use super::rules::{App, Direction, Peers, Policy, Rule, Tier};
+
+fn selector(app: Option<App>) -> Value {
+    app.map_or(json!({}), |app| json!({"matchLabels": {"app": app}}))
+}
+
+fn pods(app: Option<App>) -> Value {
+    json!({"pods": {"namespaceSelector": {}, "podSelector": selector(app)}})
+}
+
+/// Returns a block in both families.
+fn blocks(network: Ipv4Addr, prefix: u32) -> [String; 2] {
+    let prefix6 = if prefix == 0 { 0 } else { 96 + prefix };
+    [
+        format!("{network}/{prefix}"),
+        format!("{}/{prefix6}", twin(network)),
+    ]
+}
+
+/// Returns the document `pNUMBER`.
+pub(super) fn document(number: usize, policy: &Policy) -> Value {
+    let (section, peers) = match policy.direction {
+        Direction::Ingress => ("ingress", "from"),
+        Direction::Egress => ("egress", "to"),
+    };
+    let metadata = json!({"name": format!("p{number}")});
+    if policy.tier == Tier::Namespace {
+        let rules: Value = policy
+            .rules
+            .iter()
+            .map(|rule| namespace_rule(rule, peers))
+            .collect();
+        let types = [format!("{:?}", policy.direction)];
+        let spec = json!({"podSelector": selector(policy.subject), "policyTypes": types, section: rules});
+        json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec})
+    } else {
+        let rules: Value = policy
+            .rules
+            .iter()
+            .map(|rule| cluster_rule(rule, peers))
+            .collect();
+        let tier = format!("{:?}", policy.tier);
+        let spec = json!({"tier": tier, "priority": number, "subject": pods(policy.subject), section: rules});
+        json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy",
+               "metadata": metadata, "spec": spec})
+    }
+}
+
+fn namespace_rule(rule: &Rule, field: &str) -> Value {
+    let peers = match rule.peers {
+        Peers::Containers(app) => json!([{"podSelector": selector(app)}]),
+        Peers::Block {
+            network,
+            prefix,
+            except,
+        } => json!([0, 1].map(|family| {
+            let except = Vec::from_iter(except.map(|ip| blocks(ip, 32)[family].clone()));
+            json!({"ipBlock": {"cidr": blocks(network, prefix)[family], "except": except}})
+        })),
+    };
+    let mut written = json!({field: peers});
+    if let Some(port) = rule.port {
+        written["ports"] = json!([{"port": port}, {"port": port, "protocol": "UDP"}]);
+    }
+    written
+}
+
+fn cluster_rule(rule: &Rule, field: &str) -> Value {
+    let peer = match rule.peers {
+        Peers::Containers(app) => pods(app),
+        Peers::Block { network, prefix, .. } => json!({"networks": blocks(network, prefix)}),
+    };
+    let mut written = json!({"action": format!("{:?}", rule.action), field: [peer]});
+    if let Some(port) = rule.port {
+        let port = json!({"destinationPort": {"number": port}});
+        written["protocols"] = json!([{"tcp": port}, {"udp": port}]);
+    }
+    written
+}

@@ -1,0 +1,326 @@
+//! Reachability test: draws configurations from a seed, builds them in the lab, probes from every side, and compares
+//! what arrives with a reference model.
+//!
+//! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
+//! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it.
+
+mod changes;
+mod config;
+mod documents;
+mod model;
+mod probes;
+mod rules;
+mod site;
+mod wire;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::UdpSocket;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use self::changes::{Change, Dice};
+use self::config::{Config, HOSTS, Node};
+use self::model::Expected;
+use self::probes::{Kind, Probe};
+use self::site::Site;
+use self::wire::{ClientPorts, Seen, Ticket, Wire};
+use crate::lab::{Lab, Plan, Underlay};
+
+/// Number of configurations that follow one another in one lab.
+pub const PER_LAB: usize = 10;
+/// Time within which an allowed probe must get through.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Time for which forbidden probes are still awaited after the allowed ones that were sent behind them have arrived.
+const GRACE: Duration = Duration::from_millis(100);
+/// Number of allowed, and of denied, probes of a configuration about which `policy check` is asked.
+const CHECKS: usize = 3;
+/// Number of lines after which a list of differences is cut off.
+const MAX_LINES: usize = 60;
+
+/// A probe, and what has become of it.
+type Difference = (Probe, String);
+
+/// What has been compared with the model.
+#[derive(Debug, Default)]
+pub struct Summary {
+    labs: usize,
+    configurations: usize,
+    changes: usize,
+    allowed: usize,
+    forbidden: usize,
+    checks: usize,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} configurations, made by {} changes in {} labs: {} allowed and {} forbidden probes, and {} answers of \
+             `policy check`, agree with the model",
+            self.configurations, self.changes, self.labs, self.allowed, self.forbidden, self.checks
+        )
+    }
+}
+
+/// Returns the lab that [`run`] needs.
+pub fn plan() -> Plan {
+    Plan::mesh(4).underlay(Underlay::Both).without_firewall()
+}
+
+/// Tests the [`PER_LAB`] configurations of a seed in a new lab, and adds them to `summary`.
+///
+/// # Errors
+/// At the first difference from the model, with the seed and all commands.
+pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
+    let mut dice = Dice::new(seed);
+    let mut trial = Trial {
+        site: Site::launch(lab, dice.launch_options()).with_context(|| format!("seed {seed}"))?,
+        dice,
+        ports: ClientPorts::default(),
+        wire: None,
+        conversations: Vec::new(),
+        summary,
+    };
+    if let Err(error) = trial.run() {
+        bail!(
+            "seed {seed}, after these commands:\n{}\n\n{error:#}\n\nTo repeat it: \
+             WEAVE_REACHABILITY_SEEDS={seed} cargo xtask test reachability",
+            trial.site.commands.join("\n")
+        );
+    }
+    summary.labs += 1;
+    Ok(())
+}
+
+struct Trial<'a> {
+    site: Site<'a>,
+    dice: Dice,
+    ports: ClientPorts,
+    /// The servers stay between configurations, for the health checks of services.
+    wire: Option<Wire>,
+    /// UDP conversations that were answered in the last configuration.
+    conversations: Vec<(Probe, UdpSocket)>,
+    summary: &'a mut Summary,
+}
+
+impl Trial<'_> {
+    fn run(&mut self) -> Result<()> {
+        for host in HOSTS {
+            let forwarding = Change::Forwarding(self.dice.random.chance(70));
+            for change in self
+                .dice
+                .firewall(&self.site.config, host)
+                .into_iter()
+                .chain([forwarding])
+            {
+                self.change(host, &change)?;
+            }
+        }
+        for number in 1..=PER_LAB {
+            // The first four changes attach containers.
+            let count = if number == 1 {
+                7
+            } else {
+                1 + self.dice.random.below(3)
+            };
+            for _ in 0..count {
+                let (host, change) = self.dice.change(&self.site.config);
+                self.change(host, &change)?;
+            }
+            self.site
+                .commands
+                .push(format!("    # probes of configuration {number}"));
+            self.compare()?;
+            self.summary.configurations += 1;
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, host: usize, change: &Change) -> Result<()> {
+        // Only policies promise to end conversations.
+        if !matches!(change, Change::ApplyPolicy(..) | Change::DeletePolicy(_)) {
+            self.conversations.clear();
+        }
+        self.summary.changes += 1;
+        self.site.change(host, change)
+    }
+
+    /// Compares the present configuration with the model.
+    fn compare(&mut self) -> Result<()> {
+        // The next configurations must not depend on how many numbers the probes take.
+        let mut dice = Dice::new(self.dice.random.below(1 << 32));
+        let config = self.site.config.clone();
+        let (mut allowed, mut forbidden) = (Vec::new(), Vec::new());
+        for probe in probes::all(&config, &mut dice.random) {
+            match config.expect(&probe) {
+                Expected::Answered(_) | Expected::Arrives(_) => allowed.push(probe),
+                Expected::Blocked => forbidden.push(probe),
+                Expected::Unspecified => {}
+            }
+        }
+        self.conversations
+            .retain(|(probe, _)| config.expect(probe) == Expected::Blocked);
+        // The ports of the old servers must be free first.
+        self.wire = None;
+        let mut wire = Wire::open(&self.site)?;
+
+        // A probe that is lost while the network settles would pass for a blocked one.
+        self.deliver(&mut wire, &allowed)?;
+        let start = Instant::now();
+        let delivered = loop {
+            let tickets = wire.send(&self.site, &mut self.ports, &forbidden)?;
+            let resumed: Vec<_> = self
+                .conversations
+                .iter()
+                .map(|(_, socket)| Wire::resume(socket))
+                .collect();
+            let delivered = self.deliver(&mut wire, &allowed)?;
+            wire.run(GRACE);
+            let mut leaks = leaks(&wire, forbidden.iter().zip(tickets), "");
+            // Conversations end a moment after the command has returned.
+            let may_wait = start.elapsed() < PATIENCE && (self.site.is_in_flux || leaks.is_empty());
+            let old = self.conversations.iter().map(|(probe, _)| probe).zip(resumed);
+            leaks.extend(self::leaks(&wire, old, " in an earlier conversation"));
+            if leaks.is_empty() {
+                break delivered;
+            }
+            ensure!(may_wait, "{}", listing("forbidden probes have arrived", &leaks));
+            wire.run(Duration::from_secs(1));
+        };
+        self.site.is_in_flux = false;
+        let sockets = allowed.iter().zip(delivered);
+        self.conversations = sockets
+            .filter_map(|(probe, ticket)| Some((*probe, wire.sockets.remove(&ticket)?)))
+            .collect();
+        self.wire = Some(wire);
+        self.summary.allowed += allowed.len();
+        self.summary.forbidden += forbidden.len();
+        self.ask(&mut dice, &allowed, true)?;
+        self.ask(&mut dice, &forbidden, false)
+    }
+
+    /// Repeats allowed probes until each has got through. Returns the tickets that did.
+    fn deliver(&mut self, wire: &mut Wire, probes: &[Probe]) -> Result<Vec<Ticket>> {
+        let expected: Vec<_> = probes
+            .iter()
+            .map(|probe| self.site.config.expect(probe))
+            .collect();
+        let mut attempts = vec![Vec::new(); probes.len()];
+        let start = Instant::now();
+        let mut next_attempt = start;
+        loop {
+            let success = |index: usize| {
+                let mut tickets = attempts[index].iter().copied();
+                tickets.find(|ticket| fulfils(&wire.seen(*ticket), expected[index]))
+            };
+            let missing: Vec<_> = (0..probes.len())
+                .filter(|index| success(*index).is_none())
+                .collect();
+            if missing.is_empty() {
+                return Ok((0..probes.len()).filter_map(success).collect());
+            }
+            if start.elapsed() > PATIENCE {
+                let describe = |index: usize| {
+                    let last = attempts[index].last().map(|ticket| wire.seen(*ticket));
+                    let fate = format!(
+                        "should be {:?}, but is {:?}",
+                        expected[index],
+                        last.unwrap_or_default()
+                    );
+                    (probes[index], fate)
+                };
+                let lost = Vec::from_iter(missing.into_iter().map(describe));
+                bail!(listing("allowed probes have not got through", &lost));
+            }
+            if Instant::now() >= next_attempt {
+                let again: Vec<_> = missing.iter().map(|index| probes[*index]).collect();
+                let tickets = wire.send(&self.site, &mut self.ports, &again)?;
+                for (index, ticket) in missing.into_iter().zip(tickets) {
+                    attempts[index].push(ticket);
+                }
+                next_attempt = Instant::now() + Duration::from_millis(200) + start.elapsed() / 4;
+            }
+            wire.run(Duration::from_millis(15));
+        }
+    }
+
+    /// Asks `policy check` about some of the probes whose fate on the wire only policy has decided.
+    fn ask(&mut self, dice: &mut Dice, probes: &[Probe], have_arrived: bool) -> Result<()> {
+        let config = &self.site.config;
+        let open = Config {
+            policies: [].into(),
+            ..config.clone()
+        };
+        let candidates = probes.iter().filter(|probe| {
+            matches!(probe.kind, Kind::Tcp | Kind::Udp)
+                && matches!(open.expect(probe), Expected::Answered(_))
+                && !config.questions(probe, 0).is_empty()
+        });
+        let candidates = Vec::from_iter(candidates.filter(|_| !config.policies.is_empty()));
+        for _ in 0..CHECKS {
+            let Some(probe) = dice.pick(&candidates) else {
+                break;
+            };
+            let mut answers = Vec::new();
+            for (host, from, to) in config.questions(probe, dice.random.below(2) as usize) {
+                let (from, to) = (probe.in_family(from), Probe { to, ..**probe }.destination());
+                let protocol = if probe.kind == Kind::Udp { "/udp" } else { "" };
+                let node = Node::Host(host);
+                let answer = self
+                    .site
+                    .exec(node, &format!("weave-ctl policy check {from} '{to}{protocol}'"))?;
+                ensure!(matches!(answer.code, 0 | 2), "{node}: {answer}");
+                answers.push((answer.success(), format!("{node}: {answer}")));
+            }
+            let (verdicts, texts): (Vec<_>, Vec<_>) = answers.into_iter().unzip();
+            let fate = if have_arrived { "arrives" } else { "is blocked" };
+            ensure!(
+                verdicts.contains(&false) != have_arrived,
+                "{probe} {fate}, but\n{}",
+                texts.join("\n")
+            );
+            self.summary.checks += verdicts.len();
+        }
+        Ok(())
+    }
+}
+
+fn fulfils(seen: &Seen, expected: Expected) -> bool {
+    match expected {
+        Expected::Answered(node) => seen.is_answered && seen.arrived_at.contains(&node),
+        Expected::Arrives(node) => seen.arrived_at.contains(&node),
+        Expected::Blocked | Expected::Unspecified => false,
+    }
+}
+
+/// Describes the forbidden attempts that have arrived.
+fn leaks<'a>(
+    wire: &Wire,
+    attempts: impl Iterator<Item = (&'a Probe, Ticket)>,
+    remark: &str,
+) -> Vec<Difference> {
+    let leaks = attempts.filter_map(|(probe, ticket)| {
+        let counts = |node: &Node| match probe.kind {
+            Kind::Broadcast(watched) => *node == watched,
+            Kind::Frame(watched) if probe.to.ip().is_multicast() => *node == watched,
+            _ => true,
+        };
+        let node = wire.seen(ticket).arrived_at.into_iter().find(counts)?;
+        Some((*probe, format!("has arrived at {node}{remark}")))
+    });
+    leaks.collect()
+}
+
+/// Describes differences, with one line for the probes that differ only in kind and family.
+fn listing(what: &str, differences: &[Difference]) -> String {
+    let mut lines = BTreeMap::<_, Vec<_>>::new();
+    for (probe, fate) in differences {
+        let line = format!("{} ({}) to {} {fate}", probe.from, probe.source, probe.to);
+        lines.entry(line).or_default().push(probe.manner());
+    }
+    let lines = lines.iter().take(MAX_LINES);
+    let lines = Vec::from_iter(lines.map(|(line, manners)| format!("{line}: {}", manners.join(", "))));
+    format!("{} {what}:\n  {}", differences.len(), lines.join("\n  "))
+}

@@ -1,0 +1,348 @@
+//! The reference model: who may reach what in a configuration. It is written from the documents, and must use no code
+//! of weave. It follows a connection from host to host.
+//!
+//! Password, fast path, bandwidth limits, restarts and the address family do not appear here: they must change nothing.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use super::config::{
+    BRIDGED, Config, Container, Firewall, GROUP, HOSTS, Node, PORTS, Service, ServiceKind, lan, subnet_of,
+    uplink,
+};
+use super::probes::{Kind, Probe};
+use super::rules::{Action, Decision, Direction, Selected, Tier};
+
+/// What must become of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expected {
+    /// It arrives at this node, and the answer returns.
+    Answered(Node),
+    /// It arrives at this node; there need not be a way back.
+    Arrives(Node),
+    Blocked,
+    /// The documents promise nothing.
+    Unspecified,
+}
+use Expected::{Answered, Arrives, Blocked, Unspecified};
+
+impl Expected {
+    fn only_if(self, condition: bool) -> Self {
+        if condition { self } else { Blocked }
+    }
+
+    /// Keeps a prohibition, but promises no delivery, unless `is_promised`.
+    fn promised_if(self, is_promised: bool) -> Self {
+        if is_promised {
+            self
+        } else {
+            Unspecified.only_if(self != Blocked)
+        }
+    }
+
+    fn answered_if(self, has_way_back: bool) -> Self {
+        match self {
+            Answered(node) if !has_way_back => Arrives(node),
+            other => other,
+        }
+    }
+}
+
+/// Where a connection enters a host, and the source address that it has there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Client {
+    Process,
+    Weave(Ipv4Addr),
+    Uplink(Ipv4Addr),
+    Docker,
+}
+
+impl Client {
+    fn address(self) -> Option<Ipv4Addr> {
+        match self {
+            Self::Process => None,
+            Self::Weave(ip) | Self::Uplink(ip) => Some(ip),
+            Self::Docker => Some(BRIDGED),
+        }
+    }
+}
+
+/// A run of `policy check`: host, FROM and TO.
+pub(super) type Question = (usize, Ipv4Addr, SocketAddrV4);
+
+impl Config {
+    pub fn expect(&self, probe: &Probe) -> Expected {
+        let (source, to) = (probe.source, probe.to);
+        let expected = match (probe.from, probe.kind) {
+            (Node::Container(number), _) => self.leave_container(&self.containers[&number], probe),
+            (Node::Host(host), _) => self.at_host(host, Client::Process, to),
+            (Node::Bridged(host), _) => self.at_host(host, Client::Docker, to),
+            (Node::Lan(_), Kind::Frame(_)) if subnet_of(source).is_some() => Blocked,
+            (Node::Lan(router), _) => {
+                let neighbour = HOSTS.into_iter().find(|host| uplink(*host) == *to.ip());
+                self.at_host(neighbour.unwrap_or(router), Client::Uplink(source), to)
+            }
+        };
+        expected.promised_if(probe.kind != Kind::Tcp || matches!(expected, Answered(_)))
+    }
+
+    fn leave_container(&self, sender: &Container, probe: &Probe) -> Expected {
+        let (source, to) = (probe.source, probe.to);
+        let enter = |host| self.at_host(host, Client::Weave(source), to);
+        let is_on_link = subnet_of(source) == subnet_of(*to.ip());
+        match probe.kind {
+            // Only the fast path checks source addresses (docs/isolation.md).
+            _ if !sender.addresses.contains(&source) => {
+                Unspecified.only_if(self.hosts[sender.host].no_fastdp)
+            }
+            Kind::Broadcast(receiver) => self.broadcast(sender, probe, receiver),
+            Kind::Frame(Node::Host(host)) => enter(host).promised_if(false),
+            Kind::Frame(receiver) if to.ip().is_multicast() => {
+                let at = |ip| self.direct(sender, source, SocketAddrV4::new(ip, to.port()));
+                let mut ways: Vec<_> = self.addresses(receiver).into_iter().map(at).collect();
+                ways.push(self.broadcast(sender, probe, receiver));
+                Unspecified.only_if(ways.iter().any(|way| *way != Blocked))
+            }
+            Kind::Frame(_) => self
+                .direct(sender, source, to)
+                .answered_if(false)
+                .promised_if(is_on_link),
+            _ if is_on_link => self
+                .host_at(*to.ip())
+                .map_or_else(|| self.direct(sender, source, to), enter),
+            _ => enter(sender.host).only_if(self.router(sender).is_some()),
+        }
+    }
+
+    fn direct(&self, sender: &Container, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
+        self.container_at(*to.ip()).map_or(Blocked, |target| {
+            Answered(Node::Container(target.number))
+                .only_if(self.may_send(sender, to) && self.admits(target, source, to.port()))
+        })
+    }
+
+    fn at_host(&self, host: usize, client: Client, to: SocketAddrV4) -> Expected {
+        let this = &self.hosts[host];
+        let is_local = self.addresses(Node::Host(host)).contains(to.ip());
+        let (sender, origin) = match client {
+            Client::Weave(ip) => (self.container_at(ip), Some(self.presence(host, ip))),
+            _ => (None, None),
+        };
+        // A container needs no rule for its own host, but the tier Admin can deny it.
+        let may_send = sender.is_none_or(|sender| {
+            if is_local && sender.host == host {
+                self.decide(sender, Direction::Egress, *to.ip(), to.port()) != Decision::Denied(Tier::Admin)
+            } else {
+                self.may_send(sender, to)
+            }
+        });
+        if !may_send {
+            return Blocked;
+        }
+        if let Some(service) = self.service_at(host, to) {
+            let target = service.target;
+            let may_send =
+                target.ip().is_loopback() || sender.is_none_or(|sender| self.may_send(sender, target));
+            // Policy cannot keep a container from itself.
+            let is_itself = sender.is_some_and(|sender| sender.addresses.contains(target.ip()));
+            return match self.serve(host, client, service, *to.ip()).only_if(may_send) {
+                Blocked if is_itself => Unspecified,
+                served => served,
+            };
+        }
+        // Only policy stops a raw frame from a subnet in which the host has no address (docs/isolation.md).
+        if origin.is_some_and(|origin| origin.address.is_none()) && subnet_of(*to.ip()).is_none() {
+            return Unspecified;
+        }
+        if origin.is_some_and(|origin| !origin.is_open()) {
+            return Blocked;
+        }
+        if is_local {
+            // Which of its addresses a host answers at is up to its kernel.
+            let is_usual = match client {
+                Client::Weave(ip) => subnet_of(*to.ip()).is_none_or(|subnet| Some(subnet) == subnet_of(ip)),
+                _ => subnet_of(*to.ip()).is_none(),
+            };
+            return Answered(Node::Host(host))
+                .only_if(PORTS.contains(&to.port()))
+                .only_if(client == Client::Process || this.firewall != Firewall::Ufw)
+                .promised_if(is_usual);
+        }
+        let destination = self.presence(host, *to.ip());
+        let is_inwards = subnet_of(*to.ip()).is_some();
+        match client {
+            Client::Process => self
+                .send_on(host, None, to)
+                .only_if(!is_inwards || destination.is_open()),
+            _ if !this.forwards => Blocked,
+            Client::Weave(_) | Client::Docker if is_inwards => Blocked,
+            Client::Weave(_) if *to.ip() == BRIDGED => Unspecified,
+            Client::Weave(_) if origin.is_some_and(|origin| origin.without_masquerade) => {
+                let machine = HOSTS.into_iter().find(|other| lan(*other) == *to.ip());
+                machine.map_or(Unspecified, |other| {
+                    Answered(Node::Lan(other)).answered_if(other == host)
+                })
+            }
+            Client::Weave(_) => self.send_on(host, None, to),
+            Client::Uplink(_) if !destination.is_exposed => Blocked,
+            Client::Uplink(source) if destination.without_masquerade => {
+                self.container_at(*to.ip()).map_or(Unspecified, |target| {
+                    Answered(Node::Container(target.number))
+                        .only_if(self.admits(target, source, to.port()))
+                        .answered_if(target.host == host)
+                })
+            }
+            Client::Uplink(source) => self.send_on(host, Some(source), to),
+            Client::Docker => Unspecified,
+        }
+    }
+
+    /// Returns the service that listens at an address and port of a host.
+    fn service_at(&self, host: usize, to: SocketAddrV4) -> Option<&Service> {
+        self.hosts[host].services.iter().find(|service| {
+            let address = match service.kind {
+                ServiceKind::Import => self.presence(host, *to.ip()).address,
+                _ => Some(uplink(host)),
+            };
+            address == Some(*to.ip()) && service.port == to.port()
+        })
+    }
+
+    fn serve(&self, host: usize, client: Client, service: &Service, address: Ipv4Addr) -> Expected {
+        let served = self.send_on(host, client.address(), service.target);
+        match (service.kind, client) {
+            (ServiceKind::Export | ServiceKind::Route, _) | (ServiceKind::Import, Client::Process) => served,
+            (ServiceKind::Import, Client::Weave(ip)) => {
+                served.promised_if(subnet_of(ip) == subnet_of(address))
+            }
+            (ServiceKind::Published, Client::Uplink(_)) => served
+                .only_if(self.hosts[host].forwards && self.presence(host, *service.target.ip()).is_open()),
+            (ServiceKind::Import | ServiceKind::Published, _) => Blocked,
+        }
+    }
+
+    /// Follows a connection that leaves a host with the host's address. `client` is its real sender, unless that is a
+    /// process of the host.
+    fn send_on(&self, host: usize, client: Option<Ipv4Addr>, to: SocketAddrV4) -> Expected {
+        let ip = *to.ip();
+        if ip.is_loopback() {
+            return Answered(Node::Host(host));
+        }
+        if subnet_of(ip).is_none() {
+            let machine = HOSTS.into_iter().find(|other| lan(*other) == ip);
+            return match (machine, self.host_at(ip)) {
+                (Some(other), _) => Answered(Node::Lan(other)),
+                (_, Some(other)) => self.at_host(other, Client::Uplink(uplink(host)), to),
+                _ => Unspecified,
+            };
+        }
+        let Some(own) = self.presence(host, ip).address else {
+            return Blocked;
+        };
+        match (self.container_at(ip), self.host_at(ip)) {
+            (Some(target), _) => Answered(Node::Container(target.number))
+                .only_if(PORTS.contains(&to.port()))
+                .only_if(client.is_none_or(|client| self.admits(target, client, to.port())))
+                .only_if(target.host == host || self.admits(target, own, to.port())),
+            (_, Some(other)) if other != host => self.at_host(other, Client::Weave(own), to),
+            _ => Blocked,
+        }
+    }
+
+    fn broadcast(&self, sender: &Container, probe: &Probe, receiver: Node) -> Expected {
+        let (source, address, port) = (probe.source, *probe.to.ip(), probe.to.port());
+        let needs_rule = address != GROUP;
+        let target = match receiver {
+            Node::Container(number) => &self.containers[&number],
+            Node::Host(host) => {
+                let place = self.presence(host, source);
+                return Unspecified
+                    .only_if(place.is_open() || place.address.is_none())
+                    .only_if(host == sender.host || !needs_rule || self.may_send(sender, probe.to));
+            }
+            Node::Lan(_) | Node::Bridged(_) => return Blocked,
+        };
+        let passes =
+            |decision| decision == Decision::Allowed || (decision == Decision::Isolated && !needs_rule);
+        let [egress, ingress] = [(sender, Direction::Egress), (target, Direction::Ingress)]
+            .map(|(container, direction)| self.selected(container, direction));
+        // One frame reaches all containers, so a rule that shuts out one of them stops it.
+        let attached: Vec<_> = self
+            .containers
+            .values()
+            .flat_map(|other| other.addresses.clone())
+            .collect();
+        let is_excepted = |ip| egress.rules().any(|rule| rule.excepts(ip, port));
+        let is_shut_out = |ip: &Ipv4Addr| match egress.decide(self.end(*ip), port) {
+            Decision::Allowed => false,
+            Decision::Isolated => needs_rule && is_excepted(*ip),
+            Decision::Denied(_) => true,
+        };
+        let denies = |rules: &Selected, ip| {
+            let mut all = rules.rules();
+            all.any(|rule| rule.action == Action::Deny && rule.matches(self.end(ip), port))
+        };
+        // Whether a Deny or an `except` that an earlier rule overrides stops the frame is not specified.
+        let hosts = HOSTS.map(|host| self.addresses(Node::Host(host))).concat();
+        let is_named = (attached.iter().chain(&hosts).chain([&address]))
+            .any(|ip| denies(&egress, *ip) || is_excepted(*ip));
+        let is_neighbour = target.address_in(subnet_of(source)).is_some();
+        Arrives(receiver)
+            .only_if(passes(egress.decide(self.end(address), port)))
+            .only_if(passes(ingress.decide(self.end(source), port)))
+            .only_if(!attached.iter().any(is_shut_out))
+            .only_if(is_neighbour || address.is_multicast())
+            .promised_if(is_neighbour && !is_named && (needs_rule || !denies(&ingress, source)))
+    }
+
+    /// Returns the runs of `policy check` that must all say "allowed" exactly if the probe arrives, provided that it
+    /// would arrive without policies. `any_host` is asked where every host knows the answer.
+    pub fn questions(&self, probe: &Probe, any_host: usize) -> Vec<Question> {
+        let (source, to) = (probe.source, probe.to);
+        let (target, owner) = (self.container_at(*to.ip()), self.host_at(*to.ip()));
+        let service = owner.and_then(|host| self.service_at(host, to));
+        let bridge = |host| self.presence(host, *to.ip()).address;
+        let ask = |host| vec![(host, source, to)];
+        match (probe.from, target, owner) {
+            // No host knows where another one sends a connection on to.
+            _ if service.is_some_and(|it| matches!(it.kind, ServiceKind::Route | ServiceKind::Published)) => {
+                vec![]
+            }
+            (Node::Container(_), Some(_), _) => ask(any_host),
+            (Node::Container(number), None, _) => {
+                let own = self.containers[&number].host;
+                match owner {
+                    Some(host) if subnet_of(*to.ip()).is_some() && service.is_some() => ask(host),
+                    Some(host) if host != own && service.is_some() => vec![],
+                    _ => ask(own),
+                }
+            }
+            (Node::Host(host), Some(_), _) => Vec::from_iter(bridge(host).map(|own| (host, own, to))),
+            (Node::Lan(host), Some(target), _) => {
+                let is_masqueraded = target.host != host && !self.presence(host, *to.ip()).without_masquerade;
+                let second = bridge(host).filter(|_| is_masqueraded).map(|own| (host, own, to));
+                ask(host).into_iter().chain(second).collect()
+            }
+            (Node::Lan(_) | Node::Bridged(_), None, Some(host)) if *to.ip() == uplink(host) => ask(host),
+            _ => vec![],
+        }
+    }
+
+    fn selected(&self, container: &Container, direction: Direction) -> Selected<'_> {
+        let selected = self.policies.values().filter(|policy| {
+            policy.direction == direction && policy.subject.is_none_or(|app| app == container.app)
+        });
+        Selected(selected.collect())
+    }
+
+    fn decide(&self, container: &Container, direction: Direction, other: Ipv4Addr, port: u16) -> Decision {
+        self.selected(container, direction).decide(self.end(other), port)
+    }
+
+    fn may_send(&self, sender: &Container, to: SocketAddrV4) -> bool {
+        self.decide(sender, Direction::Egress, *to.ip(), to.port()) == Decision::Allowed
+    }
+
+    fn admits(&self, target: &Container, source: Ipv4Addr, port: u16) -> bool {
+        self.decide(target, Direction::Ingress, source, port) == Decision::Allowed
+    }
+}

@@ -1,0 +1,444 @@
+//! Builds a configuration in the lab, with shell commands that are recorded for the report of a difference.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::changes::{Change, Naming};
+use super::config::{
+    BRIDGED, Config, Container, DOCKER0, Firewall, HOSTS, Node, SUBNETS, Service, ServiceKind, Way,
+    in_subnet, subnet_of, uplink,
+};
+use super::documents::document;
+use super::probes::twin;
+use super::rules::{Policy, Tier};
+use crate::engine::Engine;
+use crate::lab::{Host, Lab, host_firewall, netns};
+use crate::packets;
+use crate::process::{self, LIMIT, Output};
+
+/// Network interface of a node.
+#[derive(Clone, Debug)]
+pub(super) struct Interface {
+    pub name: String,
+    pub index: u32,
+    pub mac: [u8; 6],
+}
+
+/// A lab in which hosts 1 and 2 run weave, and hosts 3 and 4 are the machines on the LAN.
+pub(super) struct Site<'a> {
+    lab: &'a Lab,
+    /// Engine of the first host.
+    engine: Option<Engine<'a>>,
+    pub config: Config,
+    namespaces: BTreeMap<Node, String>,
+    /// Interfaces of containers and hosts on the weave network, and of the machines on the LAN.
+    pub interfaces: BTreeMap<Node, Interface>,
+    /// MAC address of each host's `eth0`.
+    pub uplink_macs: Vec<[u8; 6]>,
+    routers: BTreeMap<usize, Ipv4Addr>,
+    pub commands: Vec<String>,
+    /// Whether a command has returned that does not wait until all hosts know its effect.
+    pub is_in_flux: bool,
+}
+
+impl<'a> Site<'a> {
+    /// Launches weave with the options of `config`.
+    pub fn launch(lab: &'a Lab, config: Config) -> Result<Self> {
+        let engine = config.hosts[0].has_engine.then(|| Engine::start(&lab.hosts()[0]));
+        let mut site = Self {
+            lab,
+            engine: engine.transpose()?,
+            config,
+            namespaces: BTreeMap::new(),
+            interfaces: BTreeMap::new(),
+            uplink_macs: Vec::new(),
+            routers: BTreeMap::new(),
+            commands: Vec::new(),
+            is_in_flux: false,
+        };
+        for host in HOSTS {
+            site.surround(host)?;
+            site.run(Node::Host(host), &site.launch_command(host))?;
+        }
+        site.wait_connected()?;
+        Ok(site)
+    }
+
+    fn host(&self, host: usize) -> &'a Host {
+        &self.lab.hosts()[host]
+    }
+
+    pub fn netns(&self, node: Node) -> &str {
+        &self.namespaces[&node]
+    }
+
+    /// Runs a script without recording it.
+    pub fn exec(&self, node: Node, script: &str) -> Result<Output> {
+        let mut command = match (node, &self.engine) {
+            (Node::Host(0), Some(engine)) => engine.command("sh")?,
+            (Node::Host(host), _) => self.host(host).command("sh")?,
+            _ => return netns::run_in(self.netns(node), &["sh", "-ec", script]),
+        };
+        process::run(command.args(["-ec", script]), LIMIT)
+    }
+
+    fn run(&mut self, node: Node, script: &str) -> Result<String> {
+        self.commands.push(format!("{node}# {script}"));
+        let output = self.exec(node, script)?;
+        self.is_in_flux |= output.stderr.contains("confirm");
+        output.ok()
+    }
+
+    /// Gives a host its machine on the LAN, and its container on Docker's bridge.
+    fn surround(&mut self, host: usize) -> Result<()> {
+        let (this, machine) = (self.host(host), self.host(2 + host));
+        let bridged = this.container("bridged")?.netns().to_owned();
+        self.uplink_macs.push(packets::mac(this.netns(), "eth0")?);
+        self.namespaces.extend([
+            (Node::Host(host), this.netns().to_owned()),
+            (Node::Lan(host), machine.netns().to_owned()),
+            (Node::Bridged(host), bridged.clone()),
+        ]);
+        if self.config.hosts[host].has_engine {
+            self.commands.push(format!("{}# dockerd &", Node::Host(host)));
+        } else {
+            Engine::make_bridge(this)?;
+        }
+        let (router, router6, docker6, bridged6) =
+            (uplink(host), twin(uplink(host)), twin(DOCKER0), twin(BRIDGED));
+        this.sh(&format!(
+            "sysctl -qw net.ipv6.conf.docker0.disable_ipv6=0; ip address add {docker6}/64 dev docker0 nodad
+             ip link add bridged up master docker0 type veth peer name eth0 netns {bridged}"
+        ))?;
+        // With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a denial.
+        let small = "sysctl -qw net.ipv6.conf.eth0.mtu=1280";
+        let script = format!(
+            "ip link set eth0 up; ip address add {BRIDGED}/16 dev eth0; ip address add {bridged6}/64 dev eth0 nodad
+             ip route add default via {DOCKER0}; ip route add default via {docker6}; {small}"
+        );
+        self.exec(Node::Bridged(host), &script)?.ok()?;
+        let range6 = twin(Ipv4Addr::new(10, 32, 0, 0));
+        let routes =
+            format!("ip route add 10.32.0.0/12 via {router}; ip route add {range6}/64 via {router6}");
+        self.run(Node::Lan(host), &format!("{routes}; {small}"))?;
+        self.read_interface(Node::Lan(host), "eth0").map(drop)
+    }
+
+    fn launch_command(&self, host: usize) -> String {
+        let (this, flag) = (self.host(host), |is_set, text| if is_set { text } else { "" });
+        format!(
+            "{}weave-ctl launch --no-restart --name {} --nickname {} --ipalloc-default-subnet {} \
+             --ipalloc-init consensus=2 {}{}",
+            flag(
+                self.config.has_password,
+                "WEAVE_PASSWORD=nobody-guesses-these-words "
+            ),
+            this.peer_name(),
+            this.name(),
+            cidr(0),
+            flag(self.config.hosts[host].no_fastdp, "--no-fastdp "),
+            uplink(1 - host),
+        )
+    }
+
+    fn wait_connected(&self) -> Result<()> {
+        HOSTS.into_iter().try_for_each(|host| {
+            let connected = self
+                .host(host)
+                .wait_connection_to(self.host(1 - host), &["established"]);
+            connected.map(drop)
+        })
+    }
+
+    /// Makes a change in the lab and in the configuration.
+    pub fn change(&mut self, host: usize, change: &Change) -> Result<()> {
+        let script = self.prepare(host, change)?;
+        self.run(Node::Host(host), &script)?;
+        self.config.apply(host, change);
+        match change {
+            Change::Attach(container) => self.find_container(container)?,
+            Change::Detach(number) => netns::destroy(self.netns(Node::Container(*number)))?,
+            Change::Restart { .. } => self.wait_connected()?,
+            _ => {}
+        }
+        self.read_bridge(host)?;
+        self.set_routes()
+    }
+
+    /// Returns the script of a change, after doing what a script cannot.
+    fn prepare(&mut self, host: usize, change: &Change) -> Result<String> {
+        Ok(match change {
+            Change::Attach(container) => self.attach(container)?,
+            Change::Detach(number) => {
+                self.is_in_flux = true;
+                let container = &self.config.containers[number];
+                match container.way {
+                    _ if self.config.hosts[host].has_engine => format!("docker rm --force c{number}"),
+                    Way::Cni => self.cni("DEL", container),
+                    _ => format!("weave-ctl detach {} {}", nets(container), self.id(container)),
+                }
+            }
+            Change::Expose {
+                subnet,
+                without_masquerade,
+            } => {
+                let option = if *without_masquerade {
+                    " --without-masquerade"
+                } else {
+                    ""
+                };
+                format!("weave-ctl expose net:{}{option}", cidr(*subnet))
+            }
+            Change::Hide { subnet } => format!("weave-ctl hide net:{}", cidr(*subnet)),
+            Change::AddService(service, naming) => self.add_service(service, *naming),
+            Change::RemoveService(Service { kind, port, .. }) => match kind {
+                ServiceKind::Published => format!("nft delete table inet published{port}"),
+                ServiceKind::Import => format!("weave-ctl service remove {port}"),
+                ServiceKind::Export | ServiceKind::Route => format!("weave-ctl service remove eth0:{port}"),
+            },
+            Change::ApplyPolicy(number, policy) => {
+                // A document of the other kind would not replace the old one.
+                let is_cluster = |policy: &Policy| policy.tier != Tier::Namespace;
+                if self
+                    .config
+                    .policies
+                    .get(number)
+                    .is_some_and(|old| is_cluster(old) != is_cluster(policy))
+                {
+                    self.change(host, &Change::DeletePolicy(*number))?;
+                }
+                format!(
+                    "echo '{}' | weave-ctl policy apply -f /dev/stdin",
+                    document(*number, policy)
+                )
+            }
+            Change::DeletePolicy(number) => format!("weave-ctl policy delete p{number}"),
+            Change::Forwarding(is_on) => {
+                let value = u8::from(*is_on);
+                format!("sysctl -qw net.ipv4.ip_forward={value} net.ipv6.conf.all.forwarding={value}")
+            }
+            Change::Firewall(firewall) => {
+                host_firewall::load(self.host(host).netns())?;
+                let relax = match firewall {
+                    Firewall::None => "$t -P INPUT ACCEPT; $t -P FORWARD ACCEPT; $t -F",
+                    Firewall::Docker => "$t -P INPUT ACCEPT; $t -F INPUT",
+                    Firewall::Ufw => ":",
+                };
+                format!(
+                    "for t in iptables ip6tables; do {relax}; done # after loading the rules of Docker and ufw"
+                )
+            }
+            Change::Restart { is_killed: false } => "weave-ctl stop; weave-ctl launch --resume".to_owned(),
+            Change::Restart { is_killed: true } => {
+                self.host(host).kill_daemon()?;
+                format!("{} # after SIGKILL", self.launch_command(host))
+            }
+        })
+    }
+
+    /// Returns the name of a container in commands.
+    fn id(&self, container: &Container) -> String {
+        let node = Node::Container(container.number);
+        if self.config.hosts[container.host].has_engine {
+            node.to_string()
+        } else {
+            format!("netns:{}", self.netns(node))
+        }
+    }
+
+    fn attach(&mut self, container: &Container) -> Result<String> {
+        let (node, host) = (Node::Container(container.number), self.host(container.host));
+        let has_engine = self.config.hosts[container.host].has_engine;
+        let netns = host.container_named(&node.to_string()).netns().to_owned();
+        if self.namespaces.insert(node, netns.clone()).is_none() && !has_engine {
+            netns::create(&netns)?;
+        }
+        let (nets, app, subnet) = (nets(container), container.app, cidr(container.subnets[0]));
+        let rate = if container.is_limited { "100mbit" } else { "none" };
+        let limit = if container.is_limited {
+            " --label weave.rate=100mbit"
+        } else {
+            ""
+        };
+        let run =
+            |options: &str| format!("run -d --name {node} --label app={app}{limit} {options} box sleep 9999");
+        // Docker does not wait for weave to learn the labels of a plugin's container.
+        self.is_in_flux |= container.way == Way::Plugin;
+        Ok(match container.way {
+            Way::Command if has_engine => {
+                format!("docker {}; weave-ctl attach {nets} {node}", run("--net none"))
+            }
+            Way::Command => format!("weave-ctl attach {nets} --label app={app} --rate {rate} netns:{netns}"),
+            Way::Cni => format!(
+                "weave-ctl cni install --bin-dir $WEAVE_RUN_DIR/bin --conf-dir $WEAVE_RUN_DIR/net.d; {}",
+                self.cni("ADD", container)
+            ),
+            Way::Proxy => format!(
+                "docker $(weave-ctl config) {}",
+                run(&format!("--net none -e WEAVE_CIDR='{nets}'"))
+            ),
+            Way::Plugin => format!(
+                "docker network inspect s{0} || docker network create --internal --driver weavemesh \
+                 --ipam-driver weavemesh --subnet {subnet} s{0}; docker {1}",
+                container.subnets[0],
+                run(&format!("--net s{}", container.subnets[0]))
+            ),
+        })
+    }
+
+    fn cni(&self, command: &str, container: &Container) -> String {
+        let mut config = crate::runtime::config("1.0.0");
+        config["ipam"] = json!({"subnet": cidr(container.subnets[0])});
+        config["args"] = json!({"cni": {"labels": [{"key": "app", "value": container.app}]}});
+        if container.is_limited {
+            let limits = json!({"ingressRate": 100_000_000, "ingressBurst": 8_000_000,
+                                "egressRate": 100_000_000, "egressBurst": 8_000_000});
+            config["runtimeConfig"] = json!({"bandwidth": limits});
+        }
+        let node = Node::Container(container.number);
+        format!(
+            "echo '{config}' | CNI_COMMAND={command} CNI_CONTAINERID={node} CNI_NETNS=/run/netns/{} CNI_IFNAME=ethwe \
+             CNI_PATH=$WEAVE_RUN_DIR/bin $WEAVE_RUN_DIR/bin/weave-net",
+            self.netns(node)
+        )
+    }
+
+    fn add_service(&self, service: &Service, naming: Naming) -> String {
+        let (port, ipv4) = (service.port, service.target);
+        let ipv6 = SocketAddr::from((twin(*ipv4.ip()), ipv4.port()));
+        let targets = match naming {
+            Naming::Ipv4 => ipv4.to_string(),
+            Naming::Ipv6 => format!("'{ipv6}'"),
+            Naming::Both => format!("{ipv4} '{ipv6}'"),
+            Naming::Container(number) => {
+                format!("{}:{}", self.id(&self.config.containers[&number]), ipv4.port())
+            }
+        };
+        match service.kind {
+            ServiceKind::Export => format!("weave-ctl service export eth0:{port} {targets}"),
+            ServiceKind::Import => format!("weave-ctl service import {port} {targets}"),
+            ServiceKind::Route => format!("weave-ctl service route eth0:{port} {targets}"),
+            ServiceKind::Published => {
+                let matches = format!("iifname eth0 meta l4proto {{ tcp, udp }} th dport {port}");
+                format!(
+                    "nft 'table inet published{port} {{ chain in {{ type nat hook prerouting priority -100; \
+                     ip daddr 172.30.0.0/24 {matches} dnat ip to {ipv4}; \
+                     ip6 daddr 2001:db8::/64 {matches} dnat ip6 to {ipv6}; }}; }}'"
+                )
+            }
+        }
+    }
+
+    /// Finds the namespace, interface and addresses of a container that has been attached.
+    fn find_container(&mut self, container: &Container) -> Result<()> {
+        let (node, host) = (Node::Container(container.number), self.host(container.host));
+        if self.config.hosts[container.host].has_engine {
+            let inspect = format!("docker inspect --format '{{{{.State.Pid}}}}' {node}");
+            let pid = host.sh(&inspect)?;
+            // The process ID is valid in the engine's /proc, which the daemon shares.
+            let daemon = *host.daemon_pids().first().context("no daemon runs")?;
+            let (found, file) = (
+                format!("/proc/{daemon}/root/proc/{}/ns/net", pid.trim()),
+                self.netns(node),
+            );
+            host.sh(&format!(
+                "cd /run/netns; touch {file}; mount --no-canonicalize --bind {found} $PWD/{file}"
+            ))?;
+        }
+        let addresses = self.read_interface(
+            node,
+            if container.way == Way::Plugin {
+                "ethwe0"
+            } else {
+                "ethwe"
+            },
+        )?;
+        let subnets: Vec<_> = addresses.iter().filter_map(|ip| subnet_of(*ip)).collect();
+        ensure!(
+            subnets == container.subnets,
+            "{node} has the addresses {addresses:?}"
+        );
+        self.commands.push(format!("    # {node} has {addresses:?}"));
+        let known = self.config.containers.get_mut(&container.number);
+        known.context("the container is unknown")?.addresses = addresses;
+        Ok(())
+    }
+
+    /// Enters the addresses of a host's bridge, and checks that each of them is there for a reason.
+    fn read_bridge(&mut self, host: usize) -> Result<()> {
+        let node = Node::Host(host);
+        let addresses = self.read_interface(node, "weave")?;
+        let this = &mut self.config.hosts[host];
+        for subnet in SUBNETS {
+            let address = addresses
+                .iter()
+                .copied()
+                .find(|ip| subnet_of(*ip) == Some(subnet));
+            let is_open = this.subnets[subnet].is_open();
+            ensure!(
+                address.is_some() == is_open || (!is_open && this.has_weave_services()),
+                "{node} has the addresses {addresses:?}, but its place in {} is {:?}",
+                cidr(subnet),
+                this.subnets[subnet]
+            );
+            if std::mem::replace(&mut this.subnets[subnet].address, address) != address {
+                self.commands.push(format!("    # {node} has {addresses:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records an interface, and returns its IPv4 addresses in ascending order.
+    fn read_interface(&mut self, node: Node, name: &str) -> Result<Vec<Ipv4Addr>> {
+        let netns = self.netns(node);
+        let shown: Value = serde_json::from_str(&netns::ip(&["-n", netns, "-j", "address", "show", name])?)?;
+        let interface = Interface {
+            name: name.to_owned(),
+            index: shown[0]["ifindex"].as_u64().context("no interface index")? as u32,
+            mac: packets::mac(netns, name)?,
+        };
+        self.interfaces.insert(node, interface);
+        let all = shown[0]["addr_info"].as_array().into_iter().flatten();
+        let mut addresses: Vec<Ipv4Addr> = all
+            .filter_map(|info| info["local"].as_str()?.parse().ok())
+            .collect();
+        addresses.sort_unstable();
+        Ok(addresses)
+    }
+
+    /// Gives each container a default route through its host while that has an address, so that only weave keeps it in.
+    fn set_routes(&mut self) -> Result<()> {
+        for container in self.config.containers.clone().into_values() {
+            let (number, router) = (container.number, self.config.router(&container));
+            let before = match router {
+                Some(router) => self.routers.insert(number, router),
+                None => self.routers.remove(&number),
+            };
+            let script = match router {
+                _ if router == before => continue,
+                Some(ip) => format!(
+                    "ip route replace default via {ip}; ip route replace default via {}",
+                    twin(ip)
+                ),
+                None => "ip route flush exact 0/0; ip -6 route flush exact ::/0".to_owned(),
+            };
+            self.run(Node::Container(number), &script)?;
+        }
+        Ok(())
+    }
+}
+
+fn cidr(subnet: usize) -> String {
+    format!("{}/24", in_subnet(subnet, 0))
+}
+
+fn nets(container: &Container) -> String {
+    let nets = container
+        .subnets
+        .iter()
+        .map(|subnet| format!("net:{}", cidr(*subnet)));
+    nets.collect::<Vec<_>>().join(" ")
+}
