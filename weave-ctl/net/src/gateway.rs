@@ -335,6 +335,13 @@ impl Table<'_> {
         let ip = self.family;
         let mut text =
             "chain source_nat {\ntype nat hook postrouting priority 100; policy accept;\n".to_owned();
+        // With br_netfilter this hook also sees frames that only cross the bridge, which have no incoming interface.
+        // A container must not get the host's address by sending one to a destination outside its subnet.
+        let _ = writeln!(
+            text,
+            "oifname \"{}\" iif 0 fib saddr type != local ct status & dnat == 0 return",
+            self.bridges.weave
+        );
         if !local.is_empty() {
             let local = Vec::from_iter(local.iter().map(ToString::to_string));
             let _ = writeln!(text, "{ip} daddr {{ {} }} return", local.join(", "));
