@@ -37,7 +37,7 @@ tar -cf - manifest.json config.json layer.tar | ctr --address "$1/cri.sock" --na
 /// # Errors
 /// As [`Engine::prepare`].
 pub fn namespaces(host: &Host) -> Result<Engine<'_>> {
-    let engine = Engine::prepare(host, "none")?;
+    let engine = Engine::prepare(host)?;
     run_script(&engine, PREPARE)?;
     Ok(engine)
 }

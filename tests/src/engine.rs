@@ -24,8 +24,6 @@ use crate::process::{self, Background, LIMIT, Output, wait_for};
 pub const BRIDGE: &str = "docker0";
 /// Address of Docker's bridge.
 pub const GATEWAY: &str = "172.17.0.1";
-/// Value of dockerd's option `--bridge` for an engine without a bridge.
-const NO_BRIDGE: &str = "none";
 /// Script that runs runc after removing the capability CAP_SYS_RESOURCE from the container's configuration. Docker
 /// gives it to privileged containers, but the lab itself may not have it.
 pub(crate) const RUNTIME: &str = r#"#!/bin/sh
@@ -55,22 +53,22 @@ cd "$1" && mkdir -p image/bin && cp "$(command -v busybox)" image/bin/busybox &&
 for name in sh sleep ping ip true; do ln -s busybox image/bin/$name; done &&
 tar -C image -cf image.tar . && docker import image.tar box"#;
 
-/// Script that starts dockerd. Its first arguments are a folder, a control group and the bridge.
+/// Script that starts dockerd. Its first arguments are a folder and a control group. The options only keep the engines
+/// of a machine apart: bridge, forwarding and firewall rules are Docker's defaults, as on the hosts of users.
 const DOCKERD: &str = r#"
-folder=$1 group=$2 bridge=$3
-shift 3
+folder=$1 group=$2
+shift 2
 # dockerd runs itself again for each container, and would spend a third of that time collecting garbage.
 export GOGC=400
 exec dockerd --host "unix://$folder/docker.sock" --data-root "$folder/data" --exec-root "$folder/exec" \
-    --pidfile "$folder/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" --bridge "$bridge" \
-    --iptables=false --ip6tables=false --ip-masq=false --add-runtime "lab=$folder/runtime" --default-runtime lab "$@"
+    --pidfile "$folder/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" \
+    --add-runtime "lab=$folder/runtime" --default-runtime lab "$@"
 "#;
 
 /// Docker engine on a virtual host.
 #[derive(Debug)]
 pub struct Engine<'a> {
     host: &'a Host,
-    bridge: String,
     /// First process of the engine's PID namespace. Its end removes all namespaces of the engine.
     init: Background,
     dockerd: Option<Background>,
@@ -79,24 +77,17 @@ pub struct Engine<'a> {
 }
 
 impl<'a> Engine<'a> {
-    /// Starts an engine without a bridge, and imports the image `box`.
+    /// Starts an engine with Docker's default bridge, [`BRIDGE`], at the address [`GATEWAY`], and imports the image
+    /// `box`.
     ///
     /// # Errors
     /// With [`Unsupported`] if a program is not installed, otherwise if the engine does not start.
     pub fn start(host: &'a Host) -> Result<Self> {
-        Self::start_on(host, NO_BRIDGE)
+        Self::start_with_args(host, &[])
     }
 
-    /// Starts an engine with Docker's default bridge, [`BRIDGE`], at the address [`GATEWAY`].
-    ///
-    /// # Errors
-    /// As [`Engine::start`].
-    pub fn start_with_bridge(host: &'a Host) -> Result<Self> {
-        Self::make_bridge(host)?;
-        Self::start_on(host, BRIDGE)
-    }
-
-    /// Creates Docker's bridge, for use with [`Engine::prepare`].
+    /// Creates Docker's bridge, as an earlier run of dockerd leaves it. dockerd itself would choose another subnet on
+    /// a machine whose name servers are in this one.
     ///
     /// # Errors
     /// If `ip` fails.
@@ -117,7 +108,7 @@ impl<'a> Engine<'a> {
         Ok(())
     }
 
-    /// Starts an engine without a bridge that accepts only TLS connections to the TCP address `address`, with
+    /// Starts an engine that accepts only TLS connections to the TCP address `address`, with
     /// certificates of `tls`.
     ///
     /// # Errors
@@ -134,7 +125,7 @@ impl<'a> Engine<'a> {
         Ok(engine)
     }
 
-    /// Starts an engine without a bridge that accepts unencrypted connections to the TCP address `address`.
+    /// Starts an engine that accepts unencrypted connections to the TCP address `address`.
     ///
     /// # Errors
     /// As [`Engine::start`].
@@ -144,17 +135,16 @@ impl<'a> Engine<'a> {
     }
 
     fn start_with_tcp_args(host: &'a Host, address: &str, extra_args: &[&str]) -> Result<Self> {
-        let mut engine = Self::prepare(host, NO_BRIDGE)?;
         let tcp = format!("tcp://{address}");
-        engine.start_dockerd_with(&[&["--host", &tcp], extra_args].concat())?;
-        engine.import()?;
+        let mut engine = Self::start_with_args(host, &[&["--host", &tcp], extra_args].concat())?;
         engine.docker_env = vec![("DOCKER_HOST", tcp)];
         Ok(engine)
     }
 
-    fn start_on(host: &'a Host, bridge: &str) -> Result<Self> {
-        let mut engine = Self::prepare(host, bridge)?;
-        engine.start_dockerd()?;
+    fn start_with_args(host: &'a Host, extra_args: &[&str]) -> Result<Self> {
+        let mut engine = Self::prepare(host)?;
+        Self::make_bridge(host)?;
+        engine.start_dockerd_with(extra_args)?;
         engine.import()?;
         Ok(engine)
     }
@@ -163,7 +153,7 @@ impl<'a> Engine<'a> {
     ///
     /// # Errors
     /// As [`Engine::start`].
-    pub fn prepare(host: &'a Host, bridge: &str) -> Result<Self> {
+    pub fn prepare(host: &'a Host) -> Result<Self> {
         for program in ["dockerd", "containerd", "runc", "docker", "busybox"] {
             need(program)?;
         }
@@ -181,7 +171,6 @@ impl<'a> Engine<'a> {
         ready.with_context(|| init.printed().unwrap_or_default())?;
         Ok(Self {
             host,
-            bridge: bridge.to_owned(),
             init,
             dockerd: None,
             docker_env: Vec::new(),
@@ -199,7 +188,7 @@ impl<'a> Engine<'a> {
     fn start_dockerd_with(&mut self, extra_args: &[&str]) -> Result<()> {
         let folder = folder(self.host)?.display().to_string();
         let mut command = self.command("sh")?;
-        command.args(["-c", DOCKERD, "sh", &folder, self.host.netns(), &self.bridge]);
+        command.args(["-c", DOCKERD, "sh", &folder, self.host.netns()]);
         command.args(extra_args);
         let dockerd = Background::start(&mut command)?;
         let up = wait_for("the Docker engine", LIMIT, || {

@@ -31,7 +31,7 @@ impl<'a> World<'a> {
     /// # Errors
     /// As [`Engine::start`].
     pub fn start(host: &'a Host) -> Result<Self> {
-        Engine::start_with_bridge(host).map(|engine| Self { engine })
+        Engine::start(host).map(|engine| Self { engine })
     }
 
     /// Launches the daemon with the proxy, and with WeaveDNS at the address of Docker's bridge.

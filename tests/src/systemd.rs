@@ -85,9 +85,9 @@ exec chroot . sh -c 'umount -l /outside && rmdir /outside; exec env -i container
 /// Unit that systemd boots into. It starts no services.
 const TARGET: &str = "[Unit]\nDescription=A host of the lab\nDefaultDependencies=no\n";
 
-/// Service unit of Docker, limited to what the lab permits.
+/// Service unit of Docker, with the default options for networks.
 const DOCKER: &str = "[Unit]\nDescription=Docker\n[Service]\nType=notify\nDelegate=yes\nKillMode=process\n\
-    ExecStart=/usr/sbin/dockerd --bridge none --iptables=false --ip6tables=false --ip-masq=false \
+    ExecStart=/usr/sbin/dockerd \
     --exec-opt native.cgroupdriver=cgroupfs --add-runtime lab=/usr/local/bin/lab-runtime --default-runtime lab\n";
 
 /// Running systemd.

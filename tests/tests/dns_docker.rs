@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::{Engine, GATEWAY, folder, need};
-use weave_tests::lab::{Host, Lab, Plan};
-use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::lab::{Host, Lab, Plan, Underlay};
+use weave_tests::process::{self, LIMIT, wait_for};
 
 /// Script that creates the image `names`: the image `box` with the program `getent` of glibc, and a program that
 /// resolves names through musl.
@@ -52,7 +52,7 @@ impl<'a> World<'a> {
         for program in ["getent", "musl-gcc"] {
             need(program)?;
         }
-        let engine = Engine::start_with_bridge(host)?;
+        let engine = Engine::start(host)?;
         let folder = folder(host)?.display().to_string();
         host.exec(&["sh", "-c", IMAGE, "sh", &folder])?.ok()?;
         Ok(Self { engine })
@@ -404,4 +404,45 @@ fn wait_lookup(host: &Host, name: &str, containers: &[(&str, Ipv4Addr)]) -> Resu
 fn lookup_addresses(host: &Host, name: &str) -> Result<Vec<Ipv4Addr>> {
     let text = host.weave(&["dns-lookup", name])?.ok()?;
     text.lines().map(|line| Ok(line.parse()?)).collect()
+}
+
+/// Docker's masquerading rule gives the host's own queries to the address of Docker's bridge another source address.
+#[test]
+fn a_docker_host_resolves_names_and_its_neighbours_do_not() {
+    Plan::mesh(2)
+        .underlay(Underlay::Ipv4)
+        .test("dnshost", |lab: &Lab| {
+            let (host, neighbour) = (lab.host(1)?, lab.host(2)?);
+            let engine = Engine::start(host)?;
+            host.launch(&["--resolv-conf=/dev/null"])?;
+            host.weave(&["dns-add", "192.0.2.1", "-h", "db.weave.local"])?
+                .ok()?;
+            ensure!(lookup_addresses(host, "db")? == [Ipv4Addr::new(192, 0, 2, 1)]);
+            let nslookup = ["busybox", "nslookup", "-type=a", "db.weave.local", GATEWAY];
+            for network in ["host", "bridge"] {
+                let run = ["run", "--rm", "--network", network, "box"];
+                let output = engine.docker(&[&run[..], &nslookup].concat())?;
+                ensure!(
+                    output.stdout.contains("192.0.2.1"),
+                    "--network {network}: {output}"
+                );
+            }
+
+            // A name that does not exist is no failure, but one that no DNS server can look up is.
+            ensure!(lookup_addresses(host, "nope")?.is_empty());
+            let message = host.weave(&["dns-lookup", "www.example.com"])?.fails_with(1)?;
+            ensure!(message.contains("SERVFAIL"), "{message}");
+
+            // A machine with a route to Docker's bridge is refused.
+            host.open_port("udp", 53)?;
+            let via = host.address().to_string();
+            neighbour
+                .exec(&["ip", "route", "add", GATEWAY, "via", &via])?
+                .ok()?;
+            let mut lookup = neighbour.command("weave-ctl")?;
+            lookup.env("DNS_ADDRESS", GATEWAY).args(["dns-lookup", "db"]);
+            let message = process::run(&mut lookup, LIMIT)?.fails_with(1)?;
+            ensure!(message.contains("REFUSED"), "{message}");
+            Ok(())
+        });
 }

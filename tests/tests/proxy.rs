@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::certificates::Certificates;
-use weave_tests::engine::{BRIDGE, Engine, GATEWAY, folder};
+use weave_tests::engine::{Engine, GATEWAY, folder};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
 use weave_tests::proxied::{INTERFACE, SLEEP, World};
@@ -592,7 +592,7 @@ fn containers_can_be_created_through_the_proxy() {
 fn the_proxy_starts_after_docker() {
     Plan::mesh(1).test("proxylate", |lab: &Lab| {
         let host = lab.host(1)?;
-        let mut engine = Engine::prepare(host, BRIDGE)?;
+        let mut engine = Engine::prepare(host)?;
         // Without Docker there is no proxy, and WeaveDNS does not listen on Docker's bridge.
         engine.launch(&[])?;
         let socket = host.run_dir().join("weave.sock");

@@ -82,7 +82,7 @@ fn a_running_container_moves_with_its_connections() {
         lab.launch_all(&[])?;
         // `here` and `there` are the login scripts of the source and destination host. No Docker is started: the engine
         // only provides the namespaces, and has no bridge ("none").
-        let (here, there, namespaces) = (login(first)?, login(second)?, Engine::prepare(first, "none")?);
+        let (here, there, namespaces) = (login(first)?, login(second)?, Engine::prepare(first)?);
         let on = |login: &str, line: &str| process::run(namespaces.command("sh")?.args([login, line]), LIMIT);
 
         // Start an echo server on the first host, export its port, and connect a client to it.

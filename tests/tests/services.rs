@@ -347,7 +347,7 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
         .test("exportdocker", |lab: &Lab| {
             let (host, client) = (lab.host(1)?, lab.host(2)?);
             host.enable_forwarding()?;
-            let engine = Engine::start_with_bridge(host)?;
+            let engine = Engine::start(host)?;
             engine.launch(&[])?;
             // The container's default route uses Docker's bridge, so strict rp_filter would drop outside clients'
             // packets arriving on ethwe.

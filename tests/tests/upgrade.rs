@@ -19,7 +19,7 @@ fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
         let folder = host.data_dir().display().to_string();
         host.exec(&["tar", "-xzf", archive, "-C", &folder])?.ok()?;
         // Docker does not run yet, as during a boot, and so cannot report that the other containers are gone.
-        let engine = Engine::prepare(host, "none")?;
+        let engine = Engine::prepare(host)?;
         // That version saved no options, so nothing shows that the host had no password.
         engine.launch(&["--resume", "--no-password"])?;
 

@@ -127,7 +127,7 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
         let names = Names::for_container(context, &container);
         if let Some(name) = fqdn(&container) {
             for address in &addrs {
-                names.add(address.ip(), &name).await;
+                super::names::warn(names.add(address.ip(), &name).await);
             }
         }
         if args.with_dns
@@ -311,7 +311,7 @@ pub(super) async fn detach(args: DetachArgs, context: &Context) -> Outcome {
         let names = Names::for_container(context, &container);
         if let Some(name) = fqdn(&container) {
             for address in &addrs {
-                names.remove(address.ip(), Some(&name)).await;
+                super::names::warn(names.remove(Some(address.ip()), Some(&name)).await);
             }
         }
         let mut freed = Ok(());

@@ -157,13 +157,12 @@ pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
     let Some(target) = target(&args, context).await? else {
         return Ok(());
     };
-    let mut saved = true;
     if let Some(name) = args.name.or(target.fqdn.as_deref()) {
         for address in target.addresses {
-            saved &= target.names.add(address, name).await;
+            target.names.add(address, name).await?;
         }
     }
-    saved_or_failed(saved)
+    Ok(())
 }
 
 pub(super) async fn dns_remove(args: DnsRemoveArgs, context: &Context) -> Outcome {
@@ -175,21 +174,14 @@ pub(super) async fn dns_remove(args: DnsRemoveArgs, context: &Context) -> Outcom
         let Some(missing) = MissingContainer::find(context, text, &error).await? else {
             return Err(container_error(text, error));
         };
-        missing.remove_names(context, &args.addresses, args.name).await;
-        return Ok(());
+        return missing.remove_names(context, &args.addresses, args.name).await;
     }
-    let mut saved = true;
     if let Some(target) = target(&args, context).await? {
         for address in target.addresses {
-            saved &= target.names.remove(address, args.name).await;
+            target.names.remove(Some(address), args.name).await?;
         }
     }
-    saved_or_failed(saved)
-}
-
-/// Fails silently if a name was not saved: the reason has been printed already.
-fn saved_or_failed(saved: bool) -> Outcome {
-    if saved { Ok(()) } else { Err(Failure::silent(1)) }
+    Ok(())
 }
 
 #[cfg(test)]

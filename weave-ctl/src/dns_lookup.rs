@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use hickory_proto::op::{Message, MessageType, Query};
+use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -77,7 +77,7 @@ fn endpoint(text: &str) -> Option<SocketAddr> {
 }
 
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated. Returns no addresses if the name does
-/// not exist.
+/// not exist, and an error if the server refuses or fails.
 async fn lookup(server: SocketAddr, name: &Name, kind: RecordType) -> io::Result<Vec<IpAddr>> {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
@@ -94,6 +94,15 @@ async fn lookup(server: SocketAddr, name: &Name, kind: RecordType) -> io::Result
     let mut answer = answer?;
     if answer.metadata.truncation {
         answer = tokio::time::timeout(TIMEOUT, over_tcp(server, &message, &question)).await??;
+    }
+    let failed = |why: &str| Err(io::Error::other(why));
+    match answer.metadata.response_code {
+        ResponseCode::NoError | ResponseCode::NXDomain => {}
+        ResponseCode::Refused => return failed("it refuses queries from this host's address (REFUSED)"),
+        ResponseCode::ServFail => {
+            return failed("the name is outside its domain, and no other DNS server has answered (SERVFAIL)");
+        }
+        other => return failed(&format!("it reports an error: {other}")),
     }
     let addresses = answer.answers.iter().filter_map(|record| record.data.ip_addr());
     Ok(addresses.collect())
@@ -228,6 +237,28 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(found, [1, 2, 3].map(|last| Ipv4Addr::new(10, 32, 0, last)));
+    }
+
+    #[tokio::test]
+    async fn only_a_name_that_does_not_exist_has_no_addresses() {
+        let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let name = Name::from_ascii("web.").unwrap();
+        for (code, is_error) in [
+            (ResponseCode::NXDomain, false),
+            (ResponseCode::Refused, true),
+            (ResponseCode::ServFail, true),
+            (ResponseCode::NotImp, true),
+        ] {
+            let serve = async {
+                let mut buffer = [0; 512];
+                let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
+                let sent = Message::from_vec(&buffer[..length]).unwrap().metadata;
+                let answer = Message::error_msg(sent.id, sent.op_code, code);
+                udp.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+            };
+            let (found, ()) = tokio::join!(lookup(udp.local_addr().unwrap(), &name, RecordType::A), serve);
+            assert_eq!(found.is_err(), is_error, "{code}");
+        }
     }
 
     #[test]

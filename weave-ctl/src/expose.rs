@@ -71,7 +71,7 @@ pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
     let addrs = add(wanted, options.as_slice(), context).await?;
     if let Some(name) = &args.name {
         for cidr in &addrs {
-            Names::for_owner(context, OWNER).add(cidr.ip(), name).await;
+            Names::for_owner(context, OWNER).add(cidr.ip(), name).await?;
         }
     }
     out(&address::line(&addrs));
@@ -152,7 +152,7 @@ pub(super) async fn remove(
             kept.push(*cidr);
             continue;
         }
-        names.remove(cidr.ip(), None).await;
+        super::names::warn(names.remove(Some(cidr.ip()), None).await);
         for cidr in ipv4(&[*cidr]) {
             owner(context).free(cidr).await?;
         }

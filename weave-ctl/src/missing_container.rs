@@ -9,6 +9,7 @@ use weave_net::{NetError, Netlink, ps};
 use weave_types::address::Cidr;
 
 use super::client::segment;
+use super::names::Names;
 use super::owner::Owners;
 use super::{Context, Failure, Outcome};
 
@@ -86,25 +87,18 @@ impl MissingContainer {
             let path = format!("/ip/{}", segment(&self.id));
             context.env.client().call("DELETE", &path, &[]).await?;
         }
-        self.remove_names(context, &[], None).await;
-        Ok(())
+        self.remove_names(context, &[], None).await
     }
 
     /// Removes the container's DNS records that match. Empty `addresses`, or no `fqdn`, match all records.
-    pub async fn remove_names(&self, context: &Context, addresses: &[IpAddr], fqdn: Option<&str>) {
-        let path = format!("/name/{}", segment(&self.id));
-        let query = fqdn.map_or_else(String::new, |fqdn| format!("?fqdn={}", segment(fqdn)));
-        let paths: Vec<String> = match addresses {
-            [] => vec![path],
-            some => some.iter().map(|address| format!("{path}/{address}")).collect(),
-        };
-        for path in paths {
-            // An error is ignored, because WeaveDNS may be off.
-            let _ = context
-                .env
-                .client()
-                .request("DELETE", &format!("{path}{query}"), &[])
-                .await;
+    pub async fn remove_names(&self, context: &Context, addresses: &[IpAddr], fqdn: Option<&str>) -> Outcome {
+        let names = Names::for_owner(context, &self.id);
+        if addresses.is_empty() {
+            return names.remove(None, fqdn).await;
         }
+        for address in addresses {
+            names.remove(Some(*address), fqdn).await?;
+        }
+        Ok(())
     }
 }

@@ -4,9 +4,12 @@ use std::net::IpAddr;
 
 use weave_docker::container::Resolved;
 
-use super::client::{Client, Reply, RequestError, segment};
+use super::client::{Client, DISABLED, segment};
 use super::owner::check_alive;
-use super::{Context, note};
+use super::{Context, Outcome, note};
+
+/// Exit status of a request that no daemon has accepted (cli.md 1.2).
+const NO_DAEMON: u8 = 7;
 
 /// Names of one owner: a container, `weave:extern` (names that belong to no container) or `weave:expose` (this host).
 pub(super) struct Names {
@@ -34,27 +37,34 @@ impl Names {
         }
     }
 
-    /// Adds a name. Errors are ignored, because WeaveDNS may be off (cli.md 4.8, 4.11). The exception is a daemon that
-    /// cannot save the name: the reason is then printed, and the result is false.
-    pub async fn add(&self, address: IpAddr, fqdn: &str) -> bool {
+    /// Adds a name. Does nothing if WeaveDNS is off (cli.md 4.8, 4.11).
+    pub async fn add(&self, address: IpAddr, fqdn: &str) -> Outcome {
         let mut form = vec![("fqdn", fqdn)];
         form.extend(check_alive(self.in_docker));
-        let path = format!("{}/{address}", self.path);
-        is_saved(self.client.request("PUT", &path, &form).await)
+        self.call("PUT", &format!("/{address}"), &form).await
     }
 
-    /// Removes a name, or all names at that address. Errors are handled as in [`Self::add`].
-    pub async fn remove(&self, address: IpAddr, fqdn: Option<&str>) -> bool {
+    /// Removes the names that match; `None` matches all. Does nothing if WeaveDNS is off.
+    pub async fn remove(&self, address: Option<IpAddr>, fqdn: Option<&str>) -> Outcome {
+        let address = address.map_or_else(String::new, |address| format!("/{address}"));
         let query = fqdn.map_or_else(String::new, |fqdn| format!("?fqdn={}", segment(fqdn)));
-        let path = format!("{}/{address}{query}", self.path);
-        is_saved(self.client.request("DELETE", &path, &[]).await)
+        self.call("DELETE", &format!("{address}{query}"), &[]).await
+    }
+
+    async fn call(&self, method: &str, rest: &str, form: &[(&str, &str)]) -> Outcome {
+        let path = format!("{}{rest}", self.path);
+        match self.client.call(method, &path, form).await {
+            Err(failure) if failure.code != DISABLED => Err(failure),
+            _ => Ok(()),
+        }
     }
 }
 
-fn is_saved(answer: Result<Reply, RequestError>) -> bool {
-    let refused = answer.ok().filter(|reply| reply.status == 503);
-    if let Some(reply) = &refused {
-        note(reply.body.trim_end());
+/// Prints why a name was not changed, for commands that have done their main work and need no daemon for it.
+pub(super) fn warn(changed: Outcome) {
+    if let Err(failure) = changed
+        && failure.code != NO_DAEMON
+    {
+        note(failure.text.trim_end());
     }
-    refused.is_none()
 }

@@ -235,7 +235,7 @@ async fn register_host_name(report: &Report, context: &Context) -> Result<String
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let name = format!("{label}.{}", dns.domain.trim_end_matches('.'));
     for address in addresses {
-        Names::for_owner(context, OWNER).add(address.into(), &name).await;
+        crate::names::warn(Names::for_owner(context, OWNER).add(address.into(), &name).await);
     }
     Ok(name)
 }

@@ -25,7 +25,7 @@ struct RunningContainer<'a> {
 
 impl<'a> Docker<'a> {
     fn start(host: &'a Host) -> Result<Self> {
-        let engine = Engine::start_with_bridge(host)?;
+        let engine = Engine::start(host)?;
         Ok(Self { host, engine })
     }
 

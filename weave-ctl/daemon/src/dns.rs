@@ -1,13 +1,13 @@
 //! Starts the WeaveDNS server and keeps it informed about the host's addresses (control.md 2.4).
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Context;
 use weave_dns::answer::LocalDomain;
 use weave_dns::server::{Config, Handle, Listen, PORT, Server};
 use weave_dns::zone::SharedZone;
 use weave_net::link::container_bridges;
-use weave_net::{NetError, Netlink, bridge};
+use weave_net::{NetError, Netlink, bridge, underlay};
 use weave_types::address::Cidr;
 
 use super::core::Daemon;
@@ -53,8 +53,16 @@ async fn update_addresses(server: &Handle, options: &LaunchOptions, nl: &Netlink
         containers.extend(nl.addresses(bridge.index).await?);
     }
     containers.extend(options.ipam.iter().map(|ipam| ipam.range));
-    let (exposed, containers) = (subnets(&exposed), subnets(&containers));
-    server.set_addresses(docker, exposed, containers).await;
+    // Any address of the host may be the source of its own queries: Docker's masquerading rule replaces the address of
+    // its bridge by another one, even on the loopback interface. No other machine gains from forging such an address,
+    // because the response does not leave the host.
+    let own = underlay::addresses(nl).await?.into_iter();
+    let own = own.filter_map(|(_, address)| match address {
+        IpAddr::V4(address) => Some((address, Ipv4Addr::BROADCAST)),
+        IpAddr::V6(_) => None,
+    });
+    let clients = subnets(&containers).into_iter().chain(own).collect();
+    server.set_addresses(docker, subnets(&exposed), clients).await;
     Ok(())
 }
 

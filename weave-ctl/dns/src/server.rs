@@ -112,8 +112,8 @@ pub(crate) type Subnet = (Ipv4Addr, Ipv4Addr);
 pub(super) struct ClientNetworks {
     /// Addresses of the weave bridge.
     bridge: Vec<Subnet>,
-    /// Other subnets with containers, on this host or another.
-    containers: Vec<Subnet>,
+    /// Other subnets with containers, on this host or another, and the single addresses of this host.
+    others: Vec<Subnet>,
     /// True if clients outside these subnets may resolve the names of this cluster too. Set if the user chose the
     /// listening address, and with it who can reach the server.
     open: bool,
@@ -131,7 +131,7 @@ impl ClientNetworks {
         let is_trusted = subnet.is_some()
             || client.is_loopback()
             || local_address == Some(client)
-            || self.containers.iter().any(|subnet| within(&subnet));
+            || self.others.iter().any(|subnet| within(&subnet));
         let access = match (is_trusted, self.open) {
             (true, _) => Access::Full,
             (false, true) => Access::Local,
@@ -223,21 +223,16 @@ impl Handle {
         self.0.counters.counts()
     }
 
-    /// Sets the address of Docker's bridge, the addresses of the weave bridge, and other subnets with containers.
+    /// Sets the address of Docker's bridge, the addresses of the weave bridge, and the subnets of other clients.
     /// Clients in a subnet of the weave bridge get addresses of the same subnet first. With [`Listen::Follow`], starts
     /// and stops listeners to match the addresses of both bridges; without Docker, the loopback address takes the place
     /// of its bridge. Must be called inside a tokio runtime.
-    pub async fn set_addresses(
-        &self,
-        docker: Option<Ipv4Addr>,
-        bridge: Vec<Subnet>,
-        containers: Vec<Subnet>,
-    ) {
+    pub async fn set_addresses(&self, docker: Option<Ipv4Addr>, bridge: Vec<Subnet>, others: Vec<Subnet>) {
         let wanted = bridge.iter().map(|(address, _)| *address);
         let wanted = wanted.chain([docker.unwrap_or(Ipv4Addr::LOCALHOST)]).collect();
         *self.0.networks.write().unwrap_or_else(PoisonError::into_inner) = ClientNetworks {
             bridge,
-            containers,
+            others,
             open: matches!(self.0.listen, Listen::At(_)),
         };
         if let Listen::Follow(port) = self.0.listen {

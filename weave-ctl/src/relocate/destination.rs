@@ -113,9 +113,11 @@ pub(super) async fn restore(
     // The container already serves its clients. Later errors must not fail the move, because the source would then
     // restore the outdated checkpoint.
     for (_, address, name) in &manifest.names {
-        Names::for_container(context, &container)
-            .add(*address, name)
-            .await;
+        crate::names::warn(
+            Names::for_container(context, &container)
+                .add(*address, name)
+                .await,
+        );
     }
     for port in ps::host_ends(&nl, &container.ns).await.unwrap_or_default() {
         if let Err(error) = bandwidth::set(&nl, &port, manifest.bandwidth).await {

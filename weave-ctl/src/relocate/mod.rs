@@ -116,9 +116,11 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
         return saved.map(drop);
     }
     for (owner, address, name) in &manifest.names {
-        Names::for_owner(context, owner)
-            .remove(*address, Some(name))
-            .await;
+        crate::names::warn(
+            Names::for_owner(context, owner)
+                .remove(Some(*address), Some(name))
+                .await,
+        );
     }
     note(&format!("Restoring {name} on {host} ..."));
     let moved = match saved {

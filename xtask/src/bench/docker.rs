@@ -42,7 +42,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     println!("{}", super::machine()?);
     let lab = super::paths::for_benchmark(Plan::mesh(1)).build("bench-docker")?;
     let host = lab.host(1)?;
-    let engine = Engine::start_with_bridge(host)?;
+    let engine = Engine::start(host)?;
     let dns = ["--dns-listen-address=172.17.0.1:53", "--resolv-conf=/dev/null"];
     engine.launch(&[&dns[..], &["--ipalloc-init=consensus=1"]].concat())?;
 
