@@ -57,7 +57,7 @@ enum Task {
         /// Also run the tests with a Kubernetes cluster
         #[arg(long, conflicts_with_all = ["name", "kernel", "kubernetes"])]
         all: bool,
-        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the short group `smoke`
+        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke` or `datapaths`
         #[arg(long, value_delimiter = ',')]
         kernel: Vec<Kernel>,
         /// Architecture of the virtual machines

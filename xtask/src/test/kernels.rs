@@ -14,14 +14,29 @@ use crate::setup;
 use crate::shell::{heading, root};
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
 
-/// Name of the group of tests that `.ci/run` runs.
-const SMOKE: &str = "smoke";
-/// Members of that group.
-const SMOKE_TESTS: &[&str] = &[
-    "kernel",
-    "esp::nothing_is_in_clear_from_launch_to_reset",
-    "ovs::a_host_without_bpf_uses_open_vswitch",
-];
+/// Tests that `.ci/run` runs on another kernel. That kernel was chosen for them, so a skipped test counts as failed.
+struct Group {
+    name: &'static str,
+    /// Files and tests.
+    members: &'static [&'static str],
+}
+
+/// Short group for the oldest kernel, and for the table.
+const SMOKE: Group = Group {
+    name: "smoke",
+    members: &[
+        "kernel",
+        "esp::nothing_is_in_clear_from_launch_to_reset",
+        "ovs::a_host_without_bpf_uses_open_vswitch",
+    ],
+};
+/// Paths that the hosts of users take by default or as a fallback, but for which a developer's kernel may lack support.
+const DATAPATHS: Group = Group {
+    name: "datapaths",
+    members: &["esp", "netkit", "ovs"],
+};
+/// Tests of the groups that may be skipped, each with the only reason that is accepted. Say in a comment why.
+const MAY_SKIP: &[(&str, &str)] = &[];
 /// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
 const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
@@ -32,7 +47,7 @@ const TABLE: &str = "docs/kernels.md";
 pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> ExitCode {
     let start = Instant::now();
     let mut results = Results::default();
-    let name = if table { Some(SMOKE) } else { name };
+    let name = if table { Some(SMOKE.name) } else { name };
     for kernel in kernels {
         let label = format!("{kernel} {arch}");
         heading(&format!("Linux {label}"));
@@ -61,22 +76,23 @@ struct Run {
 
 impl Run {
     fn tests(&mut self, kernel: Kernel, arch: Arch, name: Option<&str>) -> Result<()> {
-        let selections = match name {
-            None => vec![Selection::end_to_end()],
-            Some(SMOKE) => SMOKE_TESTS
-                .iter()
-                .copied()
-                .map(Selection::find)
-                .collect::<Result<_>>()?,
-            Some(two_machines::NAME) => Vec::new(),
-            Some(name) => vec![Selection::find(name)?],
+        let group = [SMOKE, DATAPATHS]
+            .into_iter()
+            .find(|group| name == Some(group.name));
+        let selections = match (name, &group) {
+            (_, Some(group)) => {
+                (group.members.iter().copied().map(Selection::find)).collect::<Result<_>>()?
+            }
+            (None, _) => vec![Selection::end_to_end()],
+            (Some(two_machines::NAME), _) => Vec::new(),
+            (Some(name), _) => vec![Selection::find(name)?],
         };
         setup::run(setup::Detail::Changes)?;
-        if name.is_none() {
+        if name.is_none_or(|name| name == DATAPATHS.name) {
             setup::install_test_programs();
         }
         let guest = Guest::prepare(kernel, arch)?;
-        if name != Some(SMOKE)
+        if name != Some(SMOKE.name)
             && let Err(error) = unpack_open_vswitch()
         {
             println!("  left out: {error:#}");
@@ -106,28 +122,25 @@ impl Run {
             let all = binary.tests_in(&mut machine)?;
             tests.extend(all.into_iter().filter(|test| selection.has(test)));
         }
-        ensure!(
-            !tests.is_empty(),
-            "no test is called {}",
-            name.unwrap_or_default()
-        );
+        for selection in &selections {
+            let is_found = tests.iter().any(|test| selection.has(test));
+            ensure!(is_found, "no test is called {}", selection.name);
+        }
         for (number, test) in (1..).zip(&tests) {
             println!("{number:>5}/{} {}", tests.len(), test.name());
-            self.test(&mut machine, test)?;
+            self.test(&mut machine, test, group.is_some())?;
         }
-        // On a host without ESP, nothing else would notice that ESP is no longer tested.
-        let is_skipped = |done: &FinishedTest| matches!(done.outcome, Outcome::Skipped(_));
-        ensure!(
-            name != Some(SMOKE) || !self.done.iter().any(is_skipped),
-            "a test of the smoke group was skipped, although Debian's kernels have all that it needs"
-        );
         Ok(())
     }
 
-    fn test(&mut self, machine: &mut Machine, test: &Test) -> Result<()> {
+    fn test(&mut self, machine: &mut Machine, test: &Test, must_run: bool) -> Result<()> {
         let (start, mut output) = (Instant::now(), String::new());
         let code = machine.stream(&test.script(), TIMEOUT, |line| output.extend([line, "\n"]));
-        let outcome = Outcome::from_output(matches!(code, Ok(0)), &output);
+        let mut outcome = Outcome::from_output(matches!(code, Ok(0)), &output);
+        if must_run && let Some(why) = wrongly_skipped(&test.name(), &outcome, &output, MAY_SKIP) {
+            output += &why;
+            outcome = Outcome::Failed;
+        }
         if outcome == Outcome::Failed {
             println!("\n{output}");
         }
@@ -170,5 +183,40 @@ impl Run {
         lines.retain(|line| !line.starts_with(&own));
         lines.insert(at, &row);
         Ok(fs::write(root().join(TABLE), lines.join("\n") + "\n")?)
+    }
+}
+
+/// Returns a message if a test has ended without a failure, but has not run, and `allowed` does not excuse that.
+fn wrongly_skipped(test: &str, outcome: &Outcome, output: &str, allowed: &[(&str, &str)]) -> Option<String> {
+    let reason = match outcome {
+        Outcome::Skipped(reason) if !allowed.contains(&(test, reason)) => reason,
+        Outcome::Passed if !output.contains("test result: ok. 1 passed") => "it has reported no result",
+        _ => return None,
+    };
+    Some(format!(
+        "{test} must run on this kernel, but was skipped: {reason}. Provide what it needs, or add it to MAY_SKIP in {}",
+        file!()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_listed_test_may_be_skipped_and_only_for_its_reason() {
+        let result = "test result: ok. 1 passed; 0 failed";
+        for (test, output, is_wrong) in [
+            ("a", result.to_owned(), false),
+            ("a", format!("SKIPPED a: needs Docker\n{result}"), false),
+            ("a", format!("SKIPPED a: needs root\n{result}"), true),
+            ("b", format!("SKIPPED b: needs Docker\n{result}"), true),
+            ("b", "test b ... ignored".to_owned(), true),
+            ("b", "test result: ok. 0 passed; 0 failed".to_owned(), true),
+        ] {
+            let outcome = Outcome::from_output(true, &output);
+            let found = wrongly_skipped(test, &outcome, &output, &[("a", "needs Docker")]);
+            assert_eq!(found.is_some(), is_wrong, "{test}: {output}");
+        }
     }
 }

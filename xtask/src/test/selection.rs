@@ -34,7 +34,7 @@ struct Target {
 pub struct Selection {
     /// `MODULE::FUNCTION`, or the beginning or end of that; empty for all tests in `binaries` except those of
     /// Kubernetes.
-    name: String,
+    pub name: String,
     /// Cargo options for the necessary builds, one list per binary.
     pub binaries: Vec<Vec<String>>,
     /// True if some of the tests run the programs of the workspace.
