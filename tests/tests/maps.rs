@@ -87,7 +87,7 @@ fn the_daemon_repairs_its_bpf_maps() {
         check_repairs::<4, 520>(host, "FLOODS", 0..0)?;
         check_repairs::<16, 8>(host, "SENDERS", 0..0)?;
         one.container.wait_ping(two.ip)?;
-        check_repairs::<4, 304>(host, "SOURCES", 0..0)?;
+        check_repairs::<4, { size_of::<weave_common::Source>() }>(host, "SOURCES", 0..0)?;
         // Bytes 4..8 are `MacEntry::last_seen_s`.
         check_repairs::<8, 12>(host, "MACS", 4..8)?;
         one.container.wait_ping(two.ip)?;

@@ -7,6 +7,8 @@ mod attacks;
 mod cases;
 #[path = "policy/commands.rs"]
 mod commands;
+#[path = "policy/images.rs"]
+mod images;
 #[path = "policy/life.rs"]
 mod life;
 #[path = "policy/pods.rs"]

@@ -280,6 +280,11 @@ impl LabelArgs {
                     port,
                     name: name(container),
                     labels,
+                    inherited: container
+                        .docker
+                        .iter()
+                        .flat_map(|docker| docker.inherited_labels())
+                        .collect(),
                 },
             )
             .await;

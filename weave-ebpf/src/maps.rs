@@ -10,6 +10,9 @@ use weave_common::{
 
 use crate::packet::Size;
 
+/// Flag of maps that take memory only for the entries that they have.
+const ON_DEMAND: usize = aya_ebpf::bindings::BPF_F_NO_PREALLOC as usize;
+
 /// Configuration of the programs.
 #[btf_map]
 pub static CONFIG: Array<Config, 1> = Array::new();
@@ -36,7 +39,7 @@ pub static SENDERS: HashMap<Ipv6, Sender, { MAX_PEERS as usize }> = HashMap::new
 
 /// Source addresses allowed at each port, by interface index. Ports without an entry are not checked.
 #[btf_map]
-pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }> = HashMap::new();
+pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
 
 /// ID of the network namespace behind each port, by interface index. Filled only with [`Config::HOST_NAT`].
 #[btf_map]

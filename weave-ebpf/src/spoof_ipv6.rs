@@ -93,7 +93,7 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
 #[inline(always)]
 pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
     let mut i = 0;
-    while i <= MAX_SOURCE_IPS && i < source.count_ipv6 as usize {
+    while i < MAX_SOURCE_IPS && i < source.count_ipv6 as usize {
         if source.ipv6[i] == ip {
             return true;
         }

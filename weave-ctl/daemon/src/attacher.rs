@@ -307,7 +307,7 @@ impl Attacher {
             }
         };
         let recorded = self.context.attachments.get(id).await;
-        let requested = resolved.uses_wait_program().then(|| {
+        let requested = resolved.waits_for_weave().then(|| {
             rules::requested_addresses(
                 &resolved.network_mode,
                 &resolved.env,
@@ -361,7 +361,10 @@ impl Attacher {
         let mut addrs = Vec::new();
         if let Some(requested) = &job.requested {
             for (word, request) in requested.requests().map_err(|e| e.to_string())? {
-                let taken = self.acquire_address(id, request, &previous).await;
+                let taken = match self.check_request_of_image(&job.resolved, request).await {
+                    Ok(()) => self.acquire_address(id, request, &previous).await,
+                    Err(why) => Err(why),
+                };
                 addrs.push(taken.map_err(|why| format!("for \"{word}\": {}", why.trim_end()))?);
             }
         }
@@ -456,6 +459,17 @@ impl Attacher {
             }
         }
         Ok(())
+    }
+
+    /// Refuses an address that is in use, if the container's image has chosen it.
+    async fn check_request_of_image(&self, found: &Resolved, request: AddressRequest) -> Result<(), String> {
+        match (request, &found.docker) {
+            (AddressRequest::Exact(address), Some(docker)) if docker.inherits_addresses() => {
+                let own = (docker.name.clone(), docker.id.clone());
+                policy::check_unused(&self.context.nl, &self.context.events, own, address.ip()).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Claims the requested address, or allocates one. An address in `previous` is preferred to a new one.

@@ -27,7 +27,7 @@ use weave_policy::world::{LocalPort, World};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-pub(crate) use admit::attach;
+pub(crate) use admit::{attach, check_unused};
 use discover::Discovery;
 pub(crate) use kernel::Enforced;
 use kernel::{Kernel, Outcome};

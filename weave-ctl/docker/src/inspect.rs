@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use weave_net::bandwidth::Limits;
 
+use crate::image::ImageConfig;
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
 
 /// Folder in containers at which the wait program is mounted (control.md 4.4).
@@ -24,8 +24,12 @@ pub struct DockerContainer {
     pub id: String,
     /// Name without its leading slash; empty if the engine gives none.
     pub name: String,
-    /// Labels of the container and its image.
+    /// Labels of the container and its image; see [`Self::inherited_labels`].
     pub labels: BTreeMap<String, String>,
+    /// ID of the image.
+    pub(crate) image_id: String,
+    /// Settings of the image; `None` if they are unknown.
+    pub(crate) image: Option<ImageConfig>,
     /// True while the main process runs.
     pub running: bool,
     /// True between two runs, while Docker's restart policy is about to start the container again.
@@ -50,7 +54,7 @@ pub struct DockerContainer {
     pub env: Vec<String>,
     /// Program and first arguments; the command follows them.
     pub(crate) entrypoint: Vec<String>,
-    /// True if the folder of the wait program is mounted.
+    /// True if the folder of the wait program is mounted, other than by a `VOLUME` of the image.
     pub(crate) has_wait_mount: bool,
     /// Endpoints on Docker networks.
     pub(crate) endpoints: Vec<NetworkEndpoint>,
@@ -72,7 +76,14 @@ pub(crate) struct NetworkEndpoint {
 }
 
 impl DockerContainer {
-    /// True if the container was created through the Docker API proxy: its entrypoint starts with the wait program.
+    /// True if the container was created through the Docker API proxy. The entrypoint alone is no evidence, because an
+    /// image could join the network by choosing it.
+    #[must_use]
+    pub fn waits_for_weave(&self) -> bool {
+        self.uses_wait_program() && self.has_wait_mount
+    }
+
+    /// True if the container's entrypoint starts with the wait program.
     #[must_use]
     pub fn uses_wait_program(&self) -> bool {
         self.entrypoint
@@ -101,18 +112,6 @@ impl DockerContainer {
         (!host.is_empty() && !domain.is_empty()).then(|| name.to_owned())
     }
 
-    /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a rate.
-    ///
-    /// # Errors
-    /// A message for the user if a label is invalid.
-    pub fn bandwidth(&self) -> Result<Option<Limits>, String> {
-        let label = |name| self.labels.get(name).map(String::as_str);
-        let limits = label("weave.rate").map(|rate| Limits::parse(rate, label("weave.burst")));
-        limits
-            .transpose()
-            .map_err(|why| format!("label weave.rate or weave.burst: {why}"))
-    }
-
     /// True unless the container was created with `WEAVE_DNS=none`.
     #[must_use]
     pub(crate) fn wants_dns(&self) -> bool {
@@ -135,6 +134,8 @@ struct InspectResponse {
     id: String,
     #[serde(default)]
     name: String,
+    #[serde(default)]
+    image: String,
     #[serde(default)]
     state: State,
     #[serde(default)]
@@ -197,6 +198,9 @@ struct NetworkSettings {
 #[serde(rename_all = "PascalCase", default)]
 struct Mount {
     destination: String,
+    r#type: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
 }
 
 impl From<InspectResponse> for DockerContainer {
@@ -204,12 +208,15 @@ impl From<InspectResponse> for DockerContainer {
         let text = |t: String| Some(t).filter(|t| !t.is_empty());
         let path = |t: String| Some(PathBuf::from(t)).filter(|p| p.is_absolute());
         let mut mounts = wire.mounts.iter().flatten();
-        let mounted = mounts.any(|mount| mount.destination == WAIT_MOUNT);
+        let mounted = mounts
+            .any(|mount| mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable));
         let networks = wire.network_settings.networks.into_iter().flatten();
         Self {
             id: wire.id,
             name: wire.name.trim_start_matches('/').to_owned(),
             labels: wire.config.labels.unwrap_or_default(),
+            image_id: wire.image,
+            image: None,
             running: wire.state.running && !wire.state.restarting,
             restarting: wire.state.restarting,
             pid: u32::try_from(wire.state.pid).ok().filter(|pid| *pid != 0),

@@ -8,6 +8,7 @@ pub mod endpoint;
 pub mod events;
 pub mod hosts;
 pub mod http;
+mod image;
 mod inspect;
 mod lookup;
 pub mod plugin;

@@ -5,6 +5,7 @@ use serde::Deserialize;
 use weave_net::NetError;
 
 use super::client::{self, Failure, default_host};
+use super::image::ImageResponse;
 use super::inspect::DockerContainer;
 
 /// State of a container, as the Docker engine reports it.
@@ -51,7 +52,7 @@ pub async fn has_ended(host: &str, id: &str) -> bool {
 
 /// Returns the state of a container at the engine `host`.
 pub async fn container_state(host: &str, id: &str) -> ContainerState {
-    match inspect(host, id).await {
+    match inspect_alone(host, id).await {
         Ok(found) if found.running => ContainerState::Running(found.pid.unwrap_or_default()),
         Ok(_) => ContainerState::Stopped,
         Err(Failure::NotFound(_)) => ContainerState::Missing,
@@ -67,8 +68,26 @@ pub async fn kill(host: &str, id: &str) -> Result<(), NetError> {
     }
 }
 
-/// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
+/// Inspects a container and its image. An image that the engine does not describe, for example a deleted one, stays
+/// unknown.
 pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, Failure> {
+    let mut container = inspect_alone(host, name_or_id).await?;
+    if container.may_inherit() {
+        match client::get::<ImageResponse>(host, &format!("/images/{}/json", container.image_id)).await {
+            Ok(image) => container.image = Some(image.config.unwrap_or_default()),
+            Err(Failure::NotFound(why) | Failure::Refused(why)) => {
+                tracing::warn!(
+                    "the labels of container {name_or_id} grant nothing, because its image cannot be inspected: {why}"
+                );
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(container)
+}
+
+/// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
+async fn inspect_alone(host: &str, name_or_id: &str) -> Result<DockerContainer, Failure> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
     if name_or_id.bytes().all(|b| b == b'.') || !name_or_id.bytes().all(plain) {
         return Err(Failure::NotFound("no such container".to_owned()));
@@ -141,7 +160,7 @@ mod tests {
             let answer = match name.as_str() {
                 "web" => json!({"Id": id, "State": {"Running": true, "Pid": 4711},
                     "Config": {"Hostname": "web", "Domainname": "weave.local", "Env": ["WEAVE_CIDR=none"],
-                        "Entrypoint": ["/w/w", "sh"]},
+                        "Entrypoint": ["/w/w", "sh"], "Labels": {"app": "web"}},
                     "HostConfig": {"NetworkMode": "bridge", "ExtraHosts": ["db:10.0.0.1"], "Dns": null},
                     "HostsPath": "/d/hosts", "ResolvConfPath": ""}),
                 "again" => json!({"Id": id, "State": {"Running": true, "Restarting": true, "Pid": 0}}),
@@ -173,7 +192,11 @@ mod tests {
         let web = resolve_at(&host, "web").await.unwrap();
         assert_eq!(web.id.len(), 64);
         assert_eq!((web.running, web.pid), (true, Some(4711)));
-        assert!(web.uses_wait_program());
+        assert!(web.uses_wait_program() && !web.waits_for_weave());
+        assert!(
+            web.inherited_labels().contains("app"),
+            "the engine does not describe the image"
+        );
         assert_eq!(web.hostname.as_deref(), Some("web"));
         assert_eq!(web.domain.as_deref(), Some("weave.local"));
         assert_eq!(web.fqdn().as_deref(), Some("web.weave.local"));

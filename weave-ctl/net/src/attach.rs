@@ -280,8 +280,8 @@ async fn configure<F: Future<Output = Result<(), String>>>(
     }
     let identity = match &known {
         // Addresses that are neither stored nor requested were added by the container itself, and are not permitted.
-        Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
-        None => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip)),
+        Some(known) if known.addrs.is_some() => known.with(addrs.iter().map(IpNetwork::ip)),
+        _ => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip)),
     };
     current.retain(|address| identity.allows(address.ip()));
     // An interface without a stored identity, as Weave Net leaves it, gets one only together with a new address.

@@ -4,18 +4,25 @@
 //! ```text
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1 10.32.0.2 ::2      also fd12:3456:789a::2
-//! weave 0a:1b:2c:3d:4e:5f *                      any address: too many for an alias
+//! weave 0a:1b:2c:3d:4e:5f *                      any address; written only by earlier versions
 //! ```
 //!
 //! The first half of an IPv6 address is omitted if it is the same as that of the IPv6 address before.
+//!
+//! Addresses for which the alias has no room are in alternative names of the interface, such as
+//! `weave1f-10.32.0.30,10.32.0.31` with the hexadecimal interface index. [`Link::alias`] includes them.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
-use netlink_packet_route::link::LinkAttribute;
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use netlink_packet_route::link::{LinkAttribute, Prop};
 use rtnetlink::LinkUnspec;
 use weave_common::MAX_SOURCE_IPS;
 use weave_types::address::Address;
 
+use super::link::Link;
+use super::netlink::RequestKind;
 use super::{Mac, NetError, Netlink, mac_text, parse_mac};
 
 /// Prefix of aliases written by weave. Other aliases are ignored.
@@ -24,6 +31,11 @@ const PREFIX: &str = "weave ";
 const ANY: &str = "*";
 /// Maximum length of an alias in bytes (`IFALIASZ`, with the terminating zero).
 const MAX_LEN: usize = 255;
+/// Maximum length of an alternative name in bytes (`ALTIFNAMSIZ`, with the terminating zero).
+const MAX_NAME_LEN: usize = 127;
+/// Maximum number of alternative names with addresses. The kernel lists no interfaces at all to many programs if the
+/// description of one exceeds about 3,700 bytes, and a change needs room for a few more names.
+const MAX_NAMES: usize = 10;
 /// Bits of an IPv6 address that identify its interface.
 const INTERFACE_ID_MASK: u128 = u64::MAX as u128;
 
@@ -38,15 +50,13 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Creates the identity of an interface with the given addresses. If they are too many for an alias, all addresses
-    /// are allowed.
+    /// Creates the identity of an interface with the given addresses.
     #[must_use]
     pub fn new(mac: Mac, addrs: impl IntoIterator<Item = IpAddr>) -> Self {
-        let addrs: Vec<IpAddr> = addrs.into_iter().collect();
-        let fits = fits_bpf_limit(&addrs) && alias(mac, Some(&addrs)).len() <= MAX_LEN;
+        let mut seen = BTreeSet::new();
         Self {
             mac,
-            addrs: fits.then_some(addrs),
+            addrs: Some(addrs.into_iter().filter(|addr| seen.insert(*addr)).collect()),
         }
     }
 
@@ -69,18 +79,13 @@ impl Identity {
     /// Returns a copy with additional addresses.
     #[must_use]
     pub(crate) fn with(&self, more: impl IntoIterator<Item = IpAddr>) -> Self {
-        let Some(mut addrs) = self.addrs.clone() else {
-            return self.clone();
-        };
-        for addr in more {
-            if !addrs.contains(&addr) {
-                addrs.push(addr);
-            }
+        match &self.addrs {
+            Some(addrs) => Self::new(self.mac, addrs.iter().copied().chain(more)),
+            None => self.clone(),
         }
-        Self::new(self.mac, addrs)
     }
 
-    /// Formats the identity as an interface alias.
+    /// Formats the identity as [`Link::alias`].
     #[must_use]
     pub(crate) fn to_alias(&self) -> String {
         alias(self.mac, self.addrs.as_deref())
@@ -95,49 +100,144 @@ impl Identity {
         if words == [ANY] {
             return Some(Self { mac, addrs: None });
         }
-        let mut network = 0;
-        let addrs: Option<Vec<IpAddr>> = words.iter().map(|word| parse(word, &mut network)).collect();
-        let addrs = addrs.filter(|addrs| fits_bpf_limit(addrs))?;
-        Some(Self {
-            mac,
-            addrs: Some(addrs),
-        })
+        Some(Self::new(mac, parse_all(words)?))
     }
 
-    /// Stores the identity as the alias of the interface with this index.
+    /// Stores the identity at the interface with this index. Addresses that were stored before and are still wanted
+    /// are permitted all the time.
+    ///
+    /// # Errors
+    /// If an address cannot be stored, and so could not be validated. Nothing is changed then.
     pub async fn write(&self, nl: &Netlink, index: u32) -> Result<(), NetError> {
-        let change = LinkUnspec::new_with_index(index)
-            .append_extra_attribute(LinkAttribute::IfAlias(self.to_alias()))
-            .build();
-        nl.change_link("store the addresses of the container", change)
-            .await
+        const ACTION: &str = "store the addresses of the container";
+        let old = nl
+            .link_by_index(index)
+            .await?
+            .map(|link| link.address_names)
+            .unwrap_or_default();
+        let (alias, names) = self.lay_out(index, &old).map_err(NetError::NotAdmitted)?;
+        let change = |attribute| {
+            LinkUnspec::new_with_index(index)
+                .append_extra_attribute(attribute)
+                .build()
+        };
+        let without = |all: &[String], others: &[String]| -> Vec<Prop> {
+            let rest = all.iter().filter(|name| !others.contains(name));
+            rest.cloned().map(Prop::AltIfName).collect()
+        };
+        let (added, removed) = (without(&names, &old), without(&old, &names));
+        if !added.is_empty() {
+            let add = Message::NewLinkProp(change(LinkAttribute::PropList(added)));
+            nl.request(ACTION, RequestKind::Create, add).await?;
+        }
+        nl.change_link(ACTION, change(LinkAttribute::IfAlias(alias)))
+            .await?;
+        if !removed.is_empty() {
+            let remove = Message::DelLinkProp(change(LinkAttribute::PropList(removed)));
+            nl.request(ACTION, RequestKind::Change, remove).await?;
+        }
+        Ok(())
+    }
+
+    /// Divides the addresses between the alias and alternative names. Full names in `old` are kept if possible.
+    fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), String> {
+        let Some(addrs) = &self.addrs else {
+            return Ok((self.to_alias(), Vec::new()));
+        };
+        // Such an address would be read as the second half of another one.
+        let is_half = |addr: &&IpAddr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK);
+        if let Some(addr) = addrs.iter().find(is_half) {
+            return Err(format!("a container cannot have the reserved address {addr}"));
+        }
+        let too_many = || {
+            format!(
+                "{} addresses are too many for source validation, which has room for about 100: give the container fewer",
+                addrs.len()
+            )
+        };
+        let ipv6 = addrs.iter().filter(|addr| addr.is_ipv6()).count();
+        if (ipv6 + 1).max(addrs.len() - ipv6) > MAX_SOURCE_IPS {
+            return Err(too_many());
+        }
+        let (first, rest) = take_fitting(addrs, MAX_LEN, |some| alias(self.mac, Some(some)));
+        let (prefix, mut rest, mut names) = (name_prefix(index), rest.to_vec(), Vec::new());
+        for name in old
+            .iter()
+            .filter(|name| name.len() > MAX_NAME_LEN - "255.255.255.255,".len())
+        {
+            let listed = parse_all(name.strip_prefix(&prefix).unwrap_or_default().split(','));
+            if let Some(listed) = listed.filter(|listed| listed.iter().all(|addr| rest.contains(addr))) {
+                rest.retain(|addr| !listed.contains(addr));
+                names.push(name.clone());
+            }
+        }
+        let mut rest = rest.as_slice();
+        while !rest.is_empty() {
+            let name;
+            (name, rest) = take_fitting(rest, MAX_NAME_LEN, |some| prefix.clone() + &words(some).join(","));
+            names.push(name);
+        }
+        match names.len() <= MAX_NAMES {
+            true => Ok((first, names)),
+            false => Err(too_many()),
+        }
     }
 }
 
-/// Returns whether the BPF programs can compare a source address with all of these.
-fn fits_bpf_limit(addrs: &[IpAddr]) -> bool {
-    let ipv6 = addrs.iter().filter(|addr| addr.is_ipv6()).count();
-    ipv6 <= MAX_SOURCE_IPS && addrs.len() - ipv6 <= MAX_SOURCE_IPS
+/// Returns the start of the alternative names with addresses. Names must be unique on a host.
+fn name_prefix(index: u32) -> String {
+    format!("weave{index:x}-")
+}
+
+/// Appends the addresses in the alternative names of an interface to its alias.
+pub(crate) fn complete(link: &mut Link, names: &[Prop]) {
+    let prefix = name_prefix(link.index);
+    for name in names {
+        if let Prop::AltIfName(name) = name
+            && let Some(listed) = name.strip_prefix(&prefix)
+        {
+            link.address_names.push(name.clone());
+            if let Some(alias) = link.alias.as_mut().filter(|alias| alias.starts_with(PREFIX)) {
+                *alias += &format!(" {}", listed.replace(',', " "));
+            }
+        }
+    }
+}
+
+/// Returns the text for as many of the first addresses as fit into `room` bytes, at least one, and the other addresses.
+fn take_fitting(addrs: &[IpAddr], room: usize, text: impl Fn(&[IpAddr]) -> String) -> (String, &[IpAddr]) {
+    let too_long = (2..=addrs.len()).find(|count| text(addrs.split_at(*count).0).len() > room);
+    let (some, rest) = addrs.split_at(too_long.map_or(addrs.len(), |count| count - 1));
+    (text(some), rest)
 }
 
 fn alias(mac: Mac, addrs: Option<&[IpAddr]>) -> String {
-    let mut text = format!("{PREFIX}{}", mac_text(mac));
-    let Some(addrs) = addrs else {
-        return format!("{text} {ANY}");
-    };
+    let mut all = vec![format!("{PREFIX}{}", mac_text(mac))];
+    all.extend(addrs.map_or_else(|| vec![ANY.to_owned()], words));
+    all.join(" ")
+}
+
+/// Formats addresses, IPv6 ones in their short form where possible.
+fn words(addrs: &[IpAddr]) -> Vec<String> {
     let mut network = 0;
-    for addr in addrs {
-        let mut shown = *addr;
-        if let IpAddr::V6(ip) = addr {
-            let bits = ip.to_bits();
-            if network != 0 && network == bits & !INTERFACE_ID_MASK {
-                shown = Ipv6Addr::from_bits(bits & INTERFACE_ID_MASK).into();
-            }
-            network = bits & !INTERFACE_ID_MASK;
-        }
-        text += &format!(" {shown}");
-    }
-    text
+    let word = |addr: &IpAddr| {
+        let IpAddr::V6(ip) = addr else {
+            return addr.to_string();
+        };
+        let before = std::mem::replace(&mut network, ip.to_bits() & !INTERFACE_ID_MASK);
+        let mask = if before == network {
+            INTERFACE_ID_MASK
+        } else {
+            u128::MAX
+        };
+        Ipv6Addr::from_bits(ip.to_bits() & mask).to_string()
+    };
+    addrs.iter().map(word).collect()
+}
+
+fn parse_all<'a>(words: impl IntoIterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
+    let mut network = 0;
+    words.into_iter().map(|word| parse(word, &mut network)).collect()
 }
 
 /// Parses one address of an alias. `network`: first half of the IPv6 address before it, or 0.
@@ -185,24 +285,48 @@ mod tests {
         }
     }
 
-    /// Eight pairs fit, even if their addresses are far from the start of the range.
+    /// Addresses are added one by one, and then removed from the front and from the middle.
     #[test]
-    fn many_addresses_fit_or_all_are_allowed() {
-        let pair = |i| format!("10.47.24{i}.254 fd12:3456:789a::f:f{i}fe ");
-        let pairs = Identity::new(MAC, ips(&(0..8).map(pair).collect::<String>()));
-        assert!(pairs.addrs.is_some());
-        let longest = Identity::new(MAC, ips(&"255.255.255.255 ".repeat(MAX_SOURCE_IPS)));
-        for full in [pairs, longest] {
-            assert!(full.to_alias().len() <= MAX_LEN);
-            assert_eq!(Identity::from_alias(&full.to_alias()), Some(full.clone()));
-            let many = full.with(ips("10.0.0.1 fd00:1111:2222:3333:4444:5555:6666:7777"));
-            assert_eq!(many.addrs, None);
-            assert_eq!(Identity::from_alias(&many.to_alias()), Some(many));
+    fn many_addresses_are_all_stored_or_refused() {
+        let pair = |i| format!("10.32.0.{i} fd12:3456:789a::{i:x} ");
+        let mut addrs = ips(&(1..=60).map(pair).collect::<String>());
+        let mut old = Vec::new();
+        let mut store = |addrs: &[IpAddr]| {
+            let (alias, names) = Identity::new(MAC, addrs.iter().copied())
+                .lay_out(7, &old)
+                .unwrap();
+            assert!(alias.len() <= MAX_LEN && names.iter().all(|name| name.len() <= MAX_NAME_LEN));
+            let mut link = Link {
+                index: 7,
+                alias: Some(alias),
+                ..Link::default()
+            };
+            complete(&mut link, &Vec::from_iter(names.into_iter().map(Prop::AltIfName)));
+            let read = Identity::from_alias(&link.alias.unwrap()).unwrap().addrs.unwrap();
+            assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
+            old = link.address_names;
+        };
+        (0..=addrs.len()).for_each(|count| store(&addrs[..count]));
+        while !addrs.is_empty() {
+            addrs.remove(addrs.len() % 2 * addrs.len() / 2);
+            store(&addrs);
         }
-        assert_eq!(
-            Identity::new(MAC, ips(&"0.0.0.1 ".repeat(MAX_SOURCE_IPS + 1))).addrs,
-            None
-        );
+        let numbered = |count, form: fn(usize) -> String| (1..=count).map(form).collect::<String>();
+        for (text, fits) in [
+            (numbered(100, |i| format!("192.168.{i}.1 ")), true),
+            (numbered(MAX_SOURCE_IPS + 1, |i| format!("1.0.0.{i} ")), false),
+            (
+                numbered(100, |i| format!("fd00:1111:2222:{i}:4444:5555:6666:7777 ")),
+                false,
+            ),
+            ("fd12::1 ::2".to_owned(), false),
+        ] {
+            assert_eq!(
+                Identity::new(MAC, ips(&text)).lay_out(7, &[]).is_ok(),
+                fits,
+                "{text}"
+            );
+        }
     }
 
     #[test]

@@ -41,8 +41,10 @@ pub struct Link {
     pub peer_nsid: Option<i32>,
     /// Bridge port state, if the device is a bridge port.
     pub port: Option<Port>,
-    /// Alias of the interface; see [`super::identity`].
+    /// Alias of the interface, continued by the addresses in `address_names`; see [`super::identity`].
     pub alias: Option<String>,
+    /// Alternative names with source addresses for which the kernel's alias has no room.
+    pub address_names: Vec<String>,
     /// VXLAN devices only: UDP port, and whether the tunnel key comes from packet metadata and IPv6 packets without UDP
     /// checksum are received.
     pub vxlan: Option<(u16, bool)>,
@@ -100,6 +102,7 @@ impl Link {
             running: message.header.flags.contains(LinkFlags::LowerUp),
             ..Self::default()
         };
+        let mut alternative_names: &[_] = &[];
         for attribute in &message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => link.name.clone_from(name),
@@ -113,6 +116,7 @@ impl Link {
                     link.bandwidth = bandwidth::stored(names);
                     link.marks = Mark::all_in(names, link.index);
                     link.uses_netkit = pair::is_marked(names);
+                    alternative_names = names;
                 }
                 LinkAttribute::Xdp(xdp) => {
                     let attached =
@@ -123,6 +127,7 @@ impl Link {
                 _ => {}
             }
         }
+        super::identity::complete(&mut link, alternative_names);
         link
     }
 

@@ -85,12 +85,15 @@ impl Compiler {
                 namespace,
                 labels,
                 ports,
+                inherited,
                 ..
             } = workload;
-            let rule_sets = *by_labels.entry((namespace, labels, ports)).or_insert_with(|| {
-                Direction::BOTH
-                    .map(|direction| self.number(RuleSet::new(world, workload, direction), &mut sets))
-            });
+            let rule_sets = *by_labels
+                .entry((namespace, labels, ports, inherited))
+                .or_insert_with(|| {
+                    Direction::BOTH
+                        .map(|direction| self.number(RuleSet::new(world, workload, direction), &mut sets))
+                });
             let netns_id = port.netns_id.unwrap_or(-1);
             tables.ports.insert(
                 *ifindex,
@@ -166,18 +169,20 @@ impl Tables {
             (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
         };
 
+        let outside = Remote::outside(Block::IPV6);
         // If a frame's addresses or ports cannot be read, every rule that denies is assumed to match it.
         add(
             AddressIdentity::UNREADABLE,
             ALL_PORTS,
             set.first_match(
                 positions_where(|placed| placed.rule.action == Action::Deny),
+                &outside,
                 false,
             ),
         )?;
 
         let for_anyone: Vec<usize> = positions_where(|placed| placed.rule.peers.is_empty()).collect();
-        let anyone = Decisions::new(set, &Remote::outside(Block::IPV6), for_anyone.iter().copied());
+        let anyone = Decisions::new(set, &outside, for_anyone.iter().copied());
         let otherwise = anyone.at(ALL_PORTS.start);
         add(AddressIdentity::ANYONE, ALL_PORTS, otherwise)?;
         for (ports, decision) in anyone.differences(&Decisions::uniform(otherwise)) {

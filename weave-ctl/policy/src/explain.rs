@@ -13,7 +13,7 @@ use crate::document::{Action, Document, DocumentId, Tier, join};
 use crate::parse::peers_field;
 use crate::request::Reply;
 use crate::rules::{Decision, PlacedRule, RuleSet};
-use crate::workload::{Port, Workload};
+use crate::workload::{Labels, NAMESPACE_LABEL, Port, Workload};
 use crate::world::World;
 
 /// Attempt to connect, as one container's port sees it.
@@ -201,17 +201,8 @@ pub fn show(world: &World, container: &str) -> Result<String, String> {
         workload.name, workload.namespace
     );
     let _ = writeln!(text, "Addresses: {}", join(all.map(|(address, _)| address), " "));
-    let _ = writeln!(
-        text,
-        "   Labels: {}",
-        join(
-            workload
-                .labels
-                .iter()
-                .map(|(key, value)| format!("{key}={value}")),
-            " "
-        )
-    );
+    let pairs = |labels: &Labels| join(labels.iter().map(|(key, value)| format!("{key}={value}")), " ");
+    let _ = writeln!(text, "   Labels: {}", pairs(&workload.labels));
     if !workload.ports.is_empty() {
         let _ = writeln!(
             text,
@@ -220,6 +211,22 @@ pub fn show(world: &World, container: &str) -> Result<String, String> {
                 workload.ports.iter().map(|(name, port)| format!("{name}={port}")),
                 " "
             )
+        );
+    }
+    if !workload.inherited.labels.is_empty() {
+        let _ = writeln!(
+            text,
+            "  Ignored: {}\n\n\
+             The ignored labels may come from the image. They grant nothing, but policies that isolate or deny by them apply.\n\
+             To make them count, create the container with '--label weave.trust-image=true'.",
+            pairs(&workload.inherited.labels)
+        );
+    }
+    for other in &workload.inherited.namespaces {
+        let _ = writeln!(
+            text,
+            "The policies of namespace {other} restrict it, too. To end that, create it with '--label {NAMESPACE_LABEL}={}'.",
+            workload.namespace
         );
     }
     for (direction, title) in Direction::BOTH.into_iter().zip(["Ingress", "Egress"]) {

@@ -12,6 +12,8 @@ pub mod document;
 pub mod explain;
 mod field;
 pub mod gossip;
+#[cfg(test)]
+mod image_tests;
 pub mod kubernetes;
 pub mod netfilter;
 mod parse;

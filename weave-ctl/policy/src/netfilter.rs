@@ -15,6 +15,7 @@ use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Peer, Ports, join};
 use crate::rules::{ALL_PORTS, PlacedRule, RuleSet};
+use crate::selector::Match;
 use crate::workload::{Port, has_ports};
 use crate::world::{Remote, World};
 
@@ -28,8 +29,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     let mut jumps: BTreeMap<(Direction, &str), Vec<String>> = BTreeMap::new();
     for (address, holder) in &world.holders {
         for direction in Direction::BOTH {
-            let mut set = RuleSet::new(world, &holder.workload, direction);
-            set.rules.retain(|placed| !placed.document.is_audit);
+            let set = RuleSet::of_documents(world, &holder.workload, direction, false);
             if set.rules.is_empty() {
                 continue;
             }
@@ -75,44 +75,70 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     Some(text)
 }
 
-/// Writes a chain for each tier of a rule set. They leave their verdict in the packet's stamp.
+/// Writes a chain for each tier of each of [`RuleSet::readings`]. They leave their verdict in the packet's stamp, where a
+/// denial stays. So where labels from images leave a doubt, a `jump` tries one case, and the chain goes on with the other.
 fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
     let tiers = Vec::from_iter(set.rules.chunk_by(|a, b| a.rule.tier == b.rule.tier));
-    for (at, tier) in tiers.iter().enumerate() {
-        let pass = match at + 1 {
-            next if next < tiers.len() => format!("goto rules{number}_{next}"),
-            _ => "return".to_owned(),
-        };
-        let _ = writeln!(text, "chain rules{number}_{at} {{");
-        if at == 0 && set.direction == Direction::Ingress {
-            let _ = writeln!(text, "meta priority set {}", Text(TRUSTED));
-        }
-        for placed in *tier {
-            let action = match placed.rule.action {
-                Action::Accept => "return".to_owned(),
-                Action::Pass => pass.clone(),
-                Action::Deny => {
-                    let name = placed.to_string();
-                    let name = name
-                        .chars()
-                        .filter(|c| c.is_ascii_alphanumeric() || " ,./-".contains(*c));
-                    let name = String::from_iter(name.take(MAX_COMMENT));
-                    format!(
-                        "counter meta priority set {} return comment \"{name}\"",
-                        Text(DENIED)
-                    )
-                }
-            };
-            for condition in conditions(set, placed) {
-                let _ = writeln!(text, "{condition}{action}");
+    for (count, reading) in set.readings.iter().enumerate() {
+        let (first, mut selections) = (count * tiers.len(), reading.iter().copied());
+        let end = first + tiers.len();
+        for (at, tier) in (first..).zip(&tiers) {
+            let next = (at + 1 < end).then(|| format!("rules{number}_{}", at + 1));
+            let pass = next
+                .as_ref()
+                .map_or("return".to_owned(), |next| format!("goto {next}"));
+            let _ = writeln!(text, "chain rules{number}_{at} {{");
+            if at == 0 && set.direction == Direction::Ingress {
+                let _ = writeln!(text, "meta priority set {}", Text(TRUSTED));
             }
+            if at == first && count + 1 < set.readings.len() {
+                let _ = writeln!(text, "jump rules{number}_{end}");
+            }
+            for placed in *tier {
+                let selects = selections.next().unwrap_or(Match::Yes);
+                let is_certain =
+                    |remote: &Remote<'_>| selects == Match::Yes && set.is_certain(placed, remote);
+                let mut write = |is_wanted: &dyn Fn(&Remote<'_>) -> bool, action: &str| {
+                    for condition in conditions(set, placed, is_wanted) {
+                        let _ = writeln!(text, "{condition}{action}");
+                    }
+                };
+                match placed.rule.action {
+                    _ if selects == Match::No => {}
+                    Action::Accept => write(&is_certain, "return"),
+                    Action::Pass => {
+                        if let Some(next) = &next {
+                            write(&|remote| !is_certain(remote), &format!("jump {next}"));
+                        }
+                        write(&is_certain, &pass);
+                    }
+                    Action::Deny => write(&|_| true, &denial(placed)),
+                }
+            }
+            let _ = writeln!(text, "{pass}\n}}");
         }
-        let _ = writeln!(text, "{pass}\n}}");
     }
 }
 
-/// Returns the matches of nftables, any of which makes a rule apply.
-fn conditions(set: &RuleSet<'_>, placed: &PlacedRule<'_>) -> Vec<String> {
+/// Returns the statements of a rule that denies.
+fn denial(placed: &PlacedRule<'_>) -> String {
+    let name = placed.to_string();
+    let name = name
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || " ,./-".contains(*c));
+    let name = String::from_iter(name.take(MAX_COMMENT));
+    format!(
+        "counter meta priority set {} return comment \"{name}\"",
+        Text(DENIED)
+    )
+}
+
+/// Returns the matches of nftables, any of which makes a rule apply to one of the other ends that are wanted.
+fn conditions(
+    set: &RuleSet<'_>,
+    placed: &PlacedRule<'_>,
+    is_wanted: &dyn Fn(&Remote<'_>) -> bool,
+) -> Vec<String> {
     let (world, peers) = (set.world, &placed.rule.peers);
     let other_end = |block| match set.direction {
         Direction::Ingress => format!("ct original {} saddr", family(block)),
@@ -131,6 +157,7 @@ fn conditions(set: &RuleSet<'_>, placed: &PlacedRule<'_>) -> Vec<String> {
             ));
         }
     }
+    ends.retain(|_| is_wanted(&Remote::outside(Block::IPV6)));
     // A named port depends on the container at the other end, also where a block of addresses has matched it.
     let has_names = placed
         .rule
@@ -140,9 +167,10 @@ fn conditions(set: &RuleSet<'_>, placed: &PlacedRule<'_>) -> Vec<String> {
     let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
     for address in world.holders.keys() {
         let remote = world.remote(*address);
-        let is_named =
-            |peer: &Peer| (has_names || matches!(peer, Peer::Pods(_))) && world.matches(peer, &remote);
-        if peers.is_empty() && has_names || peers.iter().any(is_named) {
+        let is_named = |peer: &Peer| {
+            (has_names || matches!(peer, Peer::Pods(_))) && world.matches(peer, &remote) != Match::No
+        };
+        if (peers.is_empty() && has_names || peers.iter().any(is_named)) && is_wanted(&remote) {
             let ports = placed
                 .ports(set.subject, &remote)
                 .into_iter()

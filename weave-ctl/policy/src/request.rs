@@ -1,5 +1,7 @@
 //! Requests of `weave policy` and `weave attach` to the daemon: the JSON bodies of `POST /policy` (control.md 6.5).
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::workload::{Labels, Port};
@@ -43,6 +45,9 @@ pub enum Request {
         port: String,
         name: String,
         labels: Option<Labels>,
+        /// Keys of the labels that may come from the container's image.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        inherited: BTreeSet<String>,
     },
 }
 

@@ -9,6 +9,7 @@ use weave_common::policy::{Verdict, protocol_port};
 
 use crate::Direction;
 use crate::document::{Action, Document, DocumentId, Ports, Rule, Tier};
+use crate::selector::Match;
 use crate::workload::{Port, Workload};
 use crate::world::{Remote, World};
 
@@ -58,10 +59,9 @@ impl<'a> PlacedRule<'a> {
 
     /// Returns the ports to which the rule applies, as ranges of [`Port::index`].
     pub(crate) fn ports(&self, subject: &Workload, remote: &Remote<'_>) -> Vec<Range<u32>> {
-        let destination = match self.direction {
-            Direction::Ingress => Some(subject),
-            Direction::Egress => remote.workload,
-        };
+        let destination = self.destination(subject, remote);
+        // An image opens no port by naming it.
+        let inherited = destination.filter(|_| self.rule.action != Action::Accept);
         let mut ranges = Vec::from_iter(self.rule.ports.is_empty().then_some(ALL_PORTS));
         for ports in &self.rule.ports {
             match ports {
@@ -73,12 +73,24 @@ impl<'a> PlacedRule<'a> {
                 Ports::Named(protocol, name) => {
                     let named = destination.into_iter().flat_map(|workload| &workload.ports);
                     let named = named
+                        .chain(
+                            inherited
+                                .into_iter()
+                                .flat_map(|workload| &workload.inherited.ports),
+                        )
                         .filter(|(known, port)| known == name && protocol.is_none_or(|p| p == port.protocol));
                     ranges.extend(named.map(|(_, port)| port.index()..port.index() + 1));
                 }
             }
         }
         ranges
+    }
+
+    fn destination<'w>(&self, subject: &'w Workload, remote: &Remote<'w>) -> Option<&'w Workload> {
+        match self.direction {
+            Direction::Ingress => Some(subject),
+            Direction::Egress => remote.workload,
+        }
     }
 
     pub(crate) fn has_named_ports(&self) -> bool {
@@ -127,8 +139,14 @@ impl Decision {
     }
 }
 
-/// Properties on which the rule set of a container depends: direction, documents, and the container's named ports.
-pub(crate) type RuleSetKey = (Direction, BTreeSet<DocumentId>, BTreeSet<(String, Port)>);
+/// Properties on which the rule set of a container depends: direction, documents, [`RuleSet::readings`], and the ports
+/// that the container and its image name.
+pub(crate) type RuleSetKey = (
+    Direction,
+    BTreeSet<DocumentId>,
+    BTreeSet<Vec<Match>>,
+    [BTreeSet<(String, Port)>; 2],
+);
 
 /// Rules of one container for one direction, in the order of evaluation.
 pub struct RuleSet<'a> {
@@ -136,22 +154,44 @@ pub struct RuleSet<'a> {
     pub(crate) subject: &'a Workload,
     pub(crate) direction: Direction,
     pub(crate) rules: Vec<PlacedRule<'a>>,
+    /// For each namespace in which the container may be: whether the document of each rule then selects it. An empty
+    /// list stands for "all do", which is the only case unless the container has labels from its image.
+    pub(crate) readings: BTreeSet<Vec<Match>>,
 }
 
 impl<'a> RuleSet<'a> {
     #[must_use]
     pub fn new(world: &'a World, subject: &'a Workload, direction: Direction) -> Self {
+        Self::of_documents(world, subject, direction, true)
+    }
+
+    /// As [`Self::new`]; documents in audit mode are included only if `with_audited` is true.
+    pub(crate) fn of_documents(
+        world: &'a World,
+        subject: &'a Workload,
+        direction: Direction,
+        with_audited: bool,
+    ) -> Self {
         let documents = world
             .policies()
-            .filter(|document| world.is_subject(document, subject));
+            .filter(|document| (with_audited || !document.is_audit) && world.is_subject(document, subject));
         let mut rules: Vec<_> = documents
             .flat_map(|document| PlacedRule::all(document, direction))
             .collect();
         rules.sort_by_key(PlacedRule::order);
+        let reading = |namespace: &String| {
+            let policies = rules.iter().filter_map(|placed| placed.document.policy.as_ref());
+            let each = policies.map(|policy| world.selects_in(&policy.subject, subject, namespace));
+            match subject.inherited.is_empty() || each.clone().all(|found| found == Match::Yes) {
+                true => Vec::new(),
+                false => each.collect(),
+            }
+        };
         Self {
             world,
             subject,
             direction,
+            readings: subject.namespaces().map(reading).collect(),
             rules,
         }
     }
@@ -162,11 +202,16 @@ impl<'a> RuleSet<'a> {
         let uses_names =
             self.direction == Direction::Ingress && self.rules.iter().any(PlacedRule::has_named_ports);
         let ports = if uses_names {
-            self.subject.ports.clone()
+            [self.subject.ports.clone(), self.subject.inherited.ports.clone()]
         } else {
-            BTreeSet::new()
+            Default::default()
         };
-        (self.direction, documents.into_iter().cloned().collect(), ports)
+        (
+            self.direction,
+            documents.into_iter().cloned().collect(),
+            self.readings.clone(),
+            ports,
+        )
     }
 
     /// Decides about a connection with the address `remote` and the destination port `port`.
@@ -186,14 +231,17 @@ impl<'a> RuleSet<'a> {
         let evaluate = |remote: Remote<'a>, port: Port| {
             let applies = |placed: &PlacedRule<'_>| {
                 let peers = &placed.rule.peers;
-                (peers.is_empty() || peers.iter().any(|peer| self.world.matches(peer, &remote)))
+                (peers.is_empty()
+                    || peers
+                        .iter()
+                        .any(|peer| self.world.matches(peer, &remote) != Match::No))
                     && placed
                         .ports(self.subject, &remote)
                         .iter()
                         .any(|range| range.contains(&port.index()))
             };
             let matching = (0..self.rules.len()).filter(|position| applies(&self.rules[*position]));
-            (self.first_match(matching, remote.is_host), remote, port)
+            (self.first_match(matching, &remote, remote.is_host), remote, port)
         };
         match self.direction {
             Direction::Ingress if remote.is_host => (Decision::Host, remote, port),
@@ -205,31 +253,77 @@ impl<'a> RuleSet<'a> {
         }
     }
 
-    /// Decides by the positions of the rules that match a connection, in ascending order. Only rules of [`Tier::Admin`]
-    /// apply to connections with the container's own host.
+    /// Decides by the positions of the rules that may match a connection with `remote`, in ascending order. Only rules
+    /// of [`Tier::Admin`] apply to connections with the container's own host. Where labels from images leave a doubt,
+    /// the strictest result counts.
     pub(crate) fn first_match(
         &self,
         matching: impl Iterator<Item = usize> + Clone,
+        remote: &Remote<'_>,
         is_host: bool,
     ) -> Decision {
-        let decide = |with_audited: bool| {
-            let mut passed = None;
+        let decide_in = |reading: &[Match], with_audited: bool| {
+            // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
+            let (mut passed, mut maybe_passed) = (None, None);
+            // Subjects that have accepted the connection if they select the container. If they do not, they deny
+            // nothing either.
+            let mut accepted = Vec::new();
+            let mut decision = Decision::Open;
             for position in matching.clone() {
-                let PlacedRule { document, rule, .. } = self.rules[position];
+                let placed @ PlacedRule { document, rule, .. } = &self.rules[position];
+                let selects = reading.get(position).copied().unwrap_or(Match::Yes);
+                let subject = document.policy.as_ref().map(|policy| &policy.subject);
                 match rule.action {
-                    _ if is_host && rule.tier != Tier::Admin => return Decision::Host,
+                    _ if is_host && rule.tier != Tier::Admin => return decision.max(Decision::Host),
                     _ if document.is_audit && !with_audited || passed == Some(rule.tier) => {}
-                    Action::Pass => passed = Some(rule.tier),
-                    Action::Accept => return Decision::Allowed(position),
+                    _ if selects == Match::No || accepted.contains(&subject) => {}
                     Action::Deny => return Decision::Denied(position),
+                    Action::Pass if selects == Match::Yes && self.is_certain(placed, remote) => {
+                        passed = Some(rule.tier);
+                    }
+                    Action::Pass => maybe_passed = Some(rule.tier),
+                    Action::Accept if !self.is_certain(placed, remote) => {}
+                    Action::Accept => {
+                        decision = Decision::Allowed(position);
+                        match (selects == Match::Yes, maybe_passed == Some(rule.tier)) {
+                            (true, false) => break,
+                            (true, true) => passed = Some(rule.tier),
+                            (false, false) => accepted.push(subject),
+                            (false, true) => {}
+                        }
+                    }
                 }
             }
-            Decision::Open
+            decision
+        };
+        let decide = |with_audited| {
+            let each = self
+                .readings
+                .iter()
+                .map(|reading| decide_in(reading, with_audited));
+            each.max().unwrap_or(Decision::Open)
         };
         match (decide(false), decide(true)) {
             (denied @ Decision::Denied(_), _) => denied,
             (_, Decision::Denied(position)) => Decision::Audited(position),
             (allowed, _) => allowed,
         }
+    }
+
+    /// Returns whether peers and ports of a rule that may match a connection do so without any label from an image.
+    pub(crate) fn is_certain(&self, placed: &PlacedRule<'_>, remote: &Remote<'_>) -> bool {
+        let peers = &placed.rule.peers;
+        let destination = placed.destination(self.subject, remote);
+        let may_use_inherited_port = placed.rule.action != Action::Accept
+            && placed.has_named_ports()
+            && destination.is_some_and(|workload| !workload.inherited.ports.is_empty());
+        !may_use_inherited_port
+            && (peers.is_empty()
+                || remote
+                    .workload
+                    .is_none_or(|workload| workload.inherited.is_empty())
+                || peers
+                    .iter()
+                    .any(|peer| self.world.matches(peer, remote) == Match::Yes))
     }
 }

@@ -4,11 +4,20 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::field::{Field, Invalid};
-use crate::workload::{Labels, check_key, check_value};
+use crate::workload::{Labels, Workload, check_key, check_value};
 
 /// Conditions on labels, all of which must hold. The empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Selector(pub(crate) Vec<Requirement>);
+
+/// Whether a selector selects a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Match {
+    No,
+    /// It depends on labels that the container may have from its image.
+    Maybe,
+    Yes,
+}
 
 /// Condition on one label.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -48,6 +57,21 @@ impl Selector {
 
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
         self.unmet(labels).next().is_none()
+    }
+
+    /// Evaluates each condition without and with the labels of the container's image.
+    pub(crate) fn selects(&self, workload: &Workload) -> Match {
+        let (own, inherited) = (&workload.labels, &workload.inherited.labels);
+        let each = self.0.iter().map(|requirement| match requirement.matches(own) {
+            is_met
+                if inherited.contains_key(&requirement.key) && requirement.matches(inherited) != is_met =>
+            {
+                Match::Maybe
+            }
+            true => Match::Yes,
+            false => Match::No,
+        });
+        each.min().unwrap_or(Match::Yes)
     }
 }
 

@@ -39,6 +39,28 @@ pub struct Workload {
     pub labels: Labels,
     /// Ports that documents may refer to by name.
     pub ports: BTreeSet<(String, Port)>,
+    #[serde(skip_serializing_if = "Inherited::is_empty")]
+    pub inherited: Inherited,
+}
+
+/// What a container's image says about the container. Docker merges the labels of an image with those that the operator
+/// gives, so each of these may or may not be the operator's: it restricts the container, but grants nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inherited {
+    pub(crate) labels: Labels,
+    /// Other namespaces in which the labels would put the container.
+    pub(crate) namespaces: BTreeSet<String>,
+    /// Whether the container's namespace is its Compose project, whose rights it has despite `namespaces`.
+    pub(crate) keeps_project: bool,
+    /// Ports that the labels name.
+    pub(crate) ports: BTreeSet<(String, Port)>,
+}
+
+impl Inherited {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl Workload {
@@ -47,50 +69,83 @@ impl Workload {
     ///
     /// # Errors
     /// The reason why the labels cannot be used.
-    pub fn of_container(name: &str, mut labels: Labels) -> Result<Self, String> {
-        let chosen = labels.get(NAMESPACE_LABEL);
-        chosen
-            .map_or(Ok(()), |name| check_name(name))
-            .map_err(|why| format!("label {NAMESPACE_LABEL}: {why}"))?;
-        let namespace = chosen
-            .or(labels.get(COMPOSE_LABEL))
-            .map_or(DEFAULT_NAMESPACE, String::as_str);
-        let namespace = printable(namespace.as_bytes()).to_string();
+    pub fn of_container(name: &str, labels: Labels) -> Result<Self, String> {
+        Self::of_docker(name, labels, &BTreeSet::new())
+    }
+
+    /// As [`Self::of_container`]. The labels with the keys `inherited` may come from the container's image.
+    ///
+    /// # Errors
+    /// The reason why the labels cannot be used.
+    pub fn of_docker(name: &str, mut labels: Labels, inherited: &BTreeSet<String>) -> Result<Self, String> {
         labels.retain(|key, _| check_key(key).is_ok());
         if labels.len() > MAX_LABELS {
             return Err(format!(
                 "container {name} has more than {MAX_LABELS} labels: remove some"
             ));
         }
-        let mut ports = BTreeSet::new();
-        for (key, value) in &mut labels {
-            if let Some(port) = key.strip_prefix(PORT_LABEL) {
-                ports.insert((
-                    port.to_owned(),
-                    value.parse().map_err(|why| format!("label {key}: {why}"))?,
-                ));
-            }
-            if check_value(value).is_err() {
-                OTHER_VALUE.clone_into(value);
-            }
-        }
-        let name = printable(name.as_bytes()).to_string();
+        let (of_image, labels): (Labels, Labels) =
+            labels.into_iter().partition(|(key, _)| inherited.contains(key));
+        let text = |text: &str| printable(text.as_bytes()).to_string();
+        let (chosen, project) = (labels.get(NAMESPACE_LABEL), labels.get(COMPOSE_LABEL));
+        chosen
+            .map_or(Ok(()), |name| check_name(name))
+            .map_err(|why| format!("label {NAMESPACE_LABEL}: {why}"))?;
+        let namespace = text(chosen.or(project).map_or(DEFAULT_NAMESPACE, String::as_str));
+        let others = [NAMESPACE_LABEL, COMPOSE_LABEL].into_iter();
+        let others = others.filter_map(|key| of_image.get(key));
+        let others =
+            others.filter(|other| chosen.is_none() && **other != namespace && check_name(other).is_ok());
+        let namespaces: BTreeSet<String> = others.cloned().collect();
         Ok(Self {
-            name,
+            name: text(name),
             namespace,
-            labels,
-            ports,
+            ports: named_ports(&labels).collect::<Result<_, _>>()?,
+            inherited: Inherited {
+                keeps_project: project.is_some() && !namespaces.is_empty(),
+                namespaces,
+                ports: named_ports(&of_image).flatten().collect(),
+                labels: selectable(of_image),
+            },
+            labels: selectable(labels),
         })
+    }
+
+    /// Returns the container's namespace, followed by those that its image names.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.namespace).chain(&self.inherited.namespaces)
     }
 
     /// Returns whether all texts are safe to print, as those from other hosts may not be.
     pub(crate) fn is_printable(&self) -> bool {
-        let labels = self.labels.iter().flat_map(<[&String; 2]>::from);
+        let labels = self
+            .labels
+            .iter()
+            .chain(&self.inherited.labels)
+            .flat_map(<[&String; 2]>::from);
         let mut texts = labels
-            .chain([&self.name, &self.namespace])
+            .chain([&self.name])
+            .chain(self.namespaces())
             .chain(self.ports.iter().map(|(name, _)| name));
         texts.all(|text| !text.contains(char::is_control))
     }
+}
+
+/// Returns the ports that labels name.
+fn named_ports(labels: &Labels) -> impl Iterator<Item = Result<(String, Port), String>> {
+    labels.iter().filter_map(|(key, value)| {
+        let name = key.strip_prefix(PORT_LABEL)?;
+        let port = value.parse().map_err(|why| format!("label {key}: {why}"));
+        Some(port.map(|port| (name.to_owned(), port)))
+    })
+}
+
+/// Replaces the values that no selector can name.
+fn selectable(mut labels: Labels) -> Labels {
+    for value in labels.values_mut().filter(|value| check_value(value).is_err()) {
+        OTHER_VALUE.clone_into(value);
+    }
+    labels
 }
 
 impl fmt::Display for Workload {

@@ -8,6 +8,7 @@ use crate::Direction;
 use crate::block::Block;
 use crate::document::{Document, NAME_LABEL, Peer, Pods};
 use crate::rules::{Decision, RuleSet};
+use crate::selector::Match;
 use crate::workload::{Labels, Port, Workload};
 
 /// Input of [`crate::compile`] and [`crate::explain`].
@@ -96,9 +97,9 @@ impl World {
         let workloads = (self.holders.values().map(|holder| &holder.workload))
             .chain(self.ports.values().flat_map(|port| &port.workload))
             .chain(backends.flat_map(|backend| &backend.workload));
-        for workload in workloads {
-            if !self.namespaces.contains_key(&workload.namespace) {
-                self.namespaces.insert(workload.namespace.clone(), Labels::new());
+        for namespace in workloads.flat_map(|workload| workload.namespaces()) {
+            if !self.namespaces.contains_key(namespace) {
+                self.namespaces.insert(namespace.clone(), Labels::new());
             }
         }
         for (name, labels) in &mut self.namespaces {
@@ -150,13 +151,13 @@ impl World {
             .find(|document| !document.is_audit && applies(document))
     }
 
-    /// Returns whether a document's rules apply to a container.
+    /// Returns whether a document's rules may apply to a container.
     #[must_use]
     pub(crate) fn is_subject(&self, document: &Document, workload: &Workload) -> bool {
         document
             .policy
             .as_ref()
-            .is_some_and(|policy| self.selects(&policy.subject, workload))
+            .is_some_and(|policy| self.selects(&policy.subject, workload) != Match::No)
     }
 
     /// Returns whether this host may pass a connection from `client` on to `target`: neither the egress rules of the one
@@ -207,25 +208,36 @@ impl World {
         self.holders.get(&address).map(|holder| &*holder.workload)
     }
 
-    pub(crate) fn namespace_labels(&self, workload: &Workload) -> &Labels {
+    pub(crate) fn namespace_labels(&self, namespace: &str) -> &Labels {
         static NONE: Labels = Labels::new();
-        self.namespaces.get(&workload.namespace).unwrap_or(&NONE)
+        self.namespaces.get(namespace).unwrap_or(&NONE)
     }
 
-    fn selects(&self, pods: &Pods, workload: &Workload) -> bool {
-        pods.labels.matches(&workload.labels) && pods.namespaces.matches(self.namespace_labels(workload))
+    /// Returns whether a container would be among `pods` if it were in this namespace.
+    pub(crate) fn selects_in(&self, pods: &Pods, workload: &Workload, namespace: &str) -> Match {
+        match pods.labels.selects(workload) {
+            found if found != Match::No && pods.namespaces.matches(self.namespace_labels(namespace)) => found,
+            _ => Match::No,
+        }
     }
 
-    pub(crate) fn matches(&self, peer: &Peer, remote: &Remote<'_>) -> bool {
+    pub(crate) fn selects(&self, pods: &Pods, workload: &Workload) -> Match {
+        let own = self.selects_in(pods, workload, &workload.namespace);
+        let mut others = workload.inherited.namespaces.iter();
+        let is_certain = own == Match::Yes && workload.inherited.keeps_project
+            || others.all(|other| self.selects_in(pods, workload, other) == own);
+        if is_certain { own } else { Match::Maybe }
+    }
+
+    pub(crate) fn matches(&self, peer: &Peer, remote: &Remote<'_>) -> Match {
         let contains = |block: &Block| block.contains(remote.addresses);
-        match peer {
-            Peer::Pods(pods) => remote
-                .workload
-                .is_some_and(|workload| self.selects(pods, workload)),
+        let is_match = match peer {
+            Peer::Pods(pods) => return remote.workload.map_or(Match::No, |one| self.selects(pods, one)),
             Peer::Nodes(selector) => remote.node.is_some_and(|labels| selector.matches(labels)),
             Peer::Addresses { block, except } => contains(block) && !except.iter().any(contains),
             Peer::Unsupported => false,
-        }
+        };
+        if is_match { Match::Yes } else { Match::No }
     }
 
     pub(crate) fn remote(&self, address: IpAddr) -> Remote<'_> {

@@ -1,12 +1,15 @@
 //! Admission of a new container: its rules are in the kernel before its interface comes up.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 use weave_api::backend::BackendError;
 use weave_cni::request::Request;
 use weave_docker::DockerContainer;
 use weave_net::attach::{AttachRequest, Attached, attach_admitted};
 use weave_net::link::Link;
 use weave_net::marks::Mark;
-use weave_net::{NetError, Netlink};
+use weave_net::{NetError, Netlink, container, underlay};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload, check_name};
 
@@ -17,16 +20,22 @@ use crate::core::Daemon;
 use crate::event::{CallPhase, Events};
 
 impl Description {
-    /// Describes a container by its labels. With `None`, the container keeps the labels that it has.
-    pub(crate) fn of_container(name: &str, labels: Option<Labels>) -> Result<Self, String> {
+    /// Describes a container by its labels. With `None`, the container keeps the labels that it has. Those with the
+    /// keys `inherited` may come from its image.
+    pub(crate) fn of_container(
+        name: &str,
+        labels: Option<Labels>,
+        inherited: &BTreeSet<String>,
+    ) -> Result<Self, String> {
         let wrap = if labels.is_some() {
             Self::Known
         } else {
             Self::Default
         };
-        Ok(wrap(Endpoint::of_container(Workload::of_container(
+        Ok(wrap(Endpoint::of_container(Workload::of_docker(
             name,
             labels.unwrap_or_default(),
+            inherited,
         )?)))
     }
 
@@ -41,11 +50,16 @@ impl Description {
         Self::of_container(
             if name.is_empty() { &id } else { name },
             Some(request.config.labels()),
+            &BTreeSet::new(),
         )
     }
 
     pub(crate) fn of_docker(container: &DockerContainer) -> Result<Self, String> {
-        Self::of_container(&container.name, Some(container.labels.clone()))
+        Self::of_container(
+            &container.name,
+            Some(container.labels.clone()),
+            &container.inherited_labels(),
+        )
     }
 }
 
@@ -109,6 +123,43 @@ pub(super) async fn admit(
         daemon.answer_when_enforced(Some(port.index), answer);
     });
     Ok(admitted.await?.into_iter().chain(lost).collect())
+}
+
+/// Checks an address that an image has chosen for the container with this name and ID. The allocator knows
+/// only the addresses of its range.
+///
+/// # Errors
+/// Names the user of the address: this host, one of its containers, or, as far as it is known, one of another host.
+pub(crate) async fn check_unused(
+    nl: &Netlink,
+    events: &Events,
+    (name, id): (String, String),
+    address: IpAddr,
+) -> Result<(), String> {
+    let own = underlay::addresses(nl).await.map_err(|e| e.to_string())?;
+    let is_of_host = own.iter().any(|(_, own)| *own == address);
+    let user = events.ask(CallPhase::Started, move |daemon, answer| {
+        // The container may be attached already, and the port of its previous run may still exist.
+        let is_own = |port: &super::ports::Port| {
+            port.endpoint
+                .as_ref()
+                .is_some_and(|known| known.workload.name == name)
+                || container::from_host_end(&port.name).is_some_and(|owner| owner.id == id)
+        };
+        let mut local = daemon.policy.ports.iter().map(|(_, port)| port);
+        let mut remote = daemon.channels.policy.records.remote_endpoints();
+        let is_used = local.any(|port| port.addresses().contains(&address) && !is_own(port))
+            || remote.any(|(_, other)| other.addresses.contains(&address));
+        send(answer, Ok(is_used))
+    });
+    let user = match user.await.map_err(|e| e.to_string())? {
+        true => "another container",
+        false if is_of_host => "this host",
+        false => return Ok(()),
+    };
+    Err(format!(
+        "the image asks for an address that {user} has: choose another one with '-e WEAVE_CIDR=…'"
+    ))
 }
 
 impl Daemon {

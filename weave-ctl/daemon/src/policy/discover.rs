@@ -203,7 +203,10 @@ async fn docker_workload(
             .await
             .map_err(|error| error.to_string())?
         {
-            Some(container) => return Workload::of_container(&container.name, container.labels).map(Some),
+            Some(container) => {
+                let inherited = container.inherited_labels();
+                return Workload::of_docker(&container.name, container.labels, &inherited).map(Some);
+            }
             None if is_plugin_port => return Err("Docker does not know its container".to_owned()),
             None => {}
         }

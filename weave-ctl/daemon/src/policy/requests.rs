@@ -53,7 +53,12 @@ impl PolicyCalls for Handle {
                 })
             }
             Request::Watch { cursor } => Ok(kernel().await?.denials_since(cursor).await),
-            Request::Admit { port, name, labels } => self.admit_attached(&port, &name, labels).await,
+            Request::Admit {
+                port,
+                name,
+                labels,
+                inherited,
+            } => self.admit_attached(&port, &name, labels, &inherited).await,
         }
     }
 }
@@ -214,9 +219,10 @@ impl Handle {
         port: &str,
         name: &str,
         labels: Option<Labels>,
+        inherited: &std::collections::BTreeSet<String>,
     ) -> Result<Reply, BackendError> {
         let has_labels = labels.as_ref().is_some_and(|labels| !labels.is_empty());
-        let description = Description::of_container(name, labels).map_err(BadRequest)?;
+        let description = Description::of_container(name, labels, inherited).map_err(BadRequest)?;
         let mut warnings = self.admit_port(port, description).await?;
         if has_labels {
             // Labels from the command line cannot be discovered again.

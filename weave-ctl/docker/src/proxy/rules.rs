@@ -3,7 +3,7 @@
 use weave_types::address::{self, Cidr, CidrError, IpNetwork};
 
 /// Environment variable with the requested addresses.
-const VARIABLE: &str = "WEAVE_CIDR=";
+pub(crate) const VARIABLE: &str = "WEAVE_CIDR=";
 /// Value that disables the attachment.
 const NONE: &str = "none";
 /// Word that requests an address of the default subnet; also the meaning of an empty value.

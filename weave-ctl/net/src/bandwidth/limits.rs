@@ -19,6 +19,8 @@ const MIN_RATE: u64 = 1_000;
 const MAX_RATE: u64 = 1_000_000_000_000_000;
 /// Largest burst in bytes.
 const MAX_BURST: u64 = 1 << 30;
+/// Default burst size, in milliseconds of traffic at the full rate. With 25 ms a busy host stays 7 % below the rate.
+const BURST_MS: u64 = 100;
 /// Rate that removes a limit.
 const NONE: &str = "none";
 
@@ -55,6 +57,11 @@ impl Limit {
 
     pub(super) fn is_set(self) -> bool {
         self.rate != 0
+    }
+
+    /// Returns the burst that suits the rate, in bytes.
+    pub(super) fn default_burst(self) -> u64 {
+        self.rate / 8 * BURST_MS / 1000
     }
 
     fn words(self, prefix: &str) -> impl Iterator<Item = String> {
@@ -104,6 +111,14 @@ impl Limits {
     #[must_use]
     pub fn is_set(self) -> bool {
         self.ingress.is_set() || self.egress.is_set()
+    }
+
+    /// Returns whether no burst is larger than the default.
+    #[must_use]
+    pub fn has_short_burst(self) -> bool {
+        [self.ingress, self.egress]
+            .iter()
+            .all(|limit| limit.burst <= limit.default_burst())
     }
 
     /// Returns `RATE-BURST-RATE-BURST`, ingress first.

@@ -26,8 +26,6 @@ const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
 const TC_LINKLAYER_ETHERNET: u8 = 1;
-/// Default burst size, in milliseconds of traffic at the full rate. With 25 ms a busy host stays 7 % below the rate.
-const BURST_MS: u64 = 100;
 /// Length of the queue, in milliseconds of traffic at the full rate.
 const QUEUE_MS: u64 = 50;
 /// Additional room in the queue, in bytes: four GSO packets. With room for only one, TCP with the congestion control
@@ -48,7 +46,7 @@ fn message(link: &Link, parent: TcHandle, handle: TcHandle) -> TcMessage {
 pub(super) async fn set_bucket(nl: &Netlink, link: &Link, limit: Limit, frame: u32) -> Result<(), NetError> {
     let rate = limit.rate / 8;
     let burst = if limit.burst == 0 {
-        rate * BURST_MS / 1000
+        limit.default_burst()
     } else {
         limit.burst
     };

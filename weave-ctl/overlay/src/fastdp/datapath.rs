@@ -662,7 +662,7 @@ pub fn source(identity: &Identity) -> Source {
     source
 }
 
-/// Adds an address to a list with `count` entries. An [`Identity`] has no more addresses than there is room for.
+/// Adds an address to a list with `count` entries. [`Identity::write`] stores no more than there is room for.
 fn add<T>(list: &mut [T], count: &mut u8, addr: T) {
     if let Some(slot) = list.get_mut(usize::from(*count)) {
         *slot = addr;

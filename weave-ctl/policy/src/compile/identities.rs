@@ -11,7 +11,8 @@ use crate::Direction;
 use crate::block::Block;
 use crate::document::Peer;
 use crate::rules::{PlacedRule, RuleSet};
-use crate::workload::{Labels, Workload};
+use crate::selector::Match;
+use crate::workload::{Inherited, Labels, Workload};
 use crate::world::{Remote, World};
 
 /// Properties that all addresses of an identity share.
@@ -77,6 +78,12 @@ impl<'a> Identities<'a> {
                     namespace: workload.namespace.clone(),
                     labels: relevant_labels(&workload.labels),
                     ports: workload.ports.clone(),
+                    inherited: Inherited {
+                        labels: relevant_labels(&workload.inherited.labels),
+                        namespaces: workload.inherited.namespaces.clone(),
+                        keeps_project: workload.inherited.keeps_project,
+                        ports: workload.inherited.ports.clone(),
+                    },
                 }),
                 node: remote.node.map(relevant_labels),
                 is_host: remote.is_host,
@@ -106,7 +113,7 @@ impl<'a> Identities<'a> {
     }
 
     /// Returns the identities that a rule set may treat differently from unknown addresses, each with the positions of
-    /// the rules whose peers match it.
+    /// the rules whose peers may match it.
     pub(super) fn named_by(&mut self, set: &RuleSet<'a>) -> BTreeMap<u32, BTreeSet<usize>> {
         let mut named: BTreeMap<u32, BTreeSet<usize>> = BTreeMap::new();
         if set.direction == Direction::Egress {
@@ -129,7 +136,8 @@ impl<'a> Identities<'a> {
 
     fn matched_by(&mut self, peer: &'a Peer) -> &BTreeSet<u32> {
         self.matched.entry(peer).or_insert_with(|| {
-            let matches = |identity: &u32| self.world.matches(peer, &self.representatives[identity]);
+            let matches =
+                |identity: &u32| self.world.matches(peer, &self.representatives[identity]) != Match::No;
             match peer {
                 Peer::Addresses { block, .. } => {
                     let inside = self.addresses.range(*block..=block.last());

@@ -39,7 +39,7 @@ impl Decisions {
                     inside.insert(*range);
                 }
             }
-            let decision = set.first_match(inside.iter().map(|(position, _)| *position), is_host);
+            let decision = set.first_match(inside.iter().map(|(position, _)| *position), remote, is_host);
             if decisions.values().next_back() != Some(&decision) {
                 decisions.insert(*port, decision);
             }

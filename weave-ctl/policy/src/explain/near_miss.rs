@@ -3,6 +3,7 @@
 use crate::Direction;
 use crate::document::{Action, NAME_LABEL, Peer, Pods, Ports, join, range_text};
 use crate::rules::{PlacedRule, RuleSet};
+use crate::selector::Match;
 use crate::workload::{Port, Workload, protocol_name};
 use crate::world::{Remote, World};
 
@@ -51,9 +52,12 @@ pub(super) fn closest(
 }
 
 fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
+    if world.selects(wanted, workload) == Match::Maybe {
+        return vec![format!("the labels of {workload} did not come from its image")];
+    }
     let namespaces = wanted
         .namespaces
-        .unmet(world.namespace_labels(workload))
+        .unmet(world.namespace_labels(&workload.namespace))
         .map(|unmet| match unmet.required_value(NAME_LABEL) {
             Some(name) => format!("{workload} were in namespace {name}"),
             None => format!("the labels of namespace {} matched {unmet}", workload.namespace),
@@ -75,7 +79,7 @@ fn peer_differences(world: &World, wanted: &Peer, remote: &Remote<'_>, direction
         "destination"
     };
     match (wanted, remote.workload) {
-        _ if world.matches(wanted, remote) => Vec::new(),
+        _ if world.matches(wanted, remote) == Match::Yes => Vec::new(),
         (Peer::Pods(wanted), Some(workload)) => pod_differences(world, wanted, workload),
         (Peer::Addresses { block, except }, _) => {
             match except.iter().find(|except| except.contains(remote.addresses)) {

@@ -94,6 +94,7 @@ fn pod(value: &Value) -> Option<Pod> {
             .flat_map(|container| items(&container["ports"]))
             .filter_map(named)
             .collect(),
+        ..Workload::default()
     };
     // The API server has only a mirror of a static pod, with another UID.
     let mirrored = &metadata["annotations"]["kubernetes.io/config.mirror"];
