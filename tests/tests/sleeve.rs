@@ -79,6 +79,43 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
 const PAYLOAD: &str = "weave-in-clear";
 
 #[test]
+fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
+    let options = encrypted_options().trusted_subnets("172.30.0.0/16,2001:db8::/32");
+    Plan::mesh(2).options(options).test("trusted", |lab: &Lab| {
+        let seen = capture_pings(lab, "established unencrypted")?;
+        ensure!(seen.contains(PAYLOAD), "the payload was not captured: {seen}");
+
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let capture = first.spawn(&[
+            "tcpdump",
+            "-i",
+            "eth0",
+            "-nlA",
+            "--immediate-mode",
+            "tcp or icmp or icmp6",
+        ])?;
+        let wait_printed = |text: &str| {
+            wait_for(text, LIMIT, || {
+                Ok(capture.printed()?.contains(text).then_some(()))
+            })
+        };
+        wait_printed("listening on")?;
+        first
+            .weave(&["dns-add", "192.0.2.1", "-h", &format!("{PAYLOAD}.weave.local")])?
+            .ok()?;
+        wait_for("the name on the other host", LIMIT, || {
+            Ok(second.page("/status/dns")?.contains(PAYLOAD).then_some(()))
+        })?;
+        // Once this ping is in the capture, so is the gossip.
+        first.exec(&["ping", "-c", "1", &second.address().to_string()])?;
+        wait_printed("echo request")?;
+        let seen = capture.printed()?;
+        ensure!(seen.contains(".6783") && !seen.contains(PAYLOAD), "{seen}");
+        Ok(())
+    });
+}
+
+#[test]
 fn packets_are_encrypted_with_a_password() {
     // The fast path stays enabled, but cannot encrypt with `--no-esp`, so the daemons must choose sleeve themselves.
     let options = Options::new().password(PASSWORD).arg("--no-esp");
@@ -246,6 +283,8 @@ fn sleeve_is_used_without_permission_for_bpf() {
 
         // The host reports why it uses sleeve, and has pinned nothing.
         check_reason(host)?;
+        let doctor = host.weave(&["doctor"])?.stdout;
+        ensure!(doctor.contains("can use each other's addresses"), "{doctor}");
         ensure!(
             !host.bpf_dir().exists() || std::fs::read_dir(host.bpf_dir())?.next().is_none(),
             "the folder of BPF pins is not empty"

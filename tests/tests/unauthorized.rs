@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use weave_mesh::handshake::{FLAG_PLAIN, Features, HEADER};
-use weave_tests::lab::{Host, Lab, Plan, netns};
+use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_types::name::PeerName;
 
 /// Last bytes of the attacker's additional addresses.
@@ -70,7 +70,16 @@ fn memory(host: &Host) -> Result<usize> {
 
 #[test]
 fn peers_can_connect_during_an_attack_from_another_machine() {
-    Plan::mesh(4).test("strangers", |lab: &Lab| {
+    check_attack(Options::new());
+}
+
+#[test]
+fn peers_with_a_password_can_connect_during_an_attack_from_another_machine() {
+    check_attack(Options::new().password("correct horse battery staple"));
+}
+
+fn check_attack(options: Options) {
+    Plan::mesh(4).options(options).test("strangers", |lab: &Lab| {
         let (first, second, third, attacker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?, lab.host(4)?);
         let to = first.ipv4()?;
         for last in ADDRESSES {
@@ -81,7 +90,12 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
         }
         first.launch(&["--conn-limit", "30"])?;
         second.launch(&[&to.to_string()])?;
-        first.wait_connection_to(second, &["established"])?;
+        // The second word is the remote address with its port, which another connection would not have.
+        let connection = || -> Result<Option<String>> {
+            let line = first.wait_connection_to(second, &["established"])?;
+            Ok(line.split(' ').nth(1).map(str::to_owned))
+        };
+        let known = connection()?;
         let before = memory(first)?;
 
         // Memory stays bounded when the attacker opens more connections than the limit for peers, and sends an
@@ -131,6 +145,7 @@ fn peers_can_connect_during_an_attack_from_another_machine() {
             let connect_peers = || -> Result<()> {
                 third.launch(&[&to.to_string()])?;
                 first.wait_connection_to(third, &["established"])?;
+                ensure!(connection()? == known, "the attack has disconnected a known peer");
                 second.weave(&["stop"])?.ok()?;
                 second.launch(&[&to.to_string()])?;
                 first.wait_connection_to(second, &["established"])?;
@@ -168,6 +183,7 @@ fn unprivileged_users_can_only_read_the_status() {
         // User 65534 (nobody) may read the status, but other requests need root.
         for (user, request, status) in [
             ("65534", "GET /status", "200"),
+            ("65534", "GET /status/dns", "200"),
             ("65534", connect, "403"),
             ("65534", "GET /ring", "403"),
             ("0", connect, "200"),

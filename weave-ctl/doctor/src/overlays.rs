@@ -14,6 +14,9 @@ const MIN_AGE: u64 = 5;
 const MTU_PROBE_TIME: u64 = 60;
 /// Reason that the daemon reports if the user has disabled the fast path (see the daemon's `fast_path.rs`).
 const DISABLED_REASON: &str = "--no-fastdp";
+/// Consequence of a missing fast path, whose programs also validate source addresses.
+const NO_VALIDATION: &str =
+    "its containers can use each other's addresses, unless it enforces a network policy";
 
 fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -57,10 +60,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     match missing.map(|fast| fast.program.version.as_str()) {
         Some(DISABLED_REASON) => found.push(
             Finding::note("fast-path-off", "this host was launched with --no-fastdp")
-                .why("its traffic goes through userspace, which is slower"),
+                .why("its traffic goes through userspace, which is slower")
+                .why(NO_VALIDATION),
         ),
         Some(why) => found.push(
             Finding::warning("no-fast-path", format!("this host has no fast path: {why}"))
+                .why(NO_VALIDATION)
                 .why("all its traffic goes through userspace, which is much slower")
                 .run("fix the error above, then: weave stop && weave launch --resume"),
         ),
