@@ -1,14 +1,17 @@
-//! An address of the bridge admits only what it was taken for (control.md 7.4). In each test the last host is a machine on
+//! An address of the bridge admits only what it was taken for (control.md 7.4). In most tests the last host is a machine on
 //! the LAN that runs no weave, and has a route to the containers through the first.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use anyhow::{Result, ensure};
-use weave_tests::echo::{Server, check_closed, reach};
+use socket2::{Domain, Socket, Type};
+use weave_tests::echo::{Client, Protocol, Server, check_closed, reach};
 use weave_tests::endpoints::{
     bridge_address, flush_neighbour_table, port_at, route_to_containers, set_gateway,
 };
-use weave_tests::lab::{Container, Host, Lab, Plan, Underlay};
+use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, netns};
+use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::runtime::{Runtime, address, config};
 
 /// Port of all servers. The lab's firewall leaves it open on the hosts.
@@ -165,4 +168,66 @@ fn no_host_routes_between_subnets() {
         }
         Ok(())
     });
+}
+
+/// The exporting host is in the middle of a line, with a machine at each of its two interfaces.
+#[test]
+fn an_export_serves_only_its_interface_and_only_through_root() {
+    Plan::line(3).underlay(Underlay::Both).test("gw-named", |lab| {
+        let [near, host, far] = lab.hosts() else {
+            unreachable!()
+        };
+        host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
+        host.launch(&[])?;
+        let (_web, ip, _server) = serve(host, "web", &[])?;
+        host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
+        let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
+        let towards_far =
+            host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
+        far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
+        let _control = Server::start(host.netns(), PORT, "host")?;
+        Client::reach(far.netns(), Protocol::Tcp, (host.ipv4()?, PORT).into(), "host")?;
+        reach(near.netns(), &exported, "web")?;
+        check_closed(&[(far.netns(), &exported)])?;
+
+        // The rules still lead to the relay's port when the daemon is gone.
+        host.kill_daemon()?;
+        let _impostor = wait_for("the relay's port", LIMIT, || {
+            as_nobody(host, || Ok(Some(TcpListener::bind("0.0.0.0:61443")?)))
+        })?;
+        ensure!(Client::connect(near.netns(), Protocol::Tcp, exported[0]).is_err());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_local_user_cannot_send_from_the_address_of_a_container() {
+    dual_stack(1).test("gw-freebind", |lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let (_web, ip, _server) = serve(host, "web", &[])?;
+        host.weave(&["expose"])?.ok()?;
+        let send = |from: SocketAddr| {
+            as_nobody(host, || {
+                let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+                weave_types::sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_FREEBIND, 1)?;
+                socket.bind(&from.into())?;
+                Ok(socket
+                    .send_to(b"x", &port_at(ip, PORT)[1].into())
+                    .map_err(|error| error.kind()))
+            })
+        };
+        ensure!(send(port_at(bridge_address(host)?, 0)[1])? == Ok(1));
+        ensure!(send(port_at(Ipv4Addr::new(10, 32, 9, 9), 0)[1])? == Err(ErrorKind::PermissionDenied));
+        Ok(())
+    });
+}
+
+/// Calls a function on a host, in a thread whose sockets belong to the user `nobody`.
+fn as_nobody<T: Send>(host: &Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    netns::inside(host.netns(), || {
+        // SAFETY: the call has no pointers, and changes only this thread, which ends afterwards.
+        unsafe { libc::setfsuid(65534) };
+        work()
+    })
 }

@@ -128,6 +128,10 @@ fn a_host_keeps_its_password_and_its_options() {
         fs::remove_file(run.join("weave.log"))?;
         let refusal = host.weave(&["launch", "--resume"])?.fails_with(1)?;
         ensure!(refusal.contains("may have had a password"), "{refusal}");
+        let refusal = host
+            .weave(&["launch", "--resume", "--no-password"])?
+            .fails_with(1)?;
+        ensure!(refusal.contains("Give them once more"), "{refusal}");
         Ok(())
     });
 }

@@ -32,6 +32,7 @@ fn the_daemon_reads_a_data_directory_of_3_0_0_alpha_1() {
             (&["service", "list"], "export *:8080 -> 10.32.7.7:80"),
             (&["policy", "list"], "NetworkPolicy shop/closed enforce"),
             (&["ps", "weave:expose"], "10.32.5.5/12"),
+            (&["status"], "Address: 10.32.5.5/12 (service,"),
         ] {
             wait_for(&format!("`{expected}` in {command:?}"), LIMIT, || {
                 let printed = engine.weave(command)?.ok()?;

@@ -110,10 +110,32 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
             address::AddressArg::Plain(cidr) => addrs.push(cidr),
         }
     }
-    if !remove(&addrs, None, context).await?.is_empty() {
-        note(
-            "The address stays for this host's services or containers: see 'weave status'. Another 'weave hide' removes it.",
-        );
+    // The report only improves a message.
+    let before = context.env.client().report().await.unwrap_or_default();
+    let kept = remove(&addrs, None, context).await?;
+    for one in before.host_addresses {
+        let address = one.address;
+        let is_among = |list: &[IpNetwork]| {
+            list.iter()
+                .any(|cidr| address.starts_with(&format!("{}/", cidr.ip())))
+        };
+        let has = |purpose: Use| one.uses.iter().any(|name| name == purpose.name());
+        if is_among(&kept) {
+            note(&format!(
+                "{address} stays for this host's services or containers: see 'weave status'."
+            ));
+        } else if is_among(&addrs) {
+            if has(Use::Service) && !before.services.is_empty() {
+                note(&format!(
+                    "WARNING: services that used {address} are down until you repeat their commands."
+                ));
+            }
+            if has(Use::Gateway) {
+                note(&format!(
+                    "WARNING: containers with the gateway {address} reach no other network until they are restarted."
+                ));
+            }
+        }
     }
     out(&address::line(&addrs));
     Ok(())

@@ -153,14 +153,14 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
         };
         world.engine.wait_ping("many", target)?;
         check(200, &[1, 16, 50, 90])?;
-        world.engine.weave(&["detach", "192.168.50.1/16", "many"])?.ok()?;
-        world.stop()?;
-        world.launch(&[])?;
         world.engine.weave(&["detach", "192.168.60.1/16", "many"])?.ok()?;
         wait_for("the daemon to forget the address", LIMIT, || {
             Ok((!host.weave(&["policy", "show", "192.168.60.1"])?.success()).then_some(()))
         })?;
         check(60, &[59, 61, 90])?;
+        world.stop()?;
+        world.launch(&[])?;
+        check(201, &[1, 90])?;
         // Programs that list interfaces with a small buffer still can.
         host.exec(&["busybox", "ip", "link"])?.ok()?;
         world.docker(&["rm", "--force", "many"])?.ok()?;

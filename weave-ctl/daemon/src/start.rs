@@ -164,6 +164,7 @@ async fn start(
 
     let local = protocols::local_peer(&options, identity, short_id, &resources);
     let mesh = protocols::mesh(&options, &local, short_id, std::mem::take(&mut stored.remembered));
+    fill_uses(&mut stored, &store)?;
     let channels = protocols::channels(&options, &local, stored.ipam.take(), &store)?;
     let exposed = (&stored.exposed[..], bridge.as_ref());
     let host = restore_host(&options, nl, &store, resources.port_rules, exposed).await?;
@@ -292,6 +293,21 @@ async fn run_until_stopped(
     services.finish().await;
     tracing::info!("*** exiting");
     result.context("the daemon's loop has failed")?
+}
+
+/// Completes the addresses of the bridge that an earlier version has saved.
+fn fill_uses(stored: &mut crate::store::Stored, store: &Store) -> anyhow::Result<()> {
+    let owners = stored.ipam.iter().flat_map(|ipam| ipam.owned.values());
+    let pods = owners.filter(|owner| weave_cni::attachment::Attachment::from_owner(&owner.id).is_some());
+    let pods = Vec::from_iter(pods.flat_map(|owner| &owner.cidrs).copied());
+    for address in expose::fill_uses(&mut stored.exposed, !stored.services.is_empty(), &pods) {
+        tracing::warn!(
+            "An earlier version has exposed {address} to every machine with a route to this host. Unless you have run \
+             'weave expose' or this is a Kubernetes node, run 'weave hide': services and containers keep working"
+        );
+        store.save_exposed(&stored.exposed)?;
+    }
+    Ok(())
 }
 
 /// Installs the firewall rules for container traffic, and restores the exposed addresses: saved ones, and those found

@@ -28,14 +28,29 @@ pub struct Exposed {
     pub cidr: IpNetwork,
     /// Whether [`Use::Expose`] masquerades traffic between the subnet and other networks with an address of this host.
     pub masquerade: bool,
-    /// Purposes for which the address is needed; never empty.
-    #[serde(default = "only_expose")]
+    /// Purposes for which the address is needed. Empty only as an earlier version has saved it: see [`fill_uses`].
+    #[serde(default)]
     pub uses: BTreeSet<Use>,
 }
 
-/// Returns the uses of an address about which nothing else is known: earlier versions and Weave Net have no others.
-fn only_expose() -> BTreeSet<Use> {
-    [Use::Expose].into()
+/// Gives uses to the addresses that an earlier version has saved. It exposed all of them, and may have done so on request,
+/// so they stay exposed; but `weave hide` leaves what services and the containers of CNI at `pods` need. Returns the
+/// addresses for which that makes a difference.
+pub fn fill_uses(saved: &mut [Exposed], has_services: bool, pods: &[Cidr]) -> Vec<IpNetwork> {
+    let fill = |one: &mut Exposed| {
+        let is_gateway = pods
+            .iter()
+            .any(|pod| one.cidr.contains(Ipv4Addr::from(pod.addr).into()));
+        one.uses.insert(Use::Expose);
+        one.uses.extend(has_services.then_some(Use::Service));
+        one.uses.extend(is_gateway.then_some(Use::Gateway));
+        (one.uses.len() > 1).then_some(one.cidr)
+    };
+    saved
+        .iter_mut()
+        .filter(|one| one.uses.is_empty())
+        .filter_map(fill)
+        .collect()
 }
 
 impl Exposed {
@@ -192,7 +207,7 @@ pub fn merge_exposed(
         masquerade: true,
         uses: Some(gateway::listed_uses(rules, *cidr))
             .filter(|uses| !uses.is_empty())
-            .unwrap_or_else(only_expose),
+            .unwrap_or_else(|| [Use::Expose].into()),
     });
     saved.iter().cloned().chain(new).collect()
 }

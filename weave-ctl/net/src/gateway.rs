@@ -236,6 +236,11 @@ impl Table<'_> {
             true => "accept",
             false => "drop",
         };
+        // Link-local sources are in no subnet either.
+        let other_senders = match self.subnets.iter().all(|subnet| subnet.access == Use::Service) {
+            true => format!("iifname \"{weave}\" drop"),
+            false => String::new(),
+        };
         let all = |field, verdict: &str| self.each(field, |_| verdict.to_owned());
         let forwarded = self.each("daddr", |access| {
             match access {
@@ -269,11 +274,13 @@ impl Table<'_> {
                 "opened_by_host",
                 self.gate("daddr", "return", "reject") + &self.gate("saddr", "return", "reject"),
             ),
-            // The stamp lets the packet pass the container's ingress rules. IPVS also sends others' packets this way.
+            // The stamp lets the packet pass the container's ingress rules. IPVS also sends others' packets this way,
+            // and IP_FREEBIND lets any user send from the IPv6 address of a container.
             (
                 "from_host",
                 format!(
-                    "ct state new meta priority != {service} meta priority != {trusted} fib daddr type != local \
+                    "meta skuid != 0 fib saddr type != local drop\n\
+                     ct state new meta priority != {service} meta priority != {trusted} fib daddr type != local \
                      jump opened_by_host\nfib saddr type local meta priority set {trusted}"
                 ),
             ),
@@ -302,7 +309,7 @@ impl Table<'_> {
             (
                 "input",
                 format!(
-                    "iifname \"lo\" accept\niifname \"{weave}\" jump from_containers\n\
+                    "iifname \"lo\" accept\niifname \"{weave}\" jump from_containers\n{other_senders}\n\
                      iifname != \"{weave}\" meta priority {service} jump not_container\ngoto to_bridge"
                 ),
             ),

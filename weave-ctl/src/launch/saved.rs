@@ -187,6 +187,24 @@ fn is_lasting(path: &str) -> bool {
 }
 
 impl Completed {
+    /// Checks a `--resume` that has found no options, because they were lost or an earlier version did not save them.
+    /// Returns a warning if the user has given options, which may be all that are needed.
+    pub(super) fn check_unrecorded_resume(&self) -> Result<String, Failure> {
+        let why = "the options of the last launch were not saved, or are lost";
+        match self
+            .all
+            .keys()
+            .all(|name| name == PASSWORD_FILE || VARIABLES.iter().any(|(_, option)| option == name))
+        {
+            true => Err(fatal(format!(
+                "{why}. Give them once more with --resume; if there were none, launch without --resume."
+            ))),
+            false => Ok(format!(
+                "WARNING: {why}: only those given now apply, and are saved"
+            )),
+        }
+    }
+
     /// Saves the options for the next launch. A failure is only a warning, because a full disk must not prevent a start.
     pub(super) fn save(&self, options: &LaunchOptions) {
         let text = serde_json::to_vec(&self.all).unwrap_or_default();

@@ -80,6 +80,14 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         if !no_password && options.password.is_none() && !completed.has_record {
             password::check_earlier_version(&options, options.resume && !foreground)?;
         }
+        let has_run = options
+            .paths
+            .data_dir
+            .join(weave_daemon::store::FILE_NAME)
+            .exists();
+        if options.resume && !foreground && has_run && !completed.has_record {
+            notes.push(completed.check_unrecorded_resume()?);
+        }
         notes.extend(completed.notes.iter().cloned());
         notes
             .iter()

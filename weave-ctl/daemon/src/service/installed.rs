@@ -238,6 +238,7 @@ impl Installed {
                     frontend: *frontend,
                     interfaces: plan.interfaces.clone(),
                     is_public: plan.is_public,
+                    shut_interfaces: plan.shut_interfaces.clone(),
                     destinations: choice.in_kernel.clone(),
                     relay: relay.address,
                     refuses: choice.targets.is_empty(),

@@ -54,8 +54,20 @@ impl HostState {
     fn interfaces(&self, service: &Service) -> BTreeSet<String> {
         match service.kind {
             Kind::Import => BTreeSet::from([self.bridge.clone()]),
-            Kind::Export | Kind::Route => self.external.clone(),
+            Kind::Export | Kind::Route => &self.external - &self.shut_interfaces(service),
         }
+    }
+
+    /// Returns the interfaces to other machines that a service does not name, although it names one.
+    fn shut_interfaces(&self, service: &Service) -> BTreeSet<String> {
+        let ListenScope::Interface(named) = &service.listen.place else {
+            return BTreeSet::new();
+        };
+        self.external
+            .iter()
+            .filter(|name| *name != named && *name != "lo")
+            .cloned()
+            .collect()
     }
 }
 
@@ -79,6 +91,8 @@ pub(super) struct Plan {
     pub(super) interfaces: BTreeSet<String>,
     /// Whether clients at other interfaces are served too.
     pub(super) is_public: bool,
+    /// Exceptions from `is_public`.
+    pub(super) shut_interfaces: BTreeSet<String>,
     pub(super) frontends: BTreeMap<Frontend, Choice>,
     pub(super) status: ServiceStatus,
 }
@@ -135,6 +149,7 @@ impl Planner<'_> {
         Plan {
             interfaces: host.interfaces(service),
             is_public: service.kind != Kind::Import,
+            shut_interfaces: host.shut_interfaces(service),
             frontends,
             status,
         }

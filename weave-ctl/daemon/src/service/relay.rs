@@ -58,6 +58,7 @@ impl Relay {
         {
             let address = SocketAddr::new(frontend.ip(), port);
             let balancer = Balancer {
+                frontend_port: frontend.port(),
                 protocol,
                 targets: targets.subscribe(),
                 policy: policy.subscribe(),
@@ -88,6 +89,7 @@ impl Relay {
 
 /// Round robin over the current targets.
 struct Balancer {
+    frontend_port: u16,
     protocol: Protocol,
     targets: watch::Receiver<Vec<SocketAddr>>,
     policy: watch::Receiver<Option<Arc<World>>>,
@@ -113,7 +115,8 @@ impl Balancer {
         }
         let (entry, evicted) = oneshot::channel();
         Some(Session {
-            id: sessions().add(client, entry),
+            id: sessions().add((self.frontend_port, client), entry),
+            frontend_port: self.frontend_port,
             client,
             target,
             port,
@@ -130,6 +133,7 @@ fn sessions() -> MutexGuard<'static, Sessions<oneshot::Sender<()>>> {
 /// Permission to relay between a client and a target. Dropping it frees its place in [`SESSIONS`].
 struct Session {
     id: u64,
+    frontend_port: u16,
     client: IpAddr,
     target: SocketAddr,
     port: Port,
@@ -154,7 +158,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        sessions().remove(self.client, self.id);
+        sessions().remove((self.frontend_port, self.client), self.id);
     }
 }
 

@@ -3,23 +3,32 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Sessions by client. When the table is full, the client that has the most loses its oldest, so nobody can shut others
-/// out. Networks are compared before addresses, because one machine can have any number of IPv6 addresses.
+/// Port of a service, and address of one of its clients.
+pub(super) type Client = (u16, IpAddr);
+
+/// Sessions by client. When the table is full, the oldest session goes from the service with the most, there from the
+/// network with the most, and there from the address with the most. So nobody can shut others out, although one machine
+/// can have any number of IPv6 addresses.
 pub(super) struct Sessions<T> {
     capacity: usize,
     /// Number of sessions so far, which is the latest ID.
     count: u64,
-    by_client: BTreeMap<(IpAddr, u64), T>,
-    /// Numbers of sessions by network, and by address.
-    networks: BTreeMap<IpAddr, (usize, BTreeMap<IpAddr, usize>)>,
+    by_client: BTreeMap<(Client, u64), T>,
+    /// Numbers of sessions in each of the three [`groups`].
+    sizes: [BTreeMap<Client, usize>; 3],
 }
 
-/// Returns the /24 or /64 of an address.
-fn network(client: IpAddr) -> IpAddr {
-    match client {
+/// Returns the keys of a client's service, of its /24 or /64 there, and of itself.
+fn groups((port, address): Client) -> [Client; 3] {
+    let network = match address {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() >> 8 << 8).into(),
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
-    }
+    };
+    [
+        (port, Ipv4Addr::UNSPECIFIED.into()),
+        (port, network),
+        (port, address),
+    ]
 }
 
 impl<T> Sessions<T> {
@@ -28,12 +37,12 @@ impl<T> Sessions<T> {
             capacity,
             count: 0,
             by_client: BTreeMap::new(),
-            networks: BTreeMap::new(),
+            sizes: [const { BTreeMap::new() }; 3],
         }
     }
 
     /// Adds a session, drops another if the table is full, and returns the ID of the new one.
-    pub(super) fn add(&mut self, client: IpAddr, session: T) -> u64 {
+    pub(super) fn add(&mut self, client: Client, session: T) -> u64 {
         if self.by_client.len() >= self.capacity
             && let Some((client, id)) = self.oldest_of_largest()
         {
@@ -41,28 +50,33 @@ impl<T> Sessions<T> {
         }
         self.count += 1;
         self.by_client.insert((client, self.count), session);
-        let (total, clients) = self.networks.entry(network(client)).or_default();
-        *total += 1;
-        *clients.entry(client).or_default() += 1;
+        for (sizes, group) in self.sizes.iter_mut().zip(groups(client)) {
+            *sizes.entry(group).or_default() += 1;
+        }
         self.count
     }
 
-    fn oldest_of_largest(&self) -> Option<(IpAddr, u64)> {
-        let (_, clients) = self.networks.values().max_by_key(|(total, _)| *total)?;
-        let (client, _) = clients.iter().max_by_key(|(_, count)| **count)?;
-        self.by_client.range((*client, 0)..).next().map(|(key, _)| *key)
+    fn oldest_of_largest(&self) -> Option<(Client, u64)> {
+        let mut largest = *self.sizes[0].iter().max_by_key(|(_, size)| **size)?.0;
+        for level in 1..3 {
+            // The key of a group sorts directly before those of its members.
+            let members = self.sizes[level]
+                .range(largest..)
+                .take_while(|(key, _)| groups(**key)[level - 1] == largest);
+            largest = *members.max_by_key(|(_, size)| **size)?.0;
+        }
+        self.by_client.range((largest, 0)..).next().map(|(key, _)| *key)
     }
 
     /// Drops a session, if it still exists.
-    pub(super) fn remove(&mut self, client: IpAddr, id: u64) {
-        if self.by_client.remove(&(client, id)).is_some()
-            && let Some((total, clients)) = self.networks.get_mut(&network(client))
-        {
-            *total -= 1;
-            match clients.get_mut(&client) {
-                _ if *total == 0 => drop(self.networks.remove(&network(client))),
-                Some(count) if *count > 1 => *count -= 1,
-                _ => drop(clients.remove(&client)),
+    pub(super) fn remove(&mut self, client: Client, id: u64) {
+        if self.by_client.remove(&(client, id)).is_none() {
+            return;
+        }
+        for (sizes, group) in self.sizes.iter_mut().zip(groups(client)) {
+            match sizes.get_mut(&group) {
+                Some(size) if *size > 1 => *size -= 1,
+                _ => drop(sizes.remove(&group)),
             }
         }
     }
@@ -74,13 +88,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_one_address_nor_one_network_pushes_out_a_smaller_client() {
-        let floods: [fn(u16) -> String; 2] = [|_| "fd00::9".to_owned(), |n| format!("fd00:9::{n:x}")];
+    fn no_address_network_or_service_pushes_out_a_smaller_client() {
+        let floods: [fn(u16) -> (u16, String); 3] = [
+            |_| (80, "fd00::9".to_owned()),
+            |n| (80, format!("fd00:9::{n:x}")),
+            |n| (81, format!("fd00:9:{n:x}::1")),
+        ];
         for flood in floods {
-            let (mut sessions, client) = (Sessions::new(10), "fd00::1".parse().unwrap());
+            let (mut sessions, client) = (Sessions::new(10), (80, "fd00::1".parse().unwrap()));
             let mut ids = vec![sessions.add(client, ()), sessions.add(client, ())];
-            for n in 0..100 {
-                sessions.add(flood(n).parse().unwrap(), ());
+            for (port, address) in (0..100).map(flood) {
+                sessions.add((port, address.parse().unwrap()), ());
             }
             ids.push(sessions.add(client, ()));
             assert!(
@@ -92,7 +110,7 @@ mod tests {
             for (client, id) in Vec::from_iter(sessions.by_client.keys().copied()) {
                 sessions.remove(client, id);
             }
-            assert!(sessions.networks.is_empty());
+            assert!(sessions.sizes.iter().all(BTreeMap::is_empty));
         }
     }
 }

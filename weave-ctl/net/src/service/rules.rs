@@ -34,6 +34,8 @@ pub struct Forward {
     pub interfaces: BTreeSet<String>,
     /// Whether clients at other interfaces are served too, by the relay.
     pub is_public: bool,
+    /// Exceptions from `is_public`.
+    pub shut_interfaces: BTreeSet<String>,
     /// Destinations, used in turn. If there is none, all clients go to the relay.
     pub destinations: Vec<Destination>,
     /// Socket of the daemon that passes on the connections that the kernel cannot forward.
@@ -51,6 +53,7 @@ struct Chains {
     postrouting: String,
     balancers: String,
     stamps: String,
+    sent: String,
 }
 
 impl Chains {
@@ -111,8 +114,20 @@ impl Chains {
             );
         }
         if forward.is_public {
-            let _ = writeln!(self.prerouting, "{to_frontend} {to_relay}");
+            let shut = forward
+                .shut_interfaces
+                .iter()
+                .filter(|name| nft::is_safe_name(name));
+            let others: String = shut.map(|name| format!("iifname != \"{name}\" ")).collect();
+            let _ = writeln!(self.prerouting, "{to_frontend} {others}{to_relay}");
         }
+        // While no daemon runs, any user can bind the relay's port. Only root's socket may answer the clients.
+        let _ = writeln!(
+            self.sent,
+            "{ip} saddr {} {protocol} sport {} ct status dnat ct direction reply meta skuid != 0 drop",
+            relay.ip(),
+            relay.port()
+        );
         let _ = writeln!(self.output, "{to_frontend} goto frontend{number}");
 
         // Direct connections to the relay's port are rejected, because they would bypass the choice of interfaces.
@@ -155,6 +170,11 @@ pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
         "meta priority {} iifname != \"lo\" fib saddr type local drop\n",
         Text(SERVICE)
     );
+    // IP_FREEBIND lets any user send from the IPv6 address of a container.
+    let forged = format!(
+        "meta priority {} meta skuid != 0 fib saddr type != local drop\n",
+        Text(SERVICE)
+    );
     // The first chain that translates a connection decides. These run just before those of iptables and `weave expose`.
     for (name, kind, hook, priority, rules) in [
         ("prerouting", "nat", "prerouting", -101, chains.prerouting),
@@ -168,7 +188,13 @@ pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
             format!("{stamp}{borrowed}{}", chains.input),
         ),
         ("forward", "filter", "forward", -2, stamp.clone()),
-        ("sent", "filter", "output", -2, stamp),
+        (
+            "sent",
+            "filter",
+            "output",
+            -2,
+            format!("{stamp}{forged}{}", chains.sent),
+        ),
     ] {
         let _ = writeln!(
             script,
