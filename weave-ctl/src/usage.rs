@@ -69,7 +69,7 @@ weave attach        [<addr> ...] [--without-dns | --with-dns]
       move          [--ssh <command>] [--remote-command <command>]
                       <container> [<user>@]<host>
 
-weave expose        [<addr> ...] [--without-masquerade] [-h <fqdn>]
+weave expose        [<addr> ...] [--without-masquerade | --for-services] [-h <fqdn>]
       hide          [<addr> ...]
 
 weave policy        apply [--audit] --filename <file> ... |

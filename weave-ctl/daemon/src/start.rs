@@ -296,7 +296,7 @@ async fn run_until_stopped(
 }
 
 /// Completes the addresses of the bridge that an earlier version has saved.
-fn fill_uses(stored: &mut crate::store::Stored, store: &Store) -> anyhow::Result<()> {
+fn fill_uses(stored: &mut store::Stored, store: &Store) -> anyhow::Result<()> {
     let owners = stored.ipam.iter().flat_map(|ipam| ipam.owned.values());
     let pods = owners.filter(|owner| weave_cni::attachment::Attachment::from_owner(&owner.id).is_some());
     let pods = Vec::from_iter(pods.flat_map(|owner| &owner.cidrs).copied());

@@ -14,9 +14,6 @@ const MIN_AGE: u64 = 5;
 const MTU_PROBE_TIME: u64 = 60;
 /// Reason that the daemon reports if the user has disabled the fast path (see the daemon's `fast_path.rs`).
 const DISABLED_REASON: &str = "--no-fastdp";
-/// Consequence of a missing fast path, whose programs also validate source addresses.
-const NO_VALIDATION: &str =
-    "its containers can use each other's addresses, unless it enforces a network policy";
 
 fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -59,14 +56,13 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let missing = report.fast_datapath.as_ref().filter(|fast| !fast.is_available());
     match missing.map(|fast| fast.program.version.as_str()) {
         Some(DISABLED_REASON) => found.push(
-            Finding::note("fast-path-off", "this host was launched with --no-fastdp")
-                .why("its traffic goes through userspace, which is slower")
-                .why(NO_VALIDATION),
+            Finding::note("fast-path-off", "this host was launched with --no-fastdp").why("its traffic goes through userspace, which is slower; without a network policy, its \
+                     containers can use each other's addresses"),
         ),
         Some(why) => found.push(
             Finding::warning("no-fast-path", format!("this host has no fast path: {why}"))
-                .why(NO_VALIDATION)
-                .why("all its traffic goes through userspace, which is much slower")
+                .why("all its traffic goes through userspace, which is much slower; without a network policy, its \
+                     containers can use each other's addresses")
                 .run("fix the error above, then: weave stop && weave launch --resume"),
         ),
         None => {}

@@ -36,9 +36,9 @@ pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSE
 pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> = LpmTrie::new();
 
 /// Tables of flows of all ports. Each table limits its own size. The map is a trie, because a hash map would take memory
-/// for the largest number of entries.
+/// for the largest number of entries. Linux 5.10 refuses a map that could reach 4 GiB.
 #[btf_map]
-pub static POLICY_TRACKED: LpmTrie<FlowSetKey, FlowSet, { 1 << 26 }> = LpmTrie::new();
+pub static POLICY_TRACKED: LpmTrie<FlowSetKey, FlowSet, { 1 << 22 }> = LpmTrie::new();
 
 /// Denied packets by the number of their rule. The daemon creates the entries.
 #[btf_map]
