@@ -18,7 +18,7 @@ use super::table::{self, Subject};
 const SHORT_GRACE_S: u32 = 3;
 
 /// Returns whether a packet belongs to an allowed connection, although the rules would not let it begin one.
-#[inline(never)]
+#[inline(always)]
 pub fn belongs_to_connection(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     match scratch.packet.kind {
         Kind::Request => false,
@@ -85,7 +85,7 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
 }
 
 /// Makes sure that replies to an allowed packet will be recognised.
-#[inline(never)]
+#[inline(always)]
 pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     let (direction, kind) = (scratch.packet.direction, scratch.packet.kind);
     if !matches!(kind, Kind::Request | Kind::Data | Kind::Reset) || parse::is_multicast(&scratch.packet) {
@@ -146,7 +146,7 @@ fn client_ports(scratch: &Scratch) -> (bool, bool) {
 }
 
 /// Lets the remaining fragments of an allowed packet pass.
-#[inline(never)]
+#[inline(always)]
 pub fn expect_fragments(scratch: &mut Scratch) {
     set_fragment_key(scratch);
     table::add(scratch, Subject::Related, scratch.packet.direction);

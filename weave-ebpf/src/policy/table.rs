@@ -6,9 +6,7 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::helpers::generated::bpf_map_lookup_elem;
-use weave_common::policy::{
-    Direction, FLOW_LEVELS, FLOW_WAYS, Flow, FlowSet, FlowSetKey, FlowState, ICMP, ICMPV6, TCP,
-};
+use weave_common::policy::{Direction, FLOW_LEVELS, Flow, FlowSet, FlowSetKey, FlowState, ICMP, ICMPV6, TCP};
 
 use super::maps::{POLICY_JOBS, POLICY_TRACKED, Scratch, now_s};
 use super::parse::{Kind, Packet};
@@ -47,7 +45,8 @@ pub fn add(scratch: &Scratch, subject: Subject, origin: Direction) {
     policy_table(scratch.job, ADD | subject as u32 | origin as u32);
 }
 
-/// Returns 1 if the table has the flow. The function is global, so that the verifier checks it once.
+/// Returns 1 if the table has the flow. The function is global, so that the verifier checks it once. Its helpers are
+/// inlined: older kernels round the stack of each function up to 32 bytes, and the fast path leaves only 224.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
@@ -74,7 +73,9 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
         },
     };
     if flags & ADD != 0 {
-        (state.flow, state.owner, state.is_closing) = (packet.flow, owner, 0);
+        // SAFETY: the source is a valid reference. A plain copy would become a loop over single bytes.
+        state.flow = unsafe { (&raw const packet.flow).read_volatile() };
+        (state.owner, state.is_closing) = (owner, 0);
     }
     if packet.has_fin && packet.direction == Direction::Egress {
         state.is_closing = 1;
@@ -96,7 +97,7 @@ fn lifetime_s(packet: &Packet, is_closing: bool) -> u32 {
 }
 
 /// Returns the flow's entry, which may have expired.
-#[inline(never)]
+#[inline(always)]
 fn find(scratch: &Scratch, packet: &Packet, flags: u32) -> Option<&'static mut FlowState> {
     let hash = hash(scratch, &packet.flow);
     for level in 0..FLOW_LEVELS {
@@ -110,7 +111,7 @@ fn find(scratch: &Scratch, packet: &Packet, flags: u32) -> Option<&'static mut F
 
 /// Returns an expired entry of the first level that has one, or else the entry of the last level that would expire
 /// first.
-#[inline(never)]
+#[inline(always)]
 fn make_room(scratch: &Scratch, packet: &Packet, flags: u32, now: u32) -> Option<&'static mut FlowState> {
     let hash = hash(scratch, &packet.flow);
     for level in 0..FLOW_LEVELS {
@@ -120,19 +121,19 @@ fn make_room(scratch: &Scratch, packet: &Packet, flags: u32, now: u32) -> Option
             let _ = POLICY_TRACKED.insert(&full_length_key(key).0, &scratch.empty_set, BPF_NOEXIST.into());
             return set(key)?.ways.first_mut();
         };
-        // The lowest bits carry the position. The minimum is taken without a branch, for the verifier's sake.
-        let oldest = (0..FLOW_WAYS).fold(i64::MAX, |oldest, way| {
-            let gap = (i64::from(set.ways[way].expires_s) << 3 | way as i64) - oldest;
+        // The minimum is taken without a branch, for the verifier's sake. That of Linux 5.10 cannot follow an index.
+        let oldest = set.ways.iter().fold(i64::from(u32::MAX), |oldest, state| {
+            let gap = i64::from(state.expires_s) - oldest;
             oldest + (gap & core::hint::black_box(gap >> 63))
-        });
-        if oldest >> 3 < i64::from(now) || level == FLOW_LEVELS - 1 {
-            return set.ways.get_mut(oldest as usize & 7);
+        }) as u32;
+        if oldest < now || level == FLOW_LEVELS - 1 {
+            return set.ways.iter_mut().find(|state| state.expires_s <= oldest);
         }
     }
     None
 }
 
-#[inline(always)]
+#[inline(never)]
 fn hash(scratch: &Scratch, flow: &Flow) -> u32 {
     // Fibonacci hashing of each word in turn.
     let mix = |hash: u64, word: &u64| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
