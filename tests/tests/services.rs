@@ -1,7 +1,7 @@
 //! Tests of `weave service` with real TCP and UDP servers. All hosts have Docker's rules and a default-drop firewall.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 
 use anyhow::{Context, Result, ensure};
 use socket2::SockRef;
@@ -392,16 +392,25 @@ fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
         let open = reach(other.netns(), &[exported], "web")?;
 
         // The daemon relays 4096 connections at a time, and ends the oldest of the greedy client.
-        let first = Client::reach(greedy.netns(), Protocol::Tcp, exported, "web")?;
+        let connect = |machine: &Host| {
+            netns::inside(machine.netns(), || {
+                Ok(TcpStream::connect_timeout(&(host.address(), 2212).into(), LIMIT)?)
+            })
+        };
+        let (kept, first) = (connect(other)?, connect(greedy)?);
         let hoard = "import resource, signal, socket, sys\n\
             resource.setrlimit(resource.RLIMIT_NOFILE, (5000, 5000))\n\
             held = [socket.create_connection((sys.argv[1], 2212)) for _ in range(4200)]\n\
             signal.pause()";
         engine::need("python3")?;
         let _hoarding = greedy.spawn(&["python3", "-c", hoard, &host.address().to_string()])?;
-        wait_for("the end of the oldest connection", LIMIT, || {
-            Ok(first.request().err())
+        wait_for("the reset of the oldest connection", LIMIT, || {
+            Ok(first.take_error()?)
         })?;
+        ensure!(
+            kept.take_error()?.is_none(),
+            "the other client has lost its connection"
+        );
         reach(other.netns(), &[exported], "web")?;
         open[0].request().map(drop)
     });
