@@ -86,7 +86,9 @@ fn an_exported_port_opens_nothing_else() {
         reach(lan.netns(), &port_at(db_ip, PORT), "db")?;
         reach(web.netns(), &on_lan(lan, PORT)?, "lan")?;
         check_status(host, "every machine with a route")?;
+        let flow = Client::reach(host.netns(), Protocol::Udp, port_at(db_ip, PORT)[0], "db")?;
         host.weave(&["hide"])?.ok()?;
+        ensure!(flow.request().is_err(), "an established flow of the host goes on");
         check_only_the_port()?;
 
         // The address goes with the last service.

@@ -275,13 +275,14 @@ impl Table<'_> {
                 self.gate("daddr", "return", "reject") + &self.gate("saddr", "return", "reject"),
             ),
             // The stamp lets the packet pass the container's ingress rules. IPVS also sends others' packets this way,
-            // and IP_FREEBIND lets any user send from the IPv6 address of a container.
+            // and IP_FREEBIND lets any user send from the IPv6 address of a container. A process can also inherit an
+            // established UDP flow from a closed socket of the relay.
             (
                 "from_host",
                 format!(
                     "meta skuid != 0 fib saddr type != local drop\n\
-                     ct state new meta priority != {service} meta priority != {trusted} fib daddr type != local \
-                     jump opened_by_host\nfib saddr type local meta priority set {trusted}"
+                     ct state new,established ct direction original meta priority != {service} \
+                     meta priority != {trusted} fib daddr type != local jump opened_by_host\nfib saddr type local meta priority set {trusted}"
                 ),
             ),
             ("to_subnets", all("daddr", "drop")),
