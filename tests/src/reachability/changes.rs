@@ -14,7 +14,7 @@ const SERVICE_PORTS: [u16; 3] = [2000, 2001, 2002];
 const MAX_CONTAINERS: usize = 6;
 const MAX_POLICIES: u64 = 4;
 
-/// How a command names the target of a service.
+/// Form in which a command names the target of a service.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Naming {
     Ipv4,

@@ -57,7 +57,7 @@ pub(super) enum Node {
     Bridged(usize),
 }
 
-/// How a container is attached.
+/// Method by which a container is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
     Command,

@@ -42,7 +42,7 @@ const MAX_LINES: usize = 60;
 /// A probe, and what has become of it.
 type Difference = (Probe, String);
 
-/// What has been compared with the model.
+/// Totals of the comparisons with the model.
 #[derive(Debug, Default)]
 pub struct Summary {
     labs: usize,

@@ -12,12 +12,12 @@ use super::config::{
 use super::probes::{Kind, Probe};
 use super::rules::{Action, Decision, Direction, Selected, Tier};
 
-/// What must become of a probe.
+/// Expected outcome of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expected {
-    /// It arrives at this node, and the answer returns.
+    /// The probe arrives at this node, and the answer returns.
     Answered(Node),
-    /// It arrives at this node; there need not be a way back.
+    /// The probe arrives at this node; there need not be a way back.
     Arrives(Node),
     Blocked,
     /// The documents promise nothing.
