@@ -80,7 +80,7 @@ spec:
       hostPID: true
       initContainers:
         - name: weave-init
-          image: weave:latest
+          image: localhost/weave:3.0.0-alpha.1
           imagePullPolicy: IfNotPresent
           command: [weave-ctl, cni, install, --bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
           securityContext: {privileged: true}
@@ -89,7 +89,7 @@ spec:
             - {name: cni-networks, mountPath: /host/etc/cni/net.d}
       containers:
         - name: weave
-          image: weave:latest
+          image: localhost/weave:3.0.0-alpha.1
           imagePullPolicy: IfNotPresent
           command: [weave-ctl, kube]
           env:

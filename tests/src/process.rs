@@ -98,6 +98,23 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     Ok(output)
 }
 
+/// Runs a shell command like [`run`], but at a terminal. `script` is a command for the program of that name, from
+/// util-linux. All that the terminal shows is returned as standard output, without colours.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_at_terminal(mut script: Command, line: &str) -> Result<Output> {
+    script.env("SHELL", "/bin/sh").env("TERM", "dumb");
+    let output = run(
+        script.args(["--quiet", "--return", "--command", line, "/dev/null"]),
+        LIMIT,
+    )?;
+    Ok(Output {
+        stdout: output.stdout.replace('\r', ""),
+        ..output
+    })
+}
+
 /// Program that runs in the background. It is killed when this value is dropped.
 #[derive(Debug)]
 pub struct Background {

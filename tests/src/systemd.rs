@@ -1,11 +1,10 @@
-//! systemd as the first process of a virtual host, with weave installed like by `cargo xtask install`, and with Docker
-//! as a service.
+//! systemd as the first process of a virtual host, with Docker as a service, and with or without weave.
 //!
 //! The virtual host sees the machine's files through a temporary overlay, so all changes disappear when systemd ends.
 //! Kernel settings can be changed only if they belong to the host's namespaces.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -34,7 +33,7 @@ exec unshare --mount --uts --ipc --pid --cgroup --fork --kill-child sh -c "$3" s
 "#;
 
 /// Script that creates the root file system and starts systemd. `$1` is the host's folder, `$2` its name, `$4` the path
-/// of `weave-ctl`, `$5` the folder of the BPF objects, `$6` the folder of the service units.
+/// of `weave-ctl`, or empty to leave weave out, `$5` the folder of its service units.
 const BOOT: &str = r#"
 set -e
 mount --make-rprivate /
@@ -69,13 +68,19 @@ node null 1 3; node zero 1 5; node full 1 7; node random 1 8; node urandom 1 9; 
 ln -s pts/ptmx root/dev/ptmx
 ln -s /proc/self/fd root/dev/fd
 
-install -D -m 755 "$4" root/usr/local/bin/weave-ctl
-install -D -m 644 "$5/weave.bpf.o" root/usr/local/lib/weave/weave.bpf.o
-install -D -m 755 "$5/weave-wait" root/usr/local/lib/weave/weave-wait
+mkdir -p dpkg/up dpkg/work root/var/lib/dpkg
+[ ! -d /var/lib/dpkg ] || mount -t overlay overlay -o lowerdir=/var/lib/dpkg,upperdir=dpkg/up,workdir=dpkg/work root/var/lib/dpkg
+
 install -D -m 755 "$1/docker/runtime" root/usr/local/bin/lab-runtime
-rm -rf root/etc/systemd/system root/etc/default/weave root/etc/fstab root/lib/systemd/system/docker.*
+rm -rf root/etc/systemd/system root/etc/default/weave root/etc/fstab root/lib/systemd/system/docker.* \
+    root/usr/local/bin/weave* root/usr/local/lib/systemd/system/weave*
 mkdir -p root/etc/systemd/system
-cp "$6"/*.service "$6"/*.socket "$1"/units/* root/etc/systemd/system
+cp "$1"/units/* root/etc/systemd/system
+if [ -n "$4" ]; then
+    install -D -m 755 "$4" root/usr/local/bin/weave-ctl
+    cp "$5"/*.service "$5"/*.socket root/etc/systemd/system
+fi
+tr -d - < /proc/sys/kernel/random/uuid > root/etc/machine-id
 echo "$2" > root/etc/hostname
 cd root && mkdir -p outside && pivot_root . outside
 exec chroot . sh -c 'umount -l /outside && rmdir /outside; exec env -i container=lab PATH="$PATH" "$@"' sh \
@@ -98,11 +103,23 @@ pub struct Systemd<'a> {
 }
 
 impl<'a> Systemd<'a> {
-    /// Boots systemd without starting services. `units` is the folder with weave's units.
+    /// Boots systemd without starting services. weave is installed in /usr/local.
     ///
     /// # Errors
     /// With [`Unsupported`] if a program is not installed, otherwise if systemd does not start.
-    pub fn boot(host: &'a Host, units: &Path) -> Result<Self> {
+    pub fn boot(host: &'a Host) -> Result<Self> {
+        Self::boot_with(host, host.binary())
+    }
+
+    /// Boots systemd on a host on which weave is not installed.
+    ///
+    /// # Errors
+    /// As [`Systemd::boot`].
+    pub fn boot_without_weave(host: &'a Host) -> Result<Self> {
+        Self::boot_with(host, Path::new(""))
+    }
+
+    fn boot_with(host: &'a Host, program: &Path) -> Result<Self> {
         if !Path::new(PROGRAM).exists() {
             return Err(Unsupported::new("needs systemd").into());
         }
@@ -116,10 +133,10 @@ impl<'a> Systemd<'a> {
         fs::write(folder.join("units/lab.target"), TARGET)?;
         fs::write(folder.join("units/docker.service"), DOCKER)?;
         let text = |path: &Path| path.display().to_string();
-        let artifacts = host.artifacts()?;
+        let units = crate::lab::repository().join("contrib/systemd");
         #[rustfmt::skip]
         let init = host.spawn(&["sh", "-c", CREATE_CGROUPS, "sh", &text(folder), host.netns(), BOOT,
-                                &text(host.binary()), &text(&artifacts), &text(units)])?;
+                                &text(program), &text(&units)])?;
         let systemd = Self { host, init };
         let up = wait_for("systemd", LIMIT, || {
             let state = systemd.run(&["systemctl", "is-system-running"])?;
@@ -134,10 +151,7 @@ impl<'a> Systemd<'a> {
     /// # Errors
     /// If systemd has ended.
     pub fn command(&self, program: &str) -> Result<Command> {
-        let pid = self.init.pid();
-        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
-        let first = children.trim();
-        ensure!(!first.is_empty(), "systemd has ended: {}", self.init.printed()?);
+        let first = &self.first_process()?;
         let mut command = Command::new("nsenter");
         command.env_clear();
         command.env(
@@ -146,6 +160,33 @@ impl<'a> Systemd<'a> {
         );
         command.args(["--target", first, "--all", "--", program]);
         Ok(command)
+    }
+
+    fn first_process(&self) -> Result<String> {
+        let pid = self.init.pid();
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
+        ensure!(
+            !children.trim().is_empty(),
+            "systemd has ended: {}",
+            self.init.printed()?
+        );
+        Ok(children.trim().to_owned())
+    }
+
+    /// Returns the path at which this process sees a file of the virtual host.
+    ///
+    /// # Errors
+    /// If systemd has ended.
+    pub fn file(&self, path: &str) -> Result<PathBuf> {
+        Ok(format!("/proc/{}/root{path}", self.first_process()?).into())
+    }
+
+    /// Runs a shell script in the namespaces of systemd, and returns its standard output.
+    ///
+    /// # Errors
+    /// If a command of the script fails.
+    pub fn sh(&self, script: &str) -> Result<String> {
+        self.run(&["sh", "-ec", script])?.ok()
     }
 
     /// Runs a program in the namespaces of systemd and waits until it ends.

@@ -53,7 +53,7 @@ fn wait_published(client: &str, host: &Host) -> Result<()> {
 fn cnitool_adds_checks_and_deletes() {
     test("cnitool", |runtime, _, Endpoint { container: far, .. }| {
         let host = runtime.host();
-        let program = host.artifacts()?.with_file_name("tools/cnitool");
+        let program = weave_tests::lab::target_dir().join("tools/cnitool");
         ensure!(
             program.exists(),
             Unsupported::new("has no cnitool: a complete `cargo xtask test` builds it")

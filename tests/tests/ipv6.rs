@@ -97,12 +97,73 @@ fn containers_have_both_families() {
 }
 
 #[test]
+fn ipv6_is_off_until_it_is_asked_for_and_then_stays() {
+    Plan::mesh(1)
+        .options(Options::new().arg(DNS).ipv4_only())
+        .test("sixoptin", |lab: &Lab| {
+            let host = lab.host(1)?;
+            host.launch(&[])?;
+            let (a, a4) = host.attached("a")?;
+            weave(host, &format!("dns-add {} -h a.weave.local", a.id()))?;
+            let a6 = implied_ipv6(a4).to_string();
+            let expect = |ipv6: &[&str]| {
+                wait_answer(host, "a.weave.local", &[&a4.to_string()])?;
+                wait_answer(host, "a.weave.local AAAA", ipv6)?;
+                wait_for("the addresses", LIMIT, || {
+                    Ok((listed(host, &a)?.len() == 1 + ipv6.len()).then_some(()))
+                })
+            };
+            let relaunch = |args: &[&str]| weave(host, "stop").and_then(|_| host.launch(args));
+            expect(&[])?;
+            weave(host, "options set --ipv6")?;
+            expect(&[&a6])?;
+            relaunch(&[])?;
+            expect(&[&a6])?;
+
+            // Versions with IPv6 by default saved no prefix, so only the bridge tells it.
+            host.sh("echo {} | tee $WEAVE_RUN_DIR/weave-options.json > $WEAVE_DATA_DIR/weave-options.json")?;
+            relaunch(&[])?;
+            expect(&[&a6])?;
+
+            relaunch(&["--ipv6=false"])?;
+            expect(&[])?;
+            relaunch(&[])?;
+            expect(&[])
+        });
+}
+
+#[test]
+fn a_name_has_an_aaaa_record_only_while_its_container_has_the_address() {
+    plan().test("sixtrue", |lab: &Lab| {
+        lab.launch_all(&["--resolv-conf=/dev/null"])?;
+        let (one, two) = (lab.host(1)?, lab.host(2)?);
+        let (a, a4) = one.attached("a")?;
+        let a6 = implied_ipv6(a4).to_string();
+        weave(one, &format!("dns-add {} -h a.weave.local", a.id()))?;
+        weave(one, "dns-add 10.32.7.7 -h elsewhere.weave.local")?;
+        wait_answer(two, "elsewhere.weave.local", &["10.32.7.7"])?;
+        wait_answer(two, "elsewhere.weave.local AAAA", &[])?;
+        for (change, expected) in [("del", &[][..]), ("add", &[a6.as_str()])] {
+            a.exec(&["ip", "address", change, &format!("{a6}/64"), "dev", "ethwe"])?
+                .ok()?;
+            for host in [one, two] {
+                wait_answer(host, "a.weave.local AAAA", expected)?;
+                wait_answer(host, &format!("-x {a4}"), &["a.weave.local."])?;
+            }
+        }
+        let page = weave(two, "status dns")?;
+        ensure!(page.lines().count() == 2, "{page}");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_prefix_that_overlaps_a_route_is_reported() {
     Plan::mesh(1).test("sixroute", |lab: &Lab| {
         let host = lab.host(1)?;
         host.exec(&["ip", "route", "add", "fd77::/16", "dev", "eth0"])?
             .ok()?;
-        let launched = host.weave(&["launch", "--no-restart"])?;
+        let launched = host.weave(&["launch", "--no-restart", "--ipv6"])?;
         ensure!(launched.success(), "{launched}");
         for text in [launched.stderr, host.weave(&["doctor"])?.stdout] {
             ensure!(

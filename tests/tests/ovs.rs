@@ -76,7 +76,7 @@ fn wait_counted(host: &Host, verdict: &str) -> Result<()> {
 
 /// Runs `ovs-dpctl`: the installed one, or the one that `cargo xtask test --kernel` has unpacked.
 fn dpctl(host: &Host, arguments: &str) -> Result<String> {
-    let usr = host.artifacts()?.with_file_name("kernels/openvswitch/usr");
+    let usr = weave_tests::lab::target_dir().join("kernels/openvswitch/usr");
     let program = format!(
         "PATH=$PATH:'{0}/bin' LD_LIBRARY_PATH='{0}'/lib/$(uname -m)-linux-gnu ovs-dpctl",
         usr.display()

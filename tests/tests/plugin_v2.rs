@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use weave_image as image;
 use weave_tests::engine::{Engine, folder};
-use weave_tests::image;
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, LIMIT, wait_for};
 
@@ -53,7 +53,8 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
 
         // Both hosts enable the plugin, in parallel because creating it is slow.
         let plugin_dir = folder(lab.host(1)?)?.join("managed");
-        image::plugin(&plugin_dir, lab.host(1)?.binary(), &lab.host(1)?.artifacts()?)?;
+        image::rootfs(&plugin_dir.join("rootfs"), lab.host(1)?.binary())?;
+        image::add_plugin_config(&plugin_dir)?;
         std::thread::scope(|scope| {
             let enabling = engines
                 .each_ref()
@@ -124,8 +125,14 @@ fn the_container_image_runs_the_daemon() {
         let engine = Engine::start(host)?;
         let folder = folder(host)?;
         let (rootfs, to) = (folder.join("rootfs"), folder.join("image.tar"));
-        image::rootfs(&rootfs, host.binary(), &host.artifacts()?)?;
-        image::archive(&rootfs, &folder.join("work"), "weave:test", &to)?;
+        image::rootfs(&rootfs, host.binary())?;
+        image::archive(
+            &rootfs,
+            "weave:test",
+            image::HOST_ARCH,
+            &image::weave_container(),
+            &to,
+        )?;
         engine
             .docker(&["load", "--input", &to.display().to_string()])?
             .ok()?;

@@ -319,19 +319,6 @@ fn check_reason(host: &Host) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn sleeve_is_used_without_the_bpf_object_file() {
-    let plan = Plan::mesh(1).options(Options::new().env("WEAVE_BPF_OBJECT", "/nowhere/weave.bpf.o"));
-    plan.test("no-object", |lab: &Lab| {
-        let host = lab.host(1)?;
-        prevent_open_vswitch(host)?;
-        host.launch(&[])?;
-        let ((one, _), (_, address)) = (host.attached("c1")?, host.attached("c2")?);
-        one.wait_ping(address)?;
-        check_reason(host)
-    });
-}
-
 fn has_tap(host: &Host) -> Result<bool> {
     Ok(host.exec(&["ip", "link", "show", "vethwe-sleeve"])?.success())
 }

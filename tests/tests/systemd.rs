@@ -1,8 +1,6 @@
 //! The service units in contrib/systemd with a real systemd and Docker: readiness, permissions, restart after a crash,
 //! stop, and reset.
 
-use std::path::PathBuf;
-
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::need;
 use weave_tests::lab::{Lab, Plan};
@@ -14,10 +12,6 @@ const PROXY: &str = "--host=unix:///var/run/weave/weave.sock";
 /// Drop-in file in which `weave launch` saves the options of the service.
 const OPTIONS: &str = "/etc/systemd/system/weave.service.d/weave-launch.conf";
 const SLEEP: [&str; 3] = ["box", "sleep", "100000"];
-
-fn units() -> PathBuf {
-    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../contrib/systemd"))
-}
 
 fn docker(systemd: &Systemd<'_>, args: &[&str]) -> Result<Output> {
     systemd.run(&[&["docker"], args].concat())
@@ -219,7 +213,7 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
 #[test]
 fn the_systemd_service_starts_restarts_and_stops() {
     Plan::mesh(1).test("systemd", |lab: &Lab| {
-        let systemd = Systemd::boot(lab.host(1)?, &units())?;
+        let systemd = Systemd::boot(lab.host(1)?)?;
         systemd.start_docker()?;
         // Unlike after a boot, Docker runs before the service and its sockets are started.
         systemd.systemctl(&["start", "weave-plugin.socket"])?;
@@ -336,7 +330,7 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
 #[test]
 fn weave_launch_starts_the_systemd_service() {
     Plan::mesh(1).test("byhand", |lab: &Lab| {
-        let systemd = Systemd::boot(lab.host(1)?, &units())?;
+        let systemd = Systemd::boot(lab.host(1)?)?;
         check_launch_command(&systemd, "c1")?;
 
         // `weave launch` also works on a host where the units are not installed, and leaves no unit files behind.
@@ -367,7 +361,7 @@ const PROGRAMS: [&str; 7] = [
 
 /// Returns a service unit that runs these programs with the restrictions of `weave.service`.
 fn probe_unit() -> Result<String> {
-    let unit = std::fs::read_to_string(units().join("weave.service"))?;
+    let unit = std::fs::read_to_string(weave_tests::lab::repository().join("contrib/systemd/weave.service"))?;
     let restrictions = unit
         .lines()
         .skip_while(|line| !line.starts_with("CapabilityBoundingSet="));
@@ -383,7 +377,7 @@ fn probe_unit() -> Result<String> {
 fn the_systemd_service_works_with_firewalld() {
     Plan::mesh(1).without_firewall().test("systemd-fw", |lab: &Lab| {
         need("firewalld")?;
-        let systemd = Systemd::boot(lab.host(1)?, &units())?;
+        let systemd = Systemd::boot(lab.host(1)?)?;
         systemd.systemctl(&["start", "firewalld"])?;
 
         // The programs that the daemon runs work within the restrictions of the service.

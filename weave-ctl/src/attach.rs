@@ -19,7 +19,7 @@ use super::names::Names;
 use super::owner::Owner;
 use super::{Context, Failure, Outcome, need_root, note, out};
 
-/// Attach a running container to the network, and print its addresses
+/// Attach a running container, and print its addresses
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Addresses come first: [ip:]CIDR for a specific address, net:CIDR or net:default for any free address in a subnet.\n\n\
@@ -59,9 +59,12 @@ pub(crate) struct AttachArgs {
     /// traffic at the rate]
     #[arg(long, value_name = "SIZE", requires = "rate")]
     burst: Option<String>,
+    /// Give up if no address is available after this time; 0 waits for ever
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = super::launch::duration)]
+    timeout: std::time::Duration,
 }
 
-/// Remove addresses from a container and print them; removing the last one also removes the interface
+/// Remove addresses from a container, and with the last its interface
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave detach web\n  weave detach net:10.2.0.0/16 web")]
 pub(crate) struct DetachArgs {
@@ -97,7 +100,7 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
     let bandwidth = bandwidth.map_err(|why| Failure::new(1, why))?;
     let allocated: Vec<bool> = wanted.iter().map(|w| matches!(w, AddressArg::Net(_))).collect();
     let addrs = owner(context, &container)
-        .attaching()
+        .attaching(args.timeout)
         .take(wanted, &nl, &context.env.bridge)
         .await?;
     if let Some(hosts) = hosts {

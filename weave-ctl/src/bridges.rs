@@ -6,7 +6,7 @@ use std::io::IsTerminal as _;
 
 use weave_net::{NetError, Netlink, bridge, interconnect};
 
-use super::{Context, Failure, Ignored, Outcome, need_root, note, out, query};
+use super::{Context, Failure, Ignored, Outcome, need_root, note, out};
 
 /// Do nothing: 'weave launch' needs no preparation
 #[derive(Debug, clap::Args)]
@@ -65,7 +65,6 @@ pub(crate) struct AttachBridgeArgs {
 }
 
 pub(super) fn setup() -> Outcome {
-    query::warn_if_incomplete();
     if std::io::stderr().is_terminal() {
         note("No setup is needed: run 'weave launch'.");
     }

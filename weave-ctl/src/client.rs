@@ -17,6 +17,7 @@ use weave_types::stream::Stream;
 
 use super::failure::Failure;
 use super::restart;
+use super::terminal::wording;
 use weave_api::http::CONTROL_SOCKET;
 use weave_api::launched::Launched;
 
@@ -32,6 +33,10 @@ const START_POLL: Duration = Duration::from_millis(50);
 const BODY_LIMIT: usize = 64 * 1024 * 1024;
 /// Content type of a form.
 const FORM: &str = "application/x-www-form-urlencoded";
+/// Message for people if there is no daemon.
+pub const NOT_RUNNING: &str = "weave is not running on this host. Start it with 'weave launch'.";
+/// Time after which a person is told what a command waits for, and after which a script's log is.
+const MESSAGE_AFTER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// Exit status if the requested component of the daemon is disabled (HTTP status 404).
 pub const DISABLED: u8 = 4;
 
@@ -155,6 +160,7 @@ impl Client {
         accept: Option<&'static str>,
     ) -> Result<Reply, RequestError> {
         let started = Instant::now();
+        let mut message = wording(None, Some("Waiting for the weave daemon to start..."));
         loop {
             let answer = self.request_once(method, path, body.clone(), accept).await;
             if !self.waits_for_start || !is_starting(&answer) || started.elapsed() > START_TIMEOUT {
@@ -168,6 +174,9 @@ impl Client {
                 Some(_) => return answer,
                 None => {}
             }
+            message
+                .take_if(|_| started.elapsed() > MESSAGE_AFTER.0)
+                .map(super::note);
             tokio::time::sleep(START_POLL).await;
             let restart_pending =
                 || started.elapsed() < RESTART_TIMEOUT && restart::is_pending(&self.run_dir);
@@ -259,6 +268,42 @@ impl Client {
         self.outcome(self.request(method, path, form).await)
     }
 
+    /// Runs a request that may have to wait for addresses. Says why it waits, and ends with that reason after `limit`.
+    pub async fn waiting_for_addresses<T>(
+        &self,
+        limit: Option<Duration>,
+        request: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let (started, mut said) = (Instant::now(), String::new());
+        let explain = async {
+            loop {
+                tokio::time::sleep(MESSAGE_AFTER.0).await;
+                let is_late = limit.is_some_and(|limit| started.elapsed() >= limit);
+                if !is_late && started.elapsed() < wording(MESSAGE_AFTER.1, MESSAGE_AFTER.0) {
+                    continue;
+                }
+                let reason = match tokio::time::timeout(CONNECT_TIMEOUT, self.report()).await {
+                    Ok(Ok(report)) => report.address_wait().reason,
+                    _ => "the daemon does not answer; see 'weave logs'".to_owned(),
+                };
+                if is_late {
+                    return Failure::new(
+                        1,
+                        format!("No address after {} s: {reason}", started.elapsed().as_secs()),
+                    );
+                }
+                if reason != said {
+                    super::note(&format!("Waiting for an address: {reason}"));
+                    said = reason;
+                }
+            }
+        };
+        tokio::select! {
+            result = request => result,
+            failure = explain => Err(failure),
+        }
+    }
+
     /// Requests the daemon's report as JSON.
     pub async fn request_report(&self) -> Result<Reply, RequestError> {
         self.request_accepting("GET", "/report", &[], Some("application/json"))
@@ -282,11 +327,17 @@ impl Client {
             Ok(Reply { status: 404, .. }) => Err(Failure::silent(DISABLED)),
             Ok(Reply { body, .. }) => Err(Failure::new(1, body)),
             Err(e) if Lock::holder(&self.run_dir).is_none() && restart::is_pending(&self.run_dir) => {
-                let text = format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)");
+                let text = wording(
+                    format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),
+                    "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),
+                );
                 Err(Failure::new(e.code(), text))
             }
             Err(e) if Lock::holder(&self.run_dir).is_none() => {
-                let text = format!("weave container is not present. Have you launched it?\n({e})");
+                let text = wording(
+                    format!("weave container is not present. Have you launched it?\n({e})"),
+                    NOT_RUNNING.to_owned(),
+                );
                 Err(Failure::new(e.code(), text))
             }
             Err(e) => {

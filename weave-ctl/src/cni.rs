@@ -6,12 +6,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use weave_types::artifact;
 
 use super::{Failure, Outcome, note, out};
 
-/// File name of the program, as it is installed with weave.
-const PROGRAM: &str = "weave-plugin";
 /// Names under which runtimes run the program.
 const PLUGINS: [&str; 2] = ["weave-net", "weave-ipam"];
 /// Plugin of the CNI project that publishes ports.
@@ -21,7 +18,7 @@ const CONFIG: &str = "10-weave.conflist";
 /// Network configuration of Weave Net before 2.5.
 const OLD_CONFIG: &str = "10-weave.conf";
 
-/// Attach the containers of Kubernetes, containerd, podman and Nomad automatically
+/// Attach the containers of containerd, podman and Nomad
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Installs the Container Network Interface (CNI) plugin and its network configuration. Each \
@@ -65,8 +62,7 @@ pub(super) fn cni(args: &CniArgs) -> Outcome {
 }
 
 fn install(folders: &Folders) -> io::Result<()> {
-    let program = artifact::find(PROGRAM, "WEAVE_CNI_PLUGIN").map_err(io::Error::other)?;
-    let program = fs::read(&program).map_err(|error| failed("read", &program, &error))?;
+    let program = weave_embedded::RUNTIME_PLUGIN.bytes().map_err(io::Error::other)?;
     for name in PLUGINS {
         replace(&folders.bin_dir.join(name), &program, 0o755)?;
     }

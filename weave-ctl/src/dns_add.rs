@@ -143,7 +143,10 @@ fn container_error(text: &str, error: NetError) -> Failure {
     match error {
         NetError::Inspect { .. } => Failure::new(
             1,
-            format!("{text} container is not present. Have you launched it?"),
+            super::terminal::wording(
+                format!("{text} container is not present. Have you launched it?"),
+                format!("Docker has no container {text} on this host."),
+            ),
         ),
         NetError::NotRunning(_) | NetError::Died(_) => {
             Failure::new(2, format!("{text} container is not running."))

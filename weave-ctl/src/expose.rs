@@ -10,7 +10,7 @@ use super::names::Names;
 use super::owner::Owner;
 use super::{Context, Outcome, need_root, note, out};
 
-/// Give this host addresses on the network, so that it can reach containers, and print them
+/// Give this host an address, so that it can reach containers
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,

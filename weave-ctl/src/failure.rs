@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal as _;
 
+use super::terminal::wording;
 use super::usage;
 
 /// Exit status and error message of a failed command.
@@ -33,7 +34,7 @@ impl Failure {
     /// Error about wrong arguments: the reason, if any, with its newline, followed by the whole usage text.
     #[must_use]
     pub fn usage(reason: &str) -> Self {
-        Self::new(1, format!("{reason}{}", usage::TEXT))
+        Self::new(1, format!("{reason}{}", usage::text()))
     }
 
     pub(super) fn print(&self) {
@@ -43,10 +44,9 @@ impl Failure {
         }
     }
 
-    /// Text as printed. At a terminal the long usage text is left out, because it would scroll the reason out of
-    /// sight.
+    /// Text as printed. At a terminal the usage text is left out, because it would scroll the reason out of sight.
     fn shown(&self, terminal: bool) -> String {
-        match self.text.strip_suffix(usage::TEXT).map(str::trim_end) {
+        match self.text.strip_suffix(&usage::text()).map(str::trim_end) {
             Some(reason) if terminal && !reason.is_empty() => {
                 format!("{reason}\n\n'weave help' lists the commands, 'weave <command> --help' explains one.")
             }
@@ -57,7 +57,17 @@ impl Failure {
 
 impl From<weave_net::NetError> for Failure {
     fn from(error: weave_net::NetError) -> Self {
-        Self::new(1, error.to_string())
+        let text = error.to_string();
+        Self::new(
+            1,
+            match error {
+                weave_net::NetError::NotAttached => wording(
+                    text,
+                    "There is no such interface of weave on this host; 'weave ps' lists them.".to_owned(),
+                ),
+                _ => text,
+            },
+        )
     }
 }
 
@@ -71,7 +81,7 @@ mod tests {
         assert_eq!(failure.shown(false), failure.text);
         let short = failure.shown(true);
         assert!(short.starts_with("no such thing\n\n'weave help'"), "{short}");
-        assert_eq!(Failure::usage("").shown(true), usage::TEXT);
+        assert_eq!(Failure::usage("").shown(true), usage::text());
         assert_eq!(Failure::new(1, "why").shown(true), "why");
     }
 }

@@ -1,5 +1,6 @@
 //! The command `weave-ctl`, also called `weave` (cli.md), and the daemon that `weave-ctl launch` starts.
 //! This file parses the command line and dispatches it; each group of commands has its own module.
+#![cfg_attr(not(feature = "kubernetes"), allow(dead_code, unused_imports))]
 
 mod address;
 mod attach;
@@ -14,10 +15,13 @@ mod expose;
 mod failure;
 mod for_weave_net;
 mod generated;
+#[cfg(feature = "kubernetes")]
 mod kube;
 pub mod launch;
+mod logs;
 mod missing_container;
 mod names;
+mod options;
 mod owner;
 mod password;
 mod plugin_v2;
@@ -48,9 +52,8 @@ use weave_daemon::standby;
 pub(crate) use weave_types::paths::Paths;
 
 /// Commands that Weave Net 2.0 removed.
-const REMOVED: [&str; 8] = [
+const REMOVED: [&str; 7] = [
     "start",
-    "restart",
     "launch-plugin",
     "stop-plugin",
     "launch-proxy",
@@ -91,16 +94,20 @@ enum Command {
     Expose(expose::ExposeArgs),
     Forget(targets::ForgetArgs),
     Hide(expose::HideArgs),
+    #[cfg(feature = "kubernetes")]
     Kube(kube::KubeArgs),
     Launch(Box<launch::LaunchArgs>),
+    Logs(logs::LogsArgs),
     Man(generated::ManArgs),
     Move(relocate::MoveArgs),
+    Options(options::OptionsArgs),
     Password(password::PasswordArgs),
     Policy(policy::PolicyArgs),
     Prime(targets::PrimeArgs),
     Ps(ps::PsArgs),
     Report(query::ReportArgs),
     Reset(reset::ResetArgs),
+    Restart(restart::RestartArgs),
     Rmpeer(targets::RmpeerArgs),
     Run(run::RunArgs),
     Service(service::ServiceArgs),
@@ -117,6 +124,7 @@ impl Command {
         match self {
             Self::Launch(args) => args.is_daemon(env),
             Self::Cni(_) | Self::Completion(_) | Self::Man(_) | Self::Setup(_) | Self::Version(_) => true,
+            #[cfg(feature = "kubernetes")]
             Self::Kube(_) => true,
             Self::Env(args) => args.restore,
             _ => false,
@@ -144,6 +152,8 @@ pub(crate) struct Context {
 }
 
 fn main() -> ExitCode {
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    use_built_in_name_services();
     let args: Vec<String> = std::env::args_os()
         .skip(1)
         .map(|a| a.to_string_lossy().into_owned())
@@ -154,6 +164,28 @@ fn main() -> ExitCode {
             failure.print();
             ExitCode::from(failure.code)
         }
+    }
+}
+
+/// Limits a static glibc to the name services that it contains. It would otherwise load the modules that
+/// /etc/nsswitch.conf names, and crash in those that were built for another version of glibc.
+#[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+fn use_built_in_name_services() {
+    unsafe extern "C" {
+        /// Declared in glibc's nss.h.
+        fn __nss_configure_lookup(
+            database: *const libc::c_char,
+            services: *const libc::c_char,
+        ) -> libc::c_int;
+    }
+    for (database, services) in [
+        (c"hosts", c"files dns"),
+        (c"passwd", c"files"),
+        (c"group", c"files"),
+        (c"initgroups", c"files"),
+    ] {
+        // SAFETY: both strings are constants with a final NUL, and no other thread exists yet.
+        unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
     }
 }
 
@@ -169,8 +201,11 @@ fn run(args: &[String], env: Env) -> Outcome {
     }
     match name {
         None => return Err(Failure::usage("")),
-        Some("help" | "--help" | "-h") => return Err(Failure::new(0, usage::TEXT)),
-        Some("--version") => return query::version(&context),
+        Some("help") if args.len() > 1 => {
+            return parse(&[&args[1..], &["--help".to_owned()]].concat()).map(drop);
+        }
+        Some("help" | "--help" | "-h") => return Err(Failure::new(0, usage::text())),
+        Some("--version") => return query::version(&query::VersionArgs::default(), &context),
         Some(standby::COMMAND) => {
             return standby::run(args, restart::systemd::socket_is_active)
                 .map_err(|e| Failure::new(1, e.to_string()));
@@ -198,7 +233,18 @@ fn removed(name: &str) -> Failure {
         "The 'weave {name}' command has been removed as of Weave Net version 2.0\n\
          Please see release notes for further information"
     );
-    Failure::new(1, text)
+    let instead = if name.starts_with("stop") {
+        "stop"
+    } else {
+        "launch"
+    };
+    Failure::new(
+        1,
+        terminal::wording(
+            text,
+            format!("There is no 'weave {name}'. Did you mean 'weave {instead}'?"),
+        ),
+    )
 }
 
 fn parse(args: &[String]) -> Result<Command, Failure> {
@@ -267,11 +313,15 @@ fn suggestion(error: Option<&clap::Error>) -> String {
 fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
     match command {
         Command::Launch(options) => launch::launch(*options, context, args),
-        Command::Version(_) => query::version(context),
+        Command::Version(args) => query::version(&args, context),
         Command::Cni(args) => cni::cni(&args),
+        #[cfg(feature = "kubernetes")]
         Command::Kube(args) => kube::kube(args, context),
         Command::Completion(args) => generated::completion(&args),
         Command::Man(args) => generated::man(&args),
+        Command::Logs(args) => logs::logs(&args, context),
+        Command::Options(args) => options::options(args, context),
+        Command::Restart(args) => restart::restart(&args, context),
         Command::Stop(args) => block_on(stop::stop(&args, context)),
         Command::Reset(options) => block_on(reset::reset(&options, context)),
         Command::Status(options) => block_on(query::status(&options, context)),
@@ -337,5 +387,11 @@ pub(crate) fn need_root() -> Outcome {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    Err(Failure::new(1, "weave must be run as 'root' when run locally"))
+    Err(Failure::new(
+        1,
+        terminal::wording(
+            "weave must be run as 'root' when run locally",
+            "This command needs root: run it with sudo.",
+        ),
+    ))
 }

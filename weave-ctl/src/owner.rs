@@ -1,6 +1,7 @@
 //! Client of the address allocator: allocates, claims, lists and releases the addresses of one owner (cli.md 3.1).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::Deserialize;
 use weave_net::{Netlink, ipv6, overlap};
@@ -53,6 +54,8 @@ pub(super) struct Owner {
     form: Vec<(&'static str, &'static str)>,
     /// Process ID of this command, if the addresses are about to be attached to an interface.
     attaching: Option<String>,
+    /// Time limit of the wait for addresses.
+    limit: Option<Duration>,
 }
 
 impl Owner {
@@ -64,12 +67,15 @@ impl Owner {
             path: format!("/ip/{}", segment(id)),
             form: check_alive(in_docker).to_vec(),
             attaching: None,
+            limit: None,
         }
     }
 
-    /// Makes the daemon release new addresses if this command dies before the container has them.
-    pub fn attaching(self) -> Self {
+    /// Makes the daemon release new addresses if this command dies before the container has them. The wait for them
+    /// ends after `limit`, unless that is zero.
+    pub fn attaching(self, limit: Duration) -> Self {
         Self {
+            limit: Some(limit).filter(|limit| !limit.is_zero()),
             attaching: Some(std::process::id().to_string()),
             ..self
         }
@@ -82,6 +88,16 @@ impl Owner {
 
     /// Allocates or claims the wanted addresses and returns them in the same order.
     pub async fn take(
+        &self,
+        wanted: Vec<AddressArg>,
+        nl: &Netlink,
+        bridge: &str,
+    ) -> Result<Vec<IpNetwork>, Failure> {
+        let taken = self.take_silently(wanted, nl, bridge);
+        self.client.waiting_for_addresses(self.limit, taken).await
+    }
+
+    async fn take_silently(
         &self,
         wanted: Vec<AddressArg>,
         nl: &Netlink,

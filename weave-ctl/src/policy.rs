@@ -19,7 +19,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before a progress message is printed to the terminal.
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
-/// Restrict which containers may connect to each other, and explain why a connection is denied
+/// Allow and deny connections between containers, and explain why
 #[derive(Debug, clap::Args)]
 #[command(
     arg_required_else_help = false,

@@ -4,7 +4,7 @@ use super::client::DISABLED;
 use super::env::DockerEnv;
 use super::{Context, Failure, Outcome, note, out};
 
-/// Print the shell commands that make Docker's client use the proxy: eval "$(weave env)"
+/// Attach new Docker containers automatically: eval "$(weave env)"
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  eval \"$(weave env)\"\n  docker run -d --name web nginx\n  eval \"$(weave env --restore)\""

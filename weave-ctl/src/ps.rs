@@ -1,5 +1,8 @@
 //! `weave ps` (cli.md 4.14).
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use weave_docker::container;
 use weave_net::bandwidth::Limits;
 use weave_net::expose::OWNER as EXPOSE;
@@ -8,12 +11,16 @@ use weave_net::link::Link;
 use weave_net::{Mac, NetError, Netlink, expose, mac_text, ps as attached};
 use weave_types::address::IpNetwork;
 
-use super::{Context, Outcome, need_root, out};
+use super::client::NOT_RUNNING;
+use super::terminal::{Terminal, wording};
+use super::{Context, Failure, Outcome, need_root, note, out};
 
 /// Argument that stands for all containers.
 const ALL: &str = "weave:allids";
+/// Time limit for the names of containers.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// List attached containers with their MAC and IP addresses, and their bandwidth limits
+/// List this host's containers with their addresses
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  weave ps\n  weave ps web")]
 pub(crate) struct PsArgs {
@@ -26,23 +33,37 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
     need_root()?;
     let nl = Netlink::current().await?;
     let name = &context.env.bridge;
-    let bridge = nl.find_link(name).await?.ok_or(NetError::NotAttached)?;
+    let no_bridge = || {
+        Failure::new(
+            1,
+            wording(NetError::NotAttached.to_string(), NOT_RUNNING.to_owned()),
+        )
+    };
+    let bridge = nl.find_link(name).await?.ok_or_else(no_bridge)?;
     let exposed = expose::addresses(&nl, &bridge).await?;
     let links = nl.links().await?;
-    let line = |id: &str, mac, cidrs: &[IpNetwork]| line(id, mac, cidrs, limits(&links, mac));
-    let mut lines = String::new();
+    let row = |id: &str, mac, addresses| {
+        Some(Row {
+            id: id.to_owned(),
+            mac,
+            addresses,
+            limits: limits(&links, mac),
+        })
+    };
+    let mut rows = Vec::new();
     let mut wanted = args.container;
     if wanted.is_empty() {
         wanted = [EXPOSE, ALL].map(str::to_owned).to_vec();
     }
+    let is_terminal = Terminal::from_process().is_terminal;
     for text in &wanted {
         if text == EXPOSE {
-            lines += &line(EXPOSE, bridge.mac.unwrap_or_default(), &exposed);
+            rows.push(row(EXPOSE, bridge.mac.unwrap_or_default(), exposed.clone()));
             continue;
         }
         if text == ALL {
             let all = attached::list_attached(&nl, name).await?;
-            lines.extend(all.iter().map(|c| line(&c.display, c.mac, &c.addresses())));
+            rows.extend(all.iter().map(|c| row(&c.display, c.mac, c.addresses())));
             continue;
         }
         let found = match container::resolve(text).await {
@@ -54,14 +75,84 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
         };
         match found {
             Some((interfaces, shown)) if !interfaces.is_empty() => {
-                lines.extend(interfaces.iter().map(|i| line(&shown, i.mac, &i.addresses())));
+                rows.extend(interfaces.iter().map(|i| row(&shown, i.mac, i.addresses())));
             }
+            _ if is_terminal => note(&format!("{text} is not attached.")),
             // A container that is not attached gets an empty line (cli.md 4.14).
-            _ => lines.push('\n'),
+            _ => rows.push(None),
         }
     }
-    out(&lines);
+    match is_terminal {
+        true => out(&table(rows.into_iter().flatten(), &docker_names().await)),
+        false => out(&rows
+            .iter()
+            .map(|row| row.as_ref().map_or("\n".to_owned(), Row::line))
+            .collect::<String>()),
+    }
     Ok(())
+}
+
+/// Interface of a container or of the host.
+struct Row {
+    id: String,
+    mac: Mac,
+    addresses: Vec<IpNetwork>,
+    limits: Option<Limits>,
+}
+
+impl Row {
+    /// Returns the line for scripts.
+    fn line(&self) -> String {
+        let cidrs: String = self.addresses.iter().map(|c| format!(" {c}")).collect();
+        let limits = self
+            .limits
+            .map_or_else(String::new, |limits| format!(" {limits}"));
+        format!("{} {}{cidrs}{limits}\n", self.id, mac_text(self.mac))
+    }
+}
+
+/// Formats the rows for people. The host is left out unless it has an address.
+fn table(rows: impl Iterator<Item = Row>, names: &BTreeMap<String, String>) -> String {
+    let cells = |row: Row| {
+        let name = if row.id == EXPOSE {
+            "(this host)"
+        } else {
+            names.get(&row.id).unwrap_or(&row.id)
+        };
+        let addresses: Vec<String> = row.addresses.iter().map(ToString::to_string).collect();
+        let limits = row.limits.map_or("-".to_owned(), |limits| limits.to_string());
+        [name.to_owned(), addresses.join(" "), mac_text(row.mac), limits]
+    };
+    let mut rows: Vec<_> = rows
+        .filter(|row| row.id != EXPOSE || !row.addresses.is_empty())
+        .map(cells)
+        .collect();
+    rows.sort();
+    weave_types::table::render(["CONTAINER", "ADDRESSES", "MAC", "LIMIT"], rows)
+}
+
+/// Returns the names of Docker's containers by their short IDs; nothing if Docker does not answer at once.
+async fn docker_names() -> BTreeMap<String, String> {
+    #[derive(serde::Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Listed {
+        id: String,
+        names: Vec<String>,
+    }
+    let listed = weave_docker::get_from_default_host::<Vec<Listed>>("/containers/json");
+    let listed = tokio::time::timeout(DOCKER_TIMEOUT, listed)
+        .await
+        .ok()
+        .and_then(Result::ok);
+    let named = |one: Listed| {
+        // Names with a second slash are links from other containers.
+        let name = one
+            .names
+            .iter()
+            .find_map(|name| name.strip_prefix('/').filter(|name| !name.contains('/')))?;
+        Some((one.id.get(..12)?.to_owned(), name.to_owned()))
+    };
+    listed.into_iter().flatten().filter_map(named).collect()
 }
 
 /// Returns the bandwidth limits of the container interface with this Ethernet address, if it has any.
@@ -75,12 +166,6 @@ fn limits(links: &[Link], mac: Mac) -> Option<Limits> {
         })
 }
 
-fn line(id: &str, mac: Mac, cidrs: &[IpNetwork], limits: Option<Limits>) -> String {
-    let cidrs: String = cidrs.iter().map(|c| format!(" {c}")).collect();
-    let limits = limits.map_or_else(String::new, |limits| format!(" {limits}"));
-    format!("{id} {}{cidrs}{limits}\n", mac_text(mac))
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -89,6 +174,15 @@ mod tests {
     #[test]
     fn output_format() {
         let mac = [0x7a, 0, 0, 0, 0, 1];
+        let line = |id: &str, mac, cidrs: &[IpNetwork], limits| {
+            Row {
+                id: id.to_owned(),
+                mac,
+                addresses: cidrs.to_vec(),
+                limits,
+            }
+            .line()
+        };
         let cidrs = ["10.2.1.1/24", "fd00:2::1/64"].map(|c| c.parse().unwrap());
         assert_eq!(
             line("0123456789ab", mac, &cidrs, None),

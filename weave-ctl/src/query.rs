@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use weave_api::status::Page;
-use weave_overlay::fastdp::object;
 
 use super::client::{Client, Reply, segment};
 use super::terminal::{self, Terminal};
@@ -51,9 +50,13 @@ pub(crate) struct ReportArgs {
 }
 
 /// Print the versions of this command and of the running daemon
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  weave version")]
-pub(crate) struct VersionArgs {}
+#[derive(Debug, Default, clap::Args)]
+#[command(after_help = "Examples:\n  weave version\n  weave version --verbose")]
+pub(crate) struct VersionArgs {
+    /// Also say how this program was built
+    #[arg(short, long)]
+    verbose: bool,
+}
 
 pub(super) async fn status(args: &StatusArgs, context: &Context) -> Outcome {
     let (client, terminal) = (context.env.client(), Terminal::from_process());
@@ -66,7 +69,7 @@ pub(super) async fn status(args: &StatusArgs, context: &Context) -> Outcome {
             Ok(())
         }
         Err(failure) => {
-            out(&args.frame().repeat(2));
+            out(&args.frame().repeat(if terminal.is_terminal { 0 } else { 2 }));
             Err(failure)
         }
     }
@@ -138,25 +141,48 @@ pub(super) async fn report(args: &ReportArgs, context: &Context) -> Outcome {
     Ok(())
 }
 
-pub(super) fn version(context: &Context) -> Outcome {
+pub(super) fn version(args: &VersionArgs, context: &Context) -> Outcome {
     let ours = env!("CARGO_PKG_VERSION");
-    if !context.local {
+    let is_terminal = Terminal::from_process().is_terminal;
+    if !context.local && !is_terminal {
         out(&format!("weave script {ours}\n"));
     }
     let response = super::block_on(async {
         let path = format!("/report?format={}", segment("{{ .Version }}"));
         context.env.client().call("GET", &path, &[]).await
     });
-    out(&format!("weave {}\n", response.as_deref().unwrap_or(ours)));
-    warn_if_incomplete();
+    out(&match response.as_deref() {
+        daemon if !is_terminal => format!("weave {}\n", daemon.unwrap_or(ours)),
+        Ok(daemon) if daemon != ours => {
+            format!("weave {ours}\nThe daemon still runs {daemon}; 'weave restart' replaces it.\n")
+        }
+        _ => format!("weave {ours}\n"),
+    });
+    if args.verbose {
+        out(&build_facts());
+    }
+    if let Err(missing) = weave_embedded::BPF_OBJECT.bytes() {
+        super::note(&format!("WARNING: {missing}"));
+    }
     Ok(())
 }
 
-/// Warns if files of the installation are missing, for example because only the program was copied.
-pub(super) fn warn_if_incomplete() {
-    if let Err(missing) = object::find() {
-        super::note(&format!(
-            "WARNING: this installation is incomplete, so 'weave launch' will fail: {missing}"
-        ));
-    }
+/// Returns the lines of `version --verbose`.
+fn build_facts() -> String {
+    let either = |condition, yes, no| if condition { yes } else { no };
+    let compiler = weave_embedded::BPF_COMPILER
+        .bytes()
+        .unwrap_or_else(|_| "none".into());
+    format!(
+        "Build:        {}, {}, {}, {} Kubernetes\nBPF compiler: {}\n",
+        either(cfg!(debug_assertions), "development", "release"),
+        std::env::consts::ARCH,
+        either(
+            cfg!(target_feature = "crt-static"),
+            "static",
+            "dynamically linked"
+        ),
+        either(cfg!(feature = "kubernetes"), "with", "without"),
+        String::from_utf8_lossy(&compiler),
+    )
 }

@@ -20,7 +20,7 @@ const HANDOVER: Duration = Duration::from_millis(500);
 /// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Leave the cluster permanently and remove all weave state from this host: daemon, data, bridge, fast path
+/// Leave the cluster, and remove all that weave has made on this host
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Running containers are disconnected. Another peer takes over the addresses of this host.\n\n\
@@ -39,7 +39,9 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
     if !running && !args.force && has_data(paths) {
         let text = "ERROR: weave is not running; unable to remove from cluster.\n\
                     Re-launch weave before reset or use --force to override.";
-        return Err(Failure::new(1, text));
+        let for_people = "weave is not running, so it cannot hand this host's addresses to another one.\n\
+            Run 'weave launch --resume' first; or 'weave reset --force', and then 'weave rmpeer' on another host.";
+        return Err(Failure::new(1, super::terminal::wording(text, for_people)));
     }
     if running && let Ok(reply) = context.env.client().request("DELETE", "/peer", &[]).await {
         if reply.status == 503 {

@@ -14,7 +14,7 @@ use super::{Context, Failure, address, block_on};
 const DOCKER_FAILED: u8 = 125;
 const CIDR_VARIABLE: &str = "WEAVE_CIDR";
 
-/// Run a new Docker container on the network, in the background, and print its ID
+/// Run a new Docker container on the network, in the background
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,

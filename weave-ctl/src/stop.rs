@@ -15,6 +15,7 @@ use super::for_weave_net;
 use super::launch::plugin::{MESH_SOCKET, SOCKET};
 use super::proxy_env::addresses as proxy_addresses;
 use super::restart::{self, supervisor, systemd};
+use super::terminal::wording;
 use super::{Context, Failure, Outcome, Paths, need_root, note, out};
 
 /// Signal that ends the daemon but keeps traffic flowing.
@@ -25,20 +26,20 @@ const DOCKER: &str = "unix:///var/run/docker.sock";
 const MESH_DRIVER: &str = "weavemesh";
 /// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for the list of connections: a daemon that hangs must not delay its stop.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a killed daemon to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks whether the daemon has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Stop the daemon; containers of this host can still reach each other
+/// Stop the daemon; containers of this host still reach each other
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  weave stop\n\nUpgrade without interrupting traffic:\n  \
-    weave-ctl stop --keep-traffic && cargo xtask install && weave-ctl launch ...\n\nBack to Weave Net 2.8:\n  \
-    weave-ctl stop --for-weave-net && weave launch ..."
-)]
+#[command(after_help = "Examples:\n  weave stop\n\n\
+    Back to Weave Net 2.8:\n  \
+    weave-ctl stop --for-weave-net && weave launch ...")]
 pub(crate) struct StopArgs {
-    /// Keep forwarding traffic to other hosts for about a minute, until the next launch
+    /// Keep forwarding traffic on the fast path for about a minute, until the next launch; sleeve stops
     #[arg(long)]
     keep_traffic: bool,
     /// Prepare this host for going back to Weave Net 2; containers keep their interfaces and addresses. Set
@@ -49,28 +50,46 @@ pub(crate) struct StopArgs {
 
 pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
     need_root()?;
-    let first_signal = if args.keep_traffic {
-        KEEP_TRAFFIC
-    } else {
-        Signal::SIGTERM
-    };
-    let run_dir = &context.env.paths.run_dir;
-    if first_signal == Signal::SIGTERM && Lock::holder(run_dir).is_some() {
+    if !args.keep_traffic && Lock::holder(&context.env.paths.run_dir).is_some() {
         remove_network(context).await;
         warn_of_proxy(context).await;
     }
     let ended = match args.keep_traffic {
-        // A new launch follows shortly, so the service keeps its options.
-        true => end_daemon(run_dir, first_signal, STOP_TIMEOUT).await?,
+        true => keeping_traffic(context).await?,
         false => stop_daemon(&context.env.paths, STOP_TIMEOUT).await?,
     };
     if !ended {
-        note("Weave is not running (ignore on Kubernetes).");
+        note(wording(
+            "Weave is not running (ignore on Kubernetes).",
+            "weave is not running.",
+        ));
     }
     match args.for_weave_net {
         true => for_weave_net::prepare(context).await,
         false => Ok(()),
     }
+}
+
+/// Ends the daemon for a launch that follows shortly: the fast path goes on, and the service keeps its options. Returns
+/// whether a daemon was running.
+pub(super) async fn keeping_traffic(context: &Context) -> Result<bool, Failure> {
+    let client = context.env.client().without_waiting();
+    if let Ok(Ok(report)) = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await {
+        let remotes = report
+            .router
+            .connections
+            .iter()
+            .filter_map(|one| one.remote.as_ref());
+        let on_sleeve = remotes.filter(|remote| remote.overlay == "sleeve");
+        let hosts: Vec<&str> = on_sleeve.map(|remote| remote.nick_name.as_str()).collect();
+        if !hosts.is_empty() {
+            note(&format!(
+                "WARNING: traffic to these hosts uses sleeve, and stops until the daemon runs again: {}",
+                hosts.join(", ")
+            ));
+        }
+    }
+    end_daemon(&context.env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await
 }
 
 /// Sockets at which Docker finds the network plugins.
@@ -157,8 +176,24 @@ async fn end_daemon(run_dir: &Path, first_signal: Signal, timeout: Duration) -> 
     }
 }
 
+/// Returns the process ID of the daemon.
+///
+/// # Errors
+/// If the daemon runs in another PID namespace: the number in its lock file then means another process here.
+pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
+    let is_foreign =
+        |pid: i32| !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid);
+    match Lock::holder(run_dir) {
+        Some(pid) if is_foreign(pid) => Err(Failure::new(
+            1,
+            "the daemon runs in another PID namespace, such as a container: run this command there, or stop that container",
+        )),
+        pid => Ok(pid),
+    }
+}
+
 async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
-    let Some(pid) = Lock::holder(run_dir) else {
+    let Some(pid) = own_daemon(run_dir)? else {
         return Ok(false);
     };
     for (signal, limit) in [(first_signal, timeout), (Signal::SIGKILL, KILL_TIMEOUT)] {

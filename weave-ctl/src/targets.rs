@@ -123,7 +123,9 @@ pub(super) async fn forget(args: ForgetArgs, context: &Context) -> Outcome {
 }
 
 pub(super) async fn prime(context: &Context) -> Outcome {
-    context.env.client().call("GET", "/ring", &[]).await.map(drop)
+    let client = context.env.client();
+    let primed = client.waiting_for_addresses(None, client.call("GET", "/ring", &[]));
+    primed.await.map(drop)
 }
 
 pub(super) async fn rmpeer(args: RmpeerArgs, context: &Context) -> Outcome {

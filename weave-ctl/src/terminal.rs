@@ -54,6 +54,15 @@ impl Terminal {
     }
 }
 
+/// Chooses between two wordings of a message on standard error: that of Weave Net, which scripts may look for, and one
+/// for a person at a terminal.
+pub fn wording<T>(for_scripts: T, for_people: T) -> T {
+    match !cfg!(test) && io::stderr().is_terminal() {
+        true => for_people,
+        false => for_scripts,
+    }
+}
+
 fn paint(line: &str) -> String {
     let mut line = line.to_owned();
     for (word, colour) in WORDS {

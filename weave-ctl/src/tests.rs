@@ -75,16 +75,16 @@ fn failure(args: &str) -> Failure {
 
 #[test]
 fn usage_and_unknown_commands() {
-    assert_eq!(failure(""), Failure::new(1, usage::TEXT));
+    assert_eq!(failure(""), Failure::new(1, usage::text()));
     for help in ["help", "--help", "--local help"] {
-        assert_eq!(failure(help), Failure::new(0, usage::TEXT), "{help}");
+        assert_eq!(failure(help), Failure::new(0, usage::text()), "{help}");
     }
     let unknown = failure("no-such-thing x");
     assert_eq!(
         unknown,
         Failure::new(
             1,
-            format!("Unknown weave command 'no-such-thing'\n{}", usage::TEXT)
+            format!("Unknown weave command 'no-such-thing'\n{}", usage::text())
         )
     );
     for wrong in [
@@ -103,7 +103,11 @@ fn usage_and_unknown_commands() {
     ] {
         let failure = failure(wrong);
         assert_eq!(failure.code, 1, "{wrong}");
-        assert!(failure.text.ends_with(usage::TEXT), "{wrong}: {}", failure.text);
+        assert!(
+            failure.text.ends_with(&usage::text()),
+            "{wrong}: {}",
+            failure.text
+        );
     }
 }
 
@@ -133,46 +137,10 @@ fn superfluous_arguments_are_ignored() {
 }
 
 #[test]
-fn the_usage_text_names_every_command() {
-    for command in Command::command().get_subcommands() {
-        assert!(usage::TEXT.contains(command.get_name()), "{}", command.get_name());
-    }
+fn the_definition_is_consistent() {
     Command::command()
         .mut_subcommand("launch", launch::with_other_flags)
         .debug_assert();
-}
-
-/// The usage text lists exactly the options that each command has.
-#[test]
-fn the_usage_text_names_every_option() {
-    let mut synopses: HashMap<&str, String> = HashMap::new();
-    let mut name = "";
-    for line in usage::TEXT.lines().take_while(|line| !line.starts_with("where ")) {
-        let start = line.strip_prefix("weave ").or(line.strip_prefix("      "));
-        if let Some(start) = start.filter(|start| start.starts_with(char::is_alphabetic)) {
-            name = start.split(' ').next().unwrap();
-        }
-        synopses.entry(name).or_default().push_str(line);
-    }
-    for command in Command::command().get_subcommands().filter(|c| !c.is_hide_set()) {
-        let name = command.get_name();
-        let arguments = std::iter::once(command)
-            .chain(command.get_subcommands())
-            .flat_map(clap::Command::get_arguments)
-            .filter(|arg| !arg.is_hide_set() && !arg.is_positional());
-        let options = arguments.map(|arg| match (arg.get_long(), arg.get_short()) {
-            (Some(long), _) => format!("--{long}"),
-            (None, short) => format!("-{}", short.unwrap()),
-        });
-        let options: BTreeSet<String> = options.filter(|option| option != "--help").collect();
-        let words = synopses[name].split(|c: char| !c.is_alphanumeric() && c != '-');
-        let documented = words.filter(|word| word.starts_with('-'));
-        assert_eq!(
-            documented.map(str::to_owned).collect::<BTreeSet<_>>(),
-            options,
-            "{name}"
-        );
-    }
 }
 
 #[test]
@@ -180,9 +148,17 @@ fn the_specification_names_every_command_and_option() {
     let words = |text: &'static str| text.split(|c: char| !c.is_alphanumeric() && c != '-');
     let specified: BTreeSet<&str> = words(include_str!("../../docs/spec/cli.md")).collect();
     let command = Command::command();
-    let mut missing: Vec<&str> = words(usage::TEXT).filter(|word| word.starts_with("--")).collect();
-    missing.extend(command.get_subcommands().map(clap::Command::get_name));
-    missing.retain(|word| !specified.contains(word));
+    let commands = command
+        .get_subcommands()
+        .flat_map(|one| std::iter::once(one).chain(one.get_subcommands()));
+    let options = commands
+        .flat_map(clap::Command::get_arguments)
+        .filter(|arg| !arg.is_hide_set());
+    let mut missing: Vec<String> = options
+        .filter_map(|arg| Some(format!("--{}", arg.get_long()?)))
+        .collect();
+    missing.extend(command.get_subcommands().map(|one| one.get_name().to_owned()));
+    missing.retain(|word| !specified.contains(word.as_str()));
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -406,7 +382,7 @@ async fn status_and_report() {
         unknown,
         Failure::new(
             1,
-            format!("Invalid 'weave status' sub-command: nope\n{}", usage::TEXT)
+            format!("Invalid 'weave status' sub-command: nope\n{}", usage::text())
         )
     );
     let bad = run_in(&control, "report -f {{").await.unwrap_err();
@@ -450,7 +426,7 @@ fn errors_suggest_similar_names() {
     ] {
         let failure = failure(typed);
         assert_eq!(failure.code, 1);
-        assert_eq!(failure.text, format!("{hint}{}", usage::TEXT), "{typed}");
+        assert_eq!(failure.text, format!("{hint}{}", usage::text()), "{typed}");
     }
     let flag = failure("launch --ipaloc-range 10.0.0.0/8");
     assert_eq!(

@@ -1,123 +1,115 @@
-//! The usage text (cli.md 1.3).
+//! The usage text (cli.md 1.3): one screen of commands, with the descriptions from their definitions.
 
-/// Printed by `weave help` and after wrong arguments.
-pub const TEXT: &str = "Usage:
+use clap::CommandFactory as _;
 
-weave --help | help
-      setup
-      version
-      completion    bash | zsh | fish
+use crate::Command;
 
-weave launch        [--password <pass> | --password-file <file>]
-                      [--no-password] [--trusted-subnets <cidr>,...]
-                      [--peers-behind <cidr>,...] [--no-fastdp]
-                      [--nickname <nickname>] [--name <mac>] [--port <port>]
-                      [--host <address>] [--no-discovery]
-                      [--conn-limit <count>] [--min-protocol-version 1|2]
-                      [--resume] [--mtu auto|<bytes>]
-                      [--ipalloc-range <cidr>] [--ipalloc-range6 <cidr> | none]
-                      [--ipalloc-default-subnet <cidr>]
-                      [--ipalloc-init <mode>] [--reclaim-after <duration>]
-                      [--no-dns] [--dns-domain <domain>]
-                      [--dns-listen-address <address>:<port>]
-                      [--dns-ttl <seconds>] [--dns-fallback-timeout <duration>]
-                      [--resolv-conf <file>] [--docker-bridge <name>]
-                      [--no-esp] [--rekey-after <duration>]
-                      [--rekey-packets <count>]
-                      [--no-masq-local] [--xdp auto|native|generic|off]
-                      [--datapath auto|bpf|ovs]
-                      [--no-spoof-check] [--policy-dir <path>]
-                      [--allow-mcast=<bool>] [--no-netkit]
-                      [--http-addr <endpoint>] [--status-addr <endpoint>]
-                      [--metrics-addr <endpoint>] [--log-level <level>]
-                      [--weave-bridge <name>] [--docker-api <endpoint>]
-                      [--proxy=<bool>] [-H <endpoint>] [--tls | --tlsverify]
-                      [--tlscacert <file>] [--tlscert <file>]
-                      [--tlskey <file>] [--no-detect-tls]
-                      [--hostname-from-label <label>]
-                      [--hostname-match <regexp>]
-                      [--hostname-replacement <text>] [--rewrite-inspect]
-                      [--no-default-ipalloc] [--no-rewrite-hosts]
-                      [--no-multicast-route] [--without-dns]
-                      [--plugin=<bool>] [--plugin-socket <file>]
-                      [--plugin-mesh-socket <file>]
-                      [--plugin-v2] [--plugin-v2-multicast]
-                      [--data-dir <path>] [--no-restart] [--foreground]
-                      <peer> ...
+/// Headings, and the commands that get a line below each. All other commands are only named.
+const GROUPS: [(&str, &[&str]); 4] = [
+    ("This host", &["launch", "restart", "options", "stop", "reset"]),
+    ("Other hosts", &["connect", "forget", "rmpeer", "password"]),
+    (
+        "Containers",
+        &[
+            "attach",
+            "detach",
+            "run",
+            "env",
+            "cni",
+            "dns-add",
+            "dns-lookup",
+            "expose",
+            "service",
+            "policy",
+        ],
+    ),
+    ("Inspection", &["status", "ps", "doctor", "logs", "version"]),
+];
+/// Maximum length of a line, in characters.
+const WIDTH: usize = 80;
 
-weave prime
+/// Returns the text that `weave help` prints, and wrong arguments end with.
+pub fn text() -> String {
+    let all = Command::command();
+    let about = |command: &clap::Command| command.get_about().map(ToString::to_string).unwrap_or_default();
+    let mut text = format!(
+        "{}\n\nUsage: weave COMMAND [ARGUMENTS]      'weave COMMAND --help' explains one\n",
+        about(&all)
+    );
+    for (heading, names) in GROUPS {
+        text += &format!("\n{heading}:\n");
+        for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
+            text += &format!("  {:<11} {}\n", command.get_name(), about(command));
+        }
+    }
+    let shown = all.get_subcommands().filter(|command| !command.is_hide_set());
+    let is_listed = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
+    let mut line = "More:".to_owned();
+    for name in shown.map(clap::Command::get_name).filter(|name| !is_listed(name)) {
+        if line.len() + 1 + name.len() > WIDTH {
+            text += &format!("\n{}", std::mem::replace(&mut line, " ".to_owned()));
+        }
+        line += &format!(" {name}");
+    }
+    format!("{text}\n{line}\n")
+}
 
-weave env           [--restore]
-      config
-      dns-args
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
 
-weave connect       [--replace] <peer> ...
-      forget        <peer> ...
+    #[test]
+    fn the_usage_text_fits_one_screen_and_names_every_command() {
+        let text = text();
+        assert!(text.lines().count() <= 40, "{text}");
+        assert!(text.lines().all(|line| line.len() <= WIDTH), "{text}");
+        for command in Command::command()
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+        {
+            assert!(
+                text.split_whitespace().any(|word| word == command.get_name()),
+                "{}",
+                command.get_name()
+            );
+        }
+    }
 
-weave password      change [--password-file <file>] | status |
-                      finish [--force]
+    /// Appends the help of a command and of its subcommands.
+    fn describe(command: &mut clap::Command, page: &mut String) {
+        let help = command.render_help().to_string();
+        let help: Vec<&str> = help.lines().map(str::trim_end).collect();
+        *page += &format!(
+            "\n## {}\n\n```text\n{}\n```\n",
+            command.get_bin_name().unwrap(),
+            help.join("\n")
+        );
+        command
+            .get_subcommands_mut()
+            .filter(|command| command.get_name() != "help")
+            .for_each(|command| describe(command, page));
+    }
 
-weave run           [--without-dns | --with-dns] [--rewrite-hosts]
-                      [<addr> ...] <docker run args> ...
-
-weave attach        [<addr> ...] [--without-dns | --with-dns]
-                      [--rewrite-hosts] [--rate <rate> [--burst <size>]]
-                      [--namespace <name>] [--label <key>=<value> ...]
-                      [--add-host <name>:<address> ...]
-                      [--no-multicast-route] <container>
-      detach        [<addr> ...] <container>
-      move          [--ssh <command>] [--remote-command <command>]
-                      <container> [<user>@]<host>
-
-weave expose        [<addr> ...] [--without-masquerade | --for-services] [-h <fqdn>]
-      hide          [<addr> ...]
-
-weave policy        apply [--audit] --filename <file> ... |
-                    delete [--namespace <name>] <name> ... |
-                    delete --filename <file> ... |
-                    list | show <container> | watch |
-                    check <container> <container>:<port>[/udp]
-
-weave service       export | import | route [--no-check] [--masquerade]
-                      <listen> <target> ... |
-                    bind <listen> <target> ... | remove <listen> | list
-
-weave cni           install | uninstall [--conf-dir <path>]
-                      [--bin-dir <path>]
-
-weave attach-bridge [<bridge>]
-      bridge-ip     [<bridge>]
-      bridge-type
-      docker-bridge-ip
-
-weave dns-add       [<ip_address> ...] <container> [-h <fqdn>] |
-                      <ip_address> ... -h <fqdn>
-      dns-remove    [<ip_address> ...] <container> [-h <fqdn>] |
-                      <ip_address> ... -h <fqdn>
-      dns-lookup    <unqualified_name>
-
-weave status        [targets | connections | peers | dns | ipam | services]
-                      [--output text|json] [--watch[=<seconds>]]
-      report        [-f <format>]
-      ps            [<container> ...]
-      doctor        [--fix] [--json]
-
-weave kube          [<option of launch> ...]
-
-weave stop          [--keep-traffic | --for-weave-net]
-
-weave reset         [--force]
-      rmpeer        [--force] <peer_id> ...
-
-where <peer>      = <address or name>[:<port>]
-      <cidr>      = <address>/<length>
-      <addr>      = [ip:]<cidr> | net:<cidr> | net:default
-      <endpoint>  = [tcp://][<address>]:<port> | [unix://]/path/to/socket
-      <listen>    = [<interface or address>:]<port>[/tcp | /udp]
-      <target>    = <address, name or container>:<port>
-      <peer_id>   = <nickname> | <internal name>
-      <mode>      = consensus[=<count>] | seed=<mac>,... | observer
-      <container> = <name or ID> | netns:<name or path> | pid:<number>
-
-'weave <command> --help' explains one command.
-";
+    #[test]
+    fn the_command_reference_is_current() {
+        let update = "UPDATE_DOCS=1 cargo xtask test the_command_reference_is_current";
+        let mut page = format!(
+            "<!-- Written by: {update} -->\n# Command reference\n\n`weave` and `weave-ctl` are the same program.\n\n```text\n{}```\n",
+            text()
+        );
+        let mut all = Command::command().term_width(100);
+        all.build();
+        for command in all.get_subcommands_mut().filter(|command| !command.is_hide_set()) {
+            describe(command, &mut page);
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference.md");
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            std::fs::write(path, &page).unwrap();
+        }
+        assert!(
+            std::fs::read_to_string(path).unwrap() == page,
+            "docs/reference.md is out of date: {update}"
+        );
+    }
+}

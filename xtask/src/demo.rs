@@ -1,28 +1,31 @@
-//! `cargo xtask demo`: two hosts on this machine, a container on each, traffic between them, and the resulting state.
+//! `cargo xtask demo`: two hosts on this machine, a container on each, and traffic between them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::lab::{Container, Host, Lab, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::process::{self, LIMIT};
 
 use crate::shell::{heading, rerun_as_root};
 use crate::{demo_docker, setup};
 
-/// Builds weave and runs the demo. Fails if any step fails.
+const NEXT: &str = "  cargo xtask demo --docker        Docker containers on two hosts
+  cargo xtask lab up 3 --launch    three hosts that stay, for your own experiments
+  docs/getting-started.md          real hosts";
+
+/// Runs the demo. Fails if any step fails.
 pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     if !built {
-        setup::run(setup::Detail::Full)?;
         if docker {
             setup::need(&setup::DOCKER)?;
         }
         if kubernetes {
+            setup::run(setup::Detail::Changes)?;
             xtask::setup_kubernetes::run(None)?;
+            xtask::build::programs()?;
         }
-        heading("Build");
-        xtask::build::programs()?;
     }
     let mut args = vec!["demo".to_owned(), "--built".to_owned()];
     args.extend(docker.then(|| "--docker".to_owned()));
@@ -32,7 +35,9 @@ pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     }
 
     heading("Hosts");
-    let lab = Plan::mesh(if kubernetes { 3 } else { 2 }).build("demo")?;
+    let lab = Plan::mesh(if kubernetes { 3 } else { 2 })
+        .options(Options::new().ipv4_only())
+        .build("demo")?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     for host in lab.hosts() {
         println!("{}  {}", host.name(), host.address());
@@ -49,61 +54,44 @@ pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     result?;
 
     lab.remove()?;
-    println!("\nAll of it worked.");
+    println!("\nAll of it worked, and the hosts are removed again. Try next:\n{NEXT}");
     Ok(())
 }
 
 fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
-    heading("Launch: the second gets the address of the first");
+    heading("Launch, and attach a container on each host");
+    println!("h1# weave launch");
     first.launch(&[])?;
+    println!("h2# weave launch {}", first.address());
     second.launch(&[&first.address().to_string()])?;
-    print!("{}", first.weave(&["version"])?.ok()?);
-
-    heading("A container on each host, with an address from IPAM");
     let (one, one_address) = first.attached("c1")?;
     let (two, two_address) = second.attached("c2")?;
-    println!("h1: c1 {one_address}\nh2: c2 {two_address}");
+    println!("h1# weave attach netns:c1\n{one_address}\nh2# weave attach netns:c2\n{two_address}");
     ensure!(one_address != two_address, "both got the same address");
 
-    heading("Ping, c1 to c2");
+    heading("From c1 to c2");
     one.wait_ping(two_address)?;
     for host in lab.hosts() {
         host.wait_connections(1, "established fastdp")?;
     }
-    print!(
-        "{}",
-        one.exec(&["ping", "-n", "-c", "4", "-i", "0.2", &two_address.to_string()])?
-            .ok()?
-    );
-
-    heading("iperf3, c1 to c2");
-    iperf3(&one, &two, &two_address.to_string())?;
-
-    for page in [
-        &["status"][..],
-        &["status", "connections"],
-        &["status", "peers"],
-        &["ps"],
-    ] {
-        heading(&format!("weave-ctl {}, on h1", page.join(" ")));
-        print_weave(first, page)?;
-    }
-
-    heading("BPF maps on h1, through bpftool");
-    show_maps(first)?;
-
-    heading("Clean up");
+    println!("Path:     BPF programs in the kernel, over VXLAN");
+    let ping = one
+        .exec(&["ping", "-n", "-c", "4", "-i", "0.2", &two_address.to_string()])?
+        .ok()?;
+    let average = ping
+        .rsplit(" = ")
+        .next()
+        .and_then(|times| times.split('/').nth(1));
+    println!("ping:     {} ms", average.context("ping gave no summary")?);
+    println!("iperf3:   {} Gb/s", iperf3(&one, &two, &two_address.to_string())?);
+    println!("bpftool:  {}", map_entries(first)?);
     lab.hosts()
         .iter()
-        .try_for_each(|host| print_weave(host, &["reset"]))
+        .try_for_each(|host| host.weave(&["reset"])?.ok().map(drop))
 }
 
-fn print_weave(host: &Host, args: &[&str]) -> Result<()> {
-    print!("{}", host.weave(args)?.ok()?);
-    Ok(())
-}
-
-fn iperf3(from: &Container, to: &Container, address: &str) -> Result<()> {
+/// Returns the rate of one TCP stream, in Gb/s.
+fn iperf3(from: &Container, to: &Container, address: &str) -> Result<String> {
     let server = to.spawn(&["iperf3", "-s", "-1"])?;
     process::wait_for("iperf3 to listen", LIMIT, || {
         Ok(netns::listens(server.pid(), 5201).then_some(()))
@@ -111,46 +99,39 @@ fn iperf3(from: &Container, to: &Container, address: &str) -> Result<()> {
     let report = from
         .exec(&["iperf3", "-c", address, "-t", "3", "-f", "g"])?
         .ok()?;
-    let summary: Vec<&str> = report
-        .lines()
-        .filter(|l| l.ends_with("sender") || l.ends_with("receiver"))
-        .collect();
-    ensure!(summary.len() == 2, "iperf3 gave no summary:\n{report}");
-    println!("{}", summary.join("\n"));
-    Ok(())
+    let summary = report.lines().find(|line| line.ends_with("receiver"));
+    let rate = summary.and_then(|line| line.split(" Gbits/sec").next()?.rsplit(' ').next());
+    Ok(rate
+        .with_context(|| format!("iperf3 gave no summary:\n{report}"))?
+        .to_owned())
 }
 
-/// Prints the first entries of up to four maps that are not empty. At least one map must show named fields.
-fn show_maps(host: &Host) -> Result<()> {
+/// Counts the entries that bpftool shows in the two maps through which a frame finds its host.
+fn map_entries(host: &Host) -> Result<String> {
     let mut pins = Vec::new();
     files(host.bpf_dir(), &mut pins)?;
-    pins.sort();
-    let mut named = 0;
-    for pin in &pins {
+    let count = |name: &str| {
+        let pin = pins
+            .iter()
+            .find(|pin| pin.ends_with(name))
+            .with_context(|| format!("no map {name} is pinned"))?;
         let dump = process::run(
             Command::new("bpftool").args(["map", "dump", "pinned"]).arg(pin),
             LIMIT,
-        )?;
-        // Pinned links and programs are not maps; with BTF the output is a list of objects.
-        let entries = dump.stdout.matches("\"key\":").count();
-        if !dump.success() || entries == 0 || !dump.stdout.trim_start().starts_with('[') {
-            continue;
-        }
-        named += 1;
-        if named <= 4 {
-            println!(
-                "{} ({entries} entries)",
-                pin.file_name().unwrap_or_default().to_string_lossy()
-            );
-            dump.stdout.lines().take(24).for_each(|line| println!("  {line}"));
-        }
-    }
-    ensure!(
-        named > 0,
-        "no pinned map under {} shows named fields: {pins:?}",
-        host.bpf_dir().display()
-    );
-    Ok(())
+        )?
+        .ok()?;
+        // Only maps with BTF are shown with named fields.
+        ensure!(
+            dump.contains("\"key\":"),
+            "bpftool shows no named fields in {name}:\n{dump}"
+        );
+        Ok(dump.matches("\"key\":").count())
+    };
+    Ok(format!(
+        "on h1, the map MACS knows the hosts of {} addresses, and PEERS the way to {}",
+        count("MACS")?,
+        count("PEERS")?
+    ))
 }
 
 fn files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {

@@ -1,49 +1,75 @@
-//! `cargo xtask build-ebpf`: builds the BPF programs into target/bpf, as weave.bpf.o and, with log messages about
-//! single frames, as weave-debug.bpf.o. Also builds the static programs, which are installed beside them.
+//! Builds the files that `weave-ctl` contains (weave-ctl/embedded): the BPF objects and the two helper programs.
 
 use std::env;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::shell::{compile, remove_cargo_env, root, run, target};
-use crate::static_programs;
+use crate::cross::{cargo_for, triple};
+use crate::setup;
+use crate::shell::{compile, output_of, remapped_paths, remove_cargo_env, root, run, target};
 use crate::toolchain::{self, Compiler};
+use crate::vm::Arch;
 
-/// File names of the objects and the features of weave-ebpf enabled in them.
-const OBJECTS: [(&str, &[&str]); 2] = [
-    ("weave-debug.bpf.o", &["--features", "log"]),
-    ("weave.bpf.o", &[]),
-];
+/// Environment variable that tells the build of `weave-ctl` the folder of the files.
+pub const EMBEDDED_DIR: &str = "WEAVE_EMBEDDED_DIR";
+/// Programs that run without the host's libraries: in containers, and as the plugin of container runtimes.
+const HELPERS: [&str; 2] = ["weave-wait", "weave-plugin"];
 
-/// Builds the static programs and the objects if they are out of date. Returns their directory.
-pub fn build() -> Result<PathBuf> {
-    static_programs::build()?;
-    let compiler = Compiler::find()?;
-    let linker = toolchain::linker(compiler.llvm).with_context(|| {
-        format!(
-            "no bpf-linker for LLVM {}, the one of {}; run: cargo xtask setup",
-            compiler.llvm, compiler.version
-        )
-    })?;
-    let (built, folder) = (
-        target().join("ebpf/bpfel-unknown-none/release/weave-ebpf"),
-        target().join("bpf"),
-    );
-    for (name, features) in OBJECTS {
-        compile(command(&compiler, &linker).args(features))?;
-        let object = folder.join(name);
-        install_stripped(&compiler, &built, &object)?;
-        println!(
-            "{}: {} bytes, by {}",
-            object.display(),
-            fs::metadata(&object)?.len(),
-            compiler.version
-        );
+/// BPF objects to build.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Objects {
+    /// weave.bpf.o and weave-debug.bpf.o, whose programs log messages about single frames.
+    Both,
+    /// Only weave.bpf.o.
+    WithoutLog,
+}
+
+/// Brings the files in `folder` up to date. The helpers are built for `arch`; the BPF programs suit all architectures.
+pub fn build(compiler: &Compiler, objects: Objects, arch: Arch, folder: &Path) -> Result<()> {
+    fs::create_dir_all(folder)?;
+    build_helpers(arch, folder)?;
+    let linker = setup::linker(compiler)?;
+    let built = target().join("ebpf/bpfel-unknown-none/release/weave-ebpf");
+    let debug_object = folder.join("weave-debug.bpf.o");
+    if objects == Objects::Both {
+        compile(command(compiler, &linker).args(["--features", "log"]))?;
+        update(&debug_object, &stripped(compiler, &built)?)?;
+    } else if !debug_object.exists() {
+        update(&debug_object, &[])?;
     }
-    Ok(folder)
+    compile(&mut command(compiler, &linker))?;
+    update(&folder.join("weave.bpf.o"), &stripped(compiler, &built)?)?;
+    let linker = output_of(&linker, &["--version"]).unwrap_or_default();
+    let versions = format!("{}, LLVM {}, {linker}", compiler.version, compiler.llvm);
+    update(&folder.join("bpf-compiler.txt"), versions.as_bytes())
+}
+
+fn build_helpers(arch: Arch, folder: &Path) -> Result<()> {
+    let flags = ["-Ctarget-feature=+crt-static", "-Crelocation-model=static"].map(str::to_owned);
+    let flags = [&flags[..], &remapped_paths()].concat();
+    let mut command = cargo_for(arch, "build");
+    command
+        .args(["--profile=wait", "--locked"])
+        .args(HELPERS.map(|name| format!("--package={name}")));
+    compile(command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")))?;
+    HELPERS.into_iter().try_for_each(|name| {
+        let built = target().join(triple(arch)).join("wait").join(name);
+        update(
+            &folder.join(name),
+            &fs::read(&built).with_context(|| built.display().to_string())?,
+        )
+    })
+}
+
+/// Writes a file unless it has this content already, because a newer file makes Cargo build `weave-ctl` again.
+fn update(path: &Path, content: &[u8]) -> Result<()> {
+    if fs::read(path).is_ok_and(|old| old == content) {
+        return Ok(());
+    }
+    fs::write(path, content).with_context(|| path.display().to_string())
 }
 
 fn command(compiler: &Compiler, linker: &Path) -> Command {
@@ -76,45 +102,26 @@ fn flags(compiler: &Compiler, linker: &Path) -> Vec<String> {
         "-Clink-arg=--btf".to_owned(),
         format!("-Clinker={}", linker.display()),
     ];
-    // Makes the object independent of the directory in which it is built.
-    let mut remap =
-        |from: &Path, to: &str| flags.push(format!("--remap-path-prefix={}={to}", from.display()));
-    let home = env::var_os("CARGO_HOME").map(PathBuf::from);
-    let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")));
-    if let Some(home) = home {
-        remap(&home, "/cargo");
-    }
-    for source in compiler.source() {
-        remap(&source, "/rust");
-    }
-    remap(root(), "/weave");
+    flags.extend(remapped_paths());
+    let sources = compiler.source().into_iter();
+    flags.extend(sources.map(|source| format!("--remap-path-prefix={}=/rust", source.display())));
     flags
 }
 
-/// Copies the object without DWARF, which is only needed to generate BTF. The kernel also loads objects with DWARF,
+/// Returns the object without DWARF, which is only needed to generate BTF. The kernel also loads objects with DWARF,
 /// so a machine without objcopy uses the object as it is.
-fn install_stripped(compiler: &Compiler, built: &Path, object: &Path) -> Result<()> {
-    fs::create_dir_all(object.parent().context("the object has no folder")?)?;
-    let stripped = object.with_extension("tmp");
-    match toolchain::objcopy(compiler) {
-        Some(mut objcopy) => run(clean_objcopy(&mut objcopy)
-            .arg("--strip-debug")
-            .arg(built)
-            .arg(&stripped))?,
-        None => drop(fs::copy(built, &stripped)?),
-    }
-    fs::rename(&stripped, object)?;
-    Ok(())
-}
-
-fn clean_objcopy(command: &mut Command) -> &mut Command {
+fn stripped(compiler: &Compiler, built: &Path) -> Result<Vec<u8>> {
+    let Some(mut objcopy) = toolchain::objcopy(compiler) else {
+        return Ok(fs::read(built)?);
+    };
     // rust-objcopy sets the library path that it needs; other programs must not inherit cargo's.
-    let has_own = command
+    if !objcopy
         .get_envs()
-        .any(|(name, value)| name == "LD_LIBRARY_PATH" && value.is_some());
-    if has_own {
-        command
-    } else {
-        remove_cargo_env(command)
+        .any(|(name, value)| name == "LD_LIBRARY_PATH" && value.is_some())
+    {
+        remove_cargo_env(&mut objcopy);
     }
+    let stripped = built.with_extension("stripped");
+    run(objcopy.arg("--strip-debug").arg(built).arg(&stripped))?;
+    Ok(fs::read(stripped)?)
 }

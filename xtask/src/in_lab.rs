@@ -4,7 +4,6 @@
 mod bench;
 mod demo;
 mod demo_docker;
-mod image;
 mod kubernetes;
 mod lab;
 mod released;
@@ -15,7 +14,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xtask::{ebpf, setup, shell};
+use xtask::{setup, shell};
 
 #[derive(Parser)]
 #[command(
@@ -46,10 +45,6 @@ enum Task {
         #[command(subcommand)]
         task: lab::Task,
     },
-    /// Build the container image, into target/weave-image.tar, for `docker load`
-    Image,
-    /// Build Docker's managed plugin, into target/plugin, for `docker plugin create`
-    Plugin,
     /// Test sleeve on a bad network and clusters under faults; fails on leaks, errors and lost data
     Soak(soak::Args),
     /// Run the NetworkPolicy tests of Kubernetes against weave
@@ -57,16 +52,10 @@ enum Task {
     Judge(kubernetes::judge::ConformanceSuite),
     /// Simulate many peers on a bad virtual network; fails if they do not agree in the end
     Sim(sim::Args),
-    /// Measure against the native path, the kernel's VXLAN and wireguard-go; table and target/bench.json
+    /// Measure against the native path, the kernel's VXLAN, wireguard-go and Nebula; table and target/bench.json
     Bench {
-        /// Number of rounds over all paths
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        /// Fewer rounds and shorter runs, for a first impression
-        #[arg(long)]
-        quick: bool,
-        #[arg(long, hide = true)]
-        built: bool,
+        #[command(flatten)]
+        arguments: bench::Arguments,
         #[command(subcommand)]
         instead: Option<BenchCommand>,
     },
@@ -119,8 +108,6 @@ fn main() -> ExitCode {
         } => demo::run(docker, kubernetes, built),
         Task::Lab { task } => lab::run(task),
         Task::Judge(judge) => kubernetes::judge::run(judge),
-        Task::Image => image::image(),
-        Task::Plugin => image::plugin(),
         Task::Soak(args) => soak::run(&args),
         Task::Bench {
             instead: Some(instead),
@@ -137,9 +124,7 @@ fn main() -> ExitCode {
             BenchCommand::Services(arguments) => bench::services::run(&arguments),
             BenchCommand::Docker(arguments) => bench::docker::run(&arguments),
         },
-        Task::Bench {
-            rounds, quick, built, ..
-        } => bench::run(rounds, quick, built),
+        Task::Bench { arguments, .. } => bench::run(&arguments),
         Task::Sim(args) => sim::run(&args),
         Task::PingpongServer { bind } => bench::pingpong::serve(bind),
         Task::PingpongClient { server, milliseconds } => bench::pingpong::measure(server, milliseconds),

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
-use weave_tests::lab::{Lab, Plan};
+use weave_tests::lab::{Lab, Options, Plan};
 
 use crate::setup;
 use crate::shell::{heading, rerun_as_root, target};
@@ -95,9 +95,9 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     ensure!((1..=250).contains(&hosts), "between 1 and 250 hosts");
     ensure!(!line || hosts >= 2, "a line has at least 2 hosts");
     let plan = if line {
-        Plan::line(hosts)
+        Plan::line(hosts).options(Options::new().ipv4_only())
     } else {
-        Plan::mesh(hosts)
+        Plan::mesh(hosts).options(Options::new().ipv4_only())
     };
     let Some(lab) = create(plan, built)? else {
         return Ok(());

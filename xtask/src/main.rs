@@ -7,20 +7,19 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
+use xtask::shell::heading;
 use xtask::vm::{self, Arch, Kernel};
-use xtask::{build, ebpf, install, setup, setup_kubernetes, test};
+use xtask::{audit, build, dist, setup, setup_kubernetes, test};
 
 /// Commands of the program `xtask-lab`, which defines their options.
 const IN_LAB: &str = "\
 Commands that run weave; `cargo xtask COMMAND --help` has their options:
   demo         Show two hosts on this machine, a container on each, and traffic between them
   lab          Create hosts for experiments, kept until `lab down`
-  image        Build the container image, into target/weave-image.tar, for `docker load`
-  plugin       Build Docker's managed plugin, into target/plugin, for `docker plugin create`
   soak         Test sleeve on a bad network and clusters under faults
   judge        Run the NetworkPolicy tests of Kubernetes against weave
   sim          Simulate many peers on a bad virtual network
-  bench        Measure against the native path, the kernel's VXLAN and wireguard-go";
+  bench        Measure against the native path, the kernel's VXLAN, wireguard-go and Nebula";
 
 #[derive(Parser)]
 #[command(
@@ -45,7 +44,7 @@ enum Task {
         #[arg(long, value_name = "SOURCE")]
         kubernetes: Option<Option<setup_kubernetes::Source>>,
     },
-    /// Build the BPF programs into target/bpf/weave.bpf.o
+    /// Build the BPF programs, and target/debug/weave-ctl, which contains them
     BuildEbpf,
     /// Run all checks: format, lints, unit, BPF and end-to-end tests
     Test {
@@ -80,6 +79,10 @@ enum Task {
         #[arg(required = true, num_args = 1..=2)]
         commands: Vec<String>,
     },
+    /// Build the files of a release into target/dist: archives, packages, images, chart, checksums, install.sh
+    Dist(dist::Arguments),
+    /// Check the licences and versions of all crates, and the workflow of the hosted CI
+    Audit,
     /// Build a release and install it
     Install {
         /// Directory for bin, lib and share
@@ -95,7 +98,7 @@ fn main() -> ExitCode {
         Task::Setup { bench, kubernetes } => setup::run(setup::Detail::Full)
             .and_then(|()| if bench { setup::need(&setup::BENCH) } else { Ok(()) })
             .and_then(|()| kubernetes.map_or(Ok(()), setup_kubernetes::run)),
-        Task::BuildEbpf => ebpf::build().map(drop),
+        Task::BuildEbpf => build::program("weave-ctl").map(|program| println!("built {}", program.display())),
         Task::Test { kubernetes: true, .. } => return test::run(test::Scope::Kubernetes),
         Task::Test { all: true, .. } => return test::run(test::Scope::All),
         Task::Test { name, kernel, .. } if kernel.is_empty() => {
@@ -113,7 +116,9 @@ fn main() -> ExitCode {
             arch,
             commands,
         } => vm::run(kernel, arch, &commands),
-        Task::Install { prefix } => install::run(&prefix),
+        Task::Dist(arguments) => dist::run(&arguments),
+        Task::Audit => audit::run(),
+        Task::Install { prefix } => dist::install(&prefix),
         Task::InLab(args) => in_lab(&args),
     };
     report(result)
@@ -134,10 +139,15 @@ fn in_lab(args: &[OsString]) -> Result<()> {
         names.any(|known| known == name),
         "unknown command `{name}`; `cargo xtask help` lists all commands"
     );
-    Err(Command::new(build::program("xtask-lab")?)
-        .args(args)
-        .exec()
-        .into())
+    // The demo is the first thing that people run, so it has a build of its own, which is much shorter.
+    let program = if name == "demo" && !args.iter().any(|arg| arg == "--kubernetes") {
+        heading("Build: once, about five minutes on two cores");
+        setup::run(setup::Detail::Changes)?;
+        build::quickly()?
+    } else {
+        build::program("xtask-lab")?
+    };
+    Err(Command::new(program).args(args).exec().into())
 }
 
 fn report(result: Result<()>) -> ExitCode {

@@ -1,12 +1,14 @@
-//! Restart of an xtask command as a release build, for measurements: builds weave and this program for release, then
-//! runs the same command again. This program must be optimised too, because it sends, receives and relays the traffic.
+//! Restart of an xtask command as a release build, for measurements: builds weave as it is released, and runs the
+//! same command again from weave's folder, which is where a lab looks for `weave-ctl`.
 
 use std::process::Command;
 
 use anyhow::Result;
 
+use xtask::vm::Arch;
+
+use crate::setup;
 use crate::shell::{cargo, compile, rerun_as_root, run, target};
-use crate::{ebpf, setup};
 
 /// Returns true if this process is a release build and runs as root. Otherwise runs the same command again in that
 /// way and returns false.
@@ -21,16 +23,19 @@ pub fn ensure_release_build_as_root(built: bool) -> Result<bool> {
 /// Builds everything for release and runs the same command again with `--built`.
 pub fn build_and_rerun() -> Result<()> {
     setup::run(setup::Detail::Changes)?;
-    ebpf::build()?;
-    compile(cargo().args([
-        "build",
-        "--release",
-        "--package",
-        "weave-ctl",
-        "--package",
-        "xtask",
-    ]))?;
-    let mut released = Command::new(target().join("release/xtask-lab"));
+    let program = xtask::build::release(Arch::HOST)?.with_file_name("xtask-lab");
+    // This program must be optimised too, because it sends, receives and relays the traffic.
+    let optimised =
+        ["xtask", "weave-tests"].map(|name| format!("--config=profile.dev.package.{name}.opt-level=2"));
+    compile(
+        cargo()
+            .args(["build", "--workspace", "--bin=xtask-lab", "--locked"])
+            .args(optimised),
+    )?;
+    // The old file may still be running.
+    let _missing = std::fs::remove_file(&program);
+    std::fs::copy(target().join("debug/xtask-lab"), &program)?;
+    let mut released = Command::new(program);
     released.args(std::env::args().skip(1)).arg("--built");
     run(&mut released)
 }

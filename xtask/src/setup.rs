@@ -1,13 +1,13 @@
 //! `cargo xtask setup`: installs missing requirements.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env};
-use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, HOW_TO_GET_A_COMPILER};
+use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env, target};
+use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, HOW_TO_GET_A_COMPILER, PINNED_RUSTC};
 
 /// Amount of output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,11 +117,7 @@ pub fn run(detail: Detail) -> Result<()> {
         "compiler for BPF",
         &format!("{}, LLVM {}", compiler.version, compiler.llvm),
     );
-    let linker = match toolchain::linker(compiler.llvm) {
-        Some(linker) => linker,
-        None => install_linker(&compiler)?,
-    };
-    note("bpf-linker", &linker.display().to_string());
+    note("bpf-linker", &linker(&compiler)?.display().to_string());
     Ok(())
 }
 
@@ -179,8 +175,13 @@ fn rust_component(component: &str, subcommand: &str) -> Result<()> {
 /// Installs the programs for tests. Tests whose programs cannot be installed are skipped with a message.
 pub fn install_test_programs() {
     install_test_packages();
-    if let Err(error) = crate::cnitool::build() {
-        println!("  left out: {error:#}");
+    for built in [
+        crate::cnitool::build().map(drop),
+        crate::dist::cargo_deb().map(drop),
+    ] {
+        if let Err(error) = built {
+            println!("  left out: {error:#}");
+        }
     }
 }
 
@@ -239,25 +240,17 @@ fn apt(args: &[&str]) -> Result<()> {
 }
 
 /// Finds or installs a compiler for BPF: an installed one, else through rustup, else from Debian.
-fn compiler() -> Result<Compiler> {
+pub fn compiler() -> Result<Compiler> {
     if let Ok(compiler) = Compiler::find() {
         return Ok(compiler);
     }
     if std::env::var_os("EBPF_RUSTC").is_some() {
         return Compiler::find();
     }
-    if find("rustup").is_some() {
-        println!("  installing rust-src through rustup");
-        // Without a network, rustup would retry for a long time.
-        let added = Command::new("timeout")
-            .args(["180", "rustup", "component", "add", "rust-src"])
-            .status();
-        if let (Ok(status), Ok(compiler)) = (&added, Compiler::find())
-            && status.success()
-        {
-            return Ok(compiler);
-        }
-        println!("  rustup cannot provide rust-src here");
+    if rustup(&["component", "add", "rust-src"])
+        && let Ok(compiler) = Compiler::find()
+    {
+        return Ok(compiler);
     }
     if output_of("apt-cache", &["show", "rust-web-src"]).is_some_and(|text| !text.is_empty()) {
         install_packages(&["rustc-web", "rust-web-src"])?;
@@ -265,9 +258,73 @@ fn compiler() -> Result<Compiler> {
     Compiler::find().context(HOW_TO_GET_A_COMPILER)
 }
 
+/// Finds or installs the compiler for the BPF programs of a release.
+pub fn pinned_compiler() -> Result<Compiler> {
+    let install = [
+        "toolchain",
+        "install",
+        PINNED_RUSTC,
+        "--profile=minimal",
+        "--component=rust-src",
+    ];
+    if !compiler().is_ok_and(|found| found.is_pinned()) {
+        rustup(&install);
+    }
+    let found = Compiler::find()?;
+    ensure!(
+        found.is_pinned(),
+        "the BPF programs of a release are built by rustc {PINNED_RUSTC}, but only {} was found. Run `rustup {}`, or set EBPF_RUSTC",
+        found.version,
+        install.join(" ")
+    );
+    Ok(found)
+}
+
+/// Runs rustup, and returns whether it has succeeded.
+pub fn rustup(args: &[&str]) -> bool {
+    println!("  rustup {}", args.join(" "));
+    // Without a network, rustup would retry for a long time.
+    let status = Command::new("timeout")
+        .args(["180", "rustup"])
+        .args(args)
+        .status();
+    status.is_ok_and(|status| status.success())
+}
+
+/// Finds or installs the bpf-linker for a compiler.
+pub fn linker(compiler: &Compiler) -> Result<PathBuf> {
+    toolchain::linker(compiler.llvm).map_or_else(|| install_linker(compiler), Ok)
+}
+
+/// Returns the path of a program from crates.io, which is built into `target/tools` at the first call.
+pub fn crate_program(name: &str, version: &str, options: &[&str]) -> Result<PathBuf> {
+    let root = target().join(format!("tools/{name}-{version}"));
+    let program = root.join("bin").join(name);
+    if !program.exists() {
+        println!("  building {name} {version} (a minute or two)");
+        let mut command = cargo();
+        remove_cargo_env(&mut command).args([
+            "install",
+            "--quiet",
+            "--locked",
+            "--debug",
+            name,
+            "--version",
+            version,
+        ]);
+        command
+            .args(options)
+            .arg("--root")
+            .arg(root)
+            .env("CARGO_PROFILE_DEV_DEBUG", "0");
+        crate::shell::run(&mut command)?;
+    }
+    Ok(program)
+}
+
 /// Builds bpf-linker against the compiler's own LLVM library, whichever package contains it. Linking needs one
 /// symbolic link with the development name of the library, but no development package.
-fn install_linker(compiler: &Compiler) -> Result<std::path::PathBuf> {
+fn install_linker(compiler: &Compiler) -> Result<PathBuf> {
     println!(
         "  building bpf-linker {BPF_LINKER_VERSION} for LLVM {} (about a minute)",
         compiler.llvm
@@ -296,6 +353,8 @@ fn install_linker(compiler: &Compiler) -> Result<std::path::PathBuf> {
         .arg("--root")
         .arg(&root)
         .env("LLVM_PREFIX", &prefix)
+        // The work is done in LLVM's library, so optimising the linker would only cost a minute.
+        .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0")
         .env("CARGO_PROFILE_RELEASE_DEBUG", "0")
         .env("CARGO_PROFILE_RELEASE_LTO", "off");
     if !folder.starts_with("/usr/lib") && !folder.starts_with("/lib") {

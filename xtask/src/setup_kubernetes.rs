@@ -85,7 +85,7 @@ pub fn install(source: Source) -> Result<PathBuf> {
     let complete = folder.join("complete");
     if !complete.exists() {
         match source {
-            Source::CondaForge => from_conda_forge(&folder)?,
+            Source::CondaForge => from_conda_forge(&folder, &PACKAGES)?,
             Source::Debian => from_debian(&folder)?,
         }
         fs::write(complete, "")?;
@@ -93,9 +93,10 @@ pub fn install(source: Source) -> Result<PathBuf> {
     Ok(folder.join("bin"))
 }
 
-fn from_conda_forge(folder: &Path) -> Result<()> {
+/// Installs packages of conda-forge into a folder.
+pub(crate) fn from_conda_forge(folder: &Path, packages: &[&str]) -> Result<()> {
     let mut command = Command::new(find("micromamba").context("micromamba is not installed")?);
-    println!("  installing Kubernetes from conda-forge (about a minute)");
+    println!("  installing from conda-forge: {}", packages.join(" "));
     command.args([
         "create",
         "--quiet",
@@ -104,7 +105,7 @@ fn from_conda_forge(folder: &Path) -> Result<()> {
         "--channel=conda-forge",
         "--prefix",
     ]);
-    run_command(command.arg(folder).args(PACKAGES))
+    run_command(command.arg(folder).args(packages))
 }
 
 fn from_debian(folder: &Path) -> Result<()> {

@@ -25,6 +25,7 @@ pub fn target() -> PathBuf {
 pub fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
+    command.env(crate::ebpf::EMBEDDED_DIR, target().join("bpf"));
     // `cargo run` has set these variables for xtask. The build script of `ring` watches them, so each switch between
     // `cargo build` and `cargo xtask` would rebuild all crates that depend on `ring`.
     for (name, _) in env::vars_os() {
@@ -36,6 +37,19 @@ pub fn cargo() -> Command {
         }
     }
     command
+}
+
+/// Returns the flags of rustc that make a program independent of the folders in which it is built.
+pub fn remapped_paths() -> Vec<String> {
+    let home = env::var_os("CARGO_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(env::home_dir()?.join(".cargo")));
+    let folders = home
+        .map(|home| (home, "/cargo"))
+        .into_iter()
+        .chain([(root().to_owned(), "/weave")]);
+    folders
+        .map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()))
+        .collect()
 }
 
 /// Prints a heading.

@@ -10,7 +10,7 @@ use weave_tests::soak::Soak;
 use weave_tests::{policy, reachability};
 
 use crate::released::ensure_release_build_as_root;
-use crate::shell::{heading, target};
+use crate::shell::heading;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -78,7 +78,7 @@ pub fn run(args: &Args) -> Result<()> {
         chaos(args)?;
     }
     if wanted(Part::Policy) {
-        let plan = || Plan::mesh(2).binary(target().join("release/weave-ctl"));
+        let plan = || Plan::mesh(2);
         heading("A million connections under network policy, with a table of 16 flows");
         policy::many_connections(
             &plan()
@@ -120,10 +120,7 @@ fn chaos(args: &Args) -> Result<()> {
         strict: true,
         replay: format!("cargo xtask soak --only chaos --minutes {minutes} --hosts {hosts} --seed {seed}"),
     };
-    let lab = chaos
-        .plan()
-        .binary(target().join("release/weave-ctl"))
-        .build("chaos")?;
+    let lab = chaos.plan().build("chaos")?;
     match chaos.run(&lab) {
         Ok(summary) => println!("{summary}"),
         Err(error) => {
@@ -159,7 +156,7 @@ fn hostile(args: &Args) -> Result<()> {
         "An unauthorized host attacks for {} minutes",
         args.minutes
     ));
-    let plan = Hostile::plan().binary(target().join("release/weave-ctl"));
+    let plan = Hostile::plan();
     let lab = plan.build("hostile")?;
     let summary = hostile
         .run(&lab)
@@ -178,7 +175,7 @@ fn sleeve(minutes: f64) -> Result<()> {
     let results = std::thread::scope(|scope| {
         let threads = soaks.map(|soak| {
             scope.spawn(move || {
-                let plan = soak.plan(Plan::mesh(2).binary(target().join("release/weave-ctl")));
+                let plan = soak.plan(Plan::mesh(2));
                 let lab = plan.build(if soak.sealed { "soak-sealed" } else { "soak" })?;
                 let result = soak.run(&lab);
                 if result.is_err() {

@@ -11,6 +11,9 @@ use anyhow::{Context, Result, bail};
 
 use crate::shell::{find, output_of, remove_cargo_env, target};
 
+/// Version of the compiler that builds the BPF programs of a release. Verifiers judge the generated code, so the table
+/// in docs/kernels.md holds for this version only.
+pub const PINNED_RUSTC: &str = "1.95.0";
 /// Version of bpf-linker that `setup` installs.
 pub const BPF_LINKER_VERSION: &str = "0.13.0";
 
@@ -37,7 +40,7 @@ pub struct Compiler {
 }
 
 impl Compiler {
-    /// Returns the first usable compiler of `$EBPF_RUSTC`, rustup's nightly and stable, `rustc`, and Debian's.
+    /// Returns `$EBPF_RUSTC` if set, else the pinned compiler, else any usable one of rustup, the `PATH` and Debian.
     pub fn find() -> Result<Self> {
         if let Some(wanted) = env::var_os("EBPF_RUSTC") {
             let wanted = Path::new(&wanted);
@@ -48,15 +51,22 @@ impl Compiler {
                 )
             });
         }
-        let toolchains = ["nightly", "stable"];
+        let toolchains = [PINNED_RUSTC, "stable", "nightly"];
         let rustup = toolchains
             .iter()
             .filter_map(|t| output_of("rustup", &["which", "--toolchain", t, "rustc"]));
         let candidates = rustup
             .chain(["rustc".to_owned(), "/usr/bin/rustc".to_owned()])
             .map(PathBuf::from);
-        let found = candidates.filter_map(|rustc| Self::inspect(&rustc)).next();
-        found.context(HOW_TO_GET_A_COMPILER)
+        let usable = candidates.filter_map(|rustc| Self::inspect(&rustc));
+        usable
+            .min_by_key(|compiler| !compiler.is_pinned())
+            .context(HOW_TO_GET_A_COMPILER)
+    }
+
+    /// Returns whether this compiler has the version [`PINNED_RUSTC`].
+    pub fn is_pinned(&self) -> bool {
+        self.version.split(' ').nth(1) == Some(PINNED_RUSTC)
     }
 
     fn inspect(rustc: &Path) -> Option<Self> {

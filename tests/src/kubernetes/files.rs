@@ -9,9 +9,11 @@ use serde_json::json;
 
 use crate::case::Unsupported;
 use crate::engine::{RUNTIME, need};
-use crate::image;
 use crate::lab::{Host, Lab};
+use weave_image::{self as image, HOST_ARCH};
 
+/// Image that the manifest and the chart in `contrib` name.
+const IMAGE: &str = concat!("localhost/weave:", env!("CARGO_PKG_VERSION"));
 /// Image with busybox, whose containers sleep unless they have a command.
 pub const BOX: &str = "docker.io/library/busybox:1.29";
 /// Image that the end-to-end tests of Kubernetes 1.20 run.
@@ -21,8 +23,8 @@ const AGNHOST: &str = "k8s.gcr.io/e2e-test-images/agnhost:2.21";
 ///
 /// # Errors
 /// With [`Unsupported`] if there is none.
-pub fn programs(lab: &Lab) -> Result<PathBuf> {
-    let link = lab.host(1)?.artifacts()?.with_file_name("kubernetes");
+pub fn programs() -> Result<PathBuf> {
+    let link = crate::lab::target_dir().join("kubernetes");
     let missing = |_| Unsupported::new("needs Kubernetes: cargo xtask setup --kubernetes").into();
     link.canonicalize().map_err(missing)
 }
@@ -77,20 +79,26 @@ pub(super) fn write(lab: &Lab, folder: &Path, programs: &Path) -> Result<()> {
 
 /// Writes the images that each node imports.
 pub(super) fn images(host: &Host, folder: &Path) -> Result<()> {
-    let [weave, busybox, work] = ["weave", "busybox", "work"].map(|name| folder.join("images").join(name));
-    image::rootfs(&weave, host.binary(), &host.artifacts()?)?;
-    image::archive(&weave, &work, "weave:latest", &folder.join("weave.tar"))?;
+    let [weave, busybox] = ["weave", "busybox"].map(|name| folder.join("images").join(name));
+    image::rootfs(&weave, host.binary())?;
+    image::archive(
+        &weave,
+        IMAGE,
+        HOST_ARCH,
+        &image::weave_container(),
+        &folder.join("weave.tar"),
+    )?;
     let script = r#"mkdir -p "$1/bin" "$1/tmp" && cp "$(command -v busybox)" "$1/bin" &&
         chroot "$1" /bin/busybox --install -s /bin"#;
     host.exec(&["sh", "-c", script, "sh", &busybox.display().to_string()])?
         .ok()?;
     let sleep = json!({"Env": ["PATH=/bin"], "Cmd": ["sleep", "2147483647"], "StopSignal": "SIGKILL"});
-    image::archive_with(&busybox, &work, BOX, &sleep, &folder.join("busybox.tar"))?;
+    image::archive(&busybox, BOX, HOST_ARCH, &sleep, &folder.join("busybox.tar"))?;
     let agnhost = folder.join("bin/agnhost");
     if agnhost.exists() {
         fs::copy(agnhost, busybox.join("agnhost"))?;
         let pause = json!({"Env": ["PATH=/bin"], "Entrypoint": ["/agnhost"], "Cmd": ["pause"]});
-        image::archive_with(&busybox, &work, AGNHOST, &pause, &folder.join("agnhost.tar"))?;
+        image::archive(&busybox, AGNHOST, HOST_ARCH, &pause, &folder.join("agnhost.tar"))?;
     }
     Ok(fs::remove_dir_all(folder.join("images"))?)
 }

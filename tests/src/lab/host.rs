@@ -209,19 +209,6 @@ impl Host {
         &self.binary
     }
 
-    /// Returns the folder in which `cargo xtask build-ebpf` stores the BPF programs.
-    ///
-    /// # Errors
-    /// If the path of `weave-ctl` is not in a target folder.
-    pub fn artifacts(&self) -> Result<PathBuf> {
-        let target = self
-            .binary
-            .ancestors()
-            .nth(2)
-            .context("weave-ctl is not in a target folder")?;
-        Ok(target.join("bpf"))
-    }
-
     /// Opens a TCP or UDP port in the host's firewall.
     ///
     /// # Errors
@@ -294,6 +281,14 @@ impl Host {
     /// If a command of the script fails.
     pub fn sh(&self, script: &str) -> Result<String> {
         self.exec(&["sh", "-ec", script])?.ok()
+    }
+
+    /// Runs a shell command on the host at a terminal, see [`process::run_at_terminal`].
+    ///
+    /// # Errors
+    /// As [`Host::exec`].
+    pub fn at_terminal(&self, line: &str) -> Result<Output> {
+        process::run_at_terminal(self.command("script")?, line)
     }
 
     /// Starts a program on the host in the background.

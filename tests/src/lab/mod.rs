@@ -349,6 +349,17 @@ fn need_bpf_fs() -> Result<()> {
     Ok(())
 }
 
+/// Returns the root of the repository.
+pub fn repository() -> &'static Path {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+    tests.parent().unwrap_or(tests)
+}
+
+/// Returns Cargo's target folder, in which `cargo xtask` keeps the programs that it has built or downloaded.
+pub fn target_dir() -> PathBuf {
+    repository().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}
+
 /// Returns the path of `weave-ctl` from the same build. It is in `target/PROFILE/`, and tests are one folder below.
 fn default_binary() -> Result<PathBuf> {
     let current_exe = std::env::current_exe()?;

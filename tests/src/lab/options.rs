@@ -12,6 +12,8 @@ pub struct Options {
     args: Vec<String>,
     env: Vec<(String, String)>,
     without_bpf: bool,
+    #[serde(default)]
+    ipv4_only: bool,
 }
 
 impl Options {
@@ -33,6 +35,14 @@ impl Options {
     /// Adds `--no-fastdp`.
     pub fn no_fastdp(self) -> Self {
         self.arg("--no-fastdp")
+    }
+
+    /// Leaves out `--ipv6`, as users do. Hosts of a lab otherwise get it, so that tests cover both families.
+    pub fn ipv4_only(self) -> Self {
+        Self {
+            ipv4_only: true,
+            ..self
+        }
     }
 
     /// Adds one argument.
@@ -57,7 +67,9 @@ impl Options {
     }
 
     pub(super) fn apply(&self, command: &mut Command) {
-        command.args(&self.args);
+        command
+            .args((!self.ipv4_only).then_some("--ipv6"))
+            .args(&self.args);
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         if self.without_bpf {
             // SAFETY: between fork and exec only the prctl system call is made.

@@ -22,7 +22,7 @@ const ATTEMPT: Duration = Duration::from_secs(2);
 /// Runs a test on a new cluster without a pod network.
 fn with_cluster(name: &str, nodes: u8, body: impl FnOnce(&Cluster) -> Result<()>) {
     Plan::mesh(nodes).underlay(Underlay::Ipv4).test(name, |lab| {
-        let cluster = step("start the cluster", || Cluster::start(lab, &programs(lab)?))?;
+        let cluster = step("start the cluster", || Cluster::start(lab, &programs()?))?;
         body(&cluster).inspect_err(|_| eprintln!("{}", cluster.diagnose()))
     });
 }
@@ -70,7 +70,7 @@ fn ipam(host: &Host) -> Result<Ipam> {
 #[test]
 fn the_chart_renders_to_the_manifest() {
     Plan::mesh(1).test("chart", |lab| {
-        let (helm, chart) = (programs(lab)?.join("helm"), contrib("chart"));
+        let (helm, chart) = (programs()?.join("helm"), contrib("chart"));
         ensure!(
             helm.exists(),
             Unsupported::new("needs Helm: cargo xtask setup --kubernetes=conda-forge")

@@ -57,7 +57,7 @@ impl Page {
             Page::Targets => targets(&report.router, aligned),
             Page::Connections => connections_page(report),
             Page::Peers => peers(report, aligned),
-            Page::Dns => dns(report.dns.as_ref()?, aligned),
+            Page::Dns => dns(report.dns.as_ref()?, &report.router, aligned),
             Page::Ipam => ipam(report.ipam.as_ref()?, &report.router.name, aligned),
         })
     }
@@ -511,7 +511,7 @@ fn peers(report: &Report, aligned: bool) -> String {
     out
 }
 
-fn dns(dns: &Dns, aligned: bool) -> String {
+fn dns(dns: &Dns, router: &Router, aligned: bool) -> String {
     let mut out = String::new();
     let suffix = format!(".{}", dns.domain);
     let name = |entry: &'_ DnsEntry| -> String {
@@ -522,15 +522,25 @@ fn dns(dns: &Dns, aligned: bool) -> String {
         bare.map_or(entry.hostname.as_str(), |(bare, _)| bare).to_owned()
     };
     let live = || dns.entries.iter().filter(|e| e.tombstone == 0);
-    let names: Vec<String> = live().map(name).collect();
-    let widest = width(12, aligned, names.iter().map(String::as_str));
-    for (entry, name) in live().zip(&names) {
+    if aligned {
+        let row = |entry: &DnsEntry| {
+            let container = match (entry.container_id.as_str(), &entry.container_name) {
+                ("weave:expose", _) => "(the host)".to_owned(),
+                ("weave:extern", _) => "(none)".to_owned(),
+                (_, Some(name)) if !name.is_empty() => name.clone(),
+                (id, _) if id.len() == 64 => id.chars().take(12).collect(),
+                (id, _) => id.to_owned(),
+            };
+            let host = router.peers.iter().find(|peer| peer.name == entry.origin);
+            let host = host.map_or(&entry.origin, |peer| &peer.nick_name);
+            [name(entry), entry.address.clone(), container, host.clone()]
+        };
+        return weave_types::table::render(["NAME", "ADDRESS", "CONTAINER", "HOST"], live().map(row));
+    }
+    for entry in live() {
+        let name = name(entry);
         let id: String = entry.container_id.chars().take(12).collect();
-        let _ = writeln!(
-            out,
-            "{name:<widest$} {:<15} {id:>12} {}",
-            entry.address, entry.origin
-        );
+        let _ = writeln!(out, "{name:<12} {:<15} {id:>12} {}", entry.address, entry.origin);
     }
     out
 }

@@ -209,7 +209,7 @@ impl Attacher {
     async fn attach(&self, id: &str, clients: &Clients, wake: &Notify, mode: Mode) -> Option<Outcome> {
         let mut delay = FIRST_DELAY;
         loop {
-            let failed = match self.attempt(id).await {
+            let failed = match self.attempt(id, !clients.is_empty()).await {
                 Attempt::Skipped => return Some(Ok(())),
                 Attempt::Attached => {
                     // No client waits for this update.
@@ -293,7 +293,7 @@ impl Attacher {
         }
     }
 
-    async fn attempt(&self, id: &str) -> Attempt {
+    async fn attempt(&self, id: &str, has_clients: bool) -> Attempt {
         let permit = self.permits.acquire().await;
         let resolved = match weave_docker::find_at(&self.context.docker, id).await {
             Ok(Some(resolved)) if resolved.running => resolved,
@@ -350,19 +350,22 @@ impl Attacher {
             requested,
             recorded,
         };
-        match self.attach_container(id, &job).await {
+        match self.attach_container(id, &job, has_clients).await {
             Ok(()) => Attempt::Attached,
             Err(why) => failed(why),
         }
     }
 
-    async fn attach_container(&self, id: &str, job: &Job) -> Result<(), String> {
+    /// Attaches a container. The wait for its addresses is limited if a client waits for the result.
+    async fn attach_container(&self, id: &str, job: &Job, has_clients: bool) -> Result<(), String> {
         let previous = self.previous_addresses(id, &job.resolved.container).await;
         let mut addrs = Vec::new();
         if let Some(requested) = &job.requested {
             for (word, request) in requested.requests().map_err(|e| e.to_string())? {
+                let acquired = self.acquire_address(id, request, &previous);
                 let taken = match self.check_request_of_image(&job.resolved, request).await {
-                    Ok(()) => self.acquire_address(id, request, &previous).await,
+                    Ok(()) if has_clients => self.context.handle.within_patience_of_docker(acquired).await,
+                    Ok(()) => acquired.await,
                     Err(why) => Err(why),
                 };
                 addrs.push(taken.map_err(|why| format!("for \"{word}\": {}", why.trim_end()))?);

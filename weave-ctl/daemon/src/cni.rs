@@ -174,10 +174,10 @@ impl Handle {
             self.receive_moved(&request.attachment.container, ns).await?;
         }
         let assigned = tokio::time::timeout(ALLOCATION_TIMEOUT, self.assign_addresses(request, subnet)).await;
-        let assigned = assigned.unwrap_or_else(|_| {
-            let text = "no address is available yet; see 'weave status ipam'";
-            Err(CniError::new(Code::TryAgain, text))
-        });
+        let assigned = match assigned {
+            Ok(assigned) => assigned,
+            Err(_) => Err(CniError::new(Code::TryAgain, self.no_address_yet().await)),
+        };
         let assigned = match assigned {
             Ok(assigned) => assigned,
             Err(error) => {
@@ -319,11 +319,19 @@ impl Handle {
         Ok(all.iter().map(IpNetwork::ip).collect())
     }
 
+    async fn no_address_yet(&self) -> String {
+        format!(
+            "no address is available yet: {}",
+            self.address_wait().await.reason
+        )
+    }
+
     async fn allocate_for_bridge(&self, subnet: Cidr) -> Result<Cidr, CniError> {
         let allocated = self.allocate(EXPOSE.to_owned(), Some(subnet), false);
-        let timed_out = |_| Err(BackendError::Internal("no address is available yet".to_owned()));
-        let cidr = tokio::time::timeout(ALLOCATION_TIMEOUT, allocated).await;
-        let cidr = cidr.unwrap_or_else(timed_out);
+        let cidr = match tokio::time::timeout(ALLOCATION_TIMEOUT, allocated).await {
+            Ok(cidr) => cidr,
+            Err(_) => Err(BackendError::Internal(self.no_address_yet().await)),
+        };
         cidr.map_err(|error| failed("unable to allocate IP address for bridge", &error))
     }
 

@@ -92,11 +92,13 @@ impl Exposure {
 
     /// Returns the addresses that the bridge should have. Without its rules, an address would admit everybody.
     async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
-        let has_rules = self.rules.lock().await.is_some();
+        let rules = self.rules.lock().await.clone().unwrap_or_default();
         let all = expose::complete(list, self.ipv6).into_iter();
-        all.filter(|one| has_rules || one.uses.contains(&Use::Expose))
-            .map(|one| one.cidr)
-            .collect()
+        all.filter(|one| {
+            one.uses.contains(&Use::Expose) || !gateway::listed_uses(&rules, one.cidr).is_empty()
+        })
+        .map(|one| one.cidr)
+        .collect()
     }
 
     /// Returns the addresses that have this use or a wider one.

@@ -1,4 +1,5 @@
 //! The daemon: connects the protocol crates to sockets, timers, netlink and BPF maps.
+#![cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
 
 mod admission;
 mod attacher;
@@ -27,6 +28,7 @@ mod identity;
 mod inherited;
 mod interrupted;
 mod known_addresses;
+#[cfg(feature = "kubernetes")]
 mod kubernetes;
 pub mod legacy;
 pub mod lock;

@@ -93,6 +93,18 @@ impl Lock {
         read_pid(file)
     }
 
+    /// Returns whether the process with this PID has the lock file open.
+    #[must_use]
+    pub fn is_open_in(run_dir: &Path, pid: i32) -> bool {
+        let identity = |path: PathBuf| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        let lock = identity(lock_path(run_dir));
+        let mut open = fs::read_dir(format!("/proc/{pid}/fd"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        lock.is_some() && open.any(|descriptor| identity(descriptor.path()) == lock)
+    }
+
     /// Returns the PID of the last holder if it was killed but has not exited completely. Such a process may use ports
     /// and the database for longer than the lock.
     #[must_use]

@@ -1,7 +1,8 @@
 //! Registration of WeaveDNS names by the event loop, and updates of the DNS zone (control.md 2.3).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
 use weave_api::backend::BackendError;
 use weave_api::http::status::Detail;
@@ -15,7 +16,7 @@ use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
-use super::calls::is_docker_id;
+use super::calls::{is_docker_id, send};
 use super::core::{Daemon, GossipChannels, unix_now};
 use super::handle::Handle;
 
@@ -104,6 +105,7 @@ impl Daemon {
             let answers = names.answers(name).map(|id| {
                 let origin = id.origin();
                 let (addr, ipv6) = match id.ip() {
+                    IpAddr::V4(addr) if names.is_ipv4_only(id) => (Some(addr), None),
                     IpAddr::V4(addr) => (Some(addr), implied(self.dns.ipv6_ranges.get(&origin), addr)),
                     IpAddr::V6(addr) => (None, Some(addr)),
                 };
@@ -137,7 +139,7 @@ impl Daemon {
         // Names are gossiped even if the DNS server is disabled.
         let server = self.dns.server.as_ref();
         let (entries, own_live) = match detail {
-            Detail::All => (dns_entries(names), None),
+            Detail::All => (dns_entries(names, &self.container_names()), None),
             Detail::Metrics => {
                 let ours =
                     |(id, state): &(&Id, State)| id.origin() == self.local.name && state.tombstone == 0;
@@ -169,18 +171,45 @@ fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
     range?.implied(cidr).map(|address| address.ip())
 }
 
-fn dns_entries(names: &Names) -> Vec<weave_report::DnsEntry> {
+fn dns_entries(
+    names: &Names,
+    containers: &BTreeMap<(PeerName, IpAddr), String>,
+) -> Vec<weave_report::DnsEntry> {
     names
         .names()
         .map(|(id, state)| weave_report::DnsEntry {
             hostname: id.hostname().to_owned(),
             origin: id.origin().to_string(),
             container_id: id.container().to_owned(),
+            container_name: containers.get(&(id.origin(), id.ip())).cloned(),
             address: id.ip().to_string(),
             version: state.version,
             tombstone: state.tombstone,
         })
         .collect()
+}
+
+/// Keeps the AAAA records of this host's names true: looks which implied IPv6 addresses exist after each change of the
+/// zone, and from time to time, because a container can remove its address unnoticed.
+pub(super) async fn watch_ipv6_addresses(handle: Handle, nl: Netlink, bridge: String) {
+    const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+    const FURTHER_PAUSE: Duration = Duration::from_secs(4);
+    let range = handle.ipv6;
+    let subscribed = handle.ask(|daemon, answer| send(answer, Ok(daemon.dns.changed.subscribe())));
+    let Ok(mut zone) = subscribed.await else { return };
+    loop {
+        if let Ok(present) = ps::ipv6_addresses(&nl, &bridge).await {
+            let marked = handle.ask(move |daemon, answer| {
+                let lacks = |addr| implied(range.as_ref(), addr).is_some_and(|ip| !present.contains(&ip));
+                daemon.with_names(|names, out| names.mark_ipv4_only(out, lacks));
+                send(answer, Ok(()));
+            });
+            // The next round repeats the work.
+            let _ = marked.await;
+        }
+        tokio::time::sleep(SHORTEST_PAUSE).await;
+        let _ = tokio::time::timeout(FURTHER_PAUSE, zone.changed()).await;
+    }
 }
 
 /// Registers the names of attached Docker containers again, which may be missing after a restart of the daemon.

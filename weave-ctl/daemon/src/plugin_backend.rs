@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use futures_util::TryFutureExt as _;
 use weave_api::backend::BackendError;
 use weave_api::http::addresses::AddressCalls;
 use weave_api::http::names::NameCalls;
@@ -32,13 +33,15 @@ impl AddressBackend for Handle {
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), String> {
-        let claimed = AddressCalls::claim(self, ANONYMOUS.to_owned(), cidr, false, false).await;
-        claimed.map_err(|e| http_error_text("Unable to claim: ", &e))
+        let claimed = AddressCalls::claim(self, ANONYMOUS.to_owned(), cidr, false, false);
+        let claimed = claimed.map_err(|e| http_error_text("Unable to claim: ", &e));
+        self.within_patience_of_docker(claimed).await
     }
 
     async fn allocate(&self, range: Cidr) -> Result<Cidr, String> {
-        let allocated = AddressCalls::allocate(self, ANONYMOUS.to_owned(), Some(range), false).await;
-        allocated.map_err(|e| http_error_text("", &e))
+        let allocated = AddressCalls::allocate(self, ANONYMOUS.to_owned(), Some(range), false);
+        self.within_patience_of_docker(allocated.map_err(|e| http_error_text("", &e)))
+            .await
     }
 
     async fn release(&self, addr: Address) -> Result<(), String> {

@@ -288,6 +288,22 @@ impl Daemon {
         }
     }
 
+    /// Returns the names of the containers of all hosts, by host and address.
+    pub(super) fn container_names(&self) -> BTreeMap<(PeerName, std::net::IpAddr), String> {
+        let local = self
+            .policy
+            .ports
+            .endpoints()
+            .map(|(_, endpoint)| (self.local.name, endpoint));
+        let remote = self.channels.policy.records.remote_endpoints();
+        let all = local.chain(remote.map(|(host, endpoint)| (host, endpoint.clone())));
+        all.flat_map(|(host, endpoint)| {
+            let addresses = endpoint.addresses.into_iter();
+            addresses.map(move |address| ((host, address), endpoint.workload.name.clone()))
+        })
+        .collect()
+    }
+
     /// Withdraws the labels of the containers of a host that has left for good.
     pub(super) fn forget_containers_of(&mut self, host: PeerName) {
         if let Err(why) = self.channels.policy.records.forget_host(unix_ms(), host) {

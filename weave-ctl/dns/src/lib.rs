@@ -5,6 +5,7 @@ pub mod answer;
 mod answer_tests;
 mod batch;
 mod cache;
+pub mod client;
 pub(crate) mod counters;
 pub mod entry;
 mod gossip;

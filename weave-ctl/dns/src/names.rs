@@ -5,7 +5,7 @@
 //! clock, minus its age at the time of reception, so that clocks of different hosts need not agree.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,9 +46,12 @@ pub(crate) const MAX_PENDING: usize = 20_000;
 /// Hostname of the entries that contain a peer's IPv6 range. It is outside any local domain.
 const RANGE_NAME: &str = "ipalloc-range6.";
 
-/// Returns whether the entry contains an IPv6 range, not the name of a container.
-fn is_range(id: &Id) -> bool {
-    id.hostname() == RANGE_NAME
+/// Hostname of the entries that say that an IPv4 address has a name, but its implied IPv6 address does not exist.
+const IPV4_ONLY_NAME: &str = "ipv4-only.";
+
+/// Returns whether the entry describes IPv6 addresses (control.md 2.8) instead of naming a container.
+fn is_internal(id: &Id) -> bool {
+    [RANGE_NAME, IPV4_ONLY_NAME].contains(&id.hostname())
 }
 
 /// Identities of entries.
@@ -187,9 +190,9 @@ impl Names {
         &self.domain
     }
 
-    /// Returns the entries in storage order, with tombstones, but without those that announce a peer's IPv6 range.
+    /// Returns the entries in storage order, with tombstones, but without those that describe IPv6 addresses.
     pub fn names(&self) -> impl Iterator<Item = (&Id, State)> {
-        self.entries().filter(|(id, _)| !is_range(id))
+        self.entries().filter(|(id, _)| !is_internal(id))
     }
 
     /// Returns all entries in storage order, tombstones included.
@@ -211,7 +214,10 @@ impl Names {
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
         let ids = self.by_addr.get(&addr)?;
         let live = |id: &&Arc<Id>| self.entries.get(*id).is_some_and(|stored| stored.state.is_live());
-        ids.iter().find(live).map(|id| &**id)
+        ids.iter()
+            .filter(|id| !is_internal(id))
+            .find(live)
+            .map(|id| &**id)
     }
 
     /// Returns the number of received entries and messages that were unusable.
@@ -300,6 +306,36 @@ impl Names {
         self.insert(out, &range.range().to_string(), prefix, RANGE_NAME)
     }
 
+    /// Tells all peers which of this host's named IPv4 addresses lack their implied IPv6 address, so that no AAAA record
+    /// leads to it.
+    pub fn mark_ipv4_only(&mut self, out: &mut dyn ChannelContext, lacks_ipv6: impl Fn(Ipv4Addr) -> bool) {
+        let own = self
+            .names()
+            .filter(|(id, state)| id.origin() == self.local_peer && state.is_live());
+        let lacking: BTreeSet<IpAddr> = own
+            .map(|(id, _)| id.ip())
+            .filter(|ip| matches!(ip, IpAddr::V4(ip) if lacks_ipv6(*ip)))
+            .collect();
+        self.delete_any_where(out, |id| {
+            id.hostname() == IPV4_ONLY_NAME && !lacking.contains(&id.ip())
+        });
+        for addr in lacking {
+            // If the table is full, the next call tries again.
+            let _ = self.insert(out, "", addr, IPV4_ONLY_NAME);
+        }
+    }
+
+    /// Returns whether the origin of an entry has marked its address by [`Self::mark_ipv4_only`].
+    #[must_use]
+    pub fn is_ipv4_only(&self, named: &Id) -> bool {
+        let mut ids = self.by_addr.get(&named.ip()).into_iter().flatten();
+        ids.any(|id| {
+            id.hostname() == IPV4_ONLY_NAME
+                && id.origin() == named.origin()
+                && self.state(id).is_some_and(State::is_live)
+        })
+    }
+
     /// Returns the IPv6 addresses of the containers of each peer. Peers that run Weave Net are not among them.
     #[must_use]
     pub fn ipv6_ranges(&self) -> BTreeMap<PeerName, Ipv6Range> {
@@ -379,8 +415,12 @@ impl Names {
     }
 
     fn delete_where(&mut self, out: &mut dyn ChannelContext, predicate: impl Fn(&Id) -> bool) -> usize {
+        self.delete_any_where(out, |id| !is_internal(id) && predicate(id))
+    }
+
+    fn delete_any_where(&mut self, out: &mut dyn ChannelContext, predicate: impl Fn(&Id) -> bool) -> usize {
         let ours = |(id, stored): &(&Arc<Id>, &Stored)| {
-            id.origin() == self.local_peer && stored.state.is_live() && !is_range(id) && predicate(id)
+            id.origin() == self.local_peer && stored.state.is_live() && predicate(id)
         };
         let deleted = self.entries.iter().filter(ours);
         let deleted: Vec<(Arc<Id>, u64)> = deleted
@@ -453,7 +493,7 @@ impl Names {
         }
         if before.is_some_and(|stored| stored.state.is_live()) != state.is_live() {
             self.mark_answer_changed(id);
-            if id.origin() == self.local_peer && !is_range(id) {
+            if id.origin() == self.local_peer && !is_internal(id) {
                 self.local_changes.insert(Arc::clone(id));
             }
         }
@@ -462,6 +502,12 @@ impl Names {
     fn mark_answer_changed(&mut self, id: &Id) {
         self.changed_answers.names.insert(Arc::clone(id.lower()));
         self.changed_answers.addrs.insert(id.ip());
+        if id.hostname() == IPV4_ONLY_NAME {
+            let named = self.by_addr.get(&id.ip()).into_iter().flatten();
+            self.changed_answers
+                .names
+                .extend(named.map(|id| Arc::clone(id.lower())));
+        }
     }
 
     fn remove_where(&mut self, predicate: impl Fn(&Id, Stored) -> bool) {

@@ -9,10 +9,6 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use weave_types::artifact;
-
-/// File name of the wait helper where weave is installed.
-pub(crate) const FILE_NAME: &str = "weave-wait";
 /// Folder below the data directory.
 const FOLDER: &str = "wait";
 /// File name of the wait helper in each folder.
@@ -51,14 +47,13 @@ impl WaitFolders {
     /// containers as well.
     ///
     /// # Errors
-    /// Fails if the wait helper is not installed, or a file cannot be written; the text names the file.
+    /// Fails if the program lacks the wait helper, or a file cannot be written; the text names the file.
     pub fn prepare(data_dir: &Path, multicast: bool) -> io::Result<Self> {
-        let helper = artifact::find(FILE_NAME, "WEAVE_WAIT_HELPER").map_err(io::Error::other)?;
+        let helper = weave_embedded::WAIT_HELPER.bytes().map_err(io::Error::other)?;
         Self::prepare_from(&helper, data_dir, multicast)
     }
 
-    fn prepare_from(helper: &Path, data_dir: &Path, multicast: bool) -> io::Result<Self> {
-        let program = fs::read(helper).map_err(|e| with_path(helper, &e))?;
+    fn prepare_from(program: &[u8], data_dir: &Path, multicast: bool) -> io::Result<Self> {
         let folders = Self::paths(data_dir);
         let modes = [
             (&folders.wait, (!multicast).then_some(NO_MULTICAST)),
@@ -74,7 +69,7 @@ impl WaitFolders {
                 Some(mode_file) => replace(&folder.join(MODE_FILE), mode_file.as_bytes(), 0o444)?,
                 None => remove(&folder.join(MODE_FILE))?,
             }
-            replace(&folder.join(PROGRAM), &program, 0o555)?;
+            replace(&folder.join(PROGRAM), program, 0o555)?;
         }
         // A container in a user namespace has to traverse the parent folders as "others", who may not list them.
         for folder in [data_dir.to_owned(), data_dir.join(FOLDER)] {
@@ -144,17 +139,16 @@ mod tests {
     #[test]
     fn folders_are_kept_and_replaced_at_an_upgrade() {
         let dir = tempfile::tempdir().unwrap();
-        let (helper, data) = (dir.path().join("helper"), dir.path().join("data"));
-        fs::write(&helper, "one").unwrap();
+        let (helper, data) = (b"one", dir.path().join("data"));
         DirBuilder::new().mode(0o700).create(&data).unwrap();
-        let folders = WaitFolders::prepare_from(&helper, &data, true).unwrap();
+        let folders = WaitFolders::prepare_from(helper, &data, true).unwrap();
         let inode = |folder: &Path| fs::metadata(folder.join("w")).unwrap().ino();
         let before = inode(&folders.wait);
-        assert_eq!(WaitFolders::prepare_from(&helper, &data, true).unwrap(), folders);
+        assert_eq!(WaitFolders::prepare_from(helper, &data, true).unwrap(), folders);
         assert_eq!(inode(&folders.wait), before, "the same helper in another file");
 
-        fs::write(&helper, "two").unwrap();
-        WaitFolders::prepare_from(&helper, &data, true).unwrap();
+        let helper = b"two";
+        WaitFolders::prepare_from(helper, &data, true).unwrap();
         for (folder, mode_file) in [
             (&folders.wait, None),
             (&folders.wait_nomcast, Some("nomcast")),
@@ -174,16 +168,9 @@ mod tests {
         }
         // Existing containers follow a changed --no-multicast-route.
         let mode_file = || fs::read_to_string(folders.wait.join("way")).ok();
-        WaitFolders::prepare_from(&helper, &data, false).unwrap();
+        WaitFolders::prepare_from(helper, &data, false).unwrap();
         assert_eq!(mode_file().as_deref(), Some("nomcast"));
-        WaitFolders::prepare_from(&helper, &data, true).unwrap();
+        WaitFolders::prepare_from(helper, &data, true).unwrap();
         assert_eq!(mode_file(), None);
-    }
-
-    #[test]
-    fn error_without_a_helper_names_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let error = WaitFolders::prepare_from(&dir.path().join("none"), dir.path(), true).unwrap_err();
-        assert!(error.to_string().contains("none"), "{error}");
     }
 }

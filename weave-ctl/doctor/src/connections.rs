@@ -163,7 +163,7 @@ fn refused(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
     } else if error.contains("Connection limit reached") {
         Finding::warning("connection-limit", text)
             .why("traffic to that peer is relayed by other hosts, if possible")
-            .run("weave launch --conn-limit COUNT (0 for no limit), on the host that has reached its limit")
+            .run("weave options set --conn-limit COUNT (0 for no limit), on the host that has reached its limit")
     } else if error.contains("no overlays in common") {
         Finding::problem("no-common-overlay", text)
             .why("one of the two cannot use the fast path, and the other cannot use sleeve")

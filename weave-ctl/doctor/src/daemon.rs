@@ -76,7 +76,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         found.push(
             Finding::note("restarted", what)
                 .why("the daemon crashed, was killed, or lost power; traffic between containers continues during a restart")
-                .run("read the last lines of the previous log: journalctl -u weave, or weave.log in /run/weave"),
+                .run("read the last lines of the previous daemon: weave logs"),
         );
     }
     if report.process.is_some() && *version != facts.version {
@@ -89,7 +89,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 ),
             )
             .why("the daemon was not restarted after an update")
-            .run("weave stop --keep-traffic && weave launch --resume"),
+            .run("weave restart"),
         );
     }
     for trouble in report.process.iter().flat_map(|process| &process.trouble) {
@@ -125,7 +125,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
                 ),
             )
             .why("without a daemon no addresses are allocated, and changes in the cluster have no effect on this host")
-            .run("read its log: journalctl -u weave, or weave.log in /run/weave")
+            .run("weave logs")
             .run("weave stop, to end the restarts"),
         ),
         (Answer::NoConnection(_), None) => found.push(not_running(facts)),
@@ -144,7 +144,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
                 format!("the daemon at {address} accepts connections, but does not respond"),
             )
             .why("the daemon is stuck: changes in the cluster have no effect on this host, but traffic continues")
-            .run("weave stop && weave launch --resume (save the log first, and report the problem)"),
+            .run("weave restart (save the log first, and report the problem)"),
         ),
         (Answer::Other(why), _) => found.push(
             Finding::problem(

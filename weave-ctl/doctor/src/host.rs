@@ -170,7 +170,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         found.push(
             Finding::warning("no-bpf-object", why.clone())
                 .why("without it traffic goes through Open vSwitch or userspace, which are slower")
-                .run("cargo xtask install"),
+                .run("cargo xtask build-ebpf"),
         );
     }
 }
@@ -209,7 +209,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
 
 fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
     let name = &facts.bridge_name;
-    let relaunch = "weave stop && weave launch --resume";
+    let relaunch = "weave restart";
     if let Some(report) = report.filter(|report| report.process.is_some()) {
         let Some(bridge) = &facts.bridge else {
             found.push(

@@ -25,7 +25,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         );
         Finding::warning("ipv6-prefix-differs", text)
             .why("containers with different prefixes cannot reach each other over IPv6")
-            .run(format!("weave launch --ipalloc-range6 {ours} on all hosts"))
+            .run(format!("weave options set --ipalloc-range6 {ours} on all hosts"))
     };
     others.into_iter().map(finding).collect()
 }

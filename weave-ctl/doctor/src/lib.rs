@@ -10,6 +10,7 @@ pub mod facts;
 pub(crate) mod finding;
 mod host;
 mod ipv6;
+pub mod joining;
 mod maps;
 mod mtu;
 mod names;

@@ -52,7 +52,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .why("larger packets are rejected as too big, or fragmented in userspace, which is slow")
             .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts")
             .run(format!(
-                "or: weave launch --mtu {} on all hosts",
+                "or: weave options set --mtu {} on all hosts",
                 mtu.saturating_sub(overhead)
             )),
         );
@@ -68,7 +68,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 ),
             )
             .why("each pair of hosts uses the smaller MTU; larger packets are rejected as too big, and the sender retries with smaller ones")
-            .run(format!("to use the same MTU everywhere: weave launch --mtu {} on all hosts", ours.min(mtu))),
+            .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(mtu))),
         );
     }
     found

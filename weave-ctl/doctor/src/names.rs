@@ -109,7 +109,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             )
             .why("a command that is given this nickname may affect the wrong peer")
             .run("give 'weave rmpeer' the internal name, as listed above, instead of the nickname")
-            .run("weave launch --nickname OTHER ... on all of these hosts but one"),
+            .run("weave options set --nickname OTHER, on all of these hosts but one"),
         );
     }
     let mut ids: BTreeMap<u16, Vec<String>> = BTreeMap::new();

@@ -63,7 +63,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             Finding::warning("no-fast-path", format!("this host has no fast path: {why}"))
                 .why("all its traffic goes through userspace, which is much slower; without a network policy, its \
                      containers can use each other's addresses")
-                .run("fix the error above, then: weave stop && weave launch --resume"),
+                .run("fix the error above, then: weave restart"),
         ),
         None => {}
     }
@@ -74,7 +74,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 format!("this host cannot use the fallback overlay, sleeve: {why}"),
             )
             .why("peers that the fast path cannot reach are disconnected")
-            .run("fix the error above, then: weave stop && weave launch --resume"),
+            .run("fix the error above, then: weave restart"),
         );
     }
     // Without a fast path on this host, individual peers need no finding.
@@ -122,9 +122,9 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
             .temporary();
     }
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
-        true => finding.run("weave launch --mtu auto on all hosts, or raise the MTU of the path"),
+        true => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
         false if reason.contains("ESP") => finding
-            .run("allow ESP (IP protocol 50) between the hosts, in both directions; behind NAT: weave launch --no-esp")
+            .run("allow ESP (IP protocol 50) between the hosts, in both directions; behind NAT: weave options set --no-esp")
             .run(allow_udp(view.report.router.port)),
         false => finding.run(allow_udp(view.report.router.port)),
     };

@@ -269,7 +269,7 @@ fn cases() -> Vec<Case> {
         ("not-saved", Problem, vec![("/Process/Unsaved", json!("No space left on device"))], &["No space left"]),
         ("version-differs", Warning, vec![("/Version", json!("9.9")),
             (remote("Implementation"), json!("weave-ctl 9.9")),
-            ("/Router/Connections/1/Remote/Implementation", json!("weave-ctl 9.9"))], &["9.9", "--keep-traffic"]),
+            ("/Router/Connections/1/Remote/Implementation", json!("weave-ctl 9.9"))], &["9.9", "weave restart"]),
         ("not-ready", Warning, vec![("/Ready", json!(false))], &[]),
     ];
     cases

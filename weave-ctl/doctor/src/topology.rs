@@ -84,7 +84,7 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
                 ),
             )
             .why("no more peers can connect; traffic to other peers is relayed")
-            .run("weave launch --conn-limit COUNT (0 for no limit)"),
+            .run("weave options set --conn-limit COUNT (0 for no limit)"),
         );
     }
 }

@@ -113,7 +113,8 @@ pub async fn rules(ns: &Netns) -> Option<String> {
 }
 
 /// Returns the uses of an address according to [`rules`], which outlive the data directory.
-pub(crate) fn listed_uses(rules: &str, cidr: IpNetwork) -> BTreeSet<Use> {
+#[must_use]
+pub fn listed_uses(rules: &str, cidr: IpNetwork) -> BTreeSet<Use> {
     let is_listed = |purpose: &Use| rules.contains(&comment(cidr, *purpose));
     Use::ALL.into_iter().filter(is_listed).collect()
 }

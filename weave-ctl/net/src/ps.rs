@@ -1,6 +1,7 @@
 //! Lists the attached containers with their interfaces and addresses (`weave ps`, cli.md 4.14).
 
 use std::collections::BTreeSet;
+use std::net::Ipv6Addr;
 
 use weave_types::address::{Address, Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
@@ -129,6 +130,19 @@ pub async fn container_addresses(nl: &Netlink) -> Result<BTreeSet<Address>, NetE
         }
     }
     Ok(addresses)
+}
+
+/// Returns the IPv6 addresses that the bridge and the interfaces of its containers have now.
+pub async fn ipv6_addresses(nl: &Netlink, bridge: &str) -> Result<BTreeSet<Ipv6Addr>, NetError> {
+    let mut found = nl.ipv6_addresses_in(None, nl.link(bridge).await?.index).await?;
+    for (nsid, peer, _) in guest_ports(nl, bridge).await? {
+        match nl.ipv6_addresses_in(Some(nsid), peer).await {
+            // The container has ended meanwhile.
+            Err(e) if e.errno() == Some(libc::EINVAL) => {}
+            addresses => found.extend(addresses?),
+        }
+    }
+    Ok(found.iter().map(Ipv6Network::ip).collect())
 }
 
 /// Sets the MTU, in bytes, of the interfaces in all attached containers. Returns the number of changed interfaces.

@@ -9,6 +9,7 @@ pub mod policy;
 pub mod service;
 pub(crate) mod sleeve;
 pub(crate) mod traffic;
+pub mod waiting;
 
 use std::collections::BTreeMap;
 
@@ -471,6 +472,9 @@ pub struct DnsEntry {
     /// Full ID of the container.
     #[serde(rename = "ContainerID")]
     pub container_id: String,
+    /// Extension: name of the container that has the address, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_name: Option<String>,
     pub address: String,
     pub version: u64,
     /// Time of deletion as Unix time; 0 for a live entry.

@@ -20,7 +20,7 @@ use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_net::link::Link;
 use weave_net::{Netlink, Netns, overlap, ps};
 use weave_overlay::fastdp::attach::{self, Hook};
-use weave_overlay::fastdp::{loader, object};
+use weave_overlay::fastdp::loader;
 use weave_report::Report;
 use weave_types::address::Cidr;
 
@@ -61,7 +61,10 @@ pub(super) async fn collect(context: &Context) -> Observations {
         kernel: kernel(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
         no_tun: !Path::new("/dev/net/tun").exists(),
-        no_object: object::find().err().map(|error| error.to_string()),
+        no_object: weave_embedded::BPF_OBJECT
+            .bytes()
+            .err()
+            .map(|error| error.to_string()),
         bridge_name: env.bridge.clone(),
         disk: disk(report.as_ref(), &env.paths),
         resolved: resolve(report.as_ref()).await,
@@ -202,7 +205,8 @@ fn data(dir: &Path) -> Data {
 
 /// Resolves the targets that are given by name, so that failed connection attempts can be matched with their targets.
 /// Empty if no attempt has failed.
-async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
+/// Returns the addresses of the targets that were given by name, if a connection has failed.
+pub(crate) async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
     let mut resolved = BTreeMap::new();
     let Some(router) = report.map(|report| &report.router) else {
         return resolved;

@@ -1,6 +1,6 @@
 //! `weave doctor`: finds problems on this host and in its cluster, suggests commands, and applies safe repairs.
 
-mod collect;
+pub(super) mod collect;
 mod fix;
 mod listeners;
 
@@ -23,7 +23,7 @@ const MAX_CHECKS: usize = 10;
 /// Exit status if the state cannot be determined.
 const UNKNOWN: u8 = 2;
 
-/// Find problems on this host and in its cluster, and suggest what to do
+/// Find problems on this host and in its cluster, and say what to do
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Exit status:\n  \
     0  nothing to repair (there may be notes)\n  \

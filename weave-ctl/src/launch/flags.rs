@@ -12,7 +12,7 @@ use crate::Failure;
 /// Start the daemon and connect to peers
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(
-    after_help = "Options come before peers. The command waits until the daemon is ready, and prints its process ID.\n\n\
+    after_help = "Options come before peers. The command waits until the daemon is ready. At a terminal it then says\nwhether the host has joined; for scripts it prints the process ID.\n\n\
     Examples:\n  weave launch\n  weave launch --ipalloc-range 10.2.0.0/16 host2 host3:6783\n  \
     weave launch --nickname edge --no-discovery 192.0.2.7\n  \
     weave launch --password-file /etc/weave/password --trusted-subnets 10.0.1.0/24 host2"
@@ -68,8 +68,10 @@ pub struct LaunchArgs {
     /// Subnet to allocate addresses from; the same on all peers; empty to disable allocation [default: 10.32.0.0/12]
     #[arg(long, value_name = "CIDR", alias = "iprange")]
     pub(super) ipalloc_range: Option<String>,
-    /// Prefix of the containers' IPv6 addresses; the same on all peers; none for IPv4 only [default:
-    /// fd77:6561:7665::/64]
+    /// Give containers IPv6 addresses as well, on all hosts. Later launches keep this until --ipv6=false
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) ipv6: Option<bool>,
+    /// Like --ipv6, with another prefix than fd77:6561:7665::/64, the same on all hosts; none for IPv4 only
     #[arg(long, value_name = "PREFIX")]
     pub(super) ipalloc_range6: Option<String>,
     /// Subnet for containers that do not ask for another one [default: the whole range]
@@ -183,6 +185,11 @@ pub struct LaunchArgs {
 }
 
 impl LaunchArgs {
+    /// Returns whether the command line names peers.
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
     /// Returns whether this process becomes the daemon instead of starting one.
     #[must_use]
     pub fn is_daemon(&self, env: &crate::Env) -> bool {
@@ -267,5 +274,11 @@ pub fn flag_error(error: &clap::Error) -> Failure {
         _ => error.to_string().lines().next().unwrap_or_default().to_owned(),
     };
     let hint = crate::suggestion(Some(error));
-    Failure::new(1, format!("{text}\n{hint}See 'weave --help'."))
+    Failure::new(
+        1,
+        format!(
+            "{text}\n{hint}See '{}'.",
+            crate::terminal::wording("weave --help", "weave launch --help")
+        ),
+    )
 }

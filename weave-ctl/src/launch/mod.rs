@@ -11,14 +11,15 @@ mod proxy;
 pub(super) mod saved;
 mod spawn;
 mod start;
+mod summary;
 #[cfg(test)]
 mod tests;
 
+pub(super) use duration::duration;
 pub use flags::LaunchArgs;
 pub(super) use flags::{flag_error, normalised};
 pub(super) use options::DEFAULT_RANGE;
-#[cfg(test)]
-use options::checked;
+pub(super) use options::checked;
 pub(super) use other_flags::{find, with_other_flags};
 pub(super) use password::{check as check_password, read as read_password};
 pub(super) use start::{RUNNING, launch};

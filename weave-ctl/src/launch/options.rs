@@ -20,9 +20,12 @@ use crate::{Env, Failure};
 /// Default allocation range.
 pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
 
-/// Returns a failure with the prefix that Weave Net's log gives to fatal errors.
+/// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
 pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
-    Failure::new(1, format!("FATA: {text}"))
+    Failure::new(
+        1,
+        format!("{}{text}", crate::terminal::wording("FATA: ", "ERROR: ")),
+    )
 }
 
 /// Checks the flags. Environment variables supply what is not given.
@@ -210,7 +213,8 @@ fn ipam(args: &LaunchArgs) -> Result<Option<IpamOptions>, Failure> {
         range,
         range_is_default: args.ipalloc_range.is_none(),
         ipv6: match args.ipalloc_range6.as_deref() {
-            Some("none" | "") => None,
+            Some(saved::NO_PREFIX | "") => None,
+            None if args.ipv6 != Some(true) => None,
             prefix => Some(Ipv6Range::new(range, prefix.unwrap_or(DEFAULT_PREFIX)).map_err(fatal)?),
         },
         default_subnet,

@@ -8,7 +8,9 @@ use std::{fs, io};
 use clap::parser::ValueSource;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::saved_password::{self, SavedPassword};
+use weave_net::{Netlink, ipv6};
 use weave_types::file::replace_private;
+use weave_types::ipv6_range::DEFAULT_PREFIX;
 use weave_types::paths::absolute;
 
 use super::flags::LaunchArgs;
@@ -17,12 +19,15 @@ use crate::{Env, Failure, Paths, note};
 
 const FILE: &str = "weave-options.json";
 const PASSWORD_FILE: &str = "--password-file";
+/// Option that is saved in place of `--ipv6`, and its value without IPv6. Every launch keeps it, and passes it on.
+pub(crate) const IPV6_PREFIX: &str = "--ipalloc-range6";
+pub(crate) const NO_PREFIX: &str = "none";
 /// Options that concern one launch only.
-const NOT_SAVED: [&str; 4] = ["--foreground", "--kubernetes", "--no-password", "--resume"];
+pub(crate) const NOT_SAVED: [&str; 4] = ["--foreground", "--kubernetes", "--no-password", "--resume"];
 /// Options without which a host is less protected. Every launch keeps them until it is given another value.
 const PROTECTING: [&str; 4] = ["--allow-mcast", "--host", PASSWORD_FILE, "--policy-dir"];
 /// Environment variables that are saved as the options for which they stand.
-const VARIABLES: [(&str, &str); 7] = [
+pub(crate) const VARIABLES: [(&str, &str); 7] = [
     ("DOCKER_BRIDGE", "--docker-bridge"),
     ("WEAVE_BRIDGE", "--weave-bridge"),
     ("WEAVE_HTTP_ADDR", "--http-addr"),
@@ -53,7 +58,15 @@ pub(crate) fn given(command: &clap::Command, matches: &clap::ArgMatches) -> Valu
         });
         Some((name, values.collect()))
     };
-    command.get_arguments().filter_map(option).collect()
+    let mut values: Values = command.get_arguments().filter_map(option).collect();
+    if values.remove("--ipv6").is_some() {
+        let is_on = matches.get_one("ipv6") == Some(&true);
+        let prefix = if is_on { DEFAULT_PREFIX } else { NO_PREFIX };
+        values
+            .entry(IPV6_PREFIX.to_owned())
+            .or_insert(vec![prefix.to_owned()]);
+    }
+    values
 }
 
 /// Returns the folders that hold a copy of the options and the password. The run directory is first, because it can be
@@ -148,6 +161,14 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
         Ok(saved) => saved,
     };
     *has_record = saved.is_some();
+    let earlier_prefix = || earlier_prefix(saved.as_ref(), args.weave_bridge.as_ref().unwrap_or(&env.bridge));
+    let prefix = all
+        .entry(IPV6_PREFIX.to_owned())
+        .or_insert_with(|| vec![earlier_prefix()]);
+    let prefix = format!(
+        "{IPV6_PREFIX}={}",
+        prefix.last().map_or(NO_PREFIX, String::as_str)
+    );
     let names_password =
         args.password.is_some() || args.no_password == Some(true) || !env.password.is_empty();
     for (name, values) in saved.unwrap_or_default() {
@@ -167,12 +188,43 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
             restored.join(" ")
         ));
     }
+    restored.push(prefix);
     all.retain(|name, values| match name.as_str() {
+        IPV6_PREFIX => true,
         PASSWORD_FILE => values.iter().all(|path| is_lasting(path)),
         name if is_configured => PROTECTING.contains(&name),
         name => !NOT_SAVED.contains(&name),
     });
     Ok(completed)
+}
+
+/// Returns the IPv6 prefix that this host has had so far, or [`NO_PREFIX`].
+fn earlier_prefix(saved: Option<&Values>, bridge: &str) -> String {
+    if let Some(prefix) = saved.and_then(|saved| saved.get(IPV6_PREFIX)?.last()) {
+        return prefix.clone();
+    }
+    let link = crate::block_on(async { Ok(Netlink::current().await?.find_link(bridge).await?) });
+    match link.ok().flatten().map(|link| ipv6::stored_range(&link)) {
+        Some(Some(range)) => range.prefix().to_string(),
+        // Versions that gave out IPv6 addresses unasked did not save the prefix.
+        None if saved.is_some() => DEFAULT_PREFIX.to_owned(),
+        _ => NO_PREFIX.to_owned(),
+    }
+}
+
+/// Returns the saved options; `None` if there are none.
+pub(crate) fn read(paths: &Paths) -> Result<Option<Values>, Failure> {
+    load(&folders(paths, None)).map_err(|why| Failure::new(1, why))
+}
+
+/// Replaces all copies of the saved options.
+pub(crate) fn write(paths: &Paths, values: &Values) -> io::Result<()> {
+    let text = serde_json::to_vec(values)?;
+    let data_dir = values.get("--data-dir").and_then(|values| values.first());
+    let folders = folders(paths, data_dir.map(Path::new));
+    folders
+        .iter()
+        .try_for_each(|folder| replace_private(&folder.join(FILE), &text))
 }
 
 /// Returns whether a later launch may read its password from this file. Another user's file could have been put in the
@@ -191,11 +243,11 @@ impl Completed {
     /// Returns a warning if the user has given options, which may be all that are needed.
     pub(super) fn check_unrecorded_resume(&self) -> Result<String, Failure> {
         let why = "the options of the last launch were not saved, or are lost";
-        match self
-            .all
-            .keys()
-            .all(|name| name == PASSWORD_FILE || VARIABLES.iter().any(|(_, option)| option == name))
-        {
+        let is_implicit = |name: &String| {
+            [PASSWORD_FILE, IPV6_PREFIX].contains(&name.as_str())
+                || VARIABLES.iter().any(|(_, option)| option == name)
+        };
+        match self.all.keys().all(is_implicit) {
             true => Err(fatal(format!(
                 "{why}. Give them once more with --resume; if there were none, launch without --resume."
             ))),

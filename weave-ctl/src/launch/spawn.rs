@@ -97,7 +97,7 @@ impl Starting {
             Parent::Systemd { .. } if status.success() => Ok(()),
             Parent::Systemd { .. } => {
                 let (code, lines) = systemd::failure(TAIL_LINES);
-                Err(start_error(code, &lines, "'journalctl -u weave'"))
+                Err(start_error(code, &lines, "'weave logs'"))
             }
             Parent::None | Parent::Supervisor { .. } => {
                 let log = options.paths.log();

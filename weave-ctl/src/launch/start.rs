@@ -19,9 +19,11 @@ use super::password;
 use super::proxy;
 use super::saved::{self, Completed};
 use super::spawn::{self, Starting};
+use super::summary;
 use crate::client::Client;
 use crate::restart::{self, DETACHED, ONCE};
 use crate::targets::warn_unresolved;
+use crate::terminal::{Terminal, wording};
 use crate::{Command, Context, Failure, Outcome, block_on, need_root, note, out};
 use weave_api::launched::Launched;
 
@@ -52,6 +54,10 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         1..1,
         completed.iter().flat_map(|completed| completed.restored.clone()),
     );
+    if detached && args.ipalloc_range6.is_none() {
+        // Only earlier versions have written a service without this option, and they gave out IPv6 addresses unasked.
+        words.insert(1, "--ipv6".to_owned());
+    }
     let args = match crate::parse(&words)? {
         Command::Launch(completed) => *completed,
         _ => args,
@@ -103,7 +109,10 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         return Err(already_running());
     }
     if restart::is_pending(&options.paths.run_dir) {
-        let text = "weave is created, paused, or restarting; you can stop it with 'weave stop'.";
+        let text = wording(
+            "weave is created, paused, or restarting; you can stop it with 'weave stop'.",
+            "weave has crashed and is about to start again. 'weave logs' shows why; 'weave stop' ends the attempts.",
+        );
         return Err(Failure::new(1, text));
     }
     let client = Client::new(&options.http_addr, &options.paths.run_dir).without_waiting();
@@ -132,12 +141,14 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         warn_no_fast_path(&options, &client).await;
         warn_blocking_chains(&options).await;
         if !options.http_addr.is_empty() {
+            if Terminal::from_process().is_terminal {
+                return summary::print(&client, options.resume || !options.peers.is_empty()).await;
+            }
             warn_unresolved(&client, &options.peers).await;
         }
+        out(&format!("{}\n", daemon.unwrap_or_default()));
         Ok(())
-    })?;
-    out(&format!("{}\n", daemon.unwrap_or_default()));
-    Ok(())
+    })
 }
 
 /// Waits until a daemon that has just been killed has exited.
@@ -158,7 +169,10 @@ async fn daemon_responds(client: &Client) -> bool {
 fn already_running() -> Failure {
     Failure::new(
         RUNNING,
-        "weave is already running; you can stop it with 'weave stop'.",
+        wording(
+            "weave is already running; you can stop it with 'weave stop'.",
+            "weave is already running. 'weave connect' adds peers, and 'weave options set' changes options.",
+        ),
     )
 }
 

@@ -84,8 +84,8 @@ pub(super) async fn restore(
     context: &Context,
 ) -> Outcome {
     let nl = Netlink::current().await?;
-    let reservation =
-        Owner::new(context.env.client(), &restore_guard::owner(&manifest.id), false).attaching();
+    let reservation = Owner::new(context.env.client(), &restore_guard::owner(&manifest.id), false)
+        .attaching(std::time::Duration::ZERO);
     let restored = async {
         let wanted = manifest
             .addresses

@@ -1,9 +1,13 @@
-//! Restart of the daemon after a crash or a reboot: by systemd if the host has it, else by a supervisor process.
+//! Restart of the daemon on request, and after a crash or a reboot: by systemd if the host has it, else by a supervisor
+//! process.
 
+mod command;
 pub(super) mod supervisor;
 pub(super) mod systemd;
 
 use std::path::Path;
+
+pub(super) use command::{RestartArgs, Running, restart};
 
 use super::Paths;
 

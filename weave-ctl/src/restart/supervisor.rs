@@ -92,11 +92,13 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
 /// finds another daemon running, ends before `launched` is set, or ends after the supervisor has received SIGTERM.
 async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &AtomicBool) -> io::Result<u8> {
     let mut terminated = signal(SignalKind::terminate())?;
+    // An upgrade replaces the file, after which the kernel reports this path as deleted.
+    let program = std::env::current_exe()?;
     let mut failures = 0;
     loop {
         let started = Instant::now();
         let mut stopping = false;
-        let ended = match start(words, folder, &paths.log()) {
+        let ended = match start(&program, words, folder, &paths.log()) {
             Ok(mut daemon) => loop {
                 tokio::select! {
                     status = daemon.wait() => break status,
@@ -128,9 +130,9 @@ async fn supervise(words: &[String], folder: &Path, paths: &Paths, launched: &At
     }
 }
 
-fn start(words: &[String], folder: &Path, log_path: &Path) -> io::Result<Child> {
+fn start(program: &Path, words: &[String], folder: &Path, log_path: &Path) -> io::Result<Child> {
     let (stdout, stderr) = log(log_path)?;
-    let mut daemon = Command::new(std::env::current_exe()?);
+    let mut daemon = Command::new(program);
     daemon
         .args(words)
         .stdin(Stdio::null())

@@ -50,7 +50,7 @@ pub(crate) fn is_available() -> bool {
 }
 
 /// Returns whether systemd is the init process here, which is not the case in containers and other network namespaces.
-fn is_init() -> bool {
+pub(crate) fn is_init() -> bool {
     Path::new("/run/systemd/system").is_dir() && shares_namespace("net") && shares_namespace("pid")
 }
 
@@ -96,6 +96,23 @@ pub(super) fn is_restarting() -> bool {
     is_available() && property("ActiveState") == "activating"
 }
 
+/// Returns whether the process is the daemon of the service.
+pub(crate) fn runs(pid: i32) -> bool {
+    is_available() && property("MainPID") == pid.to_string()
+}
+
+/// Starts the service after its daemon has ended, and waits until the new one is ready.
+pub(super) fn start_again() -> io::Result<()> {
+    systemctl_or_fail(&["restart", SERVICE])
+}
+
+/// Returns the command that prints the log of the service.
+pub(crate) fn journal() -> Command {
+    let mut command = Command::new("journalctl");
+    command.args(["--no-pager", "--quiet", "--output=cat", "--unit", SERVICE]);
+    command
+}
+
 /// Starts the service with these arguments and enables it at boot. The returned process ends when the daemon is ready
 /// or has failed.
 pub(crate) fn start(words: &[String], launch: &str, paths: &Paths) -> io::Result<Child> {
@@ -113,6 +130,8 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths) -> io::Result
             write(Path::new(UNIT), 0o644, &without_socket(TEMPLATE))?;
         }
         write(Path::new(OPTIONS), 0o600, &text)?;
+        // `weave logs` would take the file of an earlier daemon for the log of this one.
+        let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
         systemctl_or_fail(&["daemon-reload"])?;
         systemctl_or_fail(&["enable", SERVICE])?;
         Command::new("systemctl")
@@ -216,17 +235,7 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     let code = property("ExecMainStatus").parse().ok();
     // The journal may not have stored the daemon's last line yet.
     let _ = Command::new("journalctl").arg("--sync").output();
-    let journal = Command::new("journalctl")
-        .args([
-            "--no-pager",
-            "--quiet",
-            "--output=cat",
-            "--unit",
-            SERVICE,
-            "--lines",
-        ])
-        .arg(lines.to_string())
-        .output();
+    let journal = journal().arg(format!("--lines={lines}")).output();
     let lines = journal.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     (code, lines.unwrap_or_default())
 }

@@ -1,7 +1,6 @@
 //! Types shared by all crates of weave: peer names, addresses, subnets, and formatting of sizes and times.
 
 pub mod address;
-pub mod artifact;
 pub mod calendar;
 pub mod connection;
 pub mod file;
@@ -11,6 +10,7 @@ pub mod paths;
 pub mod socket_address;
 pub mod sockopt;
 pub mod stream;
+pub mod table;
 pub mod trusted;
 pub mod units;
 pub mod unix_socket;

@@ -61,11 +61,11 @@ pub struct Times {
 }
 
 impl Times {
-    /// Durations for results that are published.
+    /// Durations of a round. Many short rounds give steadier medians than a few long ones.
     pub const PUBLISHED: Self = Self {
-        tcp: 3,
-        pingpong: 2000,
-        udp: 400,
+        tcp: 1,
+        pingpong: 400,
+        udp: 100,
     };
 }
 

@@ -44,11 +44,12 @@ impl Memory {
     }
 }
 
+/// Row of a table with the columns path, before, after and peak.
 impl fmt::Display for Memory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "resident memory of a daemon, {}: {:.1} MB before the rounds, {:.1} MB after them, {:.1} MB at peak",
+            "| {} | {:.1} | {:.1} | {:.1} |",
             self.path, self.before, self.after, self.peak
         )
     }

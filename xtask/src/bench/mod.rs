@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: compares weave's overlays with the bare underlay, the kernel's VXLAN and a userspace tunnel.
+//! `cargo xtask bench`: compares weave's overlays with the bare underlay, the kernel's VXLAN and userspace tunnels.
 //!
 //! The speed of a machine changes during a measurement, so the paths are measured alternately, and only ratios within
 //! a round are compared. Sender and receiver are pinned to one core each.
@@ -11,14 +11,15 @@ pub mod instructions;
 mod measure;
 mod memory;
 pub mod metrics;
+mod page;
 mod paths;
 pub mod pingpong;
 pub mod policy;
 pub mod programs;
 mod report;
+mod rivals;
 pub mod services;
 pub mod udp;
-mod wireguard;
 
 use std::fs;
 use std::process::Command;
@@ -31,119 +32,146 @@ use weave_tests::process;
 
 use self::measure::{Path, Times};
 use self::memory::Memory;
-use self::report::{Series, Spread, spread};
+use self::report::{Series, spread};
+use self::rivals::{Rival, Tunnel};
 use crate::released::ensure_release_build_as_root;
 use crate::shell::{heading, target};
 
-/// Runs the measurements, prints the table and writes target/bench.json.
-pub fn run(rounds: usize, quick: bool, built: bool) -> Result<()> {
-    let rounds = if quick { rounds.min(2) } else { rounds.max(1) };
-    if !ensure_release_build_as_root(built)? {
+/// Options of `cargo xtask bench`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Number of rounds over all paths; a round takes about half a minute
+    #[arg(long, default_value_t = 20)]
+    rounds: usize,
+    /// Two rounds, for a first impression
+    #[arg(long, conflicts_with_all = ["rounds", "write"])]
+    quick: bool,
+    /// Use IPv6, between the hosts and between the containers
+    #[arg(long, conflicts_with = "write")]
+    ipv6: bool,
+    /// Write docs/bench.md and its chart, docs/bench.svg
+    #[arg(long)]
+    write: bool,
+    #[arg(long, hide = true)]
+    built: bool,
+}
+
+const PASSWORD: &str = "correct horse battery staple";
+
+/// Runs the measurements, prints the results and writes target/bench.json.
+pub fn run(arguments: &Arguments) -> Result<()> {
+    let rounds = if arguments.quick {
+        2
+    } else {
+        arguments.rounds.max(1)
+    };
+    if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
     let machine = machine()?;
     println!("{machine}");
-
     heading("Launch to first ping");
-    let launches = (0..if quick { 1 } else { 3 })
-        .map(launch_to_ping)
-        .collect::<Result<Vec<_>>>()?;
-    let launch = spread(launches);
-    println!("{:.2} s [{:.2}, {:.2}]", launch.median, launch.min, launch.max);
+    let launch = spread(
+        (0..rounds.min(3))
+            .map(launch_to_ping)
+            .collect::<Result<Vec<_>>>()?,
+    );
+    heading("Run time of the BPF programs");
+    let programs = programs::run_times(rounds.min(3))?;
 
-    let plain = Plan::mesh(2).without_firewall().build("bench-plain")?;
-    let ours = paths::for_benchmark(Plan::mesh(2)).build("bench-ours")?;
-    let line = paths::for_benchmark(Plan::line(3)).build("bench-line")?;
-    let no_fastdp = Options::new().no_fastdp();
-    let ipv6 = |plan: Plan, name| paths::for_benchmark(plan.underlay(Underlay::Ipv6)).build(name);
-    let plain6 = ipv6(Plan::mesh(2), "bench-plain6")?;
-    let ours6 = ipv6(Plan::mesh(2), "bench-ours6")?;
-    let line6 = ipv6(Plan::line(3), "bench-line6")?;
-    let sleeve6 = ipv6(Plan::mesh(2).options(no_fastdp.clone()), "bench-sleeve6")?;
-    let sealed = no_fastdp.clone().password("correct horse battery staple");
-    let sleeve = paths::for_benchmark(Plan::mesh(2).options(no_fastdp)).build("bench-sleeve")?;
-    let sealed = paths::for_benchmark(Plan::mesh(2).options(sealed)).build("bench-sealed")?;
-    let mut paths = vec![
-        paths::native("native", &plain)?,
-        paths::kernel_vxlan(&plain)?,
-        paths::weave(DIRECT, &ours, "established fastdp")?,
-        paths::weave(RELAYED, &line, "established fastdp")?,
-        paths::weave("sleeve", &sleeve, "established sleeve")?,
-        paths::weave("sleeve, password", &sealed, "established encrypted sleeve")?,
-    ];
-    let with_password = Options::new().password("correct horse battery staple");
-    let esp = paths::for_benchmark(Plan::mesh(2).options(with_password)).build("bench-esp")?;
-    match esp.host(1)?.has_esp()? {
-        true => paths.push(paths::weave(
-            "weave, password",
-            &esp,
-            "established encrypted fastdp",
-        )?),
-        false => println!("The encrypted fast path is left out: this kernel has no ESP"),
-    }
-    let tunnel = wireguard::create_tunnel(&plain)?;
-    if let Some(tunnel) = &tunnel {
-        paths.push(tunnel.path()?);
-    }
-    let ipv4_paths = paths.len();
-    paths.extend([
-        paths::native("native, IPv6", &plain6)?,
-        paths::weave("weave, IPv6", &ours6, "established fastdp")?,
-        paths::weave("relayed, IPv6", &line6, "established fastdp")?,
-        paths::weave("sleeve, IPv6", &sleeve6, "established sleeve")?,
-    ]);
-    let mut memory = vec![
-        Memory::measure(DIRECT, daemons(&ours))?,
-        Memory::measure("sleeve", daemons(&sleeve))?,
-        Memory::measure("sleeve, password", daemons(&sealed))?,
-    ];
-    if let Some(tunnel) = &tunnel {
-        memory.push(Memory::measure("wireguard-go", tunnel.pids())?);
-    }
-    let times = if quick {
-        Times {
-            tcp: 1,
-            pingpong: 700,
-            udp: 200,
-        }
+    heading("Paths");
+    let underlay = if arguments.ipv6 {
+        Underlay::Ipv6
     } else {
-        Times::PUBLISHED
+        Underlay::default()
     };
-    let series = measure_in_turns(&paths, rounds, times)?;
-    for memory in &mut memory {
-        memory.measure_again()?;
-    }
-    let series_named = |name: &str| series.iter().find(|series| series.path == name);
-    let relayed = match (series_named(RELAYED), series_named(DIRECT)) {
-        (Some(relayed), Some(direct)) => report::tcp_ratio(relayed, direct),
-        _ => spread([]),
+    let defaults = || {
+        if arguments.ipv6 {
+            Options::new()
+        } else {
+            Options::new().ipv4_only()
+        }
     };
-    heading("Result");
-    println!(
-        "Medians of {rounds} rounds; after = the median and [lowest, highest] of the ratios to native.\n"
-    );
-    let (series, series6) = series.split_at(ipv4_paths);
-    println!("{}\n\n{}\n", report::table(series), report::table(series6));
-    println!("- {machine}");
-    println!(
-        "- relayed to direct, TCP 1 stream: {:.2} [{:.2}, {:.2}]",
-        relayed.median, relayed.min, relayed.max
-    );
-    println!(
-        "- launch to first ping: {:.2} s [{:.2}, {:.2}]",
-        launch.median, launch.min, launch.max
-    );
-    for memory in &memory {
-        println!("- {memory}");
+    let plain = paths::for_benchmark(Plan::mesh(2).underlay(underlay)).build("bench-plain")?;
+    let (sleeve, fast) = ("established sleeve", "established fastdp");
+    let mut overlays = vec![
+        ("weave", Plan::mesh(2), defaults(), fast),
+        ("weave, relayed", Plan::line(3), defaults(), fast),
+        (
+            "weave, XDP on veth",
+            Plan::mesh(2),
+            defaults().arg("--xdp=native"),
+            fast,
+        ),
+        ("sleeve", Plan::mesh(2), defaults().no_fastdp(), sleeve),
+        (
+            "sleeve, password",
+            Plan::mesh(2),
+            defaults().no_fastdp().password(PASSWORD),
+            "established encrypted sleeve",
+        ),
+    ];
+    let has_esp = plain.host(1)?.has_esp()?;
+    if has_esp {
+        overlays.insert(
+            3,
+            (
+                "weave, password",
+                Plan::mesh(2),
+                defaults().password(PASSWORD),
+                "established encrypted fastdp",
+            ),
+        );
     }
-    write(&machine, [series, series6], launch, relayed, &memory)?;
+    let (mut labs, mut tunnels, mut memory) = (Vec::new(), Vec::new(), Vec::new());
+    let mut paths = vec![paths::native("native", &plain)?];
+    if !arguments.ipv6 {
+        paths.push(paths::kernel_vxlan(&plain)?);
+    }
+    for (name, plan, options, state) in overlays {
+        let plan = paths::for_benchmark(plan.underlay(underlay).options(options));
+        let lab = plan.build(&format!("bench{}", labs.len()))?;
+        paths.push(paths::weave(name, &lab, state)?);
+        if !name.contains("relayed") && !name.contains("XDP") {
+            memory.push(Memory::measure(name, daemons(&lab))?);
+        }
+        labs.push(lab);
+    }
+    let rivals = match rivals::download() {
+        Err(error) if !arguments.write => {
+            println!("wireguard-go and Nebula are left out: {error:#}");
+            None
+        }
+        versions => Some(versions?).filter(|_| !arguments.ipv6),
+    };
+    for rival in [Rival::WireguardGo, Rival::Nebula]
+        .into_iter()
+        .filter(|_| rivals.is_some())
+    {
+        let tunnel = Tunnel::create(rival, &plain)?;
+        paths.push(tunnel.path()?);
+        memory.push(Memory::measure(tunnel.name, tunnel.pids())?);
+        tunnels.push(tunnel);
+    }
+    let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
+    memory.iter_mut().try_for_each(Memory::measure_again)?;
+    drop((paths, tunnels));
+    labs.into_iter().chain([plain]).try_for_each(Lab::remove)?;
 
-    drop(paths);
-    drop(tunnel);
-    for lab in [plain, ours, line, sleeve, sealed, plain6, ours6, line6, sleeve6] {
-        lab.remove()?;
-    }
-    Ok(())
+    let all = json!({"machine": machine, "throughput": report::json(&series), "launch_to_first_ping_seconds": launch, "memory": memory});
+    fs::write(target().join("bench.json"), serde_json::to_string_pretty(&all)?)?;
+    let results = page::Results {
+        machine,
+        rivals,
+        has_esp,
+        series,
+        programs,
+        launch,
+        memory,
+    };
+    heading("Result; all samples are in target/bench.json");
+    println!("{}", results.tables());
+    if arguments.write { results.write() } else { Ok(()) }
 }
 
 /// Measures all paths in each round, and prints the progress.
@@ -160,7 +188,7 @@ fn measure_in_turns(paths: &[Path], rounds: usize, times: Times) -> Result<Vec<S
         for (path, series) in paths.iter().zip(&mut series) {
             let sample = path.sample(times)?;
             println!(
-                "{:<16} TCP {:5.1} / {:5.1} Gb/s   {:6.1} us   {:4.0} kpps   {:5.1} ms CPU per Gb",
+                "{:<18} TCP {:5.1} / {:5.1} Gb/s   {:6.1} us   {:4.0} kpps   {:5.1} ms CPU per Gb",
                 path.name,
                 sample.tcp1,
                 sample.tcp4,
@@ -174,38 +202,15 @@ fn measure_in_turns(paths: &[Path], rounds: usize, times: Times) -> Result<Vec<S
     Ok(series)
 }
 
-const DIRECT: &str = "weave";
-const RELAYED: &str = "weave, relayed";
-
 fn daemons(lab: &Lab) -> Vec<i32> {
     lab.hosts().iter().flat_map(Host::daemon_pids).collect()
-}
-
-fn write(
-    machine: &str,
-    [ipv4, ipv6]: [&[Series]; 2],
-    launch: Spread,
-    relayed: Spread,
-    memory: &[Memory],
-) -> Result<()> {
-    let all = json!({
-        "machine": machine,
-        "throughput": report::json(ipv4),
-        "throughput_ipv6": report::json(ipv6),
-        "launch_to_first_ping_seconds": launch,
-        "relayed_to_direct_tcp": relayed,
-        "memory": memory,
-    });
-    let path = target().join("bench.json");
-    fs::write(&path, serde_json::to_string_pretty(&all)?)?;
-    println!("\n{}", path.display());
-    Ok(())
 }
 
 /// Returns the seconds from the first launch until two containers reach each other. Hosts and containers exist
 /// before.
 fn launch_to_ping(attempt: usize) -> Result<f64> {
-    let lab = paths::for_benchmark(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
+    let lab = paths::for_benchmark(Plan::mesh(2).options(Options::new().ipv4_only()))
+        .build(&format!("bench-launch{attempt}"))?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     let (one, two) = (first.container("c1")?, second.container("c2")?);
     let start = Instant::now();

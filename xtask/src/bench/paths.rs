@@ -8,7 +8,6 @@ use weave_tests::endpoints::in_family_of;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 
 use super::measure::{Path, warm_up};
-use crate::shell::target;
 
 /// Creates the path from host to host over the bare underlay.
 pub fn native(name: &'static str, lab: &Lab) -> Result<Path> {
@@ -49,10 +48,10 @@ pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
     Path::new(name, one.netns(), two.netns(), address)
 }
 
-/// Changes the plan of a lab for benchmarks: the release build, and no firewall on the hosts.
+/// Changes the plan of a lab for benchmarks: no firewall on the hosts.
 pub fn for_benchmark(plan: Plan) -> Plan {
     // Firewall rules of the machine must not affect any path.
-    plan.binary(target().join("release/weave-ctl")).without_firewall()
+    plan.without_firewall()
 }
 
 /// End of the kernel's VXLAN tunnel.

@@ -6,15 +6,19 @@ use std::time::Duration;
 use anyhow::Result;
 use aya::programs::loaded_programs;
 use aya::sys::{Stats, enable_stats};
-use weave_tests::lab::Plan;
+use weave_tests::lab::{Options, Plan};
 
 use super::measure::Times;
 use super::report::{spread, table};
 use super::{machine, measure_in_turns, paths};
 use crate::released::ensure_release_build_as_root;
 
-/// Programs that send frames of containers, and the program that receives them.
-const COLUMNS: [&[&str]; 2] = [&["weave_port", "weave_netkit"], &["weave_underlay"]];
+/// Programs that send frames of containers, the program that receives them, and the one that sees them before it.
+const COLUMNS: [&[&str]; 3] = [
+    &["weave_port", "weave_netkit"],
+    &["weave_underlay"],
+    &["weave_xdp"],
+];
 /// Options of iperf3 for as many small packets as possible.
 const UDP: &[&str] = &["-u", "-b", "0", "-l", "64"];
 
@@ -31,49 +35,57 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
-    // The kernel numbers programs in the order in which they are loaded.
-    let last_foreign = loaded_programs().flatten().map(|program| program.id()).max();
+    let rounds = arguments.rounds.max(1);
+    println!("{}\n\n{}", machine()?, run_times(rounds)?);
     let lab = paths::for_benchmark(Plan::mesh(2)).build("bench-programs")?;
-    let overlay = paths::weave("weave", &lab, "established fastdp")?;
-    let native = paths::native("native", &lab)?;
-    let statistics = enable_stats(Stats::RunTime)?;
-    println!(
-        "Median and [lowest, highest] time of a run, in ns. {}\n",
-        machine()?
-    );
-    println!("| traffic | sending program | `weave_underlay` |\n|---|---|---|");
-    for (name, path, options) in [
-        ("TCP stream and its ACKs", &overlay, &[][..]),
-        ("UDP, 64 B", &overlay, UDP),
-        ("UDP between the hosts, which is only passed on", &native, UDP),
-    ] {
-        let mut rounds = Vec::new();
-        for _ in 0..arguments.rounds.max(1) {
-            let before = COLUMNS.map(|names| Totals::read(names, last_foreign));
-            path.load(options)?;
-            rounds.push([0, 1].map(|at| Totals::read(COLUMNS[at], last_foreign).mean_since(&before[at])));
-        }
-        let [sending, receiving] = [0, 1].map(|at| {
-            let times: Option<Vec<f64>> = rounds.iter().map(|round| round[at]).collect();
-            times.map(spread).map_or_else(String::new, |time| {
-                format!("{:.0} [{:.0}, {:.0}]", time.median, time.min, time.max)
-            })
-        });
-        println!("| {name} | {sending} | {receiving} |");
-    }
-    // The statistics slow the programs down.
-    drop((statistics, native));
     let plain = Plan::mesh(2).without_firewall().build("bench-plain")?;
     let paths = [
         paths::native("native", &plain)?,
         paths::kernel_vxlan(&plain)?,
-        overlay,
+        paths::weave("weave", &lab, "established fastdp")?,
     ];
-    let series = measure_in_turns(&paths, arguments.rounds.max(1), Times::PUBLISHED)?;
+    let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
     println!("\n{}", table(&series));
     drop(paths);
     plain.remove()?;
     lab.remove()
+}
+
+/// Returns a table of the median and [lowest, highest] time of a run of each program, in nanoseconds.
+pub fn run_times(rounds: usize) -> Result<String> {
+    // The kernel numbers programs in the order in which they are loaded.
+    let last_foreign = loaded_programs().flatten().map(|program| program.id()).max();
+    let lab = paths::for_benchmark(Plan::mesh(2)).build("bench-programs")?;
+    let with_xdp = Plan::mesh(2).options(Options::new().arg("--xdp=native"));
+    let xdp_lab = paths::for_benchmark(with_xdp).build("bench-xdp")?;
+    let overlay = paths::weave("weave", &lab, "established fastdp")?;
+    let xdp = paths::weave("XDP", &xdp_lab, "established fastdp")?;
+    let native = paths::native("native", &lab)?;
+    // The statistics slow the programs down, and end with this value.
+    let _statistics = enable_stats(Stats::RunTime)?;
+    let mut table =
+        "| traffic | sending program | receiving program | XDP program |\n|---|---|---|---|".to_owned();
+    for (name, path, options) in [
+        ("TCP stream and its ACKs", &overlay, &[][..]),
+        ("UDP, 64 B", &overlay, UDP),
+        ("UDP, 64 B, with XDP", &xdp, UDP),
+        ("the host's own UDP, which is only passed on", &native, UDP),
+    ] {
+        let mut means = Vec::new();
+        for _ in 0..rounds {
+            let before = COLUMNS.map(|names| Totals::read(names, last_foreign));
+            path.load(options)?;
+            means.push([0, 1, 2].map(|at| Totals::read(COLUMNS[at], last_foreign).mean_since(&before[at])));
+        }
+        let cells = [0, 1, 2].map(|at| {
+            let times: Option<Vec<f64>> = means.iter().map(|round| round[at]).collect();
+            times.map(spread).map_or_else(String::new, |time| {
+                format!("{:.0} [{:.0}, {:.0}]", time.median, time.min, time.max)
+            })
+        });
+        table += &format!("\n| {name} | {} |", cells.join(" | "));
+    }
+    Ok(table)
 }
 
 /// Statistics of some programs on all hosts of the lab.

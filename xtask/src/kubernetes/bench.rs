@@ -42,7 +42,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     let lab = Plan::mesh(3).build("bench")?;
-    let (cluster, first) = (super::start(&lab, &programs(&lab)?)?, lab.host(1)?);
+    let (cluster, first) = (super::start(&lab, &programs()?)?, lab.host(1)?);
     let pods = cluster.run_pods(["h1", "h2", "h3"].map(|node| pod_spec(node, node)))?;
     pods.iter().try_for_each(Pod::serve)?;
     cluster.apply(&[network_policy("isolate", json!({"podSelector": {}}))])?;

@@ -9,7 +9,7 @@ use crate::shell::heading;
 
 /// Runs the demo on three hosts without a daemon.
 pub fn show(lab: &Lab) -> Result<()> {
-    let cluster = super::start(lab, &programs(lab)?)?;
+    let cluster = super::start(lab, &programs()?)?;
     let show = |line: &str| {
         println!("$ kubectl {line}");
         eventually("the command to succeed", || cluster.kubectl(line)).map(|output| print!("{output}"))

@@ -49,7 +49,7 @@ fn up(nodes: u8, built: bool) -> Result<()> {
     let Some(lab) = lab::create(Plan::mesh(nodes), built)? else {
         return Ok(());
     };
-    let cluster = super::start(&lab, &programs(&lab)?)?;
+    let cluster = super::start(&lab, &programs()?)?;
     println!(
         "\n  kubeconfig: {} (for `cargo xtask lab exec h1 PROGRAM`)",
         cluster.kubeconfig().display()

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::cross::cargo_for;
+use crate::build::development_cargo;
 use crate::shell::{display, find, is_root, root};
 use crate::vm::{Arch, Machine, quote};
 
@@ -62,7 +62,7 @@ pub fn tests(options: &[String]) -> Result<Vec<Test>> {
 
 /// Builds the test binaries selected by Cargo's `options`.
 pub fn build(options: &[String], arch: Arch) -> Result<Vec<Rc<Binary>>> {
-    let mut command = cargo_for(arch, "test");
+    let mut command = development_cargo(arch, "test");
     command
         .args(["--no-run", "--locked"])
         .arg("--message-format=json-render-diagnostics")

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use super::binaries::{self, Test};
 use super::runner::{FinishedTest, Outcome, TIMEOUT};
 use super::selection::Selection;
-use super::{Results, cross, two_machines};
+use super::{Results, two_machines};
 use crate::setup;
 use crate::shell::{heading, root};
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
@@ -98,7 +98,7 @@ impl Run {
             println!("  left out: {error:#}");
         }
         self.features.push(("release".to_owned(), guest.release.clone()));
-        let programs = cross::programs(arch)?;
+        let programs = crate::build::programs_for(arch)?;
         if name.is_none_or(|name| name == two_machines::NAME) {
             let mut results = Results::default();
             let name = format!("{}: {}", self.label, two_machines::NAME);

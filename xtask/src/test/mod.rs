@@ -1,7 +1,6 @@
 //! `cargo xtask test`: runs all checks and tests, or a selection. `.ci/run` calls it.
 
 mod binaries;
-mod cross;
 pub mod kernels;
 mod runner;
 mod selection;
@@ -15,7 +14,7 @@ use anyhow::{Result, ensure};
 
 use crate::build::programs;
 use crate::shell::{cargo, compile, heading, root, run as run_command, target};
-use crate::{setup, setup_kubernetes};
+use crate::{audit, setup, setup_kubernetes};
 use binaries::Test;
 use runner::{FinishedTest, Outcome};
 use selection::Selection;
@@ -67,6 +66,12 @@ impl Results {
             check_format(Some("weave-ebpf"))?;
             check_format(Some("fuzz"))
         });
+        let ready = self.check("Setup", || {
+            setup::run(setup::Detail::Changes)?;
+            setup::install_test_programs();
+            setup::mount_bpf_file_system()
+        });
+        let built = self.check("Programs", programs);
         self.check("Lints: workspace", || {
             compile(cargo().args([
                 "clippy",
@@ -85,12 +90,14 @@ impl Results {
                 run_command(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))
             });
         }
-        let ready = self.check("Setup", || {
-            setup::run(setup::Detail::Changes)?;
-            setup::install_test_programs();
-            setup::mount_bpf_file_system()
-        });
-        let built = self.check("Programs", programs);
+        match is_complete && audit::is_possible() {
+            true => drop(self.check("Licences and workflow", audit::run)),
+            false => self.0.push(FinishedTest {
+                name: "Licences and workflow".to_owned(),
+                outcome: Outcome::Skipped("needs cargo-deny and actionlint: cargo xtask audit".to_owned()),
+                time: Duration::ZERO,
+            }),
+        }
         let mut tests = Vec::new();
         self.check("Tests", || {
             tests = binaries::tests(&["--workspace".to_owned()])?;

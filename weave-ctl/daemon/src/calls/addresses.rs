@@ -3,11 +3,14 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use crate::event::CallPhase;
 use weave_api::backend::BackendError;
 use weave_api::http::addresses::{AddressCalls, OwnedList};
+use weave_api::http::status::Detail;
 use weave_dns::names::Filter;
 use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::{ClaimOptions, Reply, RequestId};
+use weave_report::waiting::Wait;
 use weave_types::address::{Address, Cidr};
 
 use super::{UnsavedAddress, refused};
@@ -17,6 +20,10 @@ use crate::handle::Handle;
 
 /// Interval between checks that a container which waits for an address is still running.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time for which `docker run` waits for another host to connect, and for an address to become free.
+const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
+const WAIT_FOR_ADDRESS: Duration = Duration::from_secs(60);
 
 impl AddressCalls for Handle {
     fn ipam_enabled(&self) -> bool {
@@ -129,6 +136,41 @@ impl AddressCalls for Handle {
 }
 
 impl Handle {
+    /// Returns the reason why a request for an address waits.
+    pub(crate) async fn address_wait(&self) -> Wait {
+        let report = self.ask_at(CallPhase::AtOnce, |daemon, answer| {
+            super::send(answer, Ok(daemon.report(Detail::All)))
+        });
+        report.await.unwrap_or_default().address_wait()
+    }
+
+    /// Waits for a request of Docker for an address. Docker shows nothing while it waits, so a request that only another
+    /// host could end fails early.
+    ///
+    /// # Errors
+    /// The error of the request, or the reason why it has waited too long.
+    pub(crate) async fn within_patience_of_docker<T>(
+        &self,
+        request: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let mut request = std::pin::pin!(request);
+        let mut waited = Duration::ZERO;
+        loop {
+            if let Ok(answer) = tokio::time::timeout(WAIT_FOR_PEER, &mut request).await {
+                return answer;
+            }
+            waited += WAIT_FOR_PEER;
+            let wait = self.address_wait().await;
+            if wait.needs_peer || waited >= WAIT_FOR_ADDRESS {
+                return Err(format!(
+                    "no address after {} s: {}",
+                    waited.as_secs(),
+                    wait.reason
+                ));
+            }
+        }
+    }
+
     /// Allocates an address, and returns without waiting until it is saved.
     pub(crate) async fn allocate_early(
         &self,

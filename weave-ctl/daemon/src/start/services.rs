@@ -21,7 +21,7 @@ use crate::handle::Handle;
 use crate::known_addresses::KnownAddresses;
 use crate::options::LaunchOptions;
 use crate::state::{Host, LocalPeer};
-use crate::{connections, firewall, kubernetes, names, plugin, proxy};
+use crate::{connections, firewall, names, plugin, proxy};
 
 /// Parts of the daemon that the services use.
 #[derive(Clone, Copy)]
@@ -93,10 +93,20 @@ impl Services {
         let tracker = AttachTracker::default();
         let plugin = plugin::Service::new(options, &host.nl, handle, dns.as_ref().map(Server::handle));
         let following = follow_docker(context, &tracker, plugin.as_ref());
+        #[cfg(feature = "kubernetes")]
         let node = options
             .kubernetes
             .clone()
-            .map(|settings| tokio::spawn(kubernetes::run(settings, handle.clone(), host.nl.clone())));
+            .map(|settings| tokio::spawn(crate::kubernetes::run(settings, handle.clone(), host.nl.clone())));
+        #[cfg(not(feature = "kubernetes"))]
+        let node = None;
+        let ipv6_names = options.ipv6().filter(|_| options.dns.is_some()).map(|_| {
+            tokio::spawn(names::watch_ipv6_addresses(
+                handle.clone(),
+                host.nl.clone(),
+                options.bridge.clone(),
+            ))
+        });
         let mut servers = serve_http(listeners.http, handle, &stopped);
         let launched = Launched {
             bridge: options.bridge.clone(),
@@ -124,6 +134,7 @@ impl Services {
                 .into_iter()
                 .chain(following)
                 .chain(node)
+                .chain(ipv6_names)
                 .collect(),
         })
     }

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddrV4;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -76,14 +76,16 @@ impl ContainerDns {
             return;
         }
         self.state().awaited.insert(endpoint.to_owned());
-        let (this, endpoint, sandbox) = (self.clone(), endpoint.to_owned(), PathBuf::from(sandbox));
+        let (this, endpoint, sandbox) = (self.clone(), endpoint.to_owned(), sandbox.to_owned());
         tokio::spawn(async move {
             for _ in 0..MAX_POLLS {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 if !this.state().awaited.contains(&endpoint) {
                     return;
                 }
-                if let Ok(ns) = Netns::open(&sandbox) {
+                // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
+                let of_host = |_| Netns::open_below(Path::new("/proc/1/root"), &sandbox);
+                if let Ok(ns) = Netns::open(Path::new(&sandbox)).or_else(of_host) {
                     return this.serve(&endpoint, ns);
                 }
             }

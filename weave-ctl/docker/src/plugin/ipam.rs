@@ -2,7 +2,6 @@
 
 use std::net::Ipv4Addr;
 use std::str::FromStr;
-use std::time::Duration;
 
 use weave_types::address::{Address, Cidr};
 use weave_types::ipv6_range::Ipv6Range;
@@ -12,8 +11,6 @@ use super::messages::{PoolData, Request, RequestAddressResponse, RequestPoolResp
 
 /// ID of the only pool before Weave Net 1.2.
 const OLD_POOL: &str = "weavepool";
-/// Time limit for an allocation. The engine blocks other requests meanwhile.
-const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Address allocator for Docker networks. Its errors are texts that Docker shows to the user.
 pub trait AddressBackend: Clone + Send + Sync + 'static {
@@ -110,44 +107,30 @@ pub(crate) async fn request<A: AddressBackend>(
     request: &Request,
 ) -> Result<RequestAddressResponse, String> {
     if let Some(pool) = Ipv6Pool::from_id(&request.pool_id) {
-        let allocation = pool.request(backend, address(&request.address)?);
-        return tokio::time::timeout(ALLOCATION_TIMEOUT, allocation)
-            .await
-            .map_err(|_| timeout_message(&request.pool_id))?;
+        return pool.request(backend, address(&request.address)?).await;
     }
     let pool = Pool::from_id(&request.pool_id, default_subnet(backend)?)?;
     let wanted: Option<Ipv4Addr> = address(&request.address)?;
     let prefix_len = pool.subnet.prefix_len;
-    let taking = async {
-        match wanted {
-            Some(addr) => {
-                let addr = addr.into();
-                let cidr = Cidr { addr, prefix_len };
-                let claimed = backend.claim(cidr).await;
-                claimed.map(|()| cidr)
-            }
-            None => {
-                let allocated = backend.allocate(pool.range);
-                let allocated = allocated.await?;
-                Ok(Cidr {
-                    prefix_len,
-                    ..allocated
-                })
-            }
+    let taken = match wanted {
+        Some(addr) => {
+            let cidr = Cidr {
+                addr: addr.into(),
+                prefix_len,
+            };
+            backend.claim(cidr).await?;
+            cidr
         }
+        None => Cidr {
+            prefix_len,
+            ..backend.allocate(pool.range).await?
+        },
     };
-    let taken = tokio::time::timeout(ALLOCATION_TIMEOUT, taking).await;
-    let taken = taken.map_err(|_| timeout_message(&pool.range))??;
     Ok(RequestAddressResponse {
         error: "",
         address: taken.to_string(),
         data: None,
     })
-}
-
-fn timeout_message(range: &dyn std::fmt::Display) -> String {
-    let seconds = ALLOCATION_TIMEOUT.as_secs();
-    format!("no address of {range} within {seconds} s; see 'weave status ipam'")
 }
 
 /// Handles `ReleaseAddress`.

@@ -11,17 +11,17 @@ use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
 };
+use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
 
 use super::attach::Hook;
-use super::object;
 use crate::policy::{self, pins};
 
 /// Error while loading the fast path.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The object file does not exist.
+    /// The program was built without the object.
     #[error(transparent)]
-    Object(#[from] object::NotFound),
+    Object(#[from] weave_embedded::Missing),
     /// The pin directory is not in a BPF file system.
     #[error(
         "{0} is not in a BPF file system: run `mount -t bpf bpf /sys/fs/bpf` (only if nothing is mounted there), or set WEAVE_BPF_DIR"
@@ -35,8 +35,8 @@ pub enum LoadError {
         error: io::Error,
     },
     /// The kernel or aya rejects the object.
-    #[error("cannot load the BPF object {path}")]
-    Load { path: PathBuf, source: Box<EbpfError> },
+    #[error("cannot load the BPF object")]
+    Load(#[source] Box<EbpfError>),
     /// Permissions are missing.
     #[error(
         "BPF is not permitted here: it takes CAP_BPF and CAP_NET_ADMIN, or CAP_SYS_ADMIN (a container: --privileged), and before Linux 5.11 CAP_SYS_RESOURCE or `ulimit -l unlimited`"
@@ -222,9 +222,8 @@ pub struct Loaded {
 /// Loads all programs and maps. Maps pinned below `bpf_dir` are reused if their layout matches. If debug messages
 /// are logged, the debug object is loaded, whose programs log the frames that they drop or relay.
 pub fn load(bpf_dir: &Path) -> Result<Loaded, LoadError> {
-    let path = object::find()?;
     if tracing::enabled!(tracing::Level::DEBUG) {
-        match load_object(bpf_dir, path.with_file_name(object::DEBUG_FILE_NAME)) {
+        match load_object(bpf_dir, &DEBUG_BPF_OBJECT) {
             Ok(loaded) => return Ok(loaded),
             Err(error) => {
                 let error = format!("{:#}", anyhow::Error::from(error));
@@ -236,10 +235,10 @@ pub fn load(bpf_dir: &Path) -> Result<Loaded, LoadError> {
             }
         }
     }
-    load_object(bpf_dir, path)
+    load_object(bpf_dir, &BPF_OBJECT)
 }
 
-fn load_object(bpf_dir: &Path, path: PathBuf) -> Result<Loaded, LoadError> {
+fn load_object(bpf_dir: &Path, object: &File) -> Result<Loaded, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
@@ -248,7 +247,7 @@ fn load_object(bpf_dir: &Path, path: PathBuf) -> Result<Loaded, LoadError> {
     for map in &MAPS {
         loader.map_pin_path(map.name, maps.join(map.name));
     }
-    let mut ebpf = load_hooks(loader, bpf_dir, path, &Hook::ALL)?;
+    let mut ebpf = load_hooks(loader, bpf_dir, object, &Hook::ALL)?;
     let program = ebpf
         .program_mut(XDP_PROGRAM)
         .ok_or(LoadError::Missing(XDP_PROGRAM))?;
@@ -277,27 +276,24 @@ pub(crate) fn load_policy(bpf_dir: &Path) -> Result<Ebpf, LoadError> {
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
     loader.map_pin_path("SOURCES", sources);
-    load_hooks(loader, bpf_dir, object::find()?, &policy::HOOKS)
+    load_hooks(loader, bpf_dir, &BPF_OBJECT, &policy::HOOKS)
 }
 
-/// Creates the maps of the object at `path`, and loads the programs of these hooks.
+/// Creates the maps of the object, and loads the programs of these hooks.
 fn load_hooks(
     mut loader: EbpfLoader<'_>,
     bpf_dir: &Path,
-    path: PathBuf,
+    object: &File,
     hooks: &[Hook],
 ) -> Result<Ebpf, LoadError> {
     raise_memlock();
     prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
     pins::use_pinned_maps(&mut loader, bpf_dir);
     let mut ebpf = loader
-        .load_file(&path)
+        .load(&object.bytes()?)
         .map_err(|error| match is_permission_error(&error) {
             true => LoadError::NotPermitted(Box::new(error)),
-            false => LoadError::Load {
-                path,
-                source: Box::new(error),
-            },
+            false => LoadError::Load(Box::new(error)),
         })?;
     for hook in hooks {
         program(&mut ebpf, *hook)?;

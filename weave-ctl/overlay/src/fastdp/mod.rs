@@ -10,7 +10,6 @@ pub mod loader;
 pub(crate) mod mac_audit;
 pub mod maps;
 mod netkit;
-pub mod object;
 pub(crate) mod repairs;
 pub mod sender;
 mod syscall;

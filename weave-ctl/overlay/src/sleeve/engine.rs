@@ -158,7 +158,7 @@ impl Engine {
             error,
         };
         let taps = Tap::open(&self.tap, self.sockets.len()).map_err(tap_error)?;
-        self.ifindex = taps.first().map_or(Ok(0), Tap::ifindex).map_err(tap_error)?;
+        self.ifindex = taps.first().map_or(0, Tap::ifindex);
         self.thread_counters.push(Arc::clone(&self.context.counters));
         let (stop_reader, stop) = io::pipe()?;
         self.stop = Some(stop);

@@ -1,5 +1,5 @@
-//! Contents of the container image and of Docker's managed plugin: the program, its BPF objects, and required
-//! libraries. All files come from this machine; no registry is needed.
+//! Container image and Docker's managed plugin: `weave-ctl`, and the programs with which it changes the packet filter.
+//! No registry and no engine is needed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,15 +7,19 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
-
-use crate::process::{self, LIMIT};
 
 /// Path of `weave-ctl` in the image.
 pub const PROGRAM: &str = "/usr/local/bin/weave-ctl";
-/// Files that `cargo xtask build-ebpf` creates and the daemon needs.
-const ARTIFACTS: [&str; 4] = ["weave.bpf.o", "weave-debug.bpf.o", "weave-wait", "weave-plugin"];
+/// Debian's name for the architecture of this machine, which images use as well.
+pub const HOST_ARCH: &str = if cfg!(target_arch = "aarch64") {
+    "arm64"
+} else {
+    "amd64"
+};
+/// Debian packages of [`TOOLS`].
+pub const PACKAGES: [&str; 3] = ["nftables", "iptables", "ipset"];
 /// Programs with which the daemon changes the packet filter.
 const TOOLS: [&str; 4] = ["nft", "xtables-nft-multi", "xtables-legacy-multi", "ipset"];
 /// Folders that the daemon or Docker expects.
@@ -32,34 +36,34 @@ const FOLDERS: [&str; 10] = [
     "var/lib/weave",
 ];
 
-/// Creates the root file system in `folder`, which must not exist. `artifacts` is the folder with the BPF objects. If
-/// `nft` is not installed on this machine, the image lacks it, and `weave expose` does not work there.
+/// Adds `program` and the folders that it needs to the root file system in `folder`.
 ///
 /// # Errors
 /// If a file is missing or cannot be written.
-pub fn rootfs(folder: &Path, program: &Path, artifacts: &Path) -> Result<()> {
+pub fn add_program(folder: &Path, program: &Path) -> Result<()> {
     for name in FOLDERS {
         fs::create_dir_all(folder.join(name))?;
     }
     copy_into(folder, program, Path::new(PROGRAM))?;
-    // Debug symbols are removed to reduce the size of the image. A failure is harmless.
-    let _larger = Command::new("strip")
-        .arg(path_in(folder, Path::new(PROGRAM)))
-        .status();
     symlink(
         "weave-ctl",
         path_in(folder, Path::new(PROGRAM)).with_file_name("weave"),
     )?;
-    for name in ARTIFACTS {
-        copy_into(
-            folder,
-            &artifacts.join(name),
-            &Path::new("/usr/local/lib/weave").join(name),
-        )?;
-    }
     // Documentation and scripts for Weave Net's DaemonSet use this path.
     symlink(PROGRAM, folder.join("home/weave/weave"))?;
-    symlink("../run", folder.join("var/run"))?;
+    Ok(symlink("../run", folder.join("var/run"))?)
+}
+
+/// Creates a root file system for tests in `folder`, with the tools and libraries of this machine.
+///
+/// # Errors
+/// If a file is missing or cannot be written.
+pub fn rootfs(folder: &Path, program: &Path) -> Result<()> {
+    add_program(folder, program)?;
+    // Debug symbols are removed to reduce the size of the image. A failure is harmless.
+    let _larger = Command::new("strip")
+        .arg(path_in(folder, Path::new(PROGRAM)))
+        .status();
     let mut needed = libraries(program)?;
     for tool in TOOLS {
         needed.append(&mut copy_tool(folder, tool)?);
@@ -94,14 +98,11 @@ fn copy_tool(folder: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
 
 /// Returns the libraries of a program, dynamic linker included; nothing for a static program.
 fn libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
-    let output = process::run(Command::new("ldd").arg(program), LIMIT)?;
-    let found = output
-        .stdout
-        .split_whitespace()
-        .filter(|word| word.starts_with('/'));
-    if output.stdout.contains("not found") {
-        bail!("a library is missing: {output}");
+    let output = String::from_utf8(Command::new("ldd").arg(program).output()?.stdout)?;
+    if output.contains("not found") {
+        bail!("a library of {} is missing: {output}", program.display());
     }
+    let found = output.split_whitespace().filter(|word| word.starts_with('/'));
     Ok(found.map(PathBuf::from).collect())
 }
 
@@ -116,76 +117,122 @@ fn copy_into(folder: &Path, from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes the root file system as an image for `docker load`. `work` is a folder for temporary files.
-///
-/// # Errors
-/// If a program is missing or fails.
-pub fn archive(rootfs: &Path, work: &Path, tag: &str, to: &Path) -> Result<()> {
-    let container = json!({
+/// Returns the command and the environment of weave's image, as `config` of the OCI image specification.
+#[must_use]
+pub fn weave_container() -> Value {
+    json!({
         "Entrypoint": [PROGRAM],
         "Cmd": ["launch"],
         "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "WEAVE_FOREGROUND=1"],
         "StopSignal": "SIGTERM",
-    });
-    archive_with(rootfs, work, tag, &container, to)
+    })
 }
 
-/// Writes any image like [`archive`]. `container`: command and environment, as `config` of the OCI image specification.
-pub(crate) fn archive_with(
-    rootfs: &Path,
-    work: &Path,
-    tag: &str,
-    container: &Value,
-    to: &Path,
-) -> Result<()> {
-    fs::create_dir_all(work)?;
-    let layer = work.join("layer.tar");
-    // With these options, the same files always result in the same image.
-    let reproducible = [
-        "--sort=name",
-        "--mtime=@0",
-        "--owner=0",
-        "--group=0",
-        "--numeric-owner",
-    ];
-    let mut tar = Command::new("tar");
-    tar.args(reproducible)
-        .arg("-C")
-        .arg(rootfs)
-        .arg("-cf")
-        .arg(&layer)
-        .arg(".");
-    process::run(&mut tar, LIMIT)?.ok()?;
-    let sum = process::run(Command::new("sha256sum").arg(&layer), LIMIT)?.ok()?;
-    let sum = sum
-        .split_whitespace()
-        .next()
-        .context("sha256sum printed nothing")?;
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
+/// Writes a root file system as an archive in the OCI image layout. The archive also has the `manifest.json` that
+/// `docker load` needs before Docker 25. `container`: see [`weave_container`].
+///
+/// # Errors
+/// If a program is missing or fails.
+pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Path) -> Result<()> {
+    let layout = to.with_extension("layout");
+    fs::create_dir_all(layout.join("blobs/sha256"))?;
+    let new = layout.join("new");
+    // Moves the file `new` to its place, and returns its descriptor.
+    let store = |kind: &str| -> Result<Value> {
+        let (sum, size) = (sha256(&new)?, fs::metadata(&new)?.len());
+        fs::rename(&new, layout.join("blobs/sha256").join(&sum))?;
+        Ok(
+            json!({"mediaType": format!("application/vnd.oci.image.{kind}"), "digest": format!("sha256:{sum}"), "size": size}),
+        )
     };
+    tar(rootfs, &["."], &new)?;
+    let layer = store("layer.v1.tar")?;
     let config = json!({
-        "architecture": architecture,
+        "architecture": arch,
         "os": "linux",
         "created": "1970-01-01T00:00:00Z",
         "config": container,
-        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{sum}")]},
+        "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
     });
-    let manifest = json!([{"Config": "config.json", "RepoTags": [tag], "Layers": ["layer.tar"]}]);
-    fs::write(work.join("config.json"), config.to_string())?;
-    fs::write(work.join("manifest.json"), manifest.to_string())?;
+    fs::write(&new, config.to_string())?;
+    let config = store("config.v1+json")?;
+    let kind = "application/vnd.oci.image.manifest.v1+json";
+    fs::write(
+        &new,
+        json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]}).to_string(),
+    )?;
+    let mut manifest = store("manifest.v1+json")?;
+    let name = if tag.contains('/') {
+        tag.to_owned()
+    } else {
+        format!("docker.io/library/{tag}")
+    };
+    manifest["annotations"] =
+        json!({"io.containerd.image.name": name, "org.opencontainers.image.ref.name": name});
+    let path = |blob: &Value| {
+        blob["digest"]
+            .as_str()
+            .map(|digest| format!("blobs/{}", digest.replace(':', "/")))
+    };
+    let files = [
+        ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
+        ("index.json", json!({"schemaVersion": 2, "manifests": [manifest]})),
+        (
+            "manifest.json",
+            json!([{"Config": path(&config), "RepoTags": [tag], "Layers": [path(&layer)]}]),
+        ),
+    ];
+    for (name, content) in &files {
+        fs::write(layout.join(name), content.to_string())?;
+    }
+    tar(
+        &layout,
+        &[&files.map(|(name, _)| name)[..], &["blobs"]].concat(),
+        to,
+    )?;
+    Ok(fs::remove_dir_all(layout)?)
+}
+
+/// Writes members of a folder as an archive, which is compressed if its name ends with `gz`. The same files always
+/// result in the same archive.
+///
+/// # Errors
+/// If `tar` fails.
+pub fn tar(folder: &Path, members: &[&str], to: &Path) -> Result<()> {
     let mut tar = Command::new("tar");
-    tar.args(reproducible).arg("-C").arg(work).arg("-cf").arg(to);
-    process::run(tar.args(["manifest.json", "config.json", "layer.tar"]), LIMIT)?.ok()?;
+    tar.args([
+        "--sort=name",
+        "--mtime=@946684800",
+        "--owner=0",
+        "--group=0",
+        "--numeric-owner",
+        "--auto-compress",
+    ]);
+    let status = tar
+        .arg("-C")
+        .arg(folder)
+        .arg("-cf")
+        .arg(to)
+        .args(members)
+        .status()?;
+    ensure!(status.success(), "tar cannot write {}", to.display());
     Ok(())
+}
+
+/// Returns the SHA-256 of a file, in hexadecimal.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn sha256(file: &Path) -> Result<String> {
+    let output = String::from_utf8(Command::new("sha256sum").arg(file).output()?.stdout)?;
+    let sum = output.split_whitespace().next().map(str::to_owned);
+    sum.with_context(|| format!("cannot read {}", file.display()))
 }
 
 /// Returns `config.json` of the managed plugin (control.md 4.10). The plugin loads no kernel modules, so it does not
 /// request the capability for that.
 #[must_use]
-pub(crate) fn plugin_config() -> Value {
+fn plugin_config() -> Value {
     let mount = |name: &str, source: &str, destination: &str| {
         json!({"name": name, "description": format!("the host's {source}"), "source": source,
                "destination": destination, "type": "bind", "options": ["rbind", "rw"], "settable": ["source"]})
@@ -227,12 +274,11 @@ pub(crate) fn plugin_config() -> Value {
     })
 }
 
-/// Creates the files for `docker plugin create` in `folder`.
+/// Makes a folder that contains a `rootfs` ready for `docker plugin create`.
 ///
 /// # Errors
-/// As [`rootfs`].
-pub fn plugin(folder: &Path, program: &Path, artifacts: &Path) -> Result<()> {
-    rootfs(&folder.join("rootfs"), program, artifacts)?;
+/// If the folder cannot be written.
+pub fn add_plugin_config(folder: &Path) -> Result<()> {
     fs::write(
         folder.join("config.json"),
         serde_json::to_string_pretty(&plugin_config())?,

@@ -1,0 +1,207 @@
+//! Commands of the first minutes with weave: their output at a terminal, their reasons for waiting, and the options of a
+//! host.
+
+use anyhow::{Result, ensure};
+use weave_tests::engine::Engine;
+use weave_tests::lab::{Host, Lab, Options, Plan};
+use weave_tests::process::{LIMIT, wait_for};
+
+/// Address on the hosts' network that nobody has.
+const NOBODY: &str = "172.30.0.99";
+
+fn plan(hosts: u8) -> Plan {
+    Plan::mesh(hosts).options(Options::new().ipv4_only())
+}
+
+fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    ensure!(
+        parts.iter().all(|part| text.contains(part)),
+        "{parts:?} are not all in: {text}"
+    );
+    Ok(())
+}
+
+/// Launches at a terminal until the output has all `parts`: on a busy machine, the command may end before the outcome
+/// is known. Leaves the host stopped.
+fn launch_shows(host: &Host, args: &str, parts: &[&str]) -> Result<()> {
+    let line = format!(
+        "weave-ctl launch --name {} --nickname {} {args}",
+        host.peer_name(),
+        host.name()
+    );
+    wait_for("the summary of launch", LIMIT, || {
+        let shown = host.at_terminal(&line)?.ok()?;
+        host.weave(&["reset"])?.ok()?;
+        contains_all(&shown, parts).map(Some)
+    })
+}
+
+#[test]
+fn launch_says_what_came_of_it() {
+    plan(3).test("summary", |lab: &Lab| {
+        let (first, second, new) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        let peer = first.address().to_string();
+        launch_shows(
+            new,
+            &peer,
+            &[
+                "has not joined",
+                "refuses connections",
+                "To do: launch weave on that host",
+            ],
+        )?;
+        first.launch(&[])?;
+        second.launch(&[&peer])?;
+        launch_shows(
+            new,
+            &peer,
+            &[
+                "one of 3 hosts",
+                "fast path (in the kernel) to h1, h2",
+                "Encryption: none",
+            ],
+        )?;
+        let with_password = format!("--password=kT3vX9qLm2ZpW7rB4yNc {peer}");
+        launch_shows(new, &with_password, &["has not joined", "password"])?;
+        launch_shows(
+            new,
+            &format!("{peer}:6790"),
+            &["does not answer", "allow TCP 6790"],
+        )?;
+        let _blocks = (lab.block_vxlan(new, first)?, lab.block_sleeve(new, first)?);
+        launch_shows(new, &peer, &["does not get through", "allow UDP 6783 and 6784"])
+    });
+}
+
+#[test]
+fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
+    plan(1).test("waits", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[NOBODY])?;
+        let reason = "the address range is not divided yet";
+        let container = host.container("c")?.id();
+        let shown = host.at_terminal(&format!("weave-ctl attach --timeout 5s {container}"))?;
+        ensure!(shown.code == 1, "{shown}");
+        contains_all(
+            &shown.stdout,
+            &["Waiting for an address", "No address after", reason],
+        )?;
+
+        wait_for("Docker's network", LIMIT, || {
+            engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
+        })?;
+        let proxy = format!("--host=unix://{}", host.run_dir().join("weave.sock").display());
+        let ways = [
+            vec!["run", "--net=weave", "box", "true"],
+            vec![&proxy, "run", "box", "true"],
+        ];
+        std::thread::scope(|scope| {
+            let runs = ways
+                .each_ref()
+                .map(|args| scope.spawn(|| engine.docker(args)?.fails_with(125)));
+            runs.into_iter().try_for_each(|run| {
+                contains_all(
+                    &run.join().map_err(|_| anyhow::anyhow!("panic"))??,
+                    &[reason, NOBODY],
+                )
+            })
+        })
+    });
+}
+
+#[test]
+fn a_terminal_gets_names_and_a_script_gets_the_output_of_weave_net() {
+    plan(2).test("terminal", |lab: &Lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        contains_all(
+            &host.at_terminal("weave-ctl status")?.stdout,
+            &["weave is not running on this host"],
+        )?;
+        contains_all(
+            &host.weave(&["status"])?.stderr,
+            &["weave container is not present"],
+        )?;
+
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        other.launch(&[&host.address().to_string()])?;
+        wait_for("Docker's network", LIMIT, || {
+            engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
+        })?;
+        engine.run_with("box", &["--net=weave", "--name=web"])?;
+        wait_for("the names of container and host", LIMIT, || {
+            let shown = other.at_terminal("weave-ctl status dns")?.ok()?;
+            contains_all(&shown, &["NAME ADDRESS CONTAINER HOST", " web h1"]).map(Some)
+        })?;
+        contains_all(&other.weave(&["status", "dns"])?.ok()?, &[&host.peer_name()])?;
+        contains_all(
+            &host.at_terminal("weave-ctl ps")?.ok()?,
+            &["CONTAINER ADDRESSES MAC LIMIT web 10."],
+        )?;
+        let listed = engine.weave(&["ps"])?.ok()?;
+        ensure!(
+            listed.starts_with("weave:expose ") && !listed.contains("web") && !listed.contains("::"),
+            "{listed}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn options_are_changed_and_a_change_that_fails_is_undone() {
+    plan(2).test("options", |lab: &Lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        contains_all(&host.weave(&["restart"])?.fails_with(1)?, &["not running"])?;
+        lab.launch_all(&["--password=kT3vX9qLm2ZpW7rB4yNc", "--no-fastdp", "--conn-limit=7"])?;
+        other.wait_connections(1, "established encrypted sleeve")?;
+        let limit = || Ok::<_, anyhow::Error>(host.report()?.process.unwrap_or_default().connection_limit);
+
+        // The password and the peers outlast a change. Sleeve does not, and the command says so.
+        let changed = host.weave(&["options", "set", "--conn-limit", "9"])?;
+        ensure!(changed.success() && limit()? == 9, "{changed}");
+        contains_all(&changed.stderr, &["uses sleeve", "h2"])?;
+        other.wait_connections(1, "established encrypted sleeve")?;
+        let saved = host.weave(&["options"])?.ok()?;
+        contains_all(&saved, &["--conn-limit=9", "--no-fastdp=true"])?;
+
+        // Wrong changes are refused before the daemon is touched.
+        let daemon = host.daemon_pids();
+        for wrong in [
+            "set --no-password",
+            "set --mtu=x",
+            "set --log-level=loud",
+            "set h2",
+            "unset --mtu",
+        ] {
+            host.exec(&["sh", "-c", &format!("weave-ctl options {wrong}")])?
+                .fails_with(1)?;
+        }
+        ensure!(host.daemon_pids() == daemon);
+
+        let failed = host
+            .weave(&["options", "set", "--weave-bridge=other"])?
+            .fails_with(1)?;
+        contains_all(&failed, &["runs with its previous options"])?;
+        ensure!(host.weave(&["options"])?.ok()? == saved && limit()? == 9);
+
+        host.weave(&["options", "unset", "--conn-limit"])?.ok()?;
+        ensure!(limit()? == 200);
+        contains_all(&host.weave(&["logs"])?.ok()?, &["INFO: ", "is encrypted"])?;
+        ensure!(host.weave(&["logs", "-n", "1"])?.ok()?.lines().count() == 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_daemon_in_another_pid_namespace_is_not_signalled() {
+    plan(1).test("pidns", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        // The new namespace contains only the command, so that a wrong signal could hit nothing.
+        let refused = host.exec(&["unshare", "--pid", "--fork", "--mount-proc", "weave-ctl", "stop"])?;
+        contains_all(&refused.fails_with(1)?, &["another PID namespace"])?;
+        host.report().map(drop)
+    });
+}

@@ -1,0 +1,182 @@
+//! Installation from the files of a release: the .deb on a host with systemd, `install.sh`, and the program alone.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use weave_tests::engine::need;
+use weave_tests::lab::{Host, Lab, Plan, netns};
+use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::release::Release;
+use weave_tests::systemd::Systemd;
+use weave_tests::traffic::Stream;
+
+/// Script that prints everything on a host that weave could have changed.
+const INVENTORY: &str = r"
+ip -o link | cut -d: -f2; ip route; ip rule; ip xfrm policy
+nft --stateless list ruleset
+find /etc/systemd /etc/default /usr/bin /usr/lib/systemd /usr/share/doc /usr/share/man /var/lib /run /sys/fs/bpf \
+    /opt/cni /etc/cni -iname '*weave*' 2>/dev/null | sort
+systemctl list-units --all --no-legend 'weave*'
+cat /proc/[0-9]*/comm 2>/dev/null | grep weave || true";
+
+/// Returns the process ID of the daemon, and checks that it runs the installed program.
+fn daemon(host: &Systemd<'_>) -> Result<String> {
+    let pid = host.property("weave", "MainPID")?;
+    host.sh(&format!("cmp /proc/{pid}/exe /usr/bin/weave-ctl"))?;
+    Ok(pid)
+}
+
+#[test]
+fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
+    Plan::mesh(2).test("deb", |lab: &Lab| {
+        let (host, other) = (Systemd::boot_without_weave(lab.host(1)?)?, lab.host(2)?);
+        for revision in [1, 2] {
+            let release = Release::make(other, "deb", revision)?;
+            fs::copy(
+                release.file(".deb")?,
+                host.file(&format!("/var/lib/{revision}.deb"))?,
+            )?;
+        }
+        let before = host.sh(INVENTORY)?;
+
+        // Installing opens no port, now or at the next boot.
+        host.sh("dpkg -i /var/lib/1.deb")?;
+        let listening = host.sh("ss -Hltun")?;
+        ensure!(listening.is_empty(), "{listening}");
+        for unit in ["weave.service", "weave-plugin.socket"] {
+            ensure!(host.property(unit, "UnitFileState")? == "disabled", "{unit}");
+        }
+
+        other.launch(&["--ipv6=false"])?;
+        host.sh(&format!(
+            "weave launch --nickname=packaged {}; weave cni install; weave expose",
+            other.address()
+        ))?;
+        host.sh("ip netns add near; weave attach netns:near")?;
+        let (_far, far_address) = other.attached("far")?;
+        other.wait_connections(1, "established fastdp")?;
+        let ping = |options: &str| format!("nsenter --net=/run/netns/near ping -n {options} {far_address}");
+        wait_for("a first answer", LIMIT, || host.sh(&ping("-c 1 -W 1")).map(Some))?;
+
+        // Each package restarts the daemon with its own program, while every ping is answered.
+        host.sh(&format!(
+            "systemd-run --unit=ping -p StandardOutput=file:/tmp/pings -p DefaultDependencies=no {}",
+            ping("-i 0.02")
+        ))?;
+        let answers = || host.sh("cat /tmp/pings");
+        for revision in [2, 1] {
+            let (old, count) = (daemon(&host)?, answers()?.lines().count());
+            host.sh(&format!("dpkg -i /var/lib/{revision}.deb"))?;
+            ensure!(
+                daemon(&host)? != old,
+                "the daemon of revision {revision} was not started"
+            );
+            other.wait_connections(1, "established fastdp")?;
+            wait_for("further answers", LIMIT, || {
+                Ok((answers()?.lines().count() > count + 100).then_some(()))
+            })?;
+        }
+        let log = answers()?;
+        let mut numbers: Vec<usize> = log
+            .lines()
+            .filter_map(|line| line.split("icmp_seq=").nth(1)?.split(" ttl").next()?.parse().ok())
+            .collect();
+        numbers.sort_unstable();
+        ensure!(
+            numbers.len() > 200 && numbers.iter().copied().eq(1..=numbers.len()),
+            "pings were lost:\n{log}"
+        );
+        ensure!(host.sh("weave options")?.contains("--nickname=packaged"));
+        host.sh("systemctl stop ping")?;
+
+        // A removal keeps the data, and a purge leaves nothing. apt purges in these two steps.
+        host.sh("dpkg --remove weave; test -e /var/lib/weave/weave.redb; dpkg --purge weave")?;
+        let after = host.sh(INVENTORY)?;
+        ensure!(after == before, "before:\n{before}\nafter:\n{after}");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_script_installs_a_download_and_refuses_a_changed_one() {
+    Plan::mesh(1).test("installsh", |lab: &Lab| {
+        let host = lab.host(1)?;
+        need("busybox")?;
+        let (release, elsewhere) = (Release::make(host, "archive", 1)?, tempfile::tempdir()?);
+        let (folder, prefix) = (
+            release.folder().display().to_string(),
+            elsewhere.path().join("prefix"),
+        );
+        host.sh(&format!("cd {folder}; sha256sum --check --strict SHA256SUMS"))?;
+        let server = host.spawn(&["busybox", "httpd", "-f", "-p", "127.0.0.1:8080", "-h", &folder])?;
+        wait_for("the server", LIMIT, || {
+            Ok(netns::listens(server.pid(), 8080).then_some(()))
+        })?;
+        let line = format!(
+            "sh -s -- --prefix {} --from http://127.0.0.1:8080 < {folder}/install.sh",
+            prefix.display()
+        );
+        let install = || host.exec(&["env", "no_proxy=127.0.0.1", "sh", "-c", &line]);
+
+        // One more byte leaves a valid archive, which only the checksum can tell from the right one.
+        let archive = release.file(".tar.gz")?;
+        let right = fs::read(&archive)?;
+        fs::write(&archive, [&right[..], &[0]].concat())?;
+        let refusal = install()?.fails_with(1)?;
+        ensure!(
+            refusal.contains("checksum") && !prefix.join("bin").exists(),
+            "{refusal}"
+        );
+
+        fs::write(&archive, right)?;
+        install()?.ok()?;
+        let version = host.sh(&format!("{}/bin/weave version --verbose", prefix.display()))?;
+        ensure!(version.contains("BPF compiler: rustc 1."), "{version}");
+        let unit = fs::read_to_string(prefix.join("lib/systemd/system/weave.service"))?;
+        ensure!(
+            unit.contains(&format!("ExecStart={}/bin/weave-ctl ", prefix.display())),
+            "{unit}"
+        );
+        Ok(())
+    });
+}
+
+/// Copies `weave-ctl` alone into a folder of the host, and returns its path.
+fn copy_program(host: &Host) -> Result<String> {
+    let path = host.run_dir().with_file_name("weave-ctl").display().to_string();
+    host.exec(&["strip", "-o", &path, &host.binary().display().to_string()])?
+        .ok()?;
+    Ok(path)
+}
+
+#[test]
+fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
+    Plan::mesh(2).test("replaced", |lab: &Lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        let program = copy_program(host)?;
+        let replace = format!("cp {program} {program}.new; mv {program}.new {program}");
+        other.launch(&["--ipv6=false"])?;
+        host.sh(&format!("{program} launch {}", other.address()))?;
+        let ((near, _), (far, address)) = (host.attached("near")?, other.attached("far")?);
+        other.wait_connections(1, "established fastdp")?;
+        near.wait_ping(address)?;
+        let is_current = || {
+            let pid = host.report()?.process.unwrap_or_default().pid;
+            let running = fs::read_link(format!("/proc/{pid}/exe"))?;
+            ensure!(running.as_os_str() == program.as_str(), "{}", running.display());
+            Ok(Some(()))
+        };
+
+        let stream = Stream::start(near.netns(), far.netns(), address)?;
+        stream.wait_more(50)?;
+        let restarted = host.sh(&format!("{replace}; {program} restart"))?;
+        ensure!(restarted.is_empty(), "{restarted}");
+        is_current()?;
+        stream.wait_more(50)?;
+        stream.finish()?;
+        other.wait_connections(1, "established fastdp")?;
+
+        host.sh(&format!("{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"))?;
+        wait_for("the supervisor to start the new program", LIMIT, is_current)
+    });
+}

@@ -1,0 +1,211 @@
+//! DNS client for `weave dns-lookup`.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::str::FromStr;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+use crate::wire::{self, Header, Reader, rcode};
+use crate::zone;
+
+/// Time limit for an answer, and number of attempts.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const ATTEMPTS: usize = 3;
+/// Maximum length of an answer over UDP, in bytes.
+const UDP_LIMIT: usize = 4096;
+
+/// Domain name in wire format.
+#[derive(Debug, Clone)]
+pub struct Name(Box<[u8]>);
+
+impl FromStr for Name {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let name = zone::wire(text).map(Self);
+        name.ok_or("it has at most 253 characters, and each part between dots 1 to 63")
+    }
+}
+
+/// Relevant parts of a response.
+struct Response {
+    flags: u16,
+    addresses: Vec<IpAddr>,
+}
+
+/// Returns the IPv4 addresses of a name, or its IPv6 addresses if there are none; no addresses if the name does not
+/// exist.
+///
+/// # Errors
+/// If the server does not answer, refuses or fails.
+pub async fn lookup(server: SocketAddr, name: &Name) -> io::Result<Vec<IpAddr>> {
+    match query(server, name, wire::A).await? {
+        addresses if addresses.is_empty() => query(server, name, wire::AAAA).await,
+        addresses => Ok(addresses),
+    }
+}
+
+/// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
+async fn query(server: SocketAddr, name: &Name, kind: u16) -> io::Result<Vec<IpAddr>> {
+    let (id, mut question) = (rand::random(), Vec::new());
+    wire::put_header(
+        &mut question,
+        Header {
+            id,
+            flags: wire::RD,
+            counts: [1, 0, 0, 0],
+        },
+    );
+    question.extend([&name.0[..], &kind.to_be_bytes(), &wire::IN.to_be_bytes()].concat());
+    let mut response = Err(io::ErrorKind::TimedOut.into());
+    for _ in 0..ATTEMPTS {
+        let result = timeout(TIMEOUT, over_udp(server, id, &question)).await;
+        response = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        if response.is_ok() {
+            break;
+        }
+    }
+    let mut response = response?;
+    if response.flags & wire::TC != 0 {
+        response = timeout(TIMEOUT, over_tcp(server, id, &question)).await??;
+    }
+    let failed = |why: &str| Err(io::Error::other(why));
+    match response.flags & wire::RCODE {
+        rcode::OK | rcode::NXDOMAIN => Ok(response.addresses),
+        rcode::REFUSED => failed("it refuses queries from this host's address (REFUSED)"),
+        rcode::SERVFAIL => {
+            failed("the name is outside its domain, and no other DNS server has answered (SERVFAIL)")
+        }
+        code => failed(&format!("it reports the error code {code}")),
+    }
+}
+
+async fn over_udp(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Response> {
+    let local: IpAddr = match server {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((local, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(question).await?;
+    let mut buffer = vec![0; UDP_LIMIT];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        if let Some(response) = parse(id, buffer.get(..length).unwrap_or_default()) {
+            return Ok(response);
+        }
+    }
+}
+
+async fn over_tcp(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Response> {
+    let mut stream = TcpStream::connect(server).await?;
+    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
+    stream
+        .write_all(&[&length.to_be_bytes(), question].concat())
+        .await?;
+    let mut buffer = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut buffer).await?;
+    parse(id, &buffer).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// Parses the response to the query with this ID; `None` for any other packet.
+fn parse(id: u16, bytes: &[u8]) -> Option<Response> {
+    let mut reader = Reader::new(bytes);
+    let header = reader
+        .header()
+        .filter(|header| header.id == id && header.flags & wire::QR != 0)?;
+    let [questions, answers, ..] = header.counts;
+    (0..questions).try_for_each(|_| reader.skip_question())?;
+    // A truncated response may end within a record.
+    let records = (0..answers).map_while(|_| reader.record());
+    let addresses = records.filter_map(|record| match record.kind {
+        wire::A => <[u8; 4]>::try_from(record.data).ok().map(IpAddr::from),
+        wire::AAAA => <[u8; 16]>::try_from(record.data).ok().map(IpAddr::from),
+        _ => None,
+    });
+    Some(Response {
+        flags: header.flags,
+        addresses: addresses.collect(),
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use hickory_proto::op::{Message, ResponseCode};
+    use hickory_proto::rr::rdata::A;
+    use hickory_proto::rr::{RData, Record};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// DNS server with three addresses for a name, of which only one fits into an answer over UDP.
+    fn reply(question: &[u8], whole: bool) -> Vec<u8> {
+        let sent = Message::from_vec(question).unwrap();
+        let query = sent.queries.first().unwrap();
+        let mut answer = Message::response(sent.metadata.id, sent.metadata.op_code);
+        answer.add_query(query.clone());
+        answer.metadata.truncation = !whole;
+        for last in 1..=if whole { 3 } else { 1 } {
+            let data = RData::A(A::new(10, 32, 0, last));
+            answer.add_answer(Record::from_rdata(query.name().clone(), 1, data));
+        }
+        answer.to_vec().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_truncated_answer_is_retried_over_tcp() {
+        // A port that is free for one transport may be in use for the other.
+        let (tcp, udp) = loop {
+            let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            match UdpSocket::bind(tcp.local_addr().unwrap()).await {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+                udp => break (tcp, udp.unwrap()),
+            }
+        };
+        let server = udp.local_addr().unwrap();
+        tokio::spawn(async move {
+            let mut buffer = [0; 512];
+            let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
+            // A packet that is not the response comes first.
+            udp.send_to(b"noise", from).await.unwrap();
+            udp.send_to(&reply(&buffer[..length], false), from).await.unwrap();
+        });
+        tokio::spawn(async move {
+            let (mut stream, _) = tcp.accept().await.unwrap();
+            let mut question = vec![0; stream.read_u16().await.unwrap().into()];
+            stream.read_exact(&mut question).await.unwrap();
+            let answer = reply(&question, true);
+            stream.write_u16(answer.len().try_into().unwrap()).await.unwrap();
+            stream.write_all(&answer).await.unwrap();
+        });
+        let found = lookup(server, &"web".parse().unwrap()).await.unwrap();
+        assert_eq!(found, [1, 2, 3].map(|last| Ipv4Addr::new(10, 32, 0, last)));
+    }
+
+    #[tokio::test]
+    async fn only_a_name_that_does_not_exist_has_no_addresses() {
+        let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let name = "web".parse().unwrap();
+        for (code, is_error) in [
+            (ResponseCode::NXDomain, false),
+            (ResponseCode::Refused, true),
+            (ResponseCode::ServFail, true),
+            (ResponseCode::NotImp, true),
+        ] {
+            let serve = async {
+                let mut buffer = [0; 512];
+                let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
+                let sent = Message::from_vec(&buffer[..length]).unwrap().metadata;
+                let answer = Message::error_msg(sent.id, sent.op_code, code);
+                udp.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+            };
+            let (found, ()) = tokio::join!(query(udp.local_addr().unwrap(), &name, wire::A), serve);
+            assert_eq!(found.is_err(), is_error, "{code}");
+        }
+    }
+}

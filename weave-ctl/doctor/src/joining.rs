@@ -1,0 +1,179 @@
+//! Result of `weave launch`, for a person who waits for it.
+
+use std::collections::BTreeMap;
+
+use weave_report::{Connection, Report, State};
+
+use super::{Finding, HostFacts, Names, Severity, View, connections, list, ring};
+
+/// Findings of `doctor` that [`unreached`] replaces by shorter ones.
+const UNREACHED: [&str; 2] = ["target-unreachable", "peers-lost"];
+
+/// State of a host that has just been launched.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Joining {
+    /// Whether waiting longer is unlikely to change the text.
+    pub is_settled: bool,
+    /// Lines about hosts, path and encryption, or about what is wrong, and the next step.
+    pub text: String,
+}
+
+/// Describes the connections of a new daemon.
+#[must_use]
+pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
+    let router = &report.router;
+    let view = View {
+        report,
+        facts,
+        names: Names::new(report),
+    };
+    let in_state = |state| router.connections.iter().filter(move |one| one.state == state);
+    let established: Vec<&Connection> = in_state(State::Established).collect();
+    let mut problems = [connections::check(&view), ring::check(&view)].concat();
+    problems.retain(|finding| {
+        finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
+    });
+    for finding in problems
+        .iter_mut()
+        .filter(|finding| finding.id == "password-differs")
+    {
+        // The reason says the same as the error, in fewer words.
+        let address = finding.what.split(": ").next().unwrap_or_default();
+        finding.what = format!("{address} does not accept this host");
+    }
+    problems.extend(router.connections.iter().filter_map(unreached));
+    if established.is_empty() && problems.is_empty() {
+        let failed = router
+            .connections
+            .iter()
+            .filter_map(|one| Some((one, one.attempt.as_ref()?)));
+        let failed = failed.filter(|(_, attempt)| !attempt.error.contains("ourself"));
+        problems.extend(
+            failed.map(|(one, attempt)| {
+                Finding::problem("failed", format!("{}: {}", one.address, attempt.error))
+            }),
+        );
+    }
+    problems.extend(in_state(State::Pending).map(|one| {
+        Finding::problem(
+            "pending",
+            format!(
+                "{} answers over TCP, but container traffic does not get through",
+                one.address
+            ),
+        )
+        .run(connections::allow_udp(router.port))
+    }));
+    let is_alone = router.connections.is_empty() && router.targets.is_empty();
+    let mut lines = vec![match established.len() {
+        0 if is_alone => format!("weave runs on {}, the only host so far.", router.nick_name),
+        0 => format!(
+            "weave runs on {}, but has not joined a network. It keeps trying.",
+            router.nick_name
+        ),
+        _ => format!(
+            "Joined: {} is one of {} hosts.",
+            router.nick_name,
+            router.peers.len()
+        ),
+    }];
+    for ((path, reason), hosts) in paths(&established) {
+        lines.push(format!("  Path:       {path} to {}", list(&hosts)));
+        lines.extend(reason.map(|reason| format!("              because {reason}")));
+    }
+    lines.push(format!("  Encryption: {}", encryption(report, &established)));
+    for problem in &problems {
+        let why = Some(problem.why).filter(|why| !why.is_empty());
+        lines.push(format!("  Problem:    {}", problem.what));
+        lines.extend(why.map(|why| format!("              {why}")));
+        lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
+    }
+    let password = if router.encryption {
+        ", with the same password"
+    } else {
+        ""
+    };
+    lines.push(match established.len() {
+        _ if !problems.is_empty() => "Next: 'weave doctor' checks again.".to_owned(),
+        0 => format!("Next: on another host, run 'weave launch ADDRESS_OF_THIS_HOST'{password}."),
+        // The proxy runs only where Docker does.
+        _ if report.plugin.is_some() && report.proxy.is_some() => {
+            "Next: docker run --net=weave --name NAME IMAGE".to_owned()
+        }
+        _ => "Next: weave attach CONTAINER".to_owned(),
+    });
+    let is_changing = in_state(State::Connecting)
+        .chain(in_state(State::Pending))
+        .next()
+        .is_some()
+        || established.iter().any(|one| may_become_faster(one));
+    Joining {
+        is_settled: !is_changing
+            && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
+        text: lines.join("\n") + "\n",
+    }
+}
+
+/// Explains a connection that has not got as far as the handshake.
+fn unreached(connection: &Connection) -> Option<Finding> {
+    let (host, port) = connection.address.rsplit_once(':')?;
+    let error = connection.attempt.as_ref().map_or("", |attempt| &attempt.error);
+    let (what, step) = if error.contains("connection refused") {
+        (
+            format!("{host} refuses connections at TCP port {port}"),
+            format!("launch weave on that host, or allow TCP {port} in its firewall"),
+        )
+    } else if error.starts_with("dial ") || connection.state == State::Connecting {
+        (
+            format!("{host} does not answer at TCP port {port}"),
+            format!("check the address, and allow TCP {port} in the firewalls between the hosts"),
+        )
+    } else {
+        return None;
+    };
+    Some(Finding::problem("unreached", what).run(step))
+}
+
+/// Returns whether a connection is on sleeve only because the fast path has not answered yet.
+fn may_become_faster(connection: &Connection) -> bool {
+    let reason = connection
+        .remote
+        .as_ref()
+        .and_then(|remote| remote.fallback.as_deref());
+    connection.overlay() == Some("sleeve")
+        && reason.is_none_or(|reason| reason.contains(" yet") || reason.contains("no keys"))
+}
+
+/// Returns the names of the neighbours by the path to them, and by the reason why it is not the fast one.
+fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&'a str>), Vec<String>> {
+    let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for remote in established.iter().filter_map(|one| one.remote.as_ref()) {
+        let path = if remote.overlay == "sleeve" {
+            "sleeve (in userspace, slower)"
+        } else {
+            "fast path (in the kernel)"
+        };
+        paths
+            .entry((path, remote.fallback.as_deref()))
+            .or_default()
+            .push(remote.nick_name.clone());
+    }
+    paths
+}
+
+fn encryption(report: &Report, established: &[&Connection]) -> String {
+    let plain = established
+        .iter()
+        .filter(|one| one.info.starts_with("unencrypted"));
+    let plain: Vec<String> = plain
+        .filter_map(|one| Some(one.remote.as_ref()?.nick_name.clone()))
+        .collect();
+    match report.router.encryption {
+        false => format!(
+            "none. Without a password, everyone who reaches TCP {} can join",
+            report.router.port
+        ),
+        true if plain.is_empty() => "on".to_owned(),
+        true => format!("on, except to hosts in trusted subnets: {}", list(&plain)),
+    }
+}

@@ -1,0 +1,58 @@
+//! `weave logs` (cli.md 4.15): the daemon's log, from the journal or from its file.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use weave_daemon::lock::Lock;
+
+use super::restart::systemd;
+use super::{Context, Failure, Outcome};
+
+/// Print the daemon's log
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  weave logs\n  weave logs -f -n 20")]
+pub(crate) struct LogsArgs {
+    /// Go on printing new lines, until Ctrl-C
+    #[arg(short, long)]
+    follow: bool,
+    /// Begin with the last COUNT lines [default: all]
+    #[arg(short = 'n', long, value_name = "COUNT")]
+    lines: Option<u32>,
+}
+
+pub(super) fn logs(args: &LogsArgs, context: &Context) -> Outcome {
+    let (paths, file) = (&context.env.paths, context.env.paths.log());
+    let daemon = Lock::holder(&paths.run_dir);
+    let is_service = daemon.map_or(systemd::is_init() && !file.exists(), systemd::runs);
+    let lines = |all: &str| args.lines.map_or(all.to_owned(), |count| count.to_string());
+    let mut reader = if is_service {
+        // Other users would get an empty journal and no error.
+        super::need_root()?;
+        let mut journal = systemd::journal();
+        journal
+            .arg(format!("--lines={}", lines("all")))
+            .args(args.follow.then_some("--follow"));
+        journal
+    } else if file.exists() {
+        let mut tail = Command::new("tail");
+        tail.args(["-n", &lines("+1")])
+            .args(args.follow.then_some("-F"))
+            .arg(file);
+        tail
+    } else {
+        return Err(Failure::new(
+            1,
+            match daemon {
+                Some(_) => {
+                    "the daemon runs in the foreground, and logs to its standard error: see 'docker logs' or 'kubectl logs'"
+                }
+                None => "there is no log, because weave has not run since this host has booted or was reset",
+            },
+        ));
+    };
+    let error = reader.exec();
+    Err(Failure::new(
+        1,
+        format!("cannot run {}: {error}", reader.get_program().display()),
+    ))
+}

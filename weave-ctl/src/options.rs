@@ -1,0 +1,136 @@
+//! `weave options` (cli.md 4.15): shows and changes the options that `weave launch` has saved.
+
+use super::launch::saved::{self, IPV6_PREFIX, NO_PREFIX, NOT_SAVED, Values};
+use super::restart::Running;
+use super::terminal::Terminal;
+use super::{Command, Context, Failure, Outcome, launch, need_root, note, out};
+
+/// Show and change the options with which this host was launched
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Without a command, the saved options are printed, one per line. A change restarts the daemon like\n\
+    'weave restart'. If the daemon does not start with the new options, it gets the old ones again.\n\n\
+    Examples:\n  weave options\n  weave options set --log-level=debug --ipv6\n  weave options unset --log-level"
+)]
+pub(crate) struct OptionsArgs {
+    #[command(subcommand)]
+    change: Option<Change>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Change {
+    /// Add or replace options
+    Set {
+        /// Options as for 'weave launch'
+        #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        options: Vec<String>,
+    },
+    /// Return options to their defaults
+    Unset {
+        /// Names of options
+        #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        names: Vec<String>,
+    },
+}
+
+pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
+    need_root()?;
+    let paths = &context.env.paths;
+    let old = saved::read(paths)?
+        .ok_or_else(|| refused("no options are saved, because this host has not been launched"))?;
+    let Some(change) = args.change else {
+        out(&words(&old).map(|word| word + "\n").collect::<String>());
+        return Ok(());
+    };
+    let new = changed(old.clone(), change)?;
+    launch::checked(parse(words(&new).collect())?, &context.env)?;
+    let running = Running::find(context)?;
+    if matches!(running, Running::Service) {
+        return Err(refused(
+            "the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'",
+        ));
+    }
+    let apply = |values| {
+        saved::write(paths, values).map_err(|error| refused(format!("cannot save the options: {error}")))?;
+        running.replace(context)
+    };
+    if let Err(failure) = apply(&new) {
+        failure.print();
+        note("Going back to the previous options...");
+        apply(&old)?;
+        return Err(refused("weave runs with its previous options."));
+    }
+    if Terminal::from_process().is_terminal {
+        out(&format!(
+            "weave has restarted with {}\n",
+            words(&new).collect::<Vec<_>>().join(" ")
+        ));
+    }
+    Ok(())
+}
+
+fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
+    match change {
+        Change::Set { options } => {
+            let names = options.iter().filter(|word| word.starts_with('-'));
+            names
+                .map(|word| word.split('=').next().unwrap_or_default())
+                .try_for_each(check_changeable)?;
+            let args = parse(options)?;
+            if args.has_peers() {
+                return Err(refused(
+                    "peers are not options: use 'weave connect' and 'weave forget'. A switch takes its value after '='",
+                ));
+            }
+            args.other.notes.iter().for_each(|line| note(line));
+            args.other.refused.map_or(Ok(()), |why| Err(refused(why)))?;
+            values.extend(args.given);
+        }
+        Change::Unset { names } => {
+            for name in names {
+                let name = if name.starts_with('-') {
+                    name
+                } else {
+                    format!("--{name}")
+                };
+                check_changeable(&name)?;
+                if ["--ipv6", IPV6_PREFIX].contains(&name.as_str()) {
+                    values.insert(IPV6_PREFIX.to_owned(), vec![NO_PREFIX.to_owned()]);
+                } else if values.remove(&name).is_none() {
+                    return Err(refused(format!(
+                        "{name} is not set; 'weave options' lists the options that are"
+                    )));
+                }
+            }
+        }
+    }
+    Ok(values)
+}
+
+fn check_changeable(name: &str) -> Outcome {
+    let why = match name {
+        _ if name.contains("password") => "use 'weave password change', or 'weave stop' and 'weave launch'",
+        "--data-dir" | "--name" => "this host would lose its addresses; run 'weave reset' and launch anew",
+        _ if NOT_SAVED.contains(&name) => "it concerns one launch only",
+        _ => return Ok(()),
+    };
+    Err(refused(format!("{name} cannot be changed here: {why}")))
+}
+
+fn parse(options: Vec<String>) -> Result<launch::LaunchArgs, Failure> {
+    match crate::parse(&[vec!["launch".to_owned()], options].concat())? {
+        Command::Launch(args) => Ok(*args),
+        _ => Err(Failure::silent(1)),
+    }
+}
+
+/// Returns the options as arguments of `weave launch`.
+fn words(values: &Values) -> impl Iterator<Item = String> {
+    values
+        .iter()
+        .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}={value}")))
+}
+
+fn refused(why: impl Into<String>) -> Failure {
+    Failure::new(1, why)
+}

@@ -1,0 +1,140 @@
+//! `weave restart` (cli.md 4.15): replaces the daemon by one of this program, while the fast path goes on.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::process::{Command, Stdio};
+
+use super::{DETACHED, systemd};
+use crate::client::NOT_RUNNING;
+use crate::launch::{RUNNING, saved};
+use crate::terminal::Terminal;
+use crate::{Context, Failure, Outcome, block_on, need_root, out, stop};
+
+/// Variables through which systemd talks to one process.
+const OF_SYSTEMD: [&str; 5] = [
+    "NOTIFY_SOCKET",
+    "LISTEN_PID",
+    "LISTEN_FDS",
+    "LISTEN_FDNAMES",
+    "JOURNAL_STREAM",
+];
+/// Number of attempts: a call of Docker may start the old service again before the new one starts.
+const ATTEMPTS: usize = 3;
+
+/// Restart the daemon; traffic on the fast path goes on meanwhile
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The new daemon runs this program, with the options, the password and the peers of the old one. Traffic on\n\
+    sleeve and WeaveDNS pause meanwhile. Packages run this command when they are upgraded.\n\n\
+    Example:\n  weave restart"
+)]
+pub(crate) struct RestartArgs {
+    #[arg(hide = true)]
+    container: Option<String>,
+}
+
+pub(crate) fn restart(args: &RestartArgs, context: &Context) -> Outcome {
+    if let Some(name) = &args.container {
+        // Weave Net 1 restarted containers with this command.
+        let text = format!(
+            "'weave restart' restarts the daemon, and takes no arguments. For a container: docker restart {name}"
+        );
+        return Err(Failure::new(1, text));
+    }
+    Running::find(context)?.replace(context)?;
+    if Terminal::from_process().is_terminal {
+        out(&format!("weave {} has restarted.\n", weave_types::VERSION));
+    }
+    Ok(())
+}
+
+/// Running daemon, by the way in which it was started.
+pub(crate) enum Running {
+    /// By `weave launch`, with this environment.
+    Launched(Vec<(OsString, OsString)>),
+    /// By systemd, with the options in `/etc/default/weave`.
+    Service,
+}
+
+impl Running {
+    /// Finds the daemon.
+    ///
+    /// # Errors
+    /// If there is none, or only its parent can start it again.
+    pub(crate) fn find(context: &Context) -> Result<Self, Failure> {
+        need_root()?;
+        let pid =
+            stop::own_daemon(&context.env.paths.run_dir)?.ok_or_else(|| Failure::new(1, NOT_RUNNING))?;
+        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        let variable = |text: &[u8]| {
+            let mut parts = text
+                .splitn(2, |byte| *byte == b'=')
+                .map(|part| OsStr::from_bytes(part).to_owned());
+            Some((parts.next()?, parts.next()?))
+        };
+        let environment: Vec<_> = environment
+            .split(|byte| *byte == 0)
+            .filter_map(variable)
+            .collect();
+        if environment.iter().any(|(name, _)| name == DETACHED) {
+            return match saved::read(&context.env.paths)? {
+                Some(_) => Ok(Self::Launched(environment)),
+                None => Err(Failure::new(
+                    1,
+                    "the options of the daemon were not saved: run 'weave stop --keep-traffic', then 'weave launch' with its options",
+                )),
+            };
+        }
+        match systemd::runs(pid) {
+            true => Ok(Self::Service),
+            false => Err(Failure::new(
+                1,
+                "the daemon runs in the foreground of another program: restart it there",
+            )),
+        }
+    }
+
+    /// Ends the daemon, if it still runs, and starts a new one with the saved options.
+    pub(crate) fn replace(&self, context: &Context) -> Outcome {
+        let mut outcome = Ok(());
+        for _ in 0..ATTEMPTS {
+            block_on(stop::keeping_traffic(context))?;
+            outcome = match self {
+                Self::Launched(environment) => resume(environment),
+                Self::Service => systemd::start_again()
+                    .map_err(|error| Failure::new(1, format!("{error}\n'weave logs' shows the reason."))),
+            };
+            if !outcome.as_ref().is_err_and(|failure| failure.code == RUNNING) {
+                break;
+            }
+        }
+        outcome
+    }
+}
+
+/// Runs `weave launch --resume` in the environment of the old daemon, which may differ from that of this shell.
+fn resume(environment: &[(OsString, OsString)]) -> Outcome {
+    // These variables are among the saved options, which may have been changed since.
+    let is_option = |name: &OsString| saved::VARIABLES.iter().any(|(variable, _)| name == variable);
+    let is_kept = |name: &OsString| {
+        name != DETACHED && !is_option(name) && !OF_SYSTEMD.iter().any(|other| name == other)
+    };
+    let status = std::env::current_exe().and_then(|program| {
+        let mut launch = Command::new(program);
+        launch
+            .args(["--local", "launch", "--resume"])
+            .current_dir("/")
+            .env_clear();
+        launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
+        launch.stdout(Stdio::null()).status()
+    });
+    match status
+        .map_err(|error| Failure::new(1, format!("cannot start the daemon: {error}")))?
+        .code()
+    {
+        Some(0) => Ok(()),
+        Some(code) if code == i32::from(RUNNING) => Err(Failure::silent(RUNNING)),
+        _ => Err(Failure::new(1, "The new daemon has not started.")),
+    }
+}

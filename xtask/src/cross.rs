@@ -1,0 +1,64 @@
+//! Builds for an architecture that may differ from that of this host.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::setup;
+use crate::shell::{cargo, output_of};
+use crate::vm::Arch;
+
+/// Returns the name of Rust's target for an architecture.
+pub fn triple(arch: Arch) -> String {
+    format!("{}-unknown-linux-gnu", arch.processor())
+}
+
+fn c_compiler(arch: Arch) -> String {
+    format!("{}-linux-gnu-gcc", arch.processor())
+}
+
+fn has_standard_library(arch: Arch) -> bool {
+    let library = output_of("rustc", &["--print", "target-libdir", "--target", &triple(arch)]);
+    library.is_some_and(|folder| Path::new(&folder).exists())
+}
+
+/// Installs the C compiler and the libraries for an architecture.
+pub fn set_up(arch: Arch) -> Result<()> {
+    if arch == Arch::HOST {
+        return Ok(());
+    }
+    if !has_standard_library(arch) {
+        setup::rustup(&["target", "add", &triple(arch)]);
+    }
+    let processor = arch.processor();
+    setup::need(&[
+        (
+            &c_compiler(arch),
+            &format!("gcc-{}-linux-gnu", processor.replace('_', "-")),
+        ),
+        (
+            &format!("/usr/{processor}-linux-gnu/lib/libc.so"),
+            &format!("libc6-dev-{arch}-cross"),
+        ),
+    ])
+}
+
+/// Returns the command `cargo SUBCOMMAND --target …`, whose output is in `target/TRIPLE`.
+pub fn cargo_for(arch: Arch, subcommand: &str) -> Command {
+    let (mut command, triple) = (cargo(), triple(arch));
+    command.args([subcommand, "--target", &triple]);
+    if arch != Arch::HOST {
+        command.args([
+            "--config",
+            &format!("target.{triple}.linker={:?}", c_compiler(arch)),
+        ]);
+    }
+    if !has_standard_library(arch) {
+        // The standard library is then built from the source that the BPF programs need anyway.
+        command
+            .arg("-Zbuild-std=std,panic_abort")
+            .env("RUSTC_BOOTSTRAP", "1");
+    }
+    command
+}

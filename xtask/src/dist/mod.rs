@@ -1,0 +1,240 @@
+//! `cargo xtask dist` and `cargo xtask install`: the files of a release (docs/install.md).
+
+mod licences;
+mod packages;
+mod place;
+mod tree;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+pub use packages::cargo_deb;
+use place::Place;
+use weave_image::{sha256, tar};
+
+use crate::build;
+use crate::shell::{as_root, heading, root, run as run_command, target};
+use crate::vm::{Arch, Archive};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Maximum size of a released `weave-ctl`, in bytes.
+const MAX_SIZE: u64 = 25_000_000;
+/// Debian release from which the image has its tools.
+const IMAGE_SUITE: &str = "bookworm";
+
+/// Options of `cargo xtask dist`.
+#[derive(Debug, Default, clap::Args)]
+#[command(
+    after_help = "Examples:\n  cargo xtask dist\n  cargo xtask dist --arch amd64 deb image\n  \
+    cargo xtask dist --place https://example.org/weave"
+)]
+pub struct Arguments {
+    /// Kinds of files [default: all]
+    kinds: Vec<Kind>,
+    /// Architectures [default: amd64,arm64]
+    #[arg(long, value_delimiter = ',')]
+    arch: Vec<Arch>,
+    /// Address at which downloads and images will be published; install.sh, chart and manifest then refer to it
+    #[arg(long, value_name = "URL")]
+    place: Option<Place>,
+    /// Folder for the files [default: target/dist]
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// Package this program instead of a release build, without the checks of a release
+    #[arg(long, hide = true)]
+    program: Option<PathBuf>,
+    /// Revision of the .deb and the .rpm
+    #[arg(long, value_name = "NUMBER")]
+    revision: Option<u32>,
+}
+
+/// Kind of file in a release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Kind {
+    /// The program, its units, manual pages and completions, and install.sh
+    Archive,
+    Deb,
+    Rpm,
+    /// Container image in the OCI layout
+    Image,
+    /// Docker's managed plugin, for swarm mode
+    Plugin,
+    /// Helm chart and manifest
+    Chart,
+}
+
+/// Builds the files of a release.
+pub fn run(arguments: &Arguments) -> Result<()> {
+    let out = std::path::absolute(arguments.out.clone().unwrap_or_else(|| target().join("dist")))?;
+    if arguments.out.is_none() {
+        let _missing = fs::remove_dir_all(&out);
+    }
+    let work = out.join("work");
+    fs::create_dir_all(&work)?;
+    ensure!(fs::read_dir(&out)?.count() == 1, "{} is not empty", out.display());
+    let made = make(arguments, &work, &out);
+    fs::remove_dir_all(&work)?;
+    made?;
+    heading(&out.display().to_string());
+    let mut files = fs::read_dir(&out)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<Result<Vec<_>>>()?;
+    files.sort();
+    let mut sums = String::new();
+    for file in files {
+        let name = file.file_name().unwrap_or_default().display();
+        println!("{:>8.1} MB  {name}", fs::metadata(&file)?.len() as f64 / 1e6);
+        sums += &format!("{}  {name}\n", sha256(&file)?);
+    }
+    Ok(fs::write(out.join("SHA256SUMS"), sums)?)
+}
+
+fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
+    let wants = |kind| arguments.kinds.is_empty() || arguments.kinds.contains(&kind);
+    let place = arguments.place.clone().unwrap_or_default();
+    let program_for = |arch| {
+        arguments
+            .program
+            .clone()
+            .map_or_else(|| checked_release(arch), Ok)
+    };
+    let notices = licences::notices()?;
+    fs::write(out.join("THIRD-PARTY-LICENSES.txt"), &notices)?;
+    let mut archives = String::new();
+    for arch in Arch::value_variants().iter().copied() {
+        if !arguments.arch.is_empty() && !arguments.arch.contains(&arch) {
+            continue;
+        }
+        heading(&format!("Release for {arch}"));
+        let (program, folder) = (program_for(arch)?, work.join(arch.to_string()));
+        let files = tree::Sources {
+            program: &program,
+            generator: &program_for(Arch::HOST)?,
+            notices: &notices,
+        };
+        let name = format!("weave-{VERSION}-linux-{arch}");
+        if wants(Kind::Archive) {
+            files.write(&folder.join(&name), "/usr/local")?;
+            let archive = out.join(format!("{name}.tar.gz"));
+            tar(&folder, &[&name], &archive)?;
+            archives += &format!("{}  {name}.tar.gz\n", sha256(&archive)?);
+        }
+        let package = packages::Package {
+            folder: folder.join("package"),
+            arch,
+            revision: arguments.revision.unwrap_or(1),
+        };
+        if wants(Kind::Deb) || wants(Kind::Rpm) {
+            package.prepare(&files)?;
+        }
+        if wants(Kind::Deb) {
+            package.deb(out, arguments.program.is_none())?;
+        }
+        if wants(Kind::Rpm) {
+            package.rpm(out)?;
+        }
+        let (plugin, rootfs) = (folder.join("weave-plugin"), folder.join("weave-plugin/rootfs"));
+        if wants(Kind::Image) || wants(Kind::Plugin) {
+            root_file_system(&rootfs, &files, arch, work)?;
+        }
+        if wants(Kind::Image) {
+            let to = out.join(format!("weave-{VERSION}-image-{arch}.tar"));
+            weave_image::archive(
+                &rootfs,
+                &place.image,
+                &arch.to_string(),
+                &weave_image::weave_container(),
+                &to,
+            )?;
+        }
+        if wants(Kind::Plugin) {
+            weave_image::add_plugin_config(&plugin)?;
+            tar(
+                &folder,
+                &["weave-plugin"],
+                &out.join(format!("weave-{VERSION}-plugin-{arch}.tar.gz")),
+            )?;
+        }
+    }
+    if wants(Kind::Archive) {
+        let script = template("install.sh")?.replace("@URL@", &place.downloads);
+        fs::write(
+            out.join("install.sh"),
+            script.replace("@CHECKSUMS@", archives.trim_end()),
+        )?;
+    }
+    if wants(Kind::Chart) {
+        chart(&place, work, out)?;
+    }
+    Ok(())
+}
+
+/// Builds the program of a release, and checks its size.
+fn checked_release(arch: Arch) -> Result<PathBuf> {
+    let program = build::release(arch)?;
+    let size = fs::metadata(&program)?.len();
+    ensure!(
+        size <= MAX_SIZE,
+        "{} has {size} bytes, more than {MAX_SIZE}",
+        program.display()
+    );
+    Ok(program)
+}
+
+/// Reads a file in `contrib/packaging`, and fills in the version.
+fn template(name: &str) -> Result<String> {
+    let path = root().join("contrib/packaging").join(name);
+    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    Ok(text.replace("@VERSION@", VERSION))
+}
+
+/// Creates the files of the image: the program, and Debian's packages of the tools that it runs.
+fn root_file_system(folder: &Path, files: &tree::Sources<'_>, arch: Arch, work: &Path) -> Result<()> {
+    let debian = Archive::open(work, arch, &[IMAGE_SUITE, &format!("{IMAGE_SUITE}-security")])?;
+    debian.download_with_dependencies(&weave_image::PACKAGES, false)?;
+    debian.unpack(
+        folder,
+        &["./usr/share/man", "./usr/share/locale", "*/gconv", "*/changelog*"],
+    )?;
+    weave_image::add_program(folder, files.program)?;
+    files.write_licences(&folder.join("usr/share/doc/weave"))
+}
+
+/// Writes the Helm chart and the manifest, with the name of the image.
+fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
+    let source = root().join("contrib/kubernetes");
+    let copy = |name: &str, to: PathBuf| -> Result<()> {
+        let text = fs::read_to_string(source.join(name))?;
+        tree::write_file(&to, text.replace(&Place::default().image, &place.image), 0o644)
+    };
+    for name in ["Chart.yaml", "values.yaml", "templates/weave.yaml"] {
+        copy(&format!("chart/{name}"), work.join("weave").join(name))?;
+    }
+    tar(work, &["weave"], &out.join(format!("weave-{VERSION}.tgz")))?;
+    copy("weave.yaml", out.join("weave-kubernetes.yaml"))
+}
+
+/// Builds a release for this machine, and installs it below `prefix` by `install.sh`.
+pub fn install(prefix: &Path) -> Result<()> {
+    let out = target().join("install");
+    let _missing = fs::remove_dir_all(&out);
+    run(&Arguments {
+        kinds: vec![Kind::Archive],
+        arch: vec![Arch::HOST],
+        out: Some(out.clone()),
+        ..Arguments::default()
+    })?;
+    let probe = prefix.join(".weave-install");
+    let is_writable = fs::create_dir_all(&probe)
+        .and_then(|()| fs::remove_dir(&probe))
+        .is_ok();
+    let mut shell = if is_writable {
+        Command::new("sh")
+    } else {
+        as_root("sh")?
+    };
+    run_command(shell.arg(out.join("install.sh")).arg("--prefix").arg(prefix))
+}

@@ -1,0 +1,76 @@
+//! Files of an installation, as archive, .deb and .rpm contain them.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::shell::{output_of, root, run};
+
+const UNITS: [&str; 2] = ["weave.service", "weave-plugin.socket"];
+/// Shells, each with the path of a completion file below `share`.
+const COMPLETIONS: [(&str, &str); 5] = [
+    ("bash", "bash-completion/completions/weave"),
+    ("bash", "bash-completion/completions/weave-ctl"),
+    ("zsh", "zsh/vendor-completions/_weave"),
+    ("fish", "fish/vendor_completions.d/weave.fish"),
+    ("fish", "fish/vendor_completions.d/weave-ctl.fish"),
+];
+
+/// Inputs of an installation.
+pub struct Sources<'a> {
+    /// `weave-ctl` for the hosts.
+    pub program: &'a Path,
+    /// `weave-ctl` for this machine, which writes the manual pages and the completions.
+    pub generator: &'a Path,
+    /// Licences of the contained crates.
+    pub notices: &'a str,
+}
+
+impl Sources<'_> {
+    /// Writes all files into `folder`, for an installation at `prefix`.
+    pub fn write(&self, folder: &Path, prefix: &str) -> Result<()> {
+        write_file(&folder.join("bin/weave-ctl"), fs::read(self.program)?, 0o755)?;
+        for unit in UNITS {
+            let text = fs::read_to_string(root().join("contrib/systemd").join(unit))?;
+            write_file(
+                &folder.join("lib/systemd/system").join(unit),
+                text.replace("/usr/local", prefix),
+                0o644,
+            )?;
+        }
+        for (shell, file) in COMPLETIONS {
+            let script = output_of(self.generator, &["completion", shell])
+                .context("weave-ctl writes no completions")?;
+            write_file(&folder.join("share").join(file), script + "\n", 0o644)?;
+        }
+        let manual = folder.join("share/man/man1");
+        fs::create_dir_all(&manual)?;
+        run(Command::new(self.generator).arg("man").arg(&manual))?;
+        // TeX has a program `weave`, too.
+        fs::rename(manual.join("weave.1"), manual.join("weave-ctl.1"))?;
+        let documents = folder.join("share/doc/weave");
+        write_file(
+            &documents.join("getting-started.md"),
+            fs::read(root().join("docs/getting-started.md"))?,
+            0o644,
+        )?;
+        self.write_licences(&documents)?;
+        run(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(folder))
+    }
+
+    /// Writes the licences of weave and of its parts into a folder.
+    pub fn write_licences(&self, folder: &Path) -> Result<()> {
+        write_file(&folder.join("LICENSE"), fs::read(root().join("LICENSE"))?, 0o644)?;
+        write_file(&folder.join("THIRD-PARTY-LICENSES.txt"), self.notices, 0o644)
+    }
+}
+
+/// Writes a file with these permissions, and creates its folder.
+pub fn write_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<()> {
+    fs::create_dir_all(path.parent().context("the file has no folder")?)?;
+    fs::write(path, content).with_context(|| path.display().to_string())?;
+    Ok(fs::set_permissions(path, Permissions::from_mode(mode))?)
+}
