@@ -1,9 +1,11 @@
 //! Commands of the first minutes with weave: their output at a terminal, their reasons for waiting, and the options of a
 //! host.
 
+use std::net::TcpListener;
+
 use anyhow::{Result, ensure};
 use weave_tests::engine::Engine;
-use weave_tests::lab::{Host, Lab, Options, Plan};
+use weave_tests::lab::{Block, Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Address on the hosts' network that nobody has.
@@ -69,6 +71,12 @@ fn launch_says_what_came_of_it() {
             &format!("{peer}:6790"),
             &["does not answer", "allow TCP 6790"],
         )?;
+        let inbound = [
+            lab.block_one_way(first, new, 6783)?,
+            lab.block_one_way(first, new, 6784)?,
+        ];
+        launch_shows(new, &peer, &["does not get through"])?;
+        inbound.into_iter().try_for_each(Block::unblock)?;
         let _blocks = (lab.block_vxlan(new, first)?, lab.block_sleeve(new, first)?);
         launch_shows(new, &peer, &["does not get through", "allow UDP 6783 and 6784"])
     });
@@ -173,6 +181,7 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
             "set --mtu=x",
             "set --log-level=loud",
             "set h2",
+            "set --ipalloc-range=10.50.0.0/16",
             "unset --mtu",
         ] {
             host.exec(&["sh", "-c", &format!("weave-ctl options {wrong}")])?
@@ -186,10 +195,60 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
         contains_all(&failed, &["runs with its previous options"])?;
         ensure!(host.weave(&["options"])?.ok()? == saved && limit()? == 9);
 
+        // Two changes at the same time both apply.
+        host.sh("weave-ctl options set --no-discovery & weave-ctl options set --dns-ttl=7; wait $!")?;
+        contains_all(
+            &host.weave(&["options"])?.ok()?,
+            &["--no-discovery", "--dns-ttl=7"],
+        )?;
+
         host.weave(&["options", "unset", "--conn-limit"])?.ok()?;
         ensure!(limit()? == 200);
         contains_all(&host.weave(&["logs"])?.ok()?, &["INFO: ", "is encrypted"])?;
         ensure!(host.weave(&["logs", "-n", "1"])?.ok()?.lines().count() == 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_plain_launch_keeps_the_range_and_names_the_options_that_it_drops() {
+    plan(1).test("dropped", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.sh("weave-ctl launch --ipalloc-range=10.99.0.0/16 --conn-limit=7; weave-ctl stop")?;
+        contains_all(&host.weave(&["launch"])?.stderr, &["are dropped: --conn-limit=7"])?;
+        contains_all(&host.weave(&["status"])?.ok()?, &["Range: 10.99.0.0/16"])
+    });
+}
+
+#[test]
+fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
+    plan(1).test("restarts", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--no-restart=false", "--password=kT3vX9qLm2ZpW7rB4yNc"])?;
+        let daemon = || Ok::<_, anyhow::Error>(host.report()?.process.unwrap_or_default().pid);
+        let wait_for_other_than =
+            |old| wait_for("a new daemon", LIMIT, || Ok((daemon()? != old).then_some(())));
+
+        // The command's process group is killed as soon as the old daemon has ended.
+        let old = daemon()?;
+        host.sh(&format!(
+            "setsid weave-ctl restart & while kill -0 {old} 2>/dev/null; do :; done; kill -KILL -$! || true"
+        ))?;
+        wait_for_other_than(old)?;
+
+        // A port that is in use for a while stops the new daemon only for that time.
+        let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
+        let old = daemon()?;
+        host.sh("sed -i 's/^{/{\"--status-addr\":[\"127.0.0.1:7782\"],/' $WEAVE_RUN_DIR/weave-options.json")?;
+        host.weave(&["restart"])?.fails_with(1)?;
+        drop(taken);
+        wait_for_other_than(old)?;
+
+        // A daemon whose successor could not start is left alone.
+        let old = daemon()?;
+        host.sh("rm $WEAVE_RUN_DIR/weave-password $WEAVE_DATA_DIR/weave-password")?;
+        contains_all(&host.weave(&["restart"])?.fails_with(1)?, &["password"])?;
+        ensure!(daemon()? == old);
         Ok(())
     });
 }

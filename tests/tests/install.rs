@@ -1,6 +1,7 @@
 //! Installation from the files of a release: the .deb on a host with systemd, `install.sh`, and the program alone.
 
 use std::fs;
+use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use weave_tests::engine::need;
@@ -58,6 +59,8 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
         let ping = |options: &str| format!("nsenter --net=/run/netns/near ping -n {options} {far_address}");
         wait_for("a first answer", LIMIT, || host.sh(&ping("-c 1 -W 1")).map(Some))?;
 
+        host.sh("systemctl disable weave")?;
+
         // Each package restarts the daemon with its own program, while every ping is answered.
         host.sh(&format!(
             "systemd-run --unit=ping -p StandardOutput=file:/tmp/pings -p DefaultDependencies=no {}",
@@ -71,6 +74,8 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
                 daemon(&host)? != old,
                 "the daemon of revision {revision} was not started"
             );
+            // A restart that follows at once must not meet the peer on sleeve.
+            host.sh("weave restart")?;
             other.wait_connections(1, "established fastdp")?;
             wait_for("further answers", LIMIT, || {
                 Ok((answers()?.lines().count() > count + 100).then_some(()))
@@ -87,7 +92,14 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
             "pings were lost:\n{log}"
         );
         ensure!(host.sh("weave options")?.contains("--nickname=packaged"));
+        ensure!(host.property("weave", "UnitFileState")? == "disabled");
         host.sh("systemctl stop ping")?;
+
+        // A restart that fails is repeated, and the service keeps its options.
+        let taken = netns::inside(lab.host(1)?.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
+        host.sh("sed -i 's/^{/{\"--status-addr\":[\"127.0.0.1:7782\"],/' /run/weave/weave-options.json; ! weave restart")?;
+        drop(taken);
+        wait_for("the daemon", LIMIT, || host.sh("weave status | grep '(packaged)'").map(Some))?;
 
         // A removal keeps the data, and a purge leaves nothing. apt purges in these two steps.
         host.sh("dpkg --remove weave; test -e /var/lib/weave/weave.redb; dpkg --purge weave")?;

@@ -345,6 +345,32 @@ fn docker_containers_have_both_families() {
 }
 
 #[test]
+fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
+    Plan::mesh(1).test("sixoff", |lab: &Lab| {
+        let (host, world) = (lab.host(1)?, World::start(lab.host(1)?)?);
+        world.launch(&[])?;
+        world.run_detached("proxied", &[])?;
+        world
+            .engine
+            .run_with("box", &["--net=weave", "--name=networked"])?;
+        let names = || {
+            let page = weave(host, "status dns")?;
+            ensure!(page.contains("proxied") && page.contains("networked"), "{page}");
+            Ok(Some(page))
+        };
+        wait_for("both names", LIMIT, names)?;
+        world.engine.weave(&["options", "set", "--ipv6=false"])?.ok()?;
+        // Containers that ran before are set up first, so their names are complete when a new one has its own.
+        world.engine.run_with("box", &["--net=weave", "--name=later"])?;
+        let page = wait_for("all names", LIMIT, || {
+            Ok(names()?.filter(|page| page.contains("later")))
+        })?;
+        ensure!(!page.contains("fd77"), "{page}");
+        Ok(())
+    });
+}
+
+#[test]
 fn docker_networks_have_both_families() {
     plan().underlay(Underlay::Both).test("sixplugin", |lab: &Lab| {
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);

@@ -115,7 +115,7 @@ fn check_takeover(underlay: Underlay) {
         let peer = second.address().to_string();
         let resolv = "/var/run/weave/etc/resolv.conf";
         #[rustfmt::skip]
-        let launch = ["launch", "--nickname", "h1", "--ipalloc-init", "consensus=2", "--resolv-conf", resolv, &peer];
+        let launch = ["launch", "--ipv6", "--nickname", "h1", "--ipalloc-init", "consensus=2", "--resolv-conf", resolv, &peer];
         let launched = first.weave(&launch)?;
         ensure!(launched.success() && launched.stderr.contains(resolv), "{launched}");
         first.wait_connection_to(second, &["established fastdp"])?;

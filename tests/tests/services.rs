@@ -225,7 +225,7 @@ fn names_outside_the_network_are_looked_up_again() {
             let container = host.container("c")?;
             // The daemon gets a private `/etc/hosts`, in which the target's name first points to its own host.
             let launch = format!(
-                "mount --bind {} /etc/hosts && weave-ctl launch --no-restart",
+                "mount --bind {} /etc/hosts && weave-ctl launch --no-restart --ipv6",
                 hosts.path().display()
             );
             host.exec(&["unshare", "--mount", "sh", "-c", &launch])?.ok()?;

@@ -321,7 +321,7 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
     // A launch that fails is reported and not repeated.
     let message = systemd.weave(&["launch", "--proxy"])?.fails_with(1)?;
     ensure!(
-        message.contains("Could not start proxy: no Docker") && message.contains("journalctl"),
+        message.contains("Could not start proxy: no Docker") && message.contains("weave logs"),
         "{message}"
     );
     check_disabled(systemd)

@@ -34,7 +34,7 @@ const BODY_LIMIT: usize = 64 * 1024 * 1024;
 /// Content type of a form.
 const FORM: &str = "application/x-www-form-urlencoded";
 /// Message for people if there is no daemon.
-pub const NOT_RUNNING: &str = "weave is not running on this host. Start it with 'weave launch'.";
+pub const NOT_RUNNING: &str = "weave is not running on this host. Start it with 'weave launch', or as last time with 'weave launch --resume'.";
 /// Time after which a person is told what a command waits for, and after which a script's log is.
 const MESSAGE_AFTER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// Exit status if the requested component of the daemon is disabled (HTTP status 404).

@@ -22,12 +22,14 @@ pub(crate) struct LogsArgs {
 
 pub(super) fn logs(args: &LogsArgs, context: &Context) -> Outcome {
     let (paths, file) = (&context.env.paths, context.env.paths.log());
+    if !file.exists() {
+        // Other users can neither see the service nor read its journal.
+        super::need_root()?;
+    }
     let daemon = Lock::holder(&paths.run_dir);
     let is_service = daemon.map_or(systemd::is_init() && !file.exists(), systemd::runs);
     let lines = |all: &str| args.lines.map_or(all.to_owned(), |count| count.to_string());
     let mut reader = if is_service {
-        // Other users would get an empty journal and no error.
-        super::need_root()?;
         let mut journal = systemd::journal();
         journal
             .arg(format!("--lines={}", lines("all")))

@@ -1,7 +1,7 @@
 //! `weave options` (cli.md 4.15): shows and changes the options that `weave launch` has saved.
 
 use super::launch::saved::{self, IPV6_PREFIX, NO_PREFIX, NOT_SAVED, Values};
-use super::restart::Running;
+use super::restart::{self, Running};
 use super::terminal::Terminal;
 use super::{Command, Context, Failure, Outcome, launch, need_root, note, out};
 
@@ -36,6 +36,7 @@ enum Change {
 pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
     need_root()?;
     let paths = &context.env.paths;
+    let _lock = args.change.as_ref().map(|_| restart::lock(context)).transpose()?;
     let old = saved::read(paths)?
         .ok_or_else(|| refused("no options are saved, because this host has not been launched"))?;
     let Some(change) = args.change else {
@@ -79,7 +80,7 @@ fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
             let args = parse(options)?;
             if args.has_peers() {
                 return Err(refused(
-                    "peers are not options: use 'weave connect' and 'weave forget'. A switch takes its value after '='",
+                    "write options as --name=value. For peers, use 'weave connect' and 'weave forget'",
                 ));
             }
             args.other.notes.iter().for_each(|line| note(line));
@@ -110,7 +111,9 @@ fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
 fn check_changeable(name: &str) -> Outcome {
     let why = match name {
         _ if name.contains("password") => "use 'weave password change', or 'weave stop' and 'weave launch'",
-        "--data-dir" | "--name" => "this host would lose its addresses; run 'weave reset' and launch anew",
+        "--data-dir" | "--name" | "--ipalloc-range" | "--iprange" => {
+            "this host would lose its addresses; run 'weave reset' and launch anew"
+        }
         _ if NOT_SAVED.contains(&name) => "it concerns one launch only",
         _ => return Ok(()),
     };

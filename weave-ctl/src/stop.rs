@@ -10,6 +10,7 @@ use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
 use weave_docker::plugin::network;
 use weave_docker::plugin::record::PluginRecord;
+use weave_doctor::{HostFacts, joining};
 
 use super::for_weave_net;
 use super::launch::plugin::{MESH_SOCKET, SOCKET};
@@ -28,6 +29,8 @@ const MESH_DRIVER: &str = "weavemesh";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the list of connections: a daemon that hangs must not delay its stop.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Age in seconds at which the connections of a new daemon have settled: at the earliest, and at the latest.
+const SETTLING: std::ops::Range<u64> = 2..10;
 /// Timeout for a killed daemon to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks whether the daemon has exited.
@@ -55,7 +58,11 @@ pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
         warn_of_proxy(context).await;
     }
     let ended = match args.keep_traffic {
-        true => keeping_traffic(context).await?,
+        // A new launch follows shortly, so the service keeps its options.
+        true => {
+            warn_of_sleeve(context).await;
+            end_daemon(&context.env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?
+        }
         false => stop_daemon(&context.env.paths, STOP_TIMEOUT).await?,
     };
     if !ended {
@@ -70,11 +77,29 @@ pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
     }
 }
 
-/// Ends the daemon for a launch that follows shortly: the fast path goes on, and the service keeps its options. Returns
-/// whether a daemon was running.
-pub(super) async fn keeping_traffic(context: &Context) -> Result<bool, Failure> {
+/// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless systemd will.
+pub(super) async fn before_restart(context: &Context, is_ended_by_systemd: bool) -> Outcome {
+    warn_of_sleeve(context).await;
+    if !is_ended_by_systemd {
+        end_daemon(&context.env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+/// Warns about the connections whose traffic needs the daemon. A daemon that has just started is first given time to
+/// return to the fast path, as all its connections begin on sleeve.
+async fn warn_of_sleeve(context: &Context) {
     let client = context.env.client().without_waiting();
-    if let Ok(Ok(report)) = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await {
+    while let Ok(Ok(report)) = tokio::time::timeout(REPORT_TIMEOUT, client.report()).await {
+        let uptime = report
+            .process
+            .as_ref()
+            .map_or(u64::MAX, |process| process.uptime_seconds);
+        let is_settled = || joining::describe(&report, &HostFacts::default()).is_settled;
+        if uptime < SETTLING.start || SETTLING.contains(&uptime) && !is_settled() {
+            tokio::time::sleep(5 * POLL_INTERVAL).await;
+            continue;
+        }
         let remotes = report
             .router
             .connections
@@ -88,8 +113,8 @@ pub(super) async fn keeping_traffic(context: &Context) -> Result<bool, Failure> 
                 hosts.join(", ")
             ));
         }
+        return;
     }
-    end_daemon(&context.env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await
 }
 
 /// Sockets at which Docker finds the network plugins.

@@ -130,7 +130,7 @@ impl<'a> Site<'a> {
     fn launch_command(&self, host: usize) -> String {
         let (this, flag) = (self.host(host), |is_set, text| if is_set { text } else { "" });
         format!(
-            "{}weave-ctl launch --no-restart --name {} --nickname {} --ipalloc-default-subnet {} \
+            "{}weave-ctl launch --no-restart --ipv6 --name {} --nickname {} --ipalloc-default-subnet {} \
              --ipalloc-init consensus=2 {}{}",
             flag(
                 self.config.has_password,

@@ -23,7 +23,6 @@ use weave_net::link::Link;
 use weave_net::marks::Mark;
 use weave_net::range_change::RangeChange;
 use weave_net::{Netlink, expose, ipv6};
-use weave_types::ipv6_range::Ipv6Range;
 
 use resources::Resources;
 pub use saved_state::RETURNED;
@@ -328,7 +327,14 @@ async fn restore_host(
     let earlier = bridge.and_then(ipv6::stored_range);
     let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
     let exposed = expose::merge_exposed(saved, &on_bridge, earlier, &rules);
-    change_range(&nl, &options.bridge, earlier, options.ipv6());
+    // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
+    let change = RangeChange {
+        old: earlier,
+        new: options.ipv6(),
+    };
+    if let Err(error) = change.apply(&nl, &options.bridge).await {
+        tracing::warn!("cannot change the IPv6 addresses of all containers: {error}");
+    }
     if exposed != saved {
         store.save_exposed(&exposed)?;
     }
@@ -345,16 +351,6 @@ async fn restore_host(
     )
     .await;
     Ok(Host::new(nl, exposure, port_rules, traffic_rules))
-}
-
-/// Gives attached containers the IPv6 addresses of this launch, in the background.
-fn change_range(nl: &Netlink, bridge: &str, old: Option<Ipv6Range>, new: Option<Ipv6Range>) {
-    let (nl, bridge) = (nl.clone(), bridge.to_owned());
-    tokio::spawn(async move {
-        if let Err(error) = (RangeChange { old, new }).apply(&nl, &bridge).await {
-            tracing::warn!("cannot change the IPv6 addresses of all containers: {error}");
-        }
-    });
 }
 
 /// Writes the file in which commands find the addresses of this daemon.

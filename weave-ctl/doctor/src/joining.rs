@@ -28,7 +28,9 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         names: Names::new(report),
     };
     let in_state = |state| router.connections.iter().filter(move |one| one.state == state);
-    let established: Vec<&Connection> = in_state(State::Established).collect();
+    let (established, one_way): (Vec<_>, Vec<_>) =
+        in_state(State::Established).partition(|one| is_mutual(report, one));
+    let pending = [in_state(State::Pending).collect(), one_way].concat();
     let mut problems = [connections::check(&view), ring::check(&view)].concat();
     problems.retain(|finding| {
         finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
@@ -40,6 +42,8 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         // The reason says the same as the error, in fewer words.
         let address = finding.what.split(": ").next().unwrap_or_default();
         finding.what = format!("{address} does not accept this host");
+        finding.run =
+            vec!["run 'weave stop', and launch again with the password of the other hosts".to_owned()];
     }
     problems.extend(router.connections.iter().filter_map(unreached));
     if established.is_empty() && problems.is_empty() {
@@ -54,7 +58,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
             }),
         );
     }
-    problems.extend(in_state(State::Pending).map(|one| {
+    problems.extend(pending.iter().map(|one| {
         Finding::problem(
             "pending",
             format!(
@@ -102,16 +106,28 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         }
         _ => "Next: weave attach CONTAINER".to_owned(),
     });
-    let is_changing = in_state(State::Connecting)
-        .chain(in_state(State::Pending))
-        .next()
-        .is_some()
+    let is_changing = in_state(State::Connecting).next().is_some()
+        || !pending.is_empty()
         || established.iter().any(|one| may_become_faster(one));
     Joining {
         is_settled: !is_changing
             && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
         text: lines.join("\n") + "\n",
     }
+}
+
+/// Returns whether the other host has announced that its packets arrive, too.
+fn is_mutual(report: &Report, connection: &Connection) -> bool {
+    let is_remote = |name: &String| {
+        connection
+            .remote
+            .as_ref()
+            .is_some_and(|remote| remote.name == *name)
+    };
+    let remote = report.router.peers.iter().filter(|peer| is_remote(&peer.name));
+    remote
+        .flat_map(|peer| &peer.connections)
+        .any(|back| back.name == report.router.name && back.established)
 }
 
 /// Explains a connection that has not got as far as the handshake.

@@ -170,6 +170,9 @@ pub struct LaunchArgs {
     /// Follow the Kubernetes cluster; set by 'weave kube'
     #[arg(long, hide = true)]
     pub(super) kubernetes: bool,
+    /// Replace the running daemon once all checks have passed; set by 'weave restart'
+    #[arg(long, hide = true)]
+    pub(super) replace: bool,
     /// Run the daemon in the foreground
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) foreground: Option<bool>,

@@ -23,9 +23,22 @@ const PASSWORD_FILE: &str = "--password-file";
 pub(crate) const IPV6_PREFIX: &str = "--ipalloc-range6";
 pub(crate) const NO_PREFIX: &str = "none";
 /// Options that concern one launch only.
-pub(crate) const NOT_SAVED: [&str; 4] = ["--foreground", "--kubernetes", "--no-password", "--resume"];
-/// Options without which a host is less protected. Every launch keeps them until it is given another value.
-const PROTECTING: [&str; 4] = ["--allow-mcast", "--host", PASSWORD_FILE, "--policy-dir"];
+pub(crate) const NOT_SAVED: [&str; 5] = [
+    "--foreground",
+    "--kubernetes",
+    "--no-password",
+    "--replace",
+    "--resume",
+];
+/// Options without which a host is less protected, or loses its addresses. Every launch keeps them until it is given
+/// another value.
+const PROTECTING: [&str; 5] = [
+    "--allow-mcast",
+    "--host",
+    "--ipalloc-range",
+    PASSWORD_FILE,
+    "--policy-dir",
+];
 /// Environment variables that are saved as the options for which they stand.
 pub(crate) const VARIABLES: [(&str, &str); 7] = [
     ("DOCKER_BRIDGE", "--docker-bridge"),
@@ -171,16 +184,26 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
     );
     let names_password =
         args.password.is_some() || args.no_password == Some(true) || !env.password.is_empty();
+    let mut dropped = Vec::new();
     for (name, values) in saved.unwrap_or_default() {
         let is_wanted = match name.as_str() {
             // The saved copy of the password replaces a file that is lost.
             PASSWORD_FILE => !names_password && values.iter().all(|path| is_lasting(path)),
             name => resumes || PROTECTING.contains(&name),
         };
+        let words = values.iter().map(|value| format!("{name}={value}"));
         if is_wanted && !all.contains_key(&name) {
-            restored.extend(values.iter().map(|value| format!("{name}={value}")));
+            restored.extend(words);
             all.insert(name, values);
+        } else if !all.contains_key(&name) && name != PASSWORD_FILE {
+            dropped.extend(words);
         }
+    }
+    if !dropped.is_empty() {
+        notes.push(format!(
+            "NOTE: without --resume, these options of the last launch are dropped: {}",
+            dropped.join(" ")
+        ));
     }
     if !resumes && !restored.is_empty() {
         notes.push(format!(

@@ -40,11 +40,13 @@ enum Parent {
 
 /// Starts the daemon, with a supervisor or systemd to restart it unless `once`. `words` are the arguments of `launch`;
 /// `paths` come from the environment and not from `options`, because other commands look for the saved password there.
+/// `restarts_service`: systemd ends the old daemon, and whether the service starts at boot stays as it is.
 pub(super) fn start(
     options: &LaunchOptions,
     words: &[String],
     paths: &Paths,
     once: bool,
+    restarts_service: bool,
 ) -> Result<Starting, Failure> {
     if once {
         if systemd::has_options() {
@@ -64,13 +66,14 @@ pub(super) fn start(
     if systemd::is_available() {
         let was_enabled = systemd::is_enabled();
         let words = restartable_args(options, words, &paths.data_dir)?;
-        match systemd::start(&words, &launch, &options.paths) {
+        match systemd::start(&words, &launch, &options.paths, restarts_service) {
             Ok(process) => {
                 return Ok(Starting {
                     process,
                     parent: Parent::Systemd { was_enabled },
                 });
             }
+            Err(error) if restarts_service => return Err(failed("restart the service", &error)),
             Err(error) => note(&format!(
                 "WARNING: weave will not start after a reboot, because systemd cannot start it: {error}"
             )),
@@ -149,11 +152,16 @@ fn in_background(mut command: Command, paths: &Paths) -> Result<Child, Failure> 
     let log = open().and_then(|log| Ok((log.try_clone()?, log)));
     let (stdout, stderr) = log.map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
     command.stdout(stdout).stderr(stderr);
+    in_own_session(&mut command);
+    command.spawn().map_err(|e| failed("start the daemon", &e))
+}
+
+/// Puts a command out of the reach of Ctrl-C and of a terminal that is closed.
+pub(crate) fn in_own_session(command: &mut Command) {
     // SAFETY: setsid may be called between fork and exec; the closure touches no memory of ours.
     unsafe {
         command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
     }
-    command.spawn().map_err(|e| failed("start the daemon", &e))
 }
 
 /// Command that runs this program without the password in its environment.

@@ -24,7 +24,7 @@ use crate::client::Client;
 use crate::restart::{self, DETACHED, ONCE};
 use crate::targets::warn_unresolved;
 use crate::terminal::{Terminal, wording};
-use crate::{Command, Context, Failure, Outcome, block_on, need_root, note, out};
+use crate::{Command, Context, Failure, Outcome, block_on, need_root, note, out, stop};
 use weave_api::launched::Launched;
 
 /// Exit status if a daemon is already running.
@@ -49,7 +49,9 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         true => Some(saved::complete(&args, &context.env)?),
         false => None,
     };
+    let replaces = args.replace;
     let mut words = given_words.to_vec();
+    words.retain(|word| word != "--replace");
     words.splice(
         1..1,
         completed.iter().flat_map(|completed| completed.restored.clone()),
@@ -105,20 +107,10 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
     if foreground {
         return run_in_foreground(options, completed);
     }
-    if Lock::holder(&options.paths.run_dir).is_some() {
-        return Err(already_running());
-    }
-    if restart::is_pending(&options.paths.run_dir) {
-        let text = wording(
-            "weave is created, paused, or restarting; you can stop it with 'weave stop'.",
-            "weave has crashed and is about to start again. 'weave logs' shows why; 'weave stop' ends the attempts.",
-        );
-        return Err(Failure::new(1, text));
-    }
     let client = Client::new(&options.http_addr, &options.paths.run_dir).without_waiting();
     block_on(async {
-        if !options.http_addr.is_empty() && daemon_responds(&client).await {
-            return Err(Failure::new(1, "Weave Net is already running"));
+        if !replaces {
+            check_no_daemon(&options, &client).await?;
         }
         check_bridge(&options).await?;
         check_range(&options).await
@@ -126,10 +118,20 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
     let absent = absent_addresses(&options).into_iter();
     let absent = absent.chain(absent_resolv_conf(&options));
     absent.for_each(|line| note(&format!("WARNING: {line}")));
-    let mut starting = spawn::start(&options, &words, &context.env.paths, once)?;
+    let restarts_service = replaces && !once && restart::systemd::has_options();
+    if replaces {
+        block_on(stop::before_restart(context, restarts_service))?;
+    }
+    let start = || spawn::start(&options, &words, &context.env.paths, once, restarts_service);
+    let mut starting = start()?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
-    if ready.as_ref().is_err_and(|failure| failure.code != RUNNING) {
-        starting.give_up(&context.env.paths);
+    match ready.as_ref().map_err(|failure| failure.code) {
+        Ok(()) | Err(RUNNING) => {}
+        Err(_) if !replaces => starting.give_up(&context.env.paths),
+        // The host was in a network, so the start is repeated as after a crash. systemd does that by itself, and the
+        // supervisor does as soon as nobody waits for it.
+        Err(_) if once || restarts_service => {}
+        Err(_) => drop(start()),
     }
     ready?;
     if let Some(completed) = completed {
@@ -149,6 +151,24 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         out(&format!("{}\n", daemon.unwrap_or_default()));
         Ok(())
     })
+}
+
+/// Fails if a daemon runs, or is about to.
+async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
+    if Lock::holder(&options.paths.run_dir).is_some() {
+        return Err(already_running());
+    }
+    if restart::is_pending(&options.paths.run_dir) {
+        let text = wording(
+            "weave is created, paused, or restarting; you can stop it with 'weave stop'.",
+            "weave has crashed and is about to start again. 'weave logs' shows why; 'weave stop' ends the attempts.",
+        );
+        return Err(Failure::new(1, text));
+    }
+    if !options.http_addr.is_empty() && daemon_responds(client).await {
+        return Err(Failure::new(1, "Weave Net is already running"));
+    }
+    Ok(())
 }
 
 /// Waits until a daemon that has just been killed has exited.

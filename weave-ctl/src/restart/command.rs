@@ -1,15 +1,16 @@
 //! `weave restart` (cli.md 4.15): replaces the daemon by one of this program, while the fast path goes on.
 
 use std::ffi::{OsStr, OsString};
-use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::{Command, Stdio};
+use std::{fs, io};
 
 use super::{DETACHED, systemd};
 use crate::client::NOT_RUNNING;
-use crate::launch::{RUNNING, saved};
+use crate::launch::{in_own_session, saved};
 use crate::terminal::Terminal;
-use crate::{Context, Failure, Outcome, block_on, need_root, out, stop};
+use crate::{Context, Failure, Outcome, block_on, need_root, note, out, stop};
 
 /// Variables through which systemd talks to one process.
 const OF_SYSTEMD: [&str; 5] = [
@@ -19,8 +20,10 @@ const OF_SYSTEMD: [&str; 5] = [
     "LISTEN_FDNAMES",
     "JOURNAL_STREAM",
 ];
-/// Number of attempts: a call of Docker may start the old service again before the new one starts.
-const ATTEMPTS: usize = 3;
+/// Number of log lines that are shown if the service does not start.
+const LOG_LINES: usize = 8;
+/// File in the run directory whose lock lets one restart or change of options happen at a time.
+const LOCK: &str = "weave-restart.lock";
 
 /// Restart the daemon; traffic on the fast path goes on meanwhile
 #[derive(Debug, clap::Args)]
@@ -42,11 +45,34 @@ pub(crate) fn restart(args: &RestartArgs, context: &Context) -> Outcome {
         );
         return Err(Failure::new(1, text));
     }
+    let _lock = lock(context)?;
     Running::find(context)?.replace(context)?;
     if Terminal::from_process().is_terminal {
         out(&format!("weave {} has restarted.\n", weave_types::VERSION));
     }
     Ok(())
+}
+
+/// Waits until no other command restarts the daemon. Others wait until the returned file is closed.
+pub(crate) fn lock(context: &Context) -> Result<fs::File, Failure> {
+    need_root()?;
+    let path = context.env.paths.run_dir.join(LOCK);
+    let file = fs::File::options()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(&path);
+    let locked = file.and_then(|file| {
+        if file.try_lock().is_err() {
+            note("Waiting for another restart to end...");
+            file.lock()?;
+        }
+        Ok(file)
+    });
+    locked.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => Failure::new(1, NOT_RUNNING),
+        _ => Failure::new(1, format!("cannot lock {}: {error}", path.display())),
+    })
 }
 
 /// Running daemon, by the way in which it was started.
@@ -63,7 +89,6 @@ impl Running {
     /// # Errors
     /// If there is none, or only its parent can start it again.
     pub(crate) fn find(context: &Context) -> Result<Self, Failure> {
-        need_root()?;
         let pid =
             stop::own_daemon(&context.env.paths.run_dir)?.ok_or_else(|| Failure::new(1, NOT_RUNNING))?;
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
@@ -97,19 +122,19 @@ impl Running {
 
     /// Ends the daemon, if it still runs, and starts a new one with the saved options.
     pub(crate) fn replace(&self, context: &Context) -> Outcome {
-        let mut outcome = Ok(());
-        for _ in 0..ATTEMPTS {
-            block_on(stop::keeping_traffic(context))?;
-            outcome = match self {
-                Self::Launched(environment) => resume(environment),
-                Self::Service => systemd::start_again()
-                    .map_err(|error| Failure::new(1, format!("{error}\n'weave logs' shows the reason."))),
-            };
-            if !outcome.as_ref().is_err_and(|failure| failure.code == RUNNING) {
-                break;
+        match self {
+            Self::Launched(environment) => resume(environment),
+            Self::Service => {
+                block_on(stop::before_restart(context, systemd::restart_keeps_traffic()))?;
+                let failed = |_| {
+                    format!(
+                        "{}The daemon does not start; systemd keeps trying. Check /etc/default/weave.",
+                        systemd::failure(LOG_LINES).1
+                    )
+                };
+                systemd::restart().map_err(|error| Failure::new(1, failed(error)))
             }
         }
-        outcome
     }
 }
 
@@ -123,10 +148,12 @@ fn resume(environment: &[(OsString, OsString)]) -> Outcome {
     let status = std::env::current_exe().and_then(|program| {
         let mut launch = Command::new(program);
         launch
-            .args(["--local", "launch", "--resume"])
+            .args(["--local", "launch", "--resume", "--replace"])
             .current_dir("/")
             .env_clear();
         launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
+        // An interruption between the end of the old daemon and the start of the new one would leave none.
+        in_own_session(&mut launch);
         launch.stdout(Stdio::null()).status()
     });
     match status
@@ -134,7 +161,6 @@ fn resume(environment: &[(OsString, OsString)]) -> Outcome {
         .code()
     {
         Some(0) => Ok(()),
-        Some(code) if code == i32::from(RUNNING) => Err(Failure::silent(RUNNING)),
-        _ => Err(Failure::new(1, "The new daemon has not started.")),
+        _ => Err(Failure::new(1, "The restart has failed.")),
     }
 }

@@ -7,7 +7,7 @@ pub(super) mod systemd;
 
 use std::path::Path;
 
-pub(super) use command::{RestartArgs, Running, restart};
+pub(super) use command::{RestartArgs, Running, lock, restart};
 
 use super::Paths;
 

@@ -101,8 +101,13 @@ pub(crate) fn runs(pid: i32) -> bool {
     is_available() && property("MainPID") == pid.to_string()
 }
 
-/// Starts the service after its daemon has ended, and waits until the new one is ready.
-pub(super) fn start_again() -> io::Result<()> {
+/// Returns whether the unit ends its daemon by the signal that keeps traffic flowing, when it is restarted.
+pub(super) fn restart_keeps_traffic() -> bool {
+    property("RestartKillSignal") == libc::SIGUSR1.to_string()
+}
+
+/// Restarts the service, and waits until the new daemon is ready.
+pub(super) fn restart() -> io::Result<()> {
     systemctl_or_fail(&["restart", SERVICE])
 }
 
@@ -113,9 +118,9 @@ pub(crate) fn journal() -> Command {
     command
 }
 
-/// Starts the service with these arguments and enables it at boot. The returned process ends when the daemon is ready
-/// or has failed.
-pub(crate) fn start(words: &[String], launch: &str, paths: &Paths) -> io::Result<Child> {
+/// Starts the service with these arguments and enables it at boot, or only restarts it if `restarts`. The returned
+/// process ends when the daemon is ready or has failed.
+pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: bool) -> io::Result<Child> {
     let program = std::env::current_exe()?;
     let words = std::iter::once(program.display().to_string()).chain(words.iter().cloned());
     let folder = std::env::current_dir().unwrap_or_else(|_| "/".into());
@@ -133,15 +138,22 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths) -> io::Result
         // `weave logs` would take the file of an earlier daemon for the log of this one.
         let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
         systemctl_or_fail(&["daemon-reload"])?;
-        systemctl_or_fail(&["enable", SERVICE])?;
+        if !restarts {
+            systemctl_or_fail(&["enable", SERVICE])?;
+        }
         Command::new("systemctl")
-            .args(["--quiet", "--no-ask-password", "start", SERVICE])
+            .args([
+                "--quiet",
+                "--no-ask-password",
+                if restarts { "restart" } else { "start" },
+                SERVICE,
+            ])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
     })();
-    if started.is_err() {
+    if started.is_err() && !restarts {
         remove_files();
     }
     started
@@ -149,13 +161,16 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths) -> io::Result
 
 fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
     fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-    let _ = fs::remove_file(path);
+    // Without the file, the service would start with the default options.
+    let new = path.with_extension("new");
+    let _ = fs::remove_file(&new);
     let mut file = fs::File::options()
         .write(true)
         .create_new(true)
         .mode(mode)
-        .open(path)?;
-    file.write_all(text.as_bytes())
+        .open(&new)?;
+    file.write_all(text.as_bytes())?;
+    fs::rename(new, path)
 }
 
 /// Service unit without a reference to the socket unit, which may not be installed.
@@ -188,7 +203,7 @@ fn options(
     folder: &Path,
     paths: &Paths,
 ) -> String {
-    let mut text = format!("{HEADER}[Service]\nEnvironmentFile=\nEnvironment=\n");
+    let mut text = format!("{HEADER}[Service]\nRestartKillSignal=SIGUSR1\nEnvironmentFile=\nEnvironment=\n");
     for (name, value) in variables {
         let value = match name.as_str() {
             CERT_PATH_VARIABLE if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),

@@ -52,11 +52,12 @@ impl Sources<'_> {
         // TeX has a program `weave`, too.
         fs::rename(manual.join("weave.1"), manual.join("weave-ctl.1"))?;
         let documents = folder.join("share/doc/weave");
-        write_file(
-            &documents.join("getting-started.md"),
-            fs::read(root().join("docs/getting-started.md"))?,
-            0o644,
-        )?;
+        for page in fs::read_dir(root().join("docs"))?
+            .flatten()
+            .filter(|page| page.path().is_file())
+        {
+            write_file(&documents.join(page.file_name()), fs::read(page.path())?, 0o644)?;
+        }
         self.write_licences(&documents)?;
         run(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(folder))
     }

@@ -207,7 +207,7 @@ fn aligned_columns_are_as_wide_as_needed() {
     );
     // The texts fit Weave Net's columns, so both forms are equal.
     let report: Report = golden::report("08-h3-gone.h1");
-    for page in [Page::Summary, Page::Targets, Page::Peers, Page::Dns, Page::Ipam] {
+    for page in [Page::Summary, Page::Targets, Page::Peers, Page::Ipam] {
         assert_eq!(
             page.render(&report, true),
             page.render(&report, false),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore};
-use weave_net::{Netns, endpoint};
+use weave_net::{Netns, endpoint, ps};
 use weave_types::address::Address;
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -121,6 +121,7 @@ impl<B: NameBackend> ContainerWatcher<B> {
         let Context {
             backend,
             nl,
+            bridge,
             docker,
             container_dns,
             ..
@@ -153,8 +154,20 @@ impl<B: NameBackend> ContainerWatcher<B> {
         }
         let mut named = false;
         if let Some(domain) = backend.domain() {
+            // Docker goes on reporting an IPv6 address that a change of the range has removed.
+            let present = ps::attached(nl, bridge, &ns).await.unwrap_or_default();
+            let is_present = |addr: &IpAddr| {
+                addr.is_ipv4()
+                    || present
+                        .iter()
+                        .flat_map(|one| &one.ipv6)
+                        .any(|own| own.ip() == *addr)
+            };
             for endpoint in endpoints {
-                for addr in addresses(endpoint, backend.ipv6_range()) {
+                for addr in addresses(endpoint, backend.ipv6_range())
+                    .into_iter()
+                    .filter(is_present)
+                {
                     for name in names(&container, endpoint, &domain) {
                         named = true;
                         if let Err(error) = backend.add_name(id, addr, &name).await {
