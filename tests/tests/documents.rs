@@ -11,6 +11,8 @@ use weave_tests::systemd::Systemd;
 
 /// Placeholder for any text in a line, or for any lines.
 const ANY: &str = "…";
+/// Beginning of the lines that only a slow machine prints.
+const PROGRESS: &str = "Waiting for ";
 /// Script that makes the images of the documents from busybox, because a lab has no registry.
 const IMAGES: &str = r#"
 mkdir -p /tmp/root/bin /tmp/root/www; cd /tmp/root
@@ -132,7 +134,12 @@ fn run(hosts: &[Systemd<'_>; 2], step: &Step) -> Result<()> {
                 host.command("script")?,
                 &format!("cd /var/lib/home; {}", step.command),
             )?;
-            let lines: Vec<String> = shown.stdout.lines().map(single_spaces).collect();
+            let lines: Vec<String> = shown
+                .stdout
+                .lines()
+                .filter(|line| !line.starts_with(PROGRESS))
+                .map(single_spaces)
+                .collect();
             if shown.success() && lines_match(&step.output, &lines) {
                 return Ok(Some(()));
             }

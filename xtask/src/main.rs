@@ -141,7 +141,7 @@ fn in_lab(args: &[OsString]) -> Result<()> {
     );
     // The demo is the first thing that people run, so it has a build of its own, which is much shorter.
     let program = if name == "demo" && !args.iter().any(|arg| arg == "--kubernetes") {
-        heading("Build: once, about five minutes on two cores");
+        heading("Build: once, about four minutes on two cores");
         setup::run(setup::Detail::Changes)?;
         build::quickly()?
     } else {

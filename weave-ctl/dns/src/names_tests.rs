@@ -5,6 +5,8 @@ use weave_mesh::reconcile::Reconcile;
 
 use super::super::entry::MAX_VERSION;
 use super::super::sim::{FakeContext, UNIX, peer};
+use weave_types::ipv6_range::Ipv6Range;
+
 use super::*;
 
 fn context() -> FakeContext {

@@ -9,6 +9,9 @@ use super::{Finding, HostFacts, Names, Severity, View, connections, list, ring};
 /// Findings of `doctor` that [`unreached`] replaces by shorter ones.
 const UNREACHED: [&str; 2] = ["target-unreachable", "peers-lost"];
 
+/// Maximum number of problems in the text; `doctor` shows all.
+const MAX_PROBLEMS: usize = 3;
+
 /// State of a host that has just been launched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joining {
@@ -31,7 +34,59 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     let (established, one_way): (Vec<_>, Vec<_>) =
         in_state(State::Established).partition(|one| is_mutual(report, one));
     let pending = [in_state(State::Pending).collect(), one_way].concat();
-    let mut problems = [connections::check(&view), ring::check(&view)].concat();
+    let problems = problems(&view, &pending, !established.is_empty());
+    let is_alone = router.connections.is_empty() && router.targets.is_empty();
+    let mut lines = vec![match established.len() {
+        0 if is_alone => format!("weave runs on {}, the only host so far.", router.nick_name),
+        0 => format!(
+            "weave runs on {}, but has not joined a network. It keeps trying.",
+            router.nick_name
+        ),
+        _ => format!(
+            "Joined: {} is one of {} hosts.",
+            router.nick_name,
+            router.peers.len()
+        ),
+    }];
+    for ((path, reason), hosts) in paths(&established) {
+        lines.push(format!("  Path:       {path} to {}", list(&hosts)));
+        lines.extend(reason.map(|reason| format!("              because {reason}")));
+    }
+    lines.push(format!("  Encryption: {}", encryption(report, &established)));
+    for problem in problems.iter().take(MAX_PROBLEMS) {
+        let why = Some(problem.why).filter(|why| !why.is_empty());
+        lines.push(format!("  Problem:    {}", problem.what));
+        lines.extend(why.map(|why| format!("              {why}")));
+        lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
+    }
+    let password = if router.encryption {
+        ", with the same password"
+    } else {
+        ""
+    };
+    lines.push(match established.len() {
+        _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
+        0 => format!("Next: on another host, run 'weave launch ADDRESS_OF_THIS_HOST'{password}."),
+        // The proxy runs only where Docker does.
+        _ if report.plugin.is_some() && report.proxy.is_some() => {
+            "Next: docker run --net=weave --name NAME IMAGE".to_owned()
+        }
+        _ => "Next: weave attach CONTAINER".to_owned(),
+    });
+    let is_changing = in_state(State::Connecting).next().is_some()
+        || !pending.is_empty()
+        || established.iter().any(|one| may_become_faster(one));
+    Joining {
+        is_settled: !is_changing
+            && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
+        text: lines.join("\n") + "\n",
+    }
+}
+
+/// Returns the problems of the connections. `pending` are those that carry no traffic yet.
+fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<Finding> {
+    let router = &view.report.router;
+    let mut problems = [connections::check(view), ring::check(view)].concat();
     problems.retain(|finding| {
         finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
     });
@@ -46,7 +101,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
             vec!["run 'weave stop', and launch again with the password of the other hosts".to_owned()];
     }
     problems.extend(router.connections.iter().filter_map(unreached));
-    if established.is_empty() && problems.is_empty() {
+    if !has_joined && problems.is_empty() {
         let failed = router
             .connections
             .iter()
@@ -68,52 +123,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         )
         .run(connections::allow_udp(router.port))
     }));
-    let is_alone = router.connections.is_empty() && router.targets.is_empty();
-    let mut lines = vec![match established.len() {
-        0 if is_alone => format!("weave runs on {}, the only host so far.", router.nick_name),
-        0 => format!(
-            "weave runs on {}, but has not joined a network. It keeps trying.",
-            router.nick_name
-        ),
-        _ => format!(
-            "Joined: {} is one of {} hosts.",
-            router.nick_name,
-            router.peers.len()
-        ),
-    }];
-    for ((path, reason), hosts) in paths(&established) {
-        lines.push(format!("  Path:       {path} to {}", list(&hosts)));
-        lines.extend(reason.map(|reason| format!("              because {reason}")));
-    }
-    lines.push(format!("  Encryption: {}", encryption(report, &established)));
-    for problem in &problems {
-        let why = Some(problem.why).filter(|why| !why.is_empty());
-        lines.push(format!("  Problem:    {}", problem.what));
-        lines.extend(why.map(|why| format!("              {why}")));
-        lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
-    }
-    let password = if router.encryption {
-        ", with the same password"
-    } else {
-        ""
-    };
-    lines.push(match established.len() {
-        _ if !problems.is_empty() => "Next: 'weave doctor' checks again.".to_owned(),
-        0 => format!("Next: on another host, run 'weave launch ADDRESS_OF_THIS_HOST'{password}."),
-        // The proxy runs only where Docker does.
-        _ if report.plugin.is_some() && report.proxy.is_some() => {
-            "Next: docker run --net=weave --name NAME IMAGE".to_owned()
-        }
-        _ => "Next: weave attach CONTAINER".to_owned(),
-    });
-    let is_changing = in_state(State::Connecting).next().is_some()
-        || !pending.is_empty()
-        || established.iter().any(|one| may_become_faster(one));
-    Joining {
-        is_settled: !is_changing
-            && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
-        text: lines.join("\n") + "\n",
-    }
+    problems
 }
 
 /// Returns whether the other host has announced that its packets arrive, too.

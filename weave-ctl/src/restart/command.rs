@@ -9,7 +9,7 @@ use std::{fs, io};
 use super::{DETACHED, systemd};
 use crate::client::NOT_RUNNING;
 use crate::launch::{in_own_session, saved};
-use crate::terminal::Terminal;
+use crate::terminal::{Terminal, wording};
 use crate::{Context, Failure, Outcome, block_on, need_root, note, out, stop};
 
 /// Variables through which systemd talks to one process.
@@ -122,6 +122,7 @@ impl Running {
 
     /// Ends the daemon, if it still runs, and starts a new one with the saved options.
     pub(crate) fn replace(&self, context: &Context) -> Outcome {
+        wording(None, Some("Restarting the daemon...")).map(note);
         match self {
             Self::Launched(environment) => resume(environment),
             Self::Service => {
@@ -149,7 +150,6 @@ fn resume(environment: &[(OsString, OsString)]) -> Outcome {
         let mut launch = Command::new(program);
         launch
             .args(["--local", "launch", "--resume", "--replace"])
-            .current_dir("/")
             .env_clear();
         launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
         // An interruption between the end of the old daemon and the start of the new one would leave none.

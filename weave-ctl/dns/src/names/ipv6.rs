@@ -1,0 +1,81 @@
+//! Entries that tell other peers which IPv6 addresses this host's names have besides their IPv4 addresses (control.md
+//! 2.8).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_mesh::channel::ChannelContext;
+use weave_types::address::{Cidr, Ipv6Network};
+use weave_types::ipv6_range::Ipv6Range;
+use weave_types::name::PeerName;
+
+use super::{NameError, Names};
+use crate::entry::{Id, State};
+
+/// Hostname of the entries that contain a peer's IPv6 range. It is outside any local domain.
+pub(super) const RANGE_NAME: &str = "ipalloc-range6.";
+
+/// Hostname of the entries that say that an IPv4 address has a name, but its implied IPv6 address does not exist.
+pub(super) const IPV4_ONLY_NAME: &str = "ipv4-only.";
+
+/// Returns whether the entry describes IPv6 addresses (control.md 2.8) instead of naming a container.
+pub(super) fn is_internal(id: &Id) -> bool {
+    [RANGE_NAME, IPV4_ONLY_NAME].contains(&id.hostname())
+}
+
+impl Names {
+    /// Tells all peers which IPv6 addresses the containers of this host have besides their IPv4 addresses.
+    ///
+    /// # Errors
+    /// If this host has too many names.
+    pub fn register_range(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        range: Ipv6Range,
+    ) -> Result<(), NameError> {
+        let prefix = range.prefix().ip().into();
+        self.insert(out, &range.range().to_string(), prefix, RANGE_NAME)
+    }
+
+    /// Tells all peers which of this host's named IPv4 addresses lack their implied IPv6 address, so that no AAAA record
+    /// leads to it.
+    pub fn mark_ipv4_only(&mut self, out: &mut dyn ChannelContext, lacks_ipv6: impl Fn(Ipv4Addr) -> bool) {
+        let own = self
+            .names()
+            .filter(|(id, state)| id.origin() == self.local_peer && state.is_live());
+        let lacking: BTreeSet<IpAddr> = own
+            .map(|(id, _)| id.ip())
+            .filter(|ip| matches!(ip, IpAddr::V4(ip) if lacks_ipv6(*ip)))
+            .collect();
+        self.delete_any_where(out, |id| {
+            id.hostname() == IPV4_ONLY_NAME && !lacking.contains(&id.ip())
+        });
+        for addr in lacking {
+            // If the table is full, the next call tries again.
+            let _ = self.insert(out, "", addr, IPV4_ONLY_NAME);
+        }
+    }
+
+    /// Returns whether the origin of an entry has marked its address by [`Self::mark_ipv4_only`].
+    #[must_use]
+    pub fn is_ipv4_only(&self, named: &Id) -> bool {
+        let mut ids = self.by_addr.get(&named.ip()).into_iter().flatten();
+        ids.any(|id| {
+            id.hostname() == IPV4_ONLY_NAME
+                && id.origin() == named.origin()
+                && self.state(id).is_some_and(State::is_live)
+        })
+    }
+
+    /// Returns the IPv6 addresses of the containers of each peer. Peers that run Weave Net are not among them.
+    #[must_use]
+    pub fn ipv6_ranges(&self) -> BTreeMap<PeerName, Ipv6Range> {
+        let range = |id: &Id| {
+            let range: Cidr = id.container().parse().ok()?;
+            let IpAddr::V6(prefix) = id.ip() else { return None };
+            let prefix = Ipv6Network::new(prefix, 96 + range.prefix_len).ok()?;
+            Some((id.origin(), Ipv6Range::new(range, &prefix.to_string()).ok()?))
+        };
+        self.answers(RANGE_NAME).filter_map(range).collect()
+    }
+}
