@@ -35,8 +35,9 @@ const BODY_LIMIT: usize = 64 * 1024 * 1024;
 const FORM: &str = "application/x-www-form-urlencoded";
 /// Message for people if there is no daemon.
 pub const NOT_RUNNING: &str = "weave is not running on this host. Start it with 'weave launch', or as last time with 'weave launch --resume'.";
-/// Time after which a person is told what a command waits for, and after which a script's log is.
-const MESSAGE_AFTER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// Time after which a command says what it waits for: at a terminal, and in a script.
+const MESSAGE_AFTER: Duration = Duration::from_secs(1);
+const SCRIPT_MESSAGE_AFTER: Duration = Duration::from_secs(10);
 /// Exit status if the requested component of the daemon is disabled (HTTP status 404).
 pub const DISABLED: u8 = 4;
 
@@ -175,7 +176,7 @@ impl Client {
                 None => {}
             }
             message
-                .take_if(|_| started.elapsed() > MESSAGE_AFTER.0)
+                .take_if(|_| started.elapsed() > MESSAGE_AFTER)
                 .map(super::note);
             tokio::time::sleep(START_POLL).await;
             let restart_pending =
@@ -277,9 +278,9 @@ impl Client {
         let (started, mut said) = (Instant::now(), String::new());
         let explain = async {
             loop {
-                tokio::time::sleep(MESSAGE_AFTER.0).await;
+                tokio::time::sleep(MESSAGE_AFTER).await;
                 let is_late = limit.is_some_and(|limit| started.elapsed() >= limit);
-                if !is_late && started.elapsed() < wording(MESSAGE_AFTER.1, MESSAGE_AFTER.0) {
+                if !is_late && started.elapsed() < wording(SCRIPT_MESSAGE_AFTER, MESSAGE_AFTER) {
                     continue;
                 }
                 let reason = match tokio::time::timeout(CONNECT_TIMEOUT, self.report()).await {

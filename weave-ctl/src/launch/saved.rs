@@ -92,6 +92,12 @@ pub(super) fn folders(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
     folders
 }
 
+/// Returns the [`folders`] of a host that was launched with these options.
+fn folders_of(paths: &Paths, values: &Values) -> Vec<PathBuf> {
+    let data_dir = values.get("--data-dir").and_then(|values| values.first());
+    folders(paths, data_dir.map(Path::new))
+}
+
 /// Returns whether a file holds the options or the password.
 pub(crate) fn is_saved_file(path: &Path) -> bool {
     saved_password::FILES
@@ -243,9 +249,7 @@ pub(crate) fn read(paths: &Paths) -> Result<Option<Values>, Failure> {
 /// Replaces all copies of the saved options.
 pub(crate) fn write(paths: &Paths, values: &Values) -> io::Result<()> {
     let text = serde_json::to_vec(values)?;
-    let data_dir = values.get("--data-dir").and_then(|values| values.first());
-    let folders = folders(paths, data_dir.map(Path::new));
-    folders
+    folders_of(paths, values)
         .iter()
         .try_for_each(|folder| replace_private(&folder.join(FILE), &text))
 }
@@ -297,8 +301,7 @@ impl Completed {
 /// Removes the saved options and the saved password.
 pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
     let saved = load(&folders(paths, None)).ok().flatten().unwrap_or_default();
-    let data_dir = saved.get("--data-dir").and_then(|values| values.first());
-    let folders = folders(paths, data_dir.map(Path::new));
+    let folders = folders_of(paths, &saved);
     folders
         .iter()
         .try_for_each(|folder| crate::reset::remove(&folder.join(FILE)))?;

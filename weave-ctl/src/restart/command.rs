@@ -77,9 +77,9 @@ pub(crate) fn lock(context: &Context) -> Result<fs::File, Failure> {
 
 /// Running daemon, by the way in which it was started.
 pub(crate) enum Running {
-    /// By `weave launch`, with this environment.
+    /// Daemon that `weave launch` has started, with its environment variables.
     Launched(Vec<(OsString, OsString)>),
-    /// By systemd, with the options in `/etc/default/weave`.
+    /// Daemon that systemd has started with the options in `/etc/default/weave`.
     Service,
 }
 

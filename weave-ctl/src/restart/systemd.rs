@@ -2,12 +2,13 @@
 //! with the options of that launch; `weave stop` reverts this.
 
 use std::fs;
-use std::io::{self, IsTerminal as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io::{self, IsTerminal as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use weave_docker::tls::CERT_PATH_VARIABLE;
+use weave_types::file::replace_private;
 use weave_types::paths::absolute;
 
 use super::DETACHED;
@@ -132,9 +133,10 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: boo
     };
     let started = (|| {
         if !installed {
-            write(Path::new(UNIT), 0o644, &without_socket(TEMPLATE))?;
+            replace_private(Path::new(UNIT), without_socket(TEMPLATE).as_bytes())?;
+            fs::set_permissions(UNIT, fs::Permissions::from_mode(0o644))?;
         }
-        write(Path::new(OPTIONS), 0o600, &text)?;
+        replace_private(Path::new(OPTIONS), text.as_bytes())?;
         // `weave logs` would take the file of an earlier daemon for the log of this one.
         let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
         systemctl_or_fail(&["daemon-reload"])?;
@@ -157,20 +159,6 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: boo
         remove_files();
     }
     started
-}
-
-fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
-    fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-    // Without the file, the service would start with the default options.
-    let new = path.with_extension("new");
-    let _ = fs::remove_file(&new);
-    let mut file = fs::File::options()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&new)?;
-    file.write_all(text.as_bytes())?;
-    fs::rename(new, path)
 }
 
 /// Service unit without a reference to the socket unit, which may not be installed.

@@ -72,9 +72,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.out.is_none() {
         let _missing = fs::remove_dir_all(&out);
     }
+    fs::create_dir_all(&out)?;
+    ensure!(
+        fs::read_dir(&out)?.next().is_none(),
+        "{} is not empty",
+        out.display()
+    );
     let work = out.join("work");
-    fs::create_dir_all(&work)?;
-    ensure!(fs::read_dir(&out)?.count() == 1, "{} is not empty", out.display());
+    fs::create_dir(&work)?;
     let made = make(arguments, &work, &out);
     fs::remove_dir_all(&work)?;
     made?;
@@ -103,16 +108,22 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
     };
     let notices = licences::notices()?;
     fs::write(out.join("THIRD-PARTY-LICENSES.txt"), &notices)?;
+    let generator = program_for(Arch::HOST)?;
     let mut archives = String::new();
     for arch in Arch::value_variants().iter().copied() {
         if !arguments.arch.is_empty() && !arguments.arch.contains(&arch) {
             continue;
         }
         heading(&format!("Release for {arch}"));
-        let (program, folder) = (program_for(arch)?, work.join(arch.to_string()));
+        let program = if arch == Arch::HOST {
+            generator.clone()
+        } else {
+            program_for(arch)?
+        };
+        let folder = work.join(arch.to_string());
         let files = tree::Sources {
             program: &program,
-            generator: &program_for(Arch::HOST)?,
+            generator: &generator,
             notices: &notices,
         };
         let name = format!("weave-{VERSION}-linux-{arch}");

@@ -84,8 +84,7 @@ impl ContainerDns {
                     return;
                 }
                 // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
-                let of_host = |_| Netns::open_below(Path::new("/proc/1/root"), &sandbox);
-                if let Ok(ns) = Netns::open(Path::new(&sandbox)).or_else(of_host) {
+                if let Ok(ns) = Netns::open_below(Path::new("/proc/1/root"), &sandbox) {
                     return this.serve(&endpoint, ns);
                 }
             }

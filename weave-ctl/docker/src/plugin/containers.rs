@@ -154,20 +154,15 @@ impl<B: NameBackend> ContainerWatcher<B> {
         }
         let mut named = false;
         if let Some(domain) = backend.domain() {
-            // Docker goes on reporting an IPv6 address that a change of the range has removed.
-            let present = ps::attached(nl, bridge, &ns).await.unwrap_or_default();
-            let is_present = |addr: &IpAddr| {
-                addr.is_ipv4()
-                    || present
-                        .iter()
-                        .flat_map(|one| &one.ipv6)
-                        .any(|own| own.ip() == *addr)
-            };
             for endpoint in endpoints {
-                for addr in addresses(endpoint, backend.ipv6_range())
-                    .into_iter()
-                    .filter(is_present)
-                {
+                let mut addrs = addresses(endpoint, backend.ipv6_range());
+                if addrs.iter().any(IpAddr::is_ipv6) {
+                    // Docker goes on reporting an IPv6 address that a change of the range has removed.
+                    let interfaces = ps::attached(nl, bridge, &ns).await.unwrap_or_default();
+                    let present = || interfaces.iter().flat_map(|one| &one.ipv6);
+                    addrs.retain(|addr| addr.is_ipv4() || present().any(|own| own.ip() == *addr));
+                }
+                for addr in addrs {
                     for name in names(&container, endpoint, &domain) {
                         named = true;
                         if let Err(error) = backend.add_name(id, addr, &name).await {
