@@ -1,7 +1,7 @@
-//! Bodies of the fuzz targets in `fuzz/`, shared with the unit tests.
+//! Bodies of the fuzz targets in `tests/fuzz/`, shared with the unit tests.
 //!
 //! Each function takes any bytes, must not panic, and checks that a decoded value survives encoding. A new
-//! target needs a function here, samples for it in the tests below, and a `[[bin]]` in `fuzz/`.
+//! target needs a function here, samples for it in the tests below, and a `[[bin]]` in `tests/fuzz/`.
 
 use super::gob::Decoder;
 use super::handshake::Features;

@@ -1,73 +1,36 @@
 //! Timestamps in the formats of Weave Net, always in UTC.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Last second of the year 9999. Later times are shown as this one, so that a wrong clock cannot make the
-/// text longer.
-const LAST_SECOND: u64 = 253_402_300_799;
+use jiff::Timestamp;
 
 /// Formats a time as RFC 3339 with as many decimals as needed: `2026-11-21T19:40:42.19Z`.
 #[must_use]
 pub fn rfc3339(time: SystemTime) -> String {
-    let (date, clock, nanos) = parts(time);
-    format!("{date}T{clock}{}Z", decimals(nanos))
+    timestamp(time).to_string()
 }
 
 /// Formats a time as in a connection's `retry:`: `2015-08-06 18:55:38.246910357 +0000 UTC`.
 #[must_use]
 pub fn with_zone(time: SystemTime) -> String {
-    let (date, clock, nanos) = parts(time);
-    format!("{date} {clock}{} +0000 UTC", decimals(nanos))
+    timestamp(time).strftime("%F %T%.f +0000 UTC").to_string()
 }
 
 /// Formats a time as in log lines: `2015/08/06 18:55:38.246910`.
 #[must_use]
 pub fn log_time(time: SystemTime) -> String {
-    let (date, clock, nanos) = parts(time);
-    format!("{} {clock}.{:06}", date.replace('-', "/"), nanos / 1000)
+    timestamp(time).strftime("%Y/%m/%d %T%.6f").to_string()
 }
 
-fn parts(time: SystemTime) -> (String, String, u32) {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    let seconds = since.as_secs().min(LAST_SECOND);
-    let (year, month, day) = date(seconds / 86_400);
-    let of_day = seconds % 86_400;
-    (
-        format!("{year:04}-{month:02}-{day:02}"),
-        format!("{:02}:{:02}:{:02}", of_day / 3600, of_day / 60 % 60, of_day % 60),
-        since.subsec_nanos(),
-    )
-}
-
-fn decimals(nanos: u32) -> String {
-    if nanos == 0 {
-        return String::new();
-    }
-    format!(".{nanos:09}").trim_end_matches('0').to_owned()
-}
-
-/// Returns the Gregorian date (year, month, day) of a day counted from 1970-01-01.
-fn date(mut day: u64) -> (u64, usize, u64) {
-    let leap = |y: u64| y.is_multiple_of(4) && !y.is_multiple_of(100) || y.is_multiple_of(400);
-    let mut year = 1970;
-    while day >= 365 + u64::from(leap(year)) {
-        day -= 365 + u64::from(leap(year));
-        year += 1;
-    }
-    let february = 28 + u64::from(leap(year));
-    let mut month = 1;
-    for length in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] {
-        if day < length {
-            break;
-        }
-        day -= length;
-        month += 1;
-    }
-    (year, month, day + 1)
+/// Limits a time to the years 1970 to 9999, so that a wrong clock cannot make the text longer.
+fn timestamp(time: SystemTime) -> Timestamp {
+    Timestamp::try_from(time.max(UNIX_EPOCH)).unwrap_or(Timestamp::MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -85,8 +48,6 @@ mod tests {
         let time = UNIX_EPOCH + Duration::new(1_438_887_338, 246_910_357);
         assert_eq!(with_zone(time), "2015-08-06 18:55:38.246910357 +0000 UTC");
         assert_eq!(log_time(time), "2015/08/06 18:55:38.246910");
-        assert!(
-            rfc3339(UNIX_EPOCH + Duration::from_secs(LAST_SECOND * 2)).starts_with("9999-12-31T23:59:59")
-        );
+        assert!(rfc3339(UNIX_EPOCH + Duration::from_secs(1 << 40)).starts_with("9999-12-"));
     }
 }

@@ -64,7 +64,7 @@ impl Results {
         self.check("Format", || {
             check_format(None)?;
             check_format(Some("weave-ebpf"))?;
-            check_format(Some("fuzz"))
+            check_format(Some("tests/fuzz"))
         });
         let ready = self.check("Setup", || {
             setup::run(setup::Detail::Changes)?;

@@ -1,4 +1,4 @@
-//! Properties checked by the fuzz targets `sleeve_*` in `fuzz/`, and by ordinary tests with mutated input.
+//! Properties checked by the fuzz targets `sleeve_*` in `tests/fuzz/`, and by ordinary tests with mutated input.
 //! See `weave-ctl/mesh/src/fuzzing.rs`.
 
 use std::net::SocketAddr;
