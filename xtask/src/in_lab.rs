@@ -79,6 +79,8 @@ enum Task {
 enum BenchCommand {
     /// Measure the control plane: allocations, joining, gossip, memory; table and target/bench-control.json
     Control(bench::control::Arguments),
+    /// Measure many real daemons: time to launch, first pings, CPU at rest, memory
+    Cluster(bench::cluster::Arguments),
     /// Count instructions per packet in an emulated machine: native, the kernel's VXLAN, veth, netkit
     Instructions(bench::instructions::Arguments),
     /// Measure the run time of the BPF programs, and only the fast path beside the kernel's VXLAN
@@ -114,6 +116,7 @@ fn main() -> ExitCode {
             ..
         } => match instead {
             BenchCommand::Control(arguments) => bench::control::run(arguments),
+            BenchCommand::Cluster(arguments) => bench::cluster::run(&arguments),
             BenchCommand::Kubernetes(arguments) => kubernetes::bench::run(&arguments),
             BenchCommand::Instructions(arguments) => bench::instructions::run(&arguments),
             BenchCommand::Programs(arguments) => bench::programs::run(&arguments),

@@ -3,6 +3,7 @@
 //! The speed of a machine changes during a measurement, so the paths are measured alternately, and only ratios within
 //! a round are compared. Sender and receiver are pinned to one core each.
 
+pub mod cluster;
 pub mod cni;
 pub mod control;
 pub mod dns;

@@ -160,7 +160,7 @@ fn bytes_sent(lab: &Lab) -> Result<f64> {
 }
 
 /// Returns the user and system time of all given processes.
-fn cpu_seconds(pids: &[i32]) -> Result<f64> {
+pub fn cpu_seconds(pids: &[i32]) -> Result<f64> {
     // SAFETY: sysconf has no memory effects.
     let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
     let mut ticks = 0.0;

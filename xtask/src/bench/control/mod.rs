@@ -14,6 +14,7 @@ use anyhow::Result;
 use serde_json::json;
 use weave_tests::lab::{Options, Plan};
 
+pub use self::cluster::cpu_seconds;
 pub use self::rates::load;
 use self::table::Row;
 use crate::released::ensure_release_build_as_root;
