@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weave_overlay::fastdp::heartbeat;
+use weave_paths::heartbeat;
 use weave_tests::endpoints::{
     attach_all, bulk_tcp_between, connection_address, first_and_last, longest_ping_gap, wait_all_pings,
 };

@@ -8,7 +8,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core::Input;
 use weave_mesh::crypto::SessionKey;
 use weave_net::{NetError, xfrm};
-use weave_overlay::fastdp::esp::Message;
+use weave_paths::esp::Message;
 
 use super::core::Daemon;
 use super::tunnels::Session;

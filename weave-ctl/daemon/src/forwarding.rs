@@ -8,10 +8,10 @@ use weave_common::{Heartbeat, ip_addr};
 use weave_mesh::ConnId;
 use weave_mesh::core::Input;
 use weave_mesh::handshake::Features;
-use weave_overlay::fastdp::heartbeat::ReceivedHeartbeat;
 use weave_overlay::forwarding::{Overlay, View};
 use weave_overlay::sleeve::{FloodTree, NextHop, Session, SleeveConnection, Tables, has_aes_instructions};
-use weave_overlay::switch::Action;
+use weave_paths::heartbeat::ReceivedHeartbeat;
+use weave_paths::switch::Action;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 

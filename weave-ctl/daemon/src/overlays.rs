@@ -11,9 +11,10 @@ use weave_net::openvswitch::devices;
 use weave_net::{NetError, Netlink, migration};
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::ovs::OpenVswitch;
+use weave_overlay::sleeve::FrameSource;
 use weave_overlay::sleeve::engine::{self, Engine};
-use weave_overlay::sleeve::{FrameSource, SLEEVE};
-use weave_overlay::switch::FASTDP;
+use weave_paths::sleeve::SLEEVE;
+use weave_paths::switch::FASTDP;
 use weave_types::name::{PeerName, ShortId};
 
 use super::event::{Event, Events};

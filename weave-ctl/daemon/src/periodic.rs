@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weave_ipam::allocator::Allocator;
 use weave_mesh::core::Input;
-use weave_overlay::heartbeat_timing::next_multiple;
+use weave_paths::heartbeat_timing::next_multiple;
 use weave_types::Now;
 
 use super::core::Daemon;

@@ -17,8 +17,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 use weave_mesh::channel::ChannelContext;
-use weave_overlay::heartbeat_timing::next_multiple;
 use weave_overlay::policy::pins;
+use weave_paths::heartbeat_timing::next_multiple;
 use weave_policy::document::Document;
 use weave_policy::gossip::{CHANNEL, PolicyChannel, Receipts};
 use weave_policy::kubernetes::Cluster;

@@ -19,8 +19,9 @@ use weave_net::bridge::TAP;
 use weave_net::mac_text;
 use weave_net::openvswitch::devices::DATAPATH;
 use weave_overlay::forwarding::Overlay;
-use weave_overlay::sleeve::{self, SLEEVE};
-use weave_overlay::switch::FASTDP;
+use weave_overlay::sleeve;
+use weave_paths::sleeve::SLEEVE;
+use weave_paths::switch::FASTDP;
 use weave_report::{Attempt, Connection, Process, Remote, Report, Router, State};
 use weave_types::name::{PeerName, ShortId};
 
@@ -350,6 +351,7 @@ impl Daemon {
                 .failures
                 .current()
                 .chain(absent_addresses(&self.options))
+                .chain(weave_net::time_limit::reached().iter().map(ToString::to_string))
                 .chain(self.data_loss_warning())
                 .collect(),
         }

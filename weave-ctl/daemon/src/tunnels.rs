@@ -8,7 +8,8 @@ use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_net::xfrm::{Direction, LANES, Policy, State, Xfrm};
 use weave_net::{NetError, Netns};
-use weave_overlay::fastdp::esp::{GRACE, KeyLifetime, KeyParameters, MIN_SPI, Message, States};
+use weave_overlay::fastdp::esp::{GRACE, KeyLifetime, States, derive_key};
+use weave_paths::esp::{KeyParameters, MIN_SPI, Message};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -290,7 +291,7 @@ impl Session {
             spi: key.spi,
         };
         let refused = || NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput);
-        let secret = key.derive(&self.key, receiver).ok_or_else(refused)?;
+        let secret = derive_key(key, &self.key, receiver).ok_or_else(refused)?;
         xfrm.add_state(state, &secret)?;
         Ok(state)
     }

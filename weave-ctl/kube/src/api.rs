@@ -102,8 +102,8 @@ impl Api {
 }
 
 async fn with_timeout(response: impl Future<Output = kube::Result<Value>>) -> Result<Value> {
-    let response = tokio::time::timeout(TIMEOUT, response).await;
-    Ok(response.context("the API server does not respond")??)
+    let response = weave_net::time_limit::within(TIMEOUT, "the API server", response).await;
+    Ok(response??)
 }
 
 /// Returns the HTTP status with which the API server has refused a request.

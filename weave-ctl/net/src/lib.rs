@@ -45,6 +45,7 @@ pub mod routes;
 pub mod service;
 #[cfg(test)]
 mod testing;
+pub mod time_limit;
 pub mod underlay;
 pub mod watch;
 pub mod xfrm;

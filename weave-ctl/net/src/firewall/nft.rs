@@ -1,13 +1,21 @@
 //! Runs the command line programs `nft`, `iptables` and `firewall-cmd`. Each script is one transaction.
 
-use std::io::{self, ErrorKind, Write as _};
-use std::process::{Command, Stdio};
+use std::io::{self, ErrorKind};
+use std::process::Stdio;
+use std::time::Duration;
 
 use netlink_packet_core::{NLMSG_ERROR, NetlinkBuffer};
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::{Child, Command};
 
-use crate::{NetError, Netns, nfnetlink};
+use crate::{NetError, Netns, nfnetlink, time_limit};
+
+/// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes several seconds.
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 
 /// Families of nftables, with their multicast addresses.
 pub(crate) const FAMILIES: [(&str, &str); 2] = [("ip", "224.0.0.0/4"), ("ip6", "ff00::/8")];
@@ -29,8 +37,20 @@ pub(crate) async fn run_program(
     args: &[&str],
     input: String,
 ) -> Result<String, NetError> {
-    let args: Vec<String> = args.iter().map(|a| (*a).to_owned()).collect();
-    let done = ns.run(move || spawn(program, &args, &input)).await?;
+    let mut command = Command::new(program);
+    command
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command.process_group(0).kill_on_drop(true);
+    let runtime = tokio::runtime::Handle::current();
+    let child = ns.run(move || {
+        let _entered = runtime.enter();
+        command.spawn()
+    });
+    let child = child.await?;
+    let done = async { output(program, child?, &input).await }.await;
     done.map_err(|source| match source.kind() {
         ErrorKind::NotFound => NetError::NoProgram(program),
         _ => NetError::kernel(format!("change the packet filter with {program}"), source),
@@ -98,17 +118,25 @@ pub(crate) fn is_safe_name(name: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
 }
 
-fn spawn(program: &str, args: &[String], input: &str) -> io::Result<String> {
-    let mut child = Command::new(program)
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(input.as_bytes())?;
-    }
-    let out = child.wait_with_output()?;
+/// Writes the input of a program and returns its output. At the time limit, the program is killed with its children.
+async fn output(program: &str, mut child: Child, input: &str) -> io::Result<String> {
+    let (group, stdin) = (
+        child.id().map(|id| Pid::from_raw(id.cast_signed())),
+        child.stdin.take(),
+    );
+    let write = async {
+        // A program that ends before it has read everything explains that on its error output.
+        let _ = stdin?.write_all(input.as_bytes()).await;
+        Some(())
+    };
+    let mut run = std::pin::pin!(async { tokio::join!(write, child.wait_with_output()).1 });
+    let out = time_limit::within(TIME_LIMIT, program, &mut run)
+        .await
+        .map_err(|error| {
+            // The process has not been waited for, so the ID is still its own.
+            let _ = group.map(|group| killpg(group, Signal::SIGKILL));
+            io::Error::new(ErrorKind::TimedOut, error)
+        })??;
     if out.status.success() {
         return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
     }

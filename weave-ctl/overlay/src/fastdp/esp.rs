@@ -1,4 +1,4 @@
-//! Keys of the encrypted fast path (wire.md 8.9): the messages that announce them, and the order in which the IPsec
+//! Keys of the encrypted fast path (wire.md 8.9): their derivation, and the order in which the IPsec
 //! states (security associations) of one neighbour are used and retired. No I/O.
 //!
 //! ```text
@@ -12,108 +12,41 @@ use std::time::Duration;
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 use weave_mesh::crypto::SessionKey;
 use weave_net::xfrm::{Direction, LANES, State};
+use weave_paths::esp::KeyParameters;
 use weave_types::Now;
 use weave_types::name::PeerName;
 use zeroize::Zeroizing;
 
-/// Tag of the control message with one key, as Weave Net 2 sends it.
-const CONTROL_KEY: u8 = 1;
-/// Tag of the control message with a key for each lane: a share of the flows to a neighbour, see [`LANES`].
-const CONTROL_KEYS: u8 = 0x43;
-/// Tag of the control message that confirms the use of the latest keys.
-const CONTROL_IN_USE: u8 = 0x44;
-/// Tag of the control message by which a peer gives up ESP on this connection.
-const CONTROL_REFUSED: u8 = 0x45;
-/// Length of nonce and SPI in a message, in bytes.
-const KEY_LEN: usize = 36;
-/// Length of the message [`CONTROL_KEY`], in bytes.
-const PADDED_LEN: usize = 64;
-/// Lowest SPI that is not reserved (RFC 4303 section 2.1).
-pub const MIN_SPI: u32 = 0x100;
+const _: () = assert!(LANES == weave_paths::esp::LANES);
+
 /// Time for which replaced states remain, for packets that are still on their way.
 pub const GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of states of one neighbour. Key changes at the highest rate need half as many.
 const MAX_STATES: usize = 20 * LANES;
 
-/// Values from which both ends create one state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KeyParameters {
-    /// Random salt of the key derivation.
-    pub nonce: [u8; 32],
-    /// Security parameter index, in host byte order.
-    pub spi: u32,
-}
-
-impl KeyParameters {
-    /// Derives the key by HKDF-SHA256: 32 bytes for AES, then 4 bytes of salt. `receiver` is the peer that decrypts, and
-    /// has chosen the nonce. `None` would mean that the library refuses this length.
-    #[must_use]
-    pub fn derive(&self, session: &SessionKey, receiver: PeerName) -> Option<Zeroizing<[u8; 36]>> {
-        struct Length(usize);
-        impl KeyType for Length {
-            fn len(&self) -> usize {
-                self.0
-            }
-        }
-        let mut key = Zeroizing::new([0; 36]);
-        let secret = Salt::new(HKDF_SHA256, &self.nonce).extract(session.as_bytes());
-        let name: [&[u8]; 2] = [&[0; 2], &receiver.to_bytes()];
-        secret
-            .expand(&name, Length(key.len()))
-            .ok()?
-            .fill(&mut *key)
-            .ok()?;
-        Some(key)
-    }
-}
-
-/// Control message of the fast path about ESP (wire.md 7.4).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Message {
-    /// The sender of the message can decrypt with these keys: one for all lanes, or one for each.
-    Keys(Vec<KeyParameters>),
-    /// The sender of the message encrypts only with the latest keys.
-    InUse,
-    /// The sender of the message cannot use ESP.
-    Refused,
-}
-
-impl Message {
-    /// Reads a control message; `None` if it is malformed or has another subject.
-    #[must_use]
-    pub fn decode(tag: u8, data: &[u8]) -> Option<Self> {
-        let key = |bytes: &[u8]| {
-            let (nonce, spi) = (*bytes.first_chunk()?, u32::from_be_bytes(*bytes.last_chunk()?));
-            (spi >= MIN_SPI).then_some(KeyParameters { nonce, spi })
-        };
-        let keys = || {
-            data.chunks_exact(KEY_LEN)
-                .map(key)
-                .collect::<Option<_>>()
-                .map(Self::Keys)
-        };
-        match tag {
-            CONTROL_KEY if data.len() == PADDED_LEN => keys(),
-            CONTROL_KEYS if data.len() == LANES * KEY_LEN => keys(),
-            CONTROL_IN_USE => Some(Self::InUse),
-            CONTROL_REFUSED => Some(Self::Refused),
-            _ => None,
+/// Derives the key by HKDF-SHA256: 32 bytes for AES, then 4 bytes of salt. `receiver` is the peer that decrypts, and
+/// has chosen the nonce. `None` would mean that the library refuses this length.
+#[must_use]
+pub fn derive_key(
+    parameters: &KeyParameters,
+    session: &SessionKey,
+    receiver: PeerName,
+) -> Option<Zeroizing<[u8; 36]>> {
+    struct Length(usize);
+    impl KeyType for Length {
+        fn len(&self) -> usize {
+            self.0
         }
     }
-
-    /// Returns tag and data of the control message.
-    #[must_use]
-    pub fn encode(&self) -> (u8, Vec<u8>) {
-        let bytes = |key: &KeyParameters| key.nonce.into_iter().chain(key.spi.to_be_bytes());
-        match self {
-            Self::Keys(keys) => match keys.as_slice() {
-                [key] => (CONTROL_KEY, bytes(key).chain([0; PADDED_LEN - KEY_LEN]).collect()),
-                keys => (CONTROL_KEYS, keys.iter().flat_map(bytes).collect()),
-            },
-            Self::InUse => (CONTROL_IN_USE, Vec::new()),
-            Self::Refused => (CONTROL_REFUSED, Vec::new()),
-        }
-    }
+    let mut key = Zeroizing::new([0; 36]);
+    let secret = Salt::new(HKDF_SHA256, &parameters.nonce).extract(session.as_bytes());
+    let name: [&[u8]; 2] = [&[0; 2], &receiver.to_bytes()];
+    secret
+        .expand(&name, Length(key.len()))
+        .ok()?
+        .fill(&mut *key)
+        .ok()?;
+    Some(key)
 }
 
 /// Limits after which keys are replaced.
@@ -227,6 +160,8 @@ impl States {
 mod tests {
     use weave_testkit::unhex;
 
+    use weave_paths::esp::{MIN_SPI, Message};
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -246,8 +181,11 @@ mod tests {
         let session = unhex("571792dbfe9aa4f179b16d315ffec7ad5f7229afd4ddb2d80ccb5e5bd2e1b114");
         let session = SessionKey::new(session.try_into().unwrap());
         let nonce = std::array::from_fn(|index| index as u8);
-        let key =
-            KeyParameters { nonce, spi: MIN_SPI }.derive(&session, "02:00:00:00:00:0a".parse().unwrap());
+        let key = derive_key(
+            &KeyParameters { nonce, spi: MIN_SPI },
+            &session,
+            "02:00:00:00:00:0a".parse().unwrap(),
+        );
         assert_eq!(
             key.unwrap()[..],
             unhex("03c58f1cbdb82406fc8e4da88a35b0155b3288b8e35a83b695b66728a8eeb79a91bebbc8")

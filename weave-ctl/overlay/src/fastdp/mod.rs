@@ -5,7 +5,6 @@ mod backend;
 pub mod datapath;
 pub mod esp;
 mod frame_log;
-pub mod heartbeat;
 pub mod loader;
 pub(crate) mod mac_audit;
 pub mod maps;

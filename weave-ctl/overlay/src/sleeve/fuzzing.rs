@@ -7,12 +7,12 @@ use std::time::Duration;
 use weave_mesh::crypto::SessionKey;
 use weave_types::Now;
 
-use super::forwarder::{Action, Forwarder};
 use super::packet::{self, Headers, SEALED_OVERHEAD};
-use super::pmtu::MIN_MTU;
 use super::seal::{OpenError, Opener, Sealer};
 use super::{PathEvent, Session, fragment, icmp};
-use crate::heartbeat_timing::Intervals;
+use weave_paths::heartbeat_timing::Intervals;
+use weave_paths::sleeve::forwarder::{Action, Forwarder};
+use weave_paths::sleeve::pmtu::MIN_MTU;
 
 /// Decodes any bytes as an unencrypted packet. Encoding the decoded records must give the same records.
 pub fn packet(data: &[u8]) {

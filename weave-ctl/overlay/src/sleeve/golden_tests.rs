@@ -10,7 +10,6 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::cipher::Cipher;
-use super::forwarder::{Action, CONTROL_ACK, CONTROL_MTU, Forwarder};
 use super::fragment::{
     self,
     tests::{Parts, assemble},
@@ -18,7 +17,8 @@ use super::fragment::{
 use super::packet::{self, Headers, Kind, PLAIN_OVERHEAD, SEALED_OVERHEAD};
 use super::seal::{OpenError, Opener};
 use super::{PathEvent, Session, SpecialFrame};
-use crate::heartbeat_timing::Intervals;
+use weave_paths::heartbeat_timing::Intervals;
+use weave_paths::sleeve::forwarder::{Action, CONTROL_ACK, CONTROL_MTU, Forwarder};
 
 const PLAIN: &[u8] = include_bytes!("../../../testkit/fixtures/pcap/01-plain-udp.pcap");
 const SEALED: &[u8] = include_bytes!("../../../testkit/fixtures/pcap/02-encrypted-udp.pcap");

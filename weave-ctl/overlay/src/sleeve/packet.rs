@@ -1,60 +1,17 @@
 //! Format of sleeve's UDP packets: peer names, frame records and special frames (wire.md 6.2 to 6.4).
 //! Decoding copies nothing.
 
+pub use weave_paths::sleeve::headers::*;
 use weave_types::name::PeerName;
 
 use super::SpecialFrame;
 
-/// Length of a peer's name, in bytes.
-pub(crate) const NAME_LEN: usize = 6;
-/// Length of the header in front of each frame, in bytes: source peer, destination peer, frame length.
-pub(crate) const RECORD_HEADER_LEN: usize = 14;
-/// Length of an Ethernet header without VLAN tag, in bytes: the minimum length of a frame.
-pub(crate) const ETH_LEN: usize = 14;
-/// Length of the packet number in front of encrypted records, in bytes.
-pub(crate) const NUMBER_LEN: usize = 8;
-/// Bytes in front of the first record of an unencrypted packet.
-pub(crate) const PLAIN_OVERHEAD: usize = NAME_LEN;
-/// Bytes in front of the first record of an encrypted packet: name, packet number, authentication tag.
-pub(crate) const SEALED_OVERHEAD: usize = NAME_LEN + NUMBER_LEN + super::cipher::TAG_LEN;
-/// Maximum UDP payload over IPv4, in bytes; also used over IPv6.
-pub(crate) const MAX_PAYLOAD: u16 = 65507;
 /// Length of the frame of a fragmentation test, in bytes.
 pub(crate) const FRAGMENTATION_TEST_LEN: usize = 60001;
 /// Length of the frame that provokes EMSGSIZE, in bytes.
 pub(crate) const MTU_PROVOCATION_LEN: usize = 60000;
 /// Length of the frame of a heartbeat, in bytes.
 pub(crate) const HEARTBEAT_LEN: usize = ETH_LEN + 8;
-
-/// Returns the number of bytes in front of the first record.
-#[must_use]
-pub(crate) const fn packet_overhead(sealed: bool) -> usize {
-    if sealed { SEALED_OVERHEAD } else { PLAIN_OVERHEAD }
-}
-
-/// Kind of the headers of a path's packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Headers {
-    /// The two hosts have IPv6 between them.
-    pub ipv6: bool,
-    /// The packets are encrypted.
-    pub sealed: bool,
-}
-
-impl Headers {
-    /// Returns the length of IP and UDP header, in bytes.
-    #[must_use]
-    pub const fn ip_udp(self) -> u16 {
-        if self.ipv6 { 48 } else { 28 }
-    }
-
-    /// Returns the difference between a path's MTU and the overlay MTU, in bytes. Over IPv4: 62 unencrypted, 86
-    /// encrypted.
-    #[must_use]
-    pub const fn mtu_overhead(self) -> u16 {
-        self.ip_udp() + (packet_overhead(self.sealed) + RECORD_HEADER_LEN + ETH_LEN) as u16
-    }
-}
 
 /// Error while decoding a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -7,7 +7,7 @@ use weave_types::Now;
 
 /// Intervals between heartbeats, and the timeout after which a silent path is unhealthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Intervals {
+pub struct Intervals {
     /// Interval until the remote has acknowledged a heartbeat.
     pub(crate) fast: Duration,
     /// Interval after the first acknowledgement.
@@ -20,7 +20,7 @@ pub(crate) struct Intervals {
 
 impl Intervals {
     /// Intervals of Weave Net 2.
-    pub(crate) const WEAVE_NET: Self = Self {
+    pub const WEAVE_NET: Self = Self {
         fast: Duration::from_millis(500),
         slow: Duration::from_secs(10),
         retry: Duration::from_secs(10),
@@ -29,14 +29,14 @@ impl Intervals {
     /// Intervals while frames use the path, if both peers support them. The timeout expires after four lost heartbeats,
     /// just before a container's third TCP retransmission, 1.4 s after the first loss. If that one were lost
     /// too, the connection would stall for as long again.
-    pub(crate) const QUICK: Self = Self {
+    pub const QUICK: Self = Self {
         fast: Duration::from_millis(300),
         slow: Duration::from_millis(300),
         retry: Duration::from_millis(300),
         timeout: Duration::from_millis(1250),
     };
     /// Intervals that replace [`Self::QUICK`] while no frames use the path.
-    pub(crate) const IDLE: Self = Self {
+    pub const IDLE: Self = Self {
         fast: Duration::from_millis(300),
         slow: Duration::from_secs(10),
         retry: Duration::from_secs(1),

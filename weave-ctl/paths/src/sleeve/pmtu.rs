@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use super::packet::{Headers, MAX_PAYLOAD};
+use super::headers::{Headers, MAX_PAYLOAD};
 
 /// Minimum overlay MTU that is assumed to work on every path, in bytes.
-pub(crate) const MIN_MTU: u16 = 552;
+pub const MIN_MTU: u16 = 552;
 /// Number of lost tests after which a size is considered too large.
 const MAX_TESTS: u32 = 8;
 /// Number of lost tests that may have causes other than their size.

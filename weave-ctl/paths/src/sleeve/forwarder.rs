@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use super::packet::Headers;
+use super::headers::Headers;
 use super::pmtu::Search;
 use super::{Limits, PathEvent, SpecialFrame};
 use crate::heartbeat_timing::{HeartbeatTiming, Intervals};
 
 /// Tag of the control message that acknowledges a heartbeat (wire.md 7.4).
-pub(crate) const CONTROL_ACK: u8 = 1;
+pub const CONTROL_ACK: u8 = 1;
 /// Tag of the control message that acknowledges a fragmentation test.
-pub(crate) const CONTROL_FRAGMENTATION: u8 = 2;
+pub const CONTROL_FRAGMENTATION: u8 = 2;
 /// Tag of the control message that acknowledges an MTU test. The data is the overlay MTU, u16 in network byte
 /// order.
-pub(crate) const CONTROL_MTU: u8 = 3;
+pub const CONTROL_MTU: u8 = 3;
 
 /// Interval between fragmentation tests, and between MTU provocations: oversized frames that make the kernel report the
 /// path's MTU.
@@ -31,7 +31,7 @@ const MAX_REPLIES: u32 = 100;
 
 /// Action that the caller must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
+pub enum Action {
     /// Send a special frame to [`Forwarder::remote`], which is known.
     Send(SpecialFrame),
     /// Send a control message over TCP.
@@ -72,7 +72,7 @@ impl Forwarder {
     /// Creates the path of a new connection. `remote` is known if this host dialled. In that case the first
     /// heartbeat is due at once.
     #[must_use]
-    pub(crate) fn new(
+    pub fn new(
         now: Now,
         conn_uid: u64,
         remote: Option<SocketAddr>,
@@ -109,7 +109,7 @@ impl Forwarder {
 
     /// MTU of the path in bytes of IP packet, or `None` until measured.
     #[must_use]
-    pub(crate) fn path_mtu(&self) -> Option<u16> {
+    pub fn path_mtu(&self) -> Option<u16> {
         self.search.path_mtu()
     }
 
@@ -128,7 +128,7 @@ impl Forwarder {
 
     /// Reason why the path is not usable.
     #[must_use]
-    pub(crate) fn problem(&self) -> Option<&'static str> {
+    pub fn problem(&self) -> Option<&'static str> {
         match self.remote {
             None => Some("the peer's UDP address is not known, and no heartbeat has arrived yet"),
             Some(_) => self.timing.problem(),
@@ -137,25 +137,25 @@ impl Forwarder {
 
     /// Returns whether the remote has acknowledged a heartbeat.
     #[must_use]
-    pub(crate) fn established(&self) -> bool {
+    pub fn established(&self) -> bool {
         self.timing.established()
     }
 
     /// Time of the last heartbeat received, or of the connection's start if none has arrived yet.
     #[must_use]
-    pub(crate) fn last_heartbeat(&self) -> Now {
+    pub fn last_heartbeat(&self) -> Now {
         self.timing.last_received()
     }
 
     /// Handles a change of the overlay in use. `standby` means that frames use the fast path; sleeve then tests its MTU
     /// less often.
-    pub(crate) fn set_standby(&mut self, now: Now, standby: bool) {
+    pub fn set_standby(&mut self, now: Now, standby: bool) {
         self.search.set_standby(now, standby);
     }
 
     /// Time at which [`Forwarder::tick`] is due.
     #[must_use]
-    pub(crate) fn next_deadline(&self) -> Now {
+    pub fn next_deadline(&self) -> Now {
         [self.search.next_deadline(), self.next_tests]
             .into_iter()
             .flatten()
@@ -163,7 +163,7 @@ impl Forwarder {
     }
 
     /// Handles the timers that have expired by `now`.
-    pub(crate) fn tick(&mut self, now: Now) -> Vec<Action> {
+    pub fn tick(&mut self, now: Now) -> Vec<Action> {
         self.track_changes(|this, actions| {
             let tick = this.timing.tick(now);
             actions.extend(tick.report_reception.map(Action::ReportReception));
@@ -184,7 +184,7 @@ impl Forwarder {
     }
 
     /// Handles an event reported by the worker threads.
-    pub(crate) fn on_event(&mut self, now: Now, event: PathEvent) -> Vec<Action> {
+    pub fn on_event(&mut self, now: Now, event: PathEvent) -> Vec<Action> {
         self.track_changes(|this, actions| match event {
             // Packets are sent from the local address of the TCP connection, so a heartbeat from the other address
             // family could not be answered.
@@ -204,7 +204,7 @@ impl Forwarder {
     }
 
     /// Handles a control message received over TCP. Unknown and short messages are ignored.
-    pub(crate) fn on_control(&mut self, now: Now, tag: u8, data: &[u8]) -> Vec<Action> {
+    pub fn on_control(&mut self, now: Now, tag: u8, data: &[u8]) -> Vec<Action> {
         self.track_changes(|this, actions| match (tag, data) {
             (CONTROL_ACK, _) => this.on_ack(now, actions),
             (CONTROL_FRAGMENTATION, _) => this.fragmentation = this.established(),
@@ -219,7 +219,7 @@ impl Forwarder {
     }
 
     /// Handles the remote's report on whether this host's heartbeats arrive there.
-    pub(crate) fn on_reception_report(&mut self, receives: bool) -> Vec<Action> {
+    pub fn on_reception_report(&mut self, receives: bool) -> Vec<Action> {
         self.track_changes(|this, _| this.timing.set_peer_receives(receives))
     }
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use weave_types::Now;
 
-use super::fastdp::esp;
-use super::fastdp::heartbeat::{self, CONTROL_ACK, Path, ReceivedHeartbeat};
+use super::esp;
 use super::forwarding::Overlay;
+use super::heartbeat::{self, CONTROL_ACK, Path, ReceivedHeartbeat};
 use super::heartbeat_timing::Intervals;
 use super::sleeve::forwarder::{self, Forwarder};
-use super::sleeve::packet::Headers;
+use super::sleeve::headers::Headers;
 use super::sleeve::{PathEvent, SLEEVE, SpecialFrame};
 
 /// Name of the fast path in the feature `Overlays` (wire.md 7.1).

@@ -1,0 +1,154 @@
+//! Decisions about sleeve, the userspace overlay (wire.md 6), and the types exchanged with its threads.
+
+pub mod forwarder;
+pub mod headers;
+pub mod pmtu;
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_mesh::ConnId;
+use weave_mesh::crypto::SessionKey;
+use weave_types::name::PeerName;
+
+/// Name of the overlay in the feature `Overlays` (wire.md 7.1).
+pub const SLEEVE: &str = "sleeve";
+
+/// Special frame: a frame between two neighbours for tests of the path. Zero MAC addresses, type zero
+/// (wire.md 6.4). Sent with DF set, except the fragmentation test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpecialFrame {
+    /// Heartbeat: 22 bytes.
+    Heartbeat {
+        /// UID of the connection.
+        conn_uid: u64,
+    },
+    /// Test whether IP fragments arrive: 60001 bytes, without DF.
+    FragmentationTest,
+    /// Frame of 60000 bytes that makes the kernel report the path's MTU (wire.md 6.5).
+    MtuProvocation,
+    /// Test whether a packet of this size arrives: `mtu` + 14 bytes.
+    MtuTest {
+        /// Overlay MTU under test, in bytes.
+        mtu: u16,
+    },
+}
+
+/// Event on a connection, reported by the worker threads to the daemon's event loop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathEvent {
+    /// A heartbeat has arrived.
+    Heartbeat {
+        /// Connection UID in the heartbeat.
+        conn_uid: u64,
+        /// UDP source address.
+        from: SocketAddr,
+    },
+    /// An undamaged fragmentation test has arrived.
+    FragmentationTest,
+    /// An MTU test of `mtu` + 14 bytes has arrived.
+    MtuTest {
+        /// Overlay MTU that was tested, in bytes.
+        mtu: u16,
+    },
+    /// A packet with DF set was longer than the path's MTU (EMSGSIZE).
+    TooBig {
+        /// Path MTU as known to the kernel, in bytes of IP packet.
+        path_mtu: u16,
+    },
+}
+
+/// Size limits on the path to one neighbour. They change as the path is measured (wire.md 6.7).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Overlay MTU: maximum inner IP packet size, in bytes.
+    pub mtu: u16,
+    /// Maximum UDP payload with DF set, in bytes. Frames are aggregated up to this size.
+    pub max_payload: u16,
+    /// IP fragments arrive at the neighbour (wire.md 6.6).
+    pub fragmentation: bool,
+}
+
+/// Encryption parameters of one connection (wire.md 6.3).
+#[derive(Clone)]
+pub struct Session {
+    /// Session key (wire.md 2.4).
+    pub key: SessionKey,
+    /// This host dialled the connection, which decides the direction bit of the nonces.
+    pub outbound: bool,
+    /// Both peers have announced AES-GCM, which then replaces XSalsa20-Poly1305.
+    pub aes_gcm: bool,
+}
+
+/// Properties of a connection that do not change.
+#[derive(Clone)]
+pub struct SleeveConnection {
+    /// Connection number.
+    pub conn: ConnId,
+    /// Name of the neighbour, as packets carry it.
+    pub remote: PeerName,
+    /// Encryption, or `None` for unencrypted packets.
+    pub session: Option<Session>,
+    /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off for Weave
+    /// Net 2, which may send packets without DF from another address.
+    pub strict_source: bool,
+}
+
+/// Addresses and limits of a connection, which may change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathState {
+    /// Outer source address.
+    pub local: IpAddr,
+    /// UDP address of the neighbour, once known (wire.md 6.5).
+    pub remote: Option<SocketAddr>,
+    /// Size limits.
+    pub limits: Limits,
+}
+
+/// Next hop of a frame: the neighbour, and the overlay in use towards that neighbour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextHop {
+    /// Sleeve, on this connection.
+    Sleeve(ConnId),
+    /// VXLAN (wire.md 8.1), with DF set. Worker threads write VXLAN packets when they relay frames from
+    /// sleeve to the fast path, and for frames too long for the fast path. The VNI consists of the short IDs
+    /// of the frame's source and destination peer.
+    Vxlan {
+        /// Outer destination address.
+        remote: SocketAddr,
+        /// Outer source address.
+        local: IpAddr,
+        /// Maximum inner IP packet size that arrives, in bytes.
+        mtu: u16,
+    },
+}
+
+/// Forwarding tables of the worker threads, replaced as a whole when they change.
+#[derive(Debug, Clone, Default)]
+pub struct Tables {
+    /// MTU of this host's containers, in bytes, or 0 for no limit. Neighbours may send longer packets,
+    /// because sleeve carries longer packets than the fast path.
+    pub mtu: u16,
+    /// Names of the peers that own a short ID, including this host.
+    pub by_id: BTreeMap<u16, PeerName>,
+    /// Short IDs by peer name: the inverse of `by_id`.
+    pub ids: HashMap<PeerName, u16>,
+    /// All known peers, including this host and peers without a short ID. Frames of unknown peers are
+    /// dropped.
+    pub known: std::collections::HashSet<PeerName>,
+    /// Next hop by destination peer. Peers without a route are absent.
+    pub unicast: HashMap<PeerName, NextHop>,
+    /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF programs are in
+    /// use, they serve the next hops on the fast path: see [`FrameSource`].
+    pub floods: HashMap<PeerName, FloodTree>,
+}
+
+/// Position of this host in the broadcast tree of one origin.
+#[derive(Debug, Clone, Default)]
+pub struct FloodTree {
+    /// Neighbour from which broadcasts arrive along the tree. Broadcasts from other neighbours are not
+    /// relayed.
+    pub from: Option<PeerName>,
+    /// Neighbours to which broadcasts are relayed, with their next hops.
+    pub hops: Vec<(PeerName, NextHop)>,
+}
