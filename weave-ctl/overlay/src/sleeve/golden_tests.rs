@@ -192,7 +192,7 @@ fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> Capture {
         let mut records = opener.open(&mut opened).unwrap().to_vec();
         capture.check_records(&datagram, &records);
         assert_eq!(opener.open(&mut datagram.payload.clone()), Err(OpenError::Replay));
-        let tag = theirs.seal(number, &mut records);
+        let tag = theirs.seal(number, &mut records).unwrap();
         assert_eq!(datagram.payload[14..SEALED_OVERHEAD], tag);
         assert_eq!(datagram.payload[SEALED_OVERHEAD..], records);
     }

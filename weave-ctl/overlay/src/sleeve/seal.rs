@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::Session;
 use super::cipher::gcm::Gcm;
-use super::cipher::{Cipher, Forged, TAG_LEN};
+use super::cipher::{Cipher, TAG_LEN};
 use super::packet::{NAME_LEN, NUMBER_LEN, SEALED_OVERHEAD};
 
 /// Bit of the packet number that marks packets sent with DF set.
@@ -35,12 +35,6 @@ pub(crate) enum OpenError {
     /// The packet was received before, or is too old to tell. To be dropped silently.
     #[error("UDP packet replayed")]
     Replay,
-}
-
-impl From<Forged> for OpenError {
-    fn from(_: Forged) -> Self {
-        Self::Forged
-    }
 }
 
 /// Cipher of one direction.
@@ -92,8 +86,9 @@ impl Sealer {
         let number = if df { number | DF } else { number };
         let tag = match &self.cipher {
             Algorithm::Salsa(cipher) => cipher.seal(number, records),
-            Algorithm::Gcm(cipher) => cipher.seal(number, records).ok_or(SealError::Short(len))?,
+            Algorithm::Gcm(cipher) => cipher.seal(number, records),
         };
+        let tag = tag.ok_or(SealError::Short(len))?;
         head[NAME_LEN..NAME_LEN + NUMBER_LEN].copy_from_slice(&number.to_be_bytes());
         head[NAME_LEN + NUMBER_LEN..].copy_from_slice(&tag);
         Ok(())
@@ -126,10 +121,11 @@ impl Opener {
         let (number, tag) = rest.split_first_chunk::<NUMBER_LEN>().ok_or(OpenError::Short)?;
         let tag: &[u8; TAG_LEN] = tag.try_into().map_err(|_| OpenError::Short)?;
         let number = u64::from_be_bytes(*number);
-        match &self.cipher {
-            Algorithm::Salsa(cipher) => cipher.open(number, records, tag)?,
-            Algorithm::Gcm(cipher) => cipher.open(number, records, tag).ok_or(Forged)?,
-        }
+        let opened = match &self.cipher {
+            Algorithm::Salsa(cipher) => cipher.open(number, records, tag),
+            Algorithm::Gcm(cipher) => cipher.open(number, records, tag),
+        };
+        opened.ok_or(OpenError::Forged)?;
         let window = &self.windows[usize::from(number & DF != 0)];
         // A poisoned lock can be ignored: no code under the lock can panic.
         let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
