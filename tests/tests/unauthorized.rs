@@ -184,6 +184,8 @@ fn unprivileged_users_can_only_read_the_status() {
         for (user, request, status) in [
             ("65534", "GET /status", "200"),
             ("65534", "GET /status/dns", "200"),
+            ("65534", "GET /report?format=x", "403"),
+            ("0", "GET /report?format=x", "200"),
             ("65534", connect, "403"),
             ("65534", "GET /ring", "403"),
             ("0", connect, "200"),

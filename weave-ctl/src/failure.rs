@@ -25,6 +25,11 @@ impl Failure {
         }
     }
 
+    /// Failure with the usual exit status, 1.
+    pub fn error(text: impl std::fmt::Display) -> Self {
+        Self::new(1, text.to_string())
+    }
+
     /// Failure that prints nothing.
     #[must_use]
     pub fn silent(code: u8) -> Self {

@@ -32,10 +32,10 @@ enum Format {
 }
 
 /// Parses an interval in seconds, from 0.1 to a day.
-fn interval(text: &str) -> Result<Duration, String> {
+fn interval(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.parse::<f64>().ok().filter(|s| (0.1..=86_400.0).contains(s));
     let interval = seconds.map(Duration::from_secs_f64);
-    interval.ok_or_else(|| "expected a number of seconds, 0.1 or more".to_owned())
+    interval.ok_or("expected a number of seconds, 0.1 or more")
 }
 
 /// Print the daemon's whole state, as JSON or through a template
@@ -128,17 +128,15 @@ fn similar_page(page: &str) -> String {
 }
 
 pub(super) async fn report(args: &ReportArgs, context: &Context) -> Outcome {
-    let client = context.env.client();
-    let response = match &args.format {
-        None => client.request_report().await,
-        Some(format) => {
-            client
-                .request("GET", &format!("/report?format={}", segment(format)), &[])
-                .await
-        }
-    };
-    out(&client.outcome(response)?);
+    out(&rendered_report(args.format.as_deref(), &context.env.client()).await?);
     Ok(())
+}
+
+/// Returns the daemon's report, as JSON or through a template.
+async fn rendered_report(format: Option<&str>, client: &Client) -> Result<String, Failure> {
+    let json = client.outcome(client.request_report().await)?;
+    let Some(format) = format else { return Ok(json) };
+    weave_api::template::render(format, &json).map_err(Failure::error)
 }
 
 pub(super) fn version(args: &VersionArgs, context: &Context) -> Outcome {
@@ -147,10 +145,7 @@ pub(super) fn version(args: &VersionArgs, context: &Context) -> Outcome {
     if !context.local && !is_terminal {
         out(&format!("weave script {ours}\n"));
     }
-    let response = super::block_on(async {
-        let path = format!("/report?format={}", segment("{{ .Version }}"));
-        context.env.client().call("GET", &path, &[]).await
-    });
+    let response = super::block_on(rendered_report(Some("{{.Version}}"), &context.env.client()));
     out(&match response.as_deref() {
         daemon if !is_terminal => format!("weave {}\n", daemon.unwrap_or(ours)),
         Ok(daemon) if daemon != ours => {

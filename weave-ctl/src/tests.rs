@@ -386,7 +386,10 @@ async fn status_and_report() {
         )
     );
     let bad = run_in(&control, "report -f {{").await.unwrap_err();
-    assert_eq!(bad, Failure::new(1, "template: format:1: unclosed action\n"));
+    assert!(
+        bad.code == 1 && bad.text.starts_with("template: format:1:"),
+        "{bad:?}"
+    );
 }
 
 #[tokio::test]

@@ -170,6 +170,11 @@ pub(crate) fn read_only(router: Router) -> Router {
             );
             return reply::error(StatusCode::FORBIDDEN, text);
         }
+        // A template can take any amount of time and memory.
+        if request.uri().path() == "/report" && !super::params::wants_json(request.headers()) {
+            let text = "only root may send a template: use 'weave report -f', or 'Accept: application/json'";
+            return reply::error(StatusCode::FORBIDDEN, text);
+        }
         next.run(request.map(|_| Body::empty())).await
     }))
 }

@@ -11,8 +11,9 @@ use super::params::{Params, wants_json};
 use super::reply;
 use super::routes::{RouteResult, bad_request, internal};
 use crate::backend::{Backend, Call};
+use crate::metrics;
 use crate::status::Page;
-use crate::{metrics, template};
+use crate::template::{self, TemplateError};
 
 /// Level of detail of a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,18 +77,19 @@ async fn report<B: Backend>(State(backend): State<B>, headers: HeaderMap, params
     let [format] = &params.all("format")[..] else {
         return Err(bad_request("error: must supply one format parameter"));
     };
-    let template = template::Template::parse(format).map_err(bad_request)?;
-    let report = backend.report(Detail::All).await?;
+    let (format, report) = (format.to_string(), backend.report(Detail::All).await?);
     // A template may take long to render, and must not block the threads that run the mesh.
-    let rendered = tokio::task::spawn_blocking(move || template.render(&report)).await;
+    let render = move || report.to_json().map(|json| template::render(&format, &json));
+    let Ok(Ok(rendered)) = tokio::task::spawn_blocking(render).await else {
+        return Ok(template_failed());
+    };
     Ok(match rendered {
-        Ok(Ok(text)) => reply::text(text),
-        Ok(Err(e)) if e.is_unsupported() => reply::bad_request(e),
-        Ok(Err(e)) => {
+        Ok(text) => reply::text(text),
+        Err(e @ (TemplateError::Parse { .. } | TemplateError::Lex { .. })) => reply::bad_request(e),
+        Err(e) => {
             tracing::info!("cannot render the report template: {e}");
             template_failed()
         }
-        Err(e) => internal(e),
     })
 }
 
