@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use weave_common::{MacEntry, MacKey};
 use weave_overlay::fastdp::maps::Maps;
 use weave_overlay::fastdp::table::Hash;
 use weave_tests::endpoints::{attach_all, first_and_last, wait_all_pings};
@@ -20,23 +21,11 @@ fn repaired(host: &Host, map: &str) -> Result<u64> {
 }
 
 /// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired them. `KEY` and
-/// `VALUE` are sizes in bytes. `changes` are the bytes of each value that the BPF programs write; these bytes are not
-/// compared.
-fn check_repairs<const KEY: usize, const VALUE: usize>(
-    host: &Host,
-    name: &'static str,
-    changes: std::ops::Range<usize>,
-) -> Result<()> {
+/// `VALUE` are sizes in bytes.
+fn check_repairs<const KEY: usize, const VALUE: usize>(host: &Host, name: &'static str) -> Result<()> {
     let mut map = Hash::<[u8; KEY], [u8; VALUE]>::open(host.bpf_dir(), name)?;
     let read = |map: &Hash<[u8; KEY], [u8; VALUE]>| -> Result<BTreeMap<[u8; KEY], [u8; VALUE]>> {
-        let mut entries: BTreeMap<_, _> = map.entries()?.into_iter().collect();
-        for value in entries.values_mut() {
-            value
-                .get_mut(changes.clone())
-                .context("the map's values are too short")?
-                .fill(0);
-        }
-        Ok(entries)
+        Ok(map.entries()?.into_iter().collect())
     };
     // A late heartbeat moves the connection to sleeve (the userspace overlay) for a moment. Entries read during that
     // moment would never be restored, so they are read until they are stable on the fast path.
@@ -82,15 +71,42 @@ fn the_daemon_repairs_its_bpf_maps() {
         host.wait_connections(1, "established fastdp")?;
 
         // Each hash map is repaired, and traffic passes afterwards.
-        check_repairs::<4, 72>(host, "PEERS", 0..0)?;
+        check_repairs::<4, 72>(host, "PEERS")?;
         one.container.wait_ping(two.ip)?;
-        check_repairs::<4, 520>(host, "FLOODS", 0..0)?;
-        check_repairs::<16, 8>(host, "SENDERS", 0..0)?;
+        check_repairs::<4, 520>(host, "FLOODS")?;
+        check_repairs::<16, 8>(host, "SENDERS")?;
         one.container.wait_ping(two.ip)?;
-        check_repairs::<4, { size_of::<weave_common::Source>() }>(host, "SOURCES", 0..0)?;
-        // Bytes 4..8 are `MacEntry::last_seen_s`.
-        check_repairs::<8, 12>(host, "MACS", 4..8)?;
-        one.container.wait_ping(two.ip)?;
+        check_repairs::<4, { size_of::<weave_common::Source>() }>(host, "SOURCES")?;
+
+        // The container's MAC address is restored without traffic. The others are learnt again.
+        let mut macs = Hash::<MacKey, MacEntry>::open(host.bpf_dir(), "MACS")?;
+        let is_at_port =
+            |(_, entry): &(MacKey, MacEntry)| entry.flags == MacEntry::LOCAL && entry.ifindex != 0;
+        let (own, right) = macs
+            .entries()?
+            .into_iter()
+            .find(is_at_port)
+            .context("no local address")?;
+        for wrong in [
+            None,
+            Some(MacEntry::default()),
+            Some(MacEntry {
+                ifindex: 9999,
+                ..right
+            }),
+        ] {
+            for (mac, _) in macs.entries()? {
+                macs.set(mac, wrong)?;
+            }
+            wait_for("a repair of the container's MAC address", LIMIT, || {
+                let mut all = macs.entries()?.into_iter().filter(is_at_port);
+                Ok(all
+                    .any(|(mac, entry)| mac == own && entry.ifindex == right.ifindex)
+                    .then_some(()))
+            })?;
+            two.container.wait_ping(one.ip)?;
+        }
+        ensure!(repaired(host, "MACS")? > 0);
 
         // Zeroed settings are restored, which counts as one repair.
         let mut maps = Maps::open(host.bpf_dir())?;

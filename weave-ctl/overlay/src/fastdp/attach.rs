@@ -116,21 +116,6 @@ impl Hook {
             false => TcAttachType::Ingress,
         }
     }
-
-    fn pin_prefix(self) -> &'static str {
-        match self {
-            Self::Port => "port",
-            Self::Netkit => "netkit",
-            Self::Underlay => "underlay",
-            Self::Guard => "guard",
-            Self::VxlanIn => "vxlan-in",
-            Self::VxlanOut => "vxlan-out",
-            Self::SleeveIn => "sleeve-in",
-            Self::SleeveOut => "sleeve-out",
-            Self::PodIn => "pod-in",
-            Self::PodOut => "pod-out",
-        }
-    }
 }
 
 /// Error while attaching a program.
@@ -159,7 +144,8 @@ const HANDLE: TcHandle = TcHandle::new(0, 1);
 /// Returns the path of a pinned link.
 #[must_use]
 pub(crate) fn link_pin(bpf_dir: &Path, hook: Hook, ifindex: u32) -> PathBuf {
-    links_dir(bpf_dir).join(format!("{}-{ifindex}", hook.pin_prefix()))
+    let name = hook.program().trim_start_matches("weave_").replace('_', "-");
+    links_dir(bpf_dir).join(format!("{name}-{ifindex}"))
 }
 
 /// Attaches a program to an interface, or replaces the program of an earlier daemon. Tries `mode` first, and
@@ -334,21 +320,22 @@ pub fn remove_filter(interface: &str) {
 /// Removes the pinned links of interfaces that no longer exist. `alive` returns whether an interface index
 /// exists.
 pub(crate) fn remove_stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) {
-    let Ok(entries) = fs::read_dir(links_dir(bpf_dir)) else {
-        return;
-    };
-    for entry in entries.flatten() {
-        let name = entry.file_name();
-        let ifindex = name
-            .to_str()
-            .and_then(|n| n.rsplit_once('-'))
-            .and_then(|(_, n)| n.parse().ok());
-        if ifindex.is_some_and(|n| !alive(n)) {
-            tracing::debug!(
-                "removing the BPF link {}: its interface no longer exists",
-                entry.path().display()
-            );
-            let _ = fs::remove_file(entry.path());
-        }
+    for pin in stale_pins(bpf_dir, alive) {
+        tracing::debug!(
+            "removing the BPF link {}: its interface no longer exists",
+            pin.display()
+        );
+        let _ = fs::remove_file(pin);
     }
+}
+
+/// Returns the pinned links of the interfaces for whose index `alive` returns false.
+pub fn stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) -> impl Iterator<Item = PathBuf> {
+    let pins = fs::read_dir(links_dir(bpf_dir))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let index = |pin: &Path| pin.to_str()?.rsplit_once('-')?.1.parse().ok();
+    pins.filter(move |pin| index(pin).is_some_and(|index| !alive(index)))
 }

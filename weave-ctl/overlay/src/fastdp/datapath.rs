@@ -210,13 +210,8 @@ impl Datapath {
         if let Some(source) = source {
             // The address is registered before the container sends the first frame, so that no other peer can
             // claim it.
-            let entry = MacEntry {
-                ifindex,
-                peer: 0,
-                flags: MacEntry::local_flags(self.maps.limited.written().contains_key(&ifindex)),
-                last_seen_s: self.config.clock_s,
-            };
-            self.maps.set_mac(MacKey::new(source.mac), Some(entry))?;
+            self.maps
+                .set_mac(MacKey::new(source.mac), Some(self.maps.local_mac(ifindex)))?;
         }
         Ok(())
     }
@@ -602,7 +597,7 @@ impl Datapath {
     }
 
     /// Returns the usage of the maps.
-    pub fn usage(&self) -> Result<[MapUsage; 6], DatapathError> {
+    pub fn usage(&self) -> Result<[MapUsage; 7], DatapathError> {
         Ok(self.maps.usage()?)
     }
 

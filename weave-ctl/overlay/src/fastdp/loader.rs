@@ -64,91 +64,33 @@ struct MapLayout {
     max_entries: u32,
 }
 
+impl MapLayout {
+    const fn of<K, V>(name: &'static str, max_entries: u32) -> Self {
+        let (key, value) = (size_of::<K>(), size_of::<V>());
+        Self {
+            name,
+            key,
+            value,
+            max_entries,
+        }
+    }
+}
+
 const MAPS: [MapLayout; 14] = [
-    MapLayout {
-        name: "GENERATION",
-        key: 4,
-        value: size_of::<u64>(),
-        max_entries: 1,
-    },
-    MapLayout {
-        name: "CONFIG",
-        key: 4,
-        value: size_of::<Config>(),
-        max_entries: 1,
-    },
-    MapLayout {
-        name: "MACS",
-        key: size_of::<MacKey>(),
-        value: size_of::<MacEntry>(),
-        max_entries: MAX_MACS,
-    },
-    MapLayout {
-        name: "PEERS",
-        key: 4,
-        value: size_of::<NextHop>(),
-        max_entries: MAX_PEERS,
-    },
-    MapLayout {
-        name: "FLOODS",
-        key: 4,
-        value: size_of::<FloodHops>(),
-        max_entries: MAX_PEERS,
-    },
-    MapLayout {
-        name: "SENDERS",
-        key: size_of::<Ipv6>(),
-        value: size_of::<Sender>(),
-        max_entries: MAX_PEERS,
-    },
-    MapLayout {
-        name: "SOURCES",
-        key: 4,
-        value: size_of::<Source>(),
-        max_entries: MAX_SOURCES,
-    },
-    MapLayout {
-        name: "NAMESPACES",
-        key: 4,
-        value: 4,
-        max_entries: MAX_SOURCES,
-    },
-    MapLayout {
-        name: "LIMITED",
-        key: 4,
-        value: size_of::<u32>(),
-        max_entries: MAX_SOURCES,
-    },
-    MapLayout {
-        name: "OWNERS",
-        key: size_of::<Ipv6>(),
-        value: size_of::<Owner>(),
-        max_entries: MAX_OWNERS,
-    },
-    MapLayout {
-        name: "COUNTERS",
-        key: 4,
-        value: size_of::<Counters>(),
-        max_entries: 1,
-    },
-    MapLayout {
-        name: "TRAFFIC",
-        key: 4,
-        value: 4,
-        max_entries: MAX_PEERS,
-    },
-    MapLayout {
-        name: "NEIGHBOURS",
-        key: 4,
-        value: size_of::<NeighbourTraffic>(),
-        max_entries: MAX_PEERS,
-    },
-    MapLayout {
-        name: "EVENTS",
-        key: 0,
-        value: 0,
-        max_entries: EVENT_RING_SIZE,
-    },
+    MapLayout::of::<u32, u64>("GENERATION", 1),
+    MapLayout::of::<u32, Config>("CONFIG", 1),
+    MapLayout::of::<MacKey, MacEntry>("MACS", MAX_MACS),
+    MapLayout::of::<u32, NextHop>("PEERS", MAX_PEERS),
+    MapLayout::of::<u32, FloodHops>("FLOODS", MAX_PEERS),
+    MapLayout::of::<Ipv6, Sender>("SENDERS", MAX_PEERS),
+    MapLayout::of::<u32, Source>("SOURCES", MAX_SOURCES),
+    MapLayout::of::<u32, u32>("NAMESPACES", MAX_SOURCES),
+    MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
+    MapLayout::of::<Ipv6, Owner>("OWNERS", MAX_OWNERS),
+    MapLayout::of::<u32, Counters>("COUNTERS", 1),
+    MapLayout::of::<u32, u32>("TRAFFIC", MAX_PEERS),
+    MapLayout::of::<u32, NeighbourTraffic>("NEIGHBOURS", MAX_PEERS),
+    MapLayout::of::<(), ()>("EVENTS", EVENT_RING_SIZE),
 ];
 
 /// Name of the XDP program.
@@ -251,10 +193,9 @@ fn load_object(bpf_dir: &Path, object: &File) -> Result<Loaded, LoadError> {
     let program = ebpf
         .program_mut(XDP_PROGRAM)
         .ok_or(LoadError::Missing(XDP_PROGRAM))?;
-    let program: &mut Xdp = program.try_into().map_err(|error| LoadError::Program {
-        name: XDP_PROGRAM,
-        source: Box::new(error),
-    })?;
+    let program: &mut Xdp = program
+        .try_into()
+        .map_err(|error| program_error(XDP_PROGRAM, error))?;
     program
         .load()
         .map_err(|error| program_error(XDP_PROGRAM, error))?;
@@ -348,20 +289,15 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
     // Without a mounted BPF file system, sysfs does not allow directories. The first existing ancestor shows
     // which file system is there.
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
-    match nix::sys::statfs::statfs(existing) {
-        Ok(fs) if fs.filesystem_type() == nix::sys::statfs::FsType(libc::BPF_FS_MAGIC as _) => {}
-        Ok(_) => return Err(LoadError::NoBpffs(bpf_dir.to_owned())),
-        Err(error) => {
-            return Err(LoadError::Pins {
-                path: existing.to_owned(),
-                error: error.into(),
-            });
-        }
-    }
-    fs::create_dir_all(dir).map_err(|error| LoadError::Pins {
-        path: dir.to_owned(),
+    let failed = |path: &Path, error| LoadError::Pins {
+        path: path.to_owned(),
         error,
-    })
+    };
+    let found = nix::sys::statfs::statfs(existing).map_err(|error| failed(existing, error.into()))?;
+    if found.filesystem_type() != nix::sys::statfs::BPF_FS_MAGIC {
+        return Err(LoadError::NoBpffs(bpf_dir.to_owned()));
+    }
+    fs::create_dir_all(dir).map_err(|error| failed(dir, error))
 }
 
 /// Removes all pinned maps unless each of them exists and has the expected layout. Returns whether the pinned

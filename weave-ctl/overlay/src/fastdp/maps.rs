@@ -6,12 +6,11 @@ use std::time::UNIX_EPOCH;
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
 use weave_common::{
-    Config, Counters, FloodHops, Ipv6, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES, MacEntry, MacKey,
-    NeighbourTraffic, NextHop, Owner, Sender, Source,
+    Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES, MacEntry,
+    MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
 };
 
 use super::loader::pin_path;
-use super::mac_audit::{MacAudit, MacTable};
 use super::table::{Hash, Table};
 
 /// Handles of the pinned maps.
@@ -26,7 +25,6 @@ pub struct Maps {
     /// Number of repairs of the configuration since the last report.
     config_repaired: usize,
     macs: Hash<MacKey, MacEntry>,
-    mac_audit: MacAudit,
     peers: Table<u32, NextHop>,
     floods: Table<u32, FloodHops>,
     senders: Table<Ipv6, Sender>,
@@ -90,7 +88,6 @@ impl Maps {
             written_config: None,
             config_repaired: 0,
             macs: Hash::open(bpf_dir, "MACS")?,
-            mac_audit: MacAudit::default(),
             peers: Table::open(bpf_dir, "PEERS")?,
             floods: Table::open(bpf_dir, "FLOODS")?,
             senders: Table::open(bpf_dir, "SENDERS")?,
@@ -140,9 +137,7 @@ impl Maps {
 
     /// Writes or deletes one MAC address.
     pub fn set_mac(&mut self, mac: MacKey, entry: Option<MacEntry>) -> Result<(), MapsError> {
-        self.change(|maps| maps.macs.set(mac, entry))?;
-        self.mac_audit.set(mac, entry);
-        Ok(())
+        self.change(|maps| maps.macs.set(mac, entry))
     }
 
     /// Removes the MAC addresses for which `unwanted` returns true, and returns their number.
@@ -215,24 +210,35 @@ impl Maps {
         ])
     }
 
+    /// Restores the MAC addresses of this host's containers, which no other peer may claim. The programs learn all
+    /// other addresses again from the next frame.
     fn repair_macs(&mut self) -> Result<usize, MapsError> {
-        let (before, present, after) = (self.counters()?, self.macs()?, self.counters()?);
-        let table = MacTable {
-            before,
-            present: &present,
-            after,
-            clock_s: self.written_config.unwrap_or_default().clock_s,
-        };
-        let sources = self.sources.written().iter();
-        let ports = sources.map(|(port, source)| (MacKey::new(source.mac), *port));
-        let repairs = self.mac_audit.check(&table, ports);
-        for &(mac, mut entry) in &repairs {
-            if let Some(local) = entry.as_mut().filter(|entry| entry.flags & MacEntry::LOCAL != 0) {
-                local.flags = MacEntry::local_flags(self.limited.written().contains_key(&local.ifindex));
+        let (sources, mut repaired) = (self.sources.written(), 0);
+        for (port, source) in sources {
+            // Several containers may have one address, which is then behind any of their ports.
+            let is_right = |entry: MacEntry| {
+                entry.flags == self.local_mac(entry.ifindex).flags
+                    && sources
+                        .get(&entry.ifindex)
+                        .is_some_and(|other| other.mac == source.mac)
+            };
+            if !self.macs.get(MacKey::new(source.mac)).is_some_and(is_right) {
+                self.macs
+                    .set(MacKey::new(source.mac), Some(self.local_mac(*port)))?;
+                repaired += 1;
             }
-            self.macs.set(mac, entry)?;
         }
-        Ok(repairs.len() + self.mac_audit.take_relearnt())
+        Ok(repaired)
+    }
+
+    /// Returns the entry of a MAC address that is behind a port of this host.
+    pub(super) fn local_mac(&self, ifindex: u32) -> MacEntry {
+        MacEntry {
+            ifindex,
+            peer: 0,
+            flags: MacEntry::local_flags(self.limited.written().contains_key(&ifindex)),
+            last_seen_s: self.written_config.unwrap_or_default().clock_s,
+        }
     }
 
     /// Returns whether a frame has been sent to a neighbour since the last call.
@@ -267,13 +273,15 @@ impl Maps {
     }
 
     /// Returns the usage of the maps with a variable number of entries.
-    pub(crate) fn usage(&self) -> Result<[MapUsage; 6], MapsError> {
+    pub(crate) fn usage(&self) -> Result<[MapUsage; 7], MapsError> {
         let usage = |name, entries, capacity: u32| MapUsage {
             name,
             entries,
             capacity,
         };
+        let local_ips = self.config()?.local_ips.into_iter().filter(|ip| *ip != [0; 2]);
         Ok([
+            usage("LOCAL_IPS", local_ips.count(), MAX_LOCAL_IPS as u32),
             usage("MACS", self.macs.entries()?.len(), MAX_MACS),
             usage("PEERS", self.peers.entries()?.len(), MAX_PEERS),
             usage("FLOODS", self.floods.entries()?.len(), MAX_PEERS),

@@ -6,7 +6,6 @@ pub mod datapath;
 pub mod esp;
 mod frame_log;
 pub mod loader;
-pub(crate) mod mac_audit;
 pub mod maps;
 mod netkit;
 pub(crate) mod repairs;

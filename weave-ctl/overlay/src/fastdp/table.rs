@@ -53,6 +53,11 @@ impl<K: Pod, V: Pod> Hash<K, V> {
         })
     }
 
+    /// Returns one entry.
+    pub(crate) fn get(&self, key: K) -> Option<V> {
+        self.map.get(&key, 0).ok()
+    }
+
     /// Writes or deletes one entry.
     pub fn set(&mut self, key: K, value: Option<V>) -> Result<(), MapsError> {
         match value {

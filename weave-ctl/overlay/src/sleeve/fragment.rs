@@ -1,6 +1,7 @@
 //! IPv4 fragmentation of containers' packets, for paths on which the underlay's fragments do not arrive
 //! (wire.md 6.8).
 
+use super::checksum;
 use super::packet::ETH_LEN;
 
 /// "Don't fragment" bit in the flags and offset field.
@@ -108,15 +109,9 @@ pub(crate) fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl
 
 /// Returns the Internet checksum (RFC 1071) of several parts. All except the last must have an even length.
 pub(super) fn checksum(parts: &[&[u8]]) -> u16 {
-    let words = parts.iter().flat_map(|part| part.chunks(2));
-    let sum: u64 = words
-        .map(|word| u64::from(word[0]) << 8 | u64::from(word.get(1).copied().unwrap_or(0)))
-        .sum();
-    let mut folded = sum;
-    while folded >> 16 != 0 {
-        folded = (folded & 0xffff) + (folded >> 16);
-    }
-    !(folded as u16)
+    u16::from_be(!checksum::fold(
+        parts.iter().map(|part| checksum::sum(part)).sum(),
+    ))
 }
 
 #[cfg(test)]

@@ -53,10 +53,8 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     }
     let quoted = &packet.payload[..packet.payload.len().min(8)];
     // Type 3, code 4: "fragmentation needed".
-    let mut icmp = vec![3, 4, 0, 0, 0, 0];
-    icmp.extend_from_slice(&mtu.to_be_bytes());
-    icmp.extend_from_slice(header);
-    icmp.extend_from_slice(quoted);
+    // "Destination unreachable", because fragmentation is needed.
+    let mut icmp = [&[3, 4, 0, 0, 0, 0][..], &mtu.to_be_bytes(), header, quoted].concat();
     let sum = checksum(&[&icmp]);
     icmp[2..4].copy_from_slice(&sum.to_be_bytes());
 
