@@ -112,8 +112,8 @@ async fn release_addresses(before: Option<&Report>, context: &Context) -> Outcom
         .map(drop)
 }
 
-fn parse<T: std::str::FromStr<Err = String>>(text: &str) -> Result<T, Failure> {
-    text.parse().map_err(|why: String| Failure::new(1, why))
+fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Failure> {
+    text.parse().map_err(Failure::error)
 }
 
 fn path(listen: &Listen) -> String {

@@ -19,23 +19,10 @@ const ICMPV6: u8 = 58;
 
 /// Returns an Ethernet frame with an ARP request from `mac` for its own address.
 #[must_use]
-pub(crate) fn gratuitous(mac: Mac, address: Ipv4Addr) -> [u8; 42] {
-    let mut frame = [0; 42];
-    let ip = address.octets();
-    let parts: [&[u8]; 7] = [
-        &BROADCAST,
-        &mac,
-        // ARP; Ethernet, IPv4, their lengths; request.
-        &[0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1],
-        &mac,
-        &ip,
-        &[0; 6],
-        &ip,
-    ];
-    for (to, from) in frame.iter_mut().zip(parts.concat()) {
-        *to = from;
-    }
-    frame
+pub(crate) fn gratuitous(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
+    // Ethertype; Ethernet and IPv4 with the lengths of their addresses; request.
+    let (header, ip) = ([0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1], address.octets());
+    [&BROADCAST[..], &mac, &header, &mac, &ip, &[0; 6], &ip].concat()
 }
 
 /// Returns an Ethernet frame in which `mac` advertises its address to all nodes (RFC 4861, 7.2.6).
@@ -73,11 +60,12 @@ pub(crate) fn advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
 
 /// Returns the Internet checksum of an even number of bytes (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks_exact(2).map(|pair| match pair {
-        [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
-        _ => 0,
-    });
-    let sum: u32 = words.sum();
+    let sum: u32 = bytes
+        .as_chunks()
+        .0
+        .iter()
+        .map(|pair| u32::from(u16::from_be_bytes(*pair)))
+        .sum();
     let folded = (sum & 0xffff) + (sum >> 16);
     !((folded + (folded >> 16)) as u16)
 }
@@ -103,7 +91,7 @@ pub(crate) async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) ->
 /// Sends the announcement of one address.
 fn send(socket: &Socket, index: u32, mac: Mac, address: IpAddr) -> io::Result<()> {
     let frame = match address {
-        IpAddr::V4(address) => gratuitous(mac, address).to_vec(),
+        IpAddr::V4(address) => gratuitous(mac, address),
         IpAddr::V6(address) => advertisement(mac, address),
     };
     socket.send_to(&frame, &packet_address(index, &frame)?).map(drop)

@@ -100,11 +100,7 @@ pub(crate) fn check_kind(bridge: &Link) -> Result<(), NetError> {
         _ if bridge.is(&InfoKind::Bridge) => Ok(()),
         // Older kernels report no kind for a datapath (wire.md 9.1).
         None | Some("openvswitch") => Err(NetError::OvsBridge),
-        Some(kind) => Err(NetError::WrongKind {
-            name: bridge.name.clone(),
-            found: kind.to_owned(),
-            wanted: "bridge",
-        }),
+        Some(_) => Err(NetError::wrong_kind(bridge, "bridge")),
     }
 }
 
@@ -205,29 +201,19 @@ pub(crate) async fn ensure_vxlan_for(
     bridge: &Link,
     flags: Option<PortFlags>,
 ) -> Result<Link, NetError> {
+    let taken = || NetError::PortInUse {
+        port,
+        name: name.to_owned(),
+    };
     let in_use = |e: NetError| match e.errno() {
-        Some(libc::EADDRINUSE | libc::EEXIST) => NetError::PortInUse {
-            port,
-            name: name.to_owned(),
-        },
+        Some(libc::EADDRINUSE | libc::EEXIST) => taken(),
         _ => e,
     };
     let mut created = false;
     let found = match nl.find_link(name).await? {
-        Some(link) if !link.is(&InfoKind::Vxlan) => {
-            return Err(NetError::WrongKind {
-                name: link.name,
-                found: link.kind.unwrap_or_else(|| "hardware".to_owned()),
-                wanted: "vxlan",
-            });
-        }
+        Some(link) if !link.is(&InfoKind::Vxlan) => return Err(NetError::wrong_kind(&link, "vxlan")),
         // The device belongs to another program, for example to an Open vSwitch datapath.
-        Some(link) if link.master.is_some_and(|m| m != bridge.index) => {
-            return Err(NetError::PortInUse {
-                port,
-                name: name.to_owned(),
-            });
-        }
+        Some(link) if link.master.is_some_and(|m| m != bridge.index) => return Err(taken()),
         Some(link) if link.vxlan != Some((port, true)) => {
             nl.delete(&link).await?;
             None

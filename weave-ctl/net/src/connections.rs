@@ -8,6 +8,7 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use weave_common::policy::{FIRST_CLIENT_PORT, TCP, UDP};
 
+use super::raw_netlink::ignore_errno;
 use super::{NetError, Netlink, Netns, namespaces, raw_netlink};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -159,21 +160,10 @@ fn exchange(
         id,
     ]
     .concat();
-    let request = raw_netlink::request(kind, flags, 0, &body);
-    socket.send_to(&request, &netlink_sys::SocketAddr::new(0, 0), 0)?;
     let mut ids = Vec::new();
-    loop {
-        let (datagram, _) = socket.recv_from_full()?;
-        for message in raw_netlink::messages(&datagram) {
-            match message.result() {
-                // A `struct inet_diag_msg` has the socket's ID at offset 4.
-                None => ids.extend(field(message.body, 4).map(|id| (id, is_accepted(message.body)))),
-                // The socket was closed meanwhile, or the kernel lacks the address family.
-                Some(Err(error)) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
-                    return Ok(ids);
-                }
-                Some(result) => return result.map(|()| ids),
-            }
-        }
-    }
+    let done = raw_netlink::exchange(socket, &raw_netlink::request(kind, flags, 0, &body), |reply| {
+        ids.extend(field(reply.body, 4).map(|id| (id, is_accepted(reply.body))));
+    });
+    // The socket has been closed meanwhile, or the kernel lacks the protocol.
+    ignore_errno(ignore_errno(done, libc::ENOENT), libc::ESTALE).map(|()| ids)
 }

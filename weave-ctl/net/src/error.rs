@@ -16,6 +16,14 @@ pub enum NetError {
     /// The container may not be attached, for this reason.
     #[error("{0}")]
     NotAdmitted(String),
+    /// An address cannot be stored for source validation.
+    #[error("a container cannot have the reserved address {0}")]
+    ReservedAddress(std::net::IpAddr),
+    /// A container has more addresses than source validation can store.
+    #[error(
+        "{0} addresses are too many for source validation, which has room for about 100: give the container fewer"
+    )]
+    TooManyAddresses(usize),
     /// The weave bridge does not exist (control.md 4.5).
     #[error("bridge \"{0}\" not present; did you launch weave?")]
     NoBridge(String),
@@ -152,6 +160,15 @@ fn lines(errors: &[NetError]) -> String {
 }
 
 impl NetError {
+    /// Creates the error for a device that is not of the `wanted` kind.
+    pub(crate) fn wrong_kind(link: &crate::link::Link, wanted: &'static str) -> Self {
+        let (name, found) = (
+            link.name.clone(),
+            link.kind.as_deref().unwrap_or("hardware").to_owned(),
+        );
+        Self::WrongKind { name, found, wanted }
+    }
+
     /// Creates a [`NetError::Kernel`]; `action` completes the sentence "cannot …".
     pub fn kernel(action: impl Into<String>, source: impl Into<io::Error>) -> Self {
         Self::Kernel {

@@ -138,7 +138,7 @@ pub async fn apply(
         let is_ours = |cidr: &IpNetwork| nft::family(cidr.is_ipv6()) == family;
         let exposed = Vec::from_iter(exposed.iter().filter(|one| is_ours(&one.cidr)).cloned());
         if exposed.is_empty() {
-            clear_table(ns, family).await?;
+            nft::remove_table(ns, family, TABLE).await?;
             continue;
         }
         let mut names = [&bridges.weave, &bridges.docker].into_iter();
@@ -177,17 +177,9 @@ pub async fn apply(
 /// If the kernel refuses.
 pub async fn clear(ns: &Netns) -> Result<(), NetError> {
     for (family, _) in FAMILIES {
-        clear_table(ns, family).await?;
+        nft::remove_table(ns, family, TABLE).await?;
     }
     Ok(())
-}
-
-async fn clear_table(ns: &Netns, family: &str) -> Result<(), NetError> {
-    match nft::remove_table(ns, family, TABLE).await {
-        // The error is ignored, because the kernel may have been built without tables for IPv6.
-        Err(_) if family == "ip6" => Ok(()),
-        other => other,
-    }
 }
 
 /// Input of the table of one family.
@@ -442,5 +434,32 @@ mod tests {
         apply(ns, &bridges(), &[], &[]).await.unwrap();
         assert_eq!(list(ns).await, foreign);
         clear(ns).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_ipv6_table_that_cannot_be_removed_is_an_error() {
+        use crate::nfnetlink::{message, number, text};
+        let Some(ns) = crate::testing::new_netns() else {
+            return;
+        };
+        // Only the socket that has made a table with the flag "owner" can delete it.
+        let table = [text(1, TABLE), number(2, 2)];
+        let new = message(
+            10 << 8,
+            libc::NLM_F_ACK as u16,
+            libc::NFPROTO_IPV6 as u8,
+            0,
+            &table,
+        );
+        let batch = [message(16, 0, 0, 10, &[]), new, message(17, 0, 0, 10, &[])].concat();
+        let owner = ns.run(move || {
+            let socket = netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_NETFILTER)?;
+            crate::raw_netlink::exchange(&socket, &batch, |_| {}).map(|()| socket)
+        });
+        // The flag exists since Linux 5.12.
+        let Ok(owner) = owner.await.unwrap() else { return };
+        assert!(clear(&ns).await.is_err());
+        drop(owner);
+        clear(&ns).await.unwrap();
     }
 }

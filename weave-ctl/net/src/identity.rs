@@ -15,14 +15,11 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
-use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::link::{LinkAttribute, Prop};
-use rtnetlink::LinkUnspec;
+use netlink_packet_route::link::Prop;
 use weave_common::MAX_SOURCE_IPS;
 use weave_types::address::Address;
 
 use super::link::Link;
-use super::netlink::RequestKind;
 use super::{Mac, NetError, Netlink, mac_text, parse_mac};
 
 /// Prefix of aliases written by weave. Other aliases are ignored.
@@ -115,49 +112,32 @@ impl Identity {
             .await?
             .map(|link| link.address_names)
             .unwrap_or_default();
-        let (alias, names) = self.lay_out(index, &old).map_err(NetError::NotAdmitted)?;
-        let change = |attribute| {
-            LinkUnspec::new_with_index(index)
-                .append_extra_attribute(attribute)
-                .build()
-        };
+        let (alias, names) = self.lay_out(index, &old)?;
+
         let without = |all: &[String], others: &[String]| -> Vec<Prop> {
             let rest = all.iter().filter(|name| !others.contains(name));
             rest.cloned().map(Prop::AltIfName).collect()
         };
-        let (added, removed) = (without(&names, &old), without(&old, &names));
-        if !added.is_empty() {
-            let add = Message::NewLinkProp(change(LinkAttribute::PropList(added)));
-            nl.request(ACTION, RequestKind::Create, add).await?;
-        }
-        nl.change_link(ACTION, change(LinkAttribute::IfAlias(alias)))
-            .await?;
-        if !removed.is_empty() {
-            let remove = Message::DelLinkProp(change(LinkAttribute::PropList(removed)));
-            nl.request(ACTION, RequestKind::Change, remove).await?;
-        }
-        Ok(())
+        // New names come before the alias, and old ones go after it, so that no address that stays is ever missing.
+        nl.set_names(ACTION, index, without(&names, &old), true).await?;
+        nl.set_alias(ACTION, index, alias).await?;
+        nl.set_names(ACTION, index, without(&old, &names), false).await
     }
 
     /// Divides the addresses between the alias and alternative names. Full names in `old` are kept if possible.
-    fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), String> {
+    fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), NetError> {
         let Some(addrs) = &self.addrs else {
             return Ok((self.to_alias(), Vec::new()));
         };
         // Such an address would be read as the second half of another one.
         let is_half = |addr: &&IpAddr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK);
         if let Some(addr) = addrs.iter().find(is_half) {
-            return Err(format!("a container cannot have the reserved address {addr}"));
+            return Err(NetError::ReservedAddress(*addr));
         }
-        let too_many = || {
-            format!(
-                "{} addresses are too many for source validation, which has room for about 100: give the container fewer",
-                addrs.len()
-            )
-        };
+
         let ipv6 = addrs.iter().filter(|addr| addr.is_ipv6()).count();
         if (ipv6 + 1).max(addrs.len() - ipv6) > MAX_SOURCE_IPS {
-            return Err(too_many());
+            return Err(NetError::TooManyAddresses(addrs.len()));
         }
         let (first, rest) = take_fitting(addrs, MAX_LEN, |some| alias(self.mac, Some(some)));
         let (prefix, mut rest, mut names) = (name_prefix(index), rest.to_vec(), Vec::new());
@@ -179,7 +159,7 @@ impl Identity {
         }
         match names.len() <= MAX_NAMES {
             true => Ok((first, names)),
-            false => Err(too_many()),
+            false => Err(NetError::TooManyAddresses(addrs.len())),
         }
     }
 }

@@ -10,8 +10,6 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use netlink_packet_route::link::LinkAttribute;
-use rtnetlink::LinkUnspec;
 use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -83,11 +81,9 @@ pub(crate) async fn store_range(
         return Ok(());
     }
     let alias = range.map_or_else(String::new, |range| format!("{ALIAS_PREFIX}{range}"));
-    let change = LinkUnspec::new_with_index(bridge.index)
-        .append_extra_attribute(LinkAttribute::IfAlias(alias))
-        .build();
+
     let action = format!("store the IPv6 range at {}", bridge.name);
-    nl.change_link(&action, change).await
+    nl.set_alias(&action, bridge.index, alias).await
 }
 
 /// Returns whether the kernel supports IPv6: it may lack the protocol, or have been started with `ipv6.disable=1`.

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
     BridgePortState, BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan,
-    LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, XdpAttached,
+    LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, Prop, XdpAttached,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{AddressMessageBuilder, LinkUnspec};
@@ -348,15 +348,8 @@ impl Netlink {
     ) -> Result<(), NetError> {
         let address = address.into();
         let action = format!("add {address} to {}", link.name);
-        ignore_errno(
-            self.request(
-                &action,
-                RequestKind::Create,
-                Message::NewAddress(address_message(link, address)),
-            )
-            .await,
-            libc::EEXIST,
-        )
+        self.create(&action, Message::NewAddress(address_message(link, address)))
+            .await
     }
 
     /// Removes an address from a device. Idempotent.
@@ -367,15 +360,8 @@ impl Netlink {
     ) -> Result<(), NetError> {
         let address = address.into();
         let action = format!("remove {address} from {}", link.name);
-        ignore_errno(
-            self.request(
-                &action,
-                RequestKind::Change,
-                Message::DelAddress(address_message(link, address)),
-            )
-            .await,
-            libc::EADDRNOTAVAIL,
-        )
+        let message = Message::DelAddress(address_message(link, address));
+        ignore_errno(self.change(&action, message).await, libc::EADDRNOTAVAIL)
     }
 
     /// Sets a device up.
@@ -405,16 +391,40 @@ impl Netlink {
         let message = LinkUnspec::new_with_index(link.index).build();
         let action = format!("delete {}", link.name);
         ignore_errno(
-            self.request(&action, RequestKind::Change, Message::DelLink(message))
-                .await,
+            self.change(&action, Message::DelLink(message)).await,
             libc::ENODEV,
         )
     }
 
     pub(crate) async fn change_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
-        self.request(action, RequestKind::Change, Message::NewLink(message))
-            .await
-            .map(drop)
+        self.change(action, Message::NewLink(message)).await
+    }
+
+    /// Sets the alias of a device, a free text.
+    pub(crate) async fn set_alias(&self, action: &str, index: u32, alias: String) -> Result<(), NetError> {
+        let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::IfAlias(alias));
+        self.change_link(action, link.build()).await
+    }
+
+    /// Adds alternative names to a device, or removes them.
+    pub(crate) async fn set_names(
+        &self,
+        action: &str,
+        index: u32,
+        names: Vec<Prop>,
+        is_set: bool,
+    ) -> Result<(), NetError> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
+        match is_set {
+            true => self
+                .request(action, RequestKind::Create, Message::NewLinkProp(link.build()))
+                .await
+                .map(drop),
+            false => self.change(action, Message::DelLinkProp(link.build())).await,
+        }
     }
 
     pub(crate) async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {

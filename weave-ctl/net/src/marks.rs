@@ -1,12 +1,9 @@
 //! Marks on network devices: evidence of a protection that outlives weave's files and processes. A mark is an
 //! alternative name of the device (Linux 5.5), so it lasts exactly as long as the device.
 
-use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::link::{LinkAttribute, Prop};
-use rtnetlink::LinkUnspec;
+use netlink_packet_route::link::Prop;
 
 use super::link::Link;
-use super::netlink::RequestKind;
 use super::{NetError, Netlink};
 
 /// Fact that a mark records.
@@ -41,14 +38,8 @@ impl Mark {
         if link.marks.contains(&self) == is_set {
             return Ok(());
         }
-        let name = LinkUnspec::new_with_index(link.index)
-            .append_extra_attribute(LinkAttribute::PropList(vec![self.name(link.index)]))
-            .build();
-        let (kind, message) = match is_set {
-            true => (RequestKind::Create, Message::NewLinkProp(name)),
-            false => (RequestKind::Change, Message::DelLinkProp(name)),
-        };
         let action = format!("change the alternative names of {}", link.name);
-        nl.request(&action, kind, message).await.map(drop)
+        nl.set_names(&action, link.index, vec![self.name(link.index)], is_set)
+            .await
     }
 }

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::netns::{NAME_DIRS, NetnsId};
 use super::{NetError, Netlink, Netns};
@@ -23,11 +22,9 @@ pub(super) struct Namespace {
 /// Returns all namespaces that have a name or a process.
 pub(super) fn namespaces() -> Vec<Namespace> {
     let mut found: BTreeMap<NetnsId, Namespace> = BTreeMap::new();
-    for dir in NAME_DIRS {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if let (Ok(ns), Ok(name)) = (Netns::open(&entry.path()), entry.file_name().into_string()) {
-                entry_of(&mut found, ns).name.get_or_insert(name);
-            }
+    for (name, path) in named() {
+        if let Ok(ns) = Netns::open(&path) {
+            entry_of(&mut found, ns).name.get_or_insert(name);
         }
     }
     let own = runtime_id("self");
@@ -35,10 +32,7 @@ pub(super) fn namespaces() -> Vec<Namespace> {
         let path = format!("/proc/{pid}/ns/net");
         // Each namespace is opened once: thousands of processes may share a few namespaces.
         let Ok(meta) = fs::metadata(&path) else { continue };
-        let id = NetnsId {
-            dev: meta.dev(),
-            ino: meta.ino(),
-        };
+        let id = NetnsId::of(&meta);
         if !found.contains_key(&id) {
             let Ok(ns) = Netns::open(Path::new(&path)) else {
                 continue;
@@ -58,35 +52,27 @@ pub(super) fn namespaces() -> Vec<Namespace> {
 
 /// Returns all namespaces that have a process.
 pub(super) fn with_processes() -> BTreeSet<NetnsId> {
-    let found = pids().into_iter().filter_map(|pid| {
-        let meta = fs::metadata(format!("/proc/{pid}/ns/net")).ok()?;
-        Some(NetnsId {
-            dev: meta.dev(),
-            ino: meta.ino(),
-        })
-    });
-    found.collect()
+    let files = pids()
+        .into_iter()
+        .flat_map(|pid| fs::metadata(format!("/proc/{pid}/ns/net")));
+    files.map(|file| NetnsId::of(&file)).collect()
 }
 
 /// Returns all names from `ip netns add`.
 pub(super) fn names() -> impl Iterator<Item = String> {
-    let entries = NAME_DIRS
-        .iter()
-        .flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
-    entries.filter_map(|entry| entry.file_name().into_string().ok())
+    named().map(|(name, _)| name)
+}
+
+/// Returns name and file of all named namespaces.
+fn named() -> impl Iterator<Item = (String, PathBuf)> {
+    let entries = NAME_DIRS.iter().flat_map(fs::read_dir).flatten().flatten();
+    entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
 }
 
 /// Returns the name of a namespace from `ip netns add`.
 pub(super) fn name_of(id: NetnsId) -> Option<String> {
-    let entries = NAME_DIRS
-        .iter()
-        .flat_map(|dir| fs::read_dir(dir).into_iter().flatten());
-    let mut named = entries.flatten().filter_map(|entry| {
-        let meta = fs::metadata(entry.path()).ok()?;
-        let same = meta.dev() == id.dev && meta.ino() == id.ino;
-        same.then(|| entry.file_name().into_string().ok()).flatten()
-    });
-    named.next()
+    let found = named().find(|(_, path)| fs::metadata(path).is_ok_and(|file| NetnsId::of(&file) == id));
+    found.map(|(name, _)| name)
 }
 
 fn entry_of(found: &mut BTreeMap<NetnsId, Namespace>, ns: Netns) -> &mut Namespace {

@@ -1,6 +1,7 @@
 //! Netlink connection to one network namespace.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 
@@ -11,11 +12,13 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
+use netlink_packet_route::route::RouteMessage;
 use rtnetlink::Handle;
 use tokio::runtime;
 use tokio::sync::Mutex;
 
 use super::{NetError, Netns};
+use crate::link::ignore_errno;
 
 /// Header flag of a dump that changed while the kernel wrote it.
 const NLM_F_DUMP_INTR: u16 = 0x10;
@@ -47,6 +50,35 @@ pub struct Netlink {
 }
 
 impl Netlink {
+    /// Creates an object, unless it exists.
+    pub(crate) async fn create(&self, action: &str, message: RouteNetlinkMessage) -> Result<(), NetError> {
+        ignore_errno(
+            self.request(action, RequestKind::Create, message).await,
+            libc::EEXIST,
+        )
+    }
+
+    /// Changes or deletes an object.
+    pub(crate) async fn change(&self, action: &str, message: RouteNetlinkMessage) -> Result<(), NetError> {
+        self.request(action, RequestKind::Change, message).await.map(drop)
+    }
+
+    /// Returns the routes of one table, or with `RT_TABLE_UNSPEC` of all, for the family of `like`.
+    pub(crate) async fn routes(&self, like: IpAddr, table: u8) -> Result<Vec<RouteMessage>, NetError> {
+        let mut message = RouteMessage::default();
+        (message.header.address_family, message.header.table) = (crate::underlay::family(like), table);
+        let answers = self.request(
+            "list routes",
+            RequestKind::Dump,
+            RouteNetlinkMessage::GetRoute(message),
+        );
+        let route = |answer| match answer {
+            RouteNetlinkMessage::NewRoute(route) if [0, route.header.table].contains(&table) => Some(route),
+            _ => None,
+        };
+        Ok(answers.await?.into_iter().filter_map(route).collect())
+    }
+
     /// Connects to the namespace of the calling thread. Requires a tokio runtime.
     pub async fn current() -> Result<Self, NetError> {
         Self::open(&Netns::current()?).await

@@ -39,6 +39,16 @@ pub struct Netns {
     id: NetnsId,
 }
 
+impl NetnsId {
+    /// Returns the ID of the namespace whose file has this metadata.
+    pub(crate) fn of(file: &std::fs::Metadata) -> Self {
+        Self {
+            dev: file.dev(),
+            ino: file.ino(),
+        }
+    }
+}
+
 impl Netns {
     /// Returns the namespace of the calling thread.
     pub fn current() -> Result<Self, NetError> {
@@ -79,11 +89,7 @@ impl Netns {
     }
 
     fn from_file(file: File) -> io::Result<Self> {
-        let meta = file.metadata()?;
-        let id = NetnsId {
-            dev: meta.dev(),
-            ino: meta.ino(),
-        };
+        let id = NetnsId::of(&file.metadata()?);
         Ok(Self {
             file: Arc::new(file),
             id,

@@ -1,10 +1,9 @@
 //! Detects overlaps between weave networks and the routes of the host (control.md 7.5).
 
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use weave_types::address::IpNetwork;
 
-use super::netlink::RequestKind;
 use super::{NetError, Netlink, underlay};
 
 /// Returns the destinations of the routes in the main table that have the family of `like`, without the default route
@@ -14,20 +13,10 @@ async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<V
     for name in ignore {
         ignored.extend(nl.find_link(name).await?.map(|link| link.index));
     }
-    let mut message = RouteMessage::default();
-    message.header.address_family = underlay::family(like.ip());
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
-    let answers = nl
-        .request("list routes", RequestKind::Dump, Message::GetRoute(message))
-        .await?;
-    Ok(answers
-        .into_iter()
-        .filter_map(|answer| match answer {
-            Message::NewRoute(route) if route.header.table == RouteHeader::RT_TABLE_MAIN => {
-                destination(&route, &ignored)
-            }
-            _ => None,
-        })
+    let routes = nl.routes(like.ip(), RouteHeader::RT_TABLE_MAIN).await?;
+    Ok(routes
+        .iter()
+        .filter_map(|route| destination(route, &ignored))
         .collect())
 }
 

@@ -4,7 +4,6 @@
 //! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and Docker's plugin create
 //! the same kind.
 
-use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::{
     InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkMessage, NetkitMode, Prop,
 };
@@ -12,7 +11,6 @@ use rtnetlink::{LinkMessageBuilder, LinkNetkit, LinkUnspec};
 
 use super::bridge::{MAX_MTU, is_port};
 use super::link::Link;
-use super::netlink::RequestKind;
 use super::{NetError, Netlink};
 
 /// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as names must be unique.
@@ -44,18 +42,9 @@ pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), Net
     if bridge.uses_netkit == netkit {
         return Ok(());
     }
-    let name = LinkUnspec::new_with_index(bridge.index)
-        .append_extra_attribute(LinkAttribute::PropList(vec![Prop::AltIfName(format!(
-            "{ALT_NAME_PREFIX}{}",
-            bridge.index
-        ))]))
-        .build();
-    let (kind, message) = match netkit {
-        true => (RequestKind::Create, Message::NewLinkProp(name)),
-        false => (RequestKind::Change, Message::DelLinkProp(name)),
-    };
+    let name = Prop::AltIfName(format!("{ALT_NAME_PREFIX}{}", bridge.index));
     let action = format!("store the kind of containers' interfaces at {}", bridge.name);
-    nl.request(&action, kind, message).await.map(drop)
+    nl.set_names(&action, bridge.index, vec![name], netkit).await
 }
 
 /// Returns the IDs of the network namespaces of all containers that are attached by netkit pairs.

@@ -4,6 +4,7 @@
 use std::io;
 
 use netlink_packet_core::{NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_sys::Socket;
 
 /// Size of `struct nlmsghdr`, in bytes: length, type, flags, sequence number, port.
 pub const HEADER_LEN: usize = 16;
@@ -33,37 +34,69 @@ pub(crate) struct Message<'a> {
     pub(crate) sequence: u32,
     /// Bytes after the netlink header.
     pub(crate) body: &'a [u8],
+    /// Header and body.
+    pub(crate) whole: &'a [u8],
 }
 
 impl Message<'_> {
     /// Returns the result of the request if this is its last reply: an acknowledgement, an error or the end of a dump.
     pub(crate) fn result(&self) -> Option<io::Result<()>> {
-        if !matches!(self.kind, NLMSG_DONE | NLMSG_ERROR) {
-            return None;
-        }
-        Some(
-            match self
-                .body
-                .first_chunk()
-                .map_or(0, |code| i32::from_ne_bytes(*code))
-            {
-                0.. => Ok(()),
-                code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
-            },
-        )
+        let code = self
+            .body
+            .first_chunk()
+            .map_or(0, |code| i32::from_ne_bytes(*code));
+        matches!(self.kind, NLMSG_DONE | NLMSG_ERROR).then(|| match code {
+            0.. => Ok(()),
+            code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+        })
     }
+}
+
+/// Sends a request that ends with an acknowledgement or is a dump, and passes each other reply to `read`.
+pub(crate) fn exchange(socket: &Socket, request: &[u8], mut read: impl FnMut(Message<'_>)) -> io::Result<()> {
+    socket.send(request, 0)?;
+    loop {
+        let (datagram, _) = socket.recv_from_full()?;
+        for message in messages(&datagram) {
+            match message.result() {
+                Some(result) => return result,
+                None => read(message),
+            }
+        }
+    }
+}
+
+/// Treats one error number as success.
+pub(crate) fn ignore_errno<T>(result: io::Result<T>, errno: i32) -> io::Result<()> {
+    match result {
+        Err(error) if error.raw_os_error() != Some(errno) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a non-blocking socket that receives the notifications of these multicast groups.
+pub(crate) fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
+    let mut socket = Socket::new(protocol)?;
+    socket.set_non_blocking(true)?;
+    socket.bind_auto()?;
+    groups
+        .iter()
+        .try_for_each(|group| socket.add_membership(*group))?;
+    Ok(socket)
 }
 
 /// Returns the messages of a datagram, up to the first malformed one.
 pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(*datagram.first_chunk()?) as usize;
-        let (header, body) = datagram.get(..length)?.split_first_chunk::<HEADER_LEN>()?;
+        let whole = datagram.get(..length)?;
+        let (header, body) = whole.split_first_chunk::<HEADER_LEN>()?;
         datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(Message {
             kind: u16::from_ne_bytes([header[4], header[5]]),
             sequence: u32::from_ne_bytes([header[8], header[9], header[10], header[11]]),
             body,
+            whole,
         })
     })
 }

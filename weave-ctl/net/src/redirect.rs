@@ -6,10 +6,11 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use netlink_sys::{Socket, SocketAddr};
 
 use crate::nfnetlink::{attribute, message, nested, number, text};
+use crate::raw_netlink;
 
 /// Name of the table; each namespace has at most one.
 const TABLE: &str = "weave-names";
@@ -46,23 +47,10 @@ impl Redirect {
     /// # Errors
     /// If the kernel refuses: `EOPNOTSUPP` before Linux 5.12, `EEXIST` or `EPERM` if the table exists already.
     pub fn begin(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.set_non_blocking(true)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
-        let batch = batch(from, to, except);
-        if socket.send(&batch, 0)? != batch.len() {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-        // The kernel has already replied. The first message contains the first error, if any.
-        let mut answer = Vec::with_capacity(4096);
-        socket.recv(&mut answer, 0)?;
-        let code = answer.get(16..20).and_then(|code| code.try_into().ok());
-        match code.map(i32::from_ne_bytes) {
-            Some(0) => Ok(Self(socket)),
-            Some(error) => Err(io::Error::from_raw_os_error(error.wrapping_neg())),
-            None => Err(io::ErrorKind::InvalidData.into()),
-        }
+        // The kernel has answered when `send` returns, so the socket never has to wait.
+        let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
+        raw_netlink::exchange(&socket, &batch(from, to, except), |_| {})?;
+        Ok(Self(socket))
     }
 }
 

@@ -8,8 +8,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::RouteMessageBuilder;
 use weave_types::address::IpNetwork;
 
-use super::link::{Link, ignore_errno};
-use super::netlink::RequestKind;
+use super::link::Link;
 use super::{NetError, Netlink, Netns, underlay};
 
 /// Base number of the per-interface routing tables, to which the index of the interface is added.
@@ -65,11 +64,7 @@ pub(crate) async fn add_by_source(
             RuleAttribute::Priority(RULE_PRIORITY),
         ];
         let action = format!("add a routing rule for {own}");
-        ignore_errno(
-            nl.request(&action, RequestKind::Create, Message::NewRule(rule))
-                .await,
-            libc::EEXIST,
-        )?;
+        nl.create(&action, Message::NewRule(rule)).await?;
     }
     Ok(())
 }
@@ -79,26 +74,23 @@ pub(crate) async fn add_by_source(
 /// # Errors
 /// If the kernel refuses.
 pub async fn first_missing(ns: &Netns, destinations: &[IpNetwork]) -> Result<Option<IpNetwork>, NetError> {
-    let (nl, request) = (
-        Netlink::open(ns).await?,
-        Message::GetRoute(RouteMessage::default()),
-    );
-    let routes = nl.request("list routes", RequestKind::Dump, request).await?;
-    let leads_to = |route: &Message, wanted: &IpNetwork| {
-        let Message::NewRoute(route) = route else {
-            return false;
+    let nl = Netlink::open(ns).await?;
+    for wanted in destinations {
+        let destination = RouteAttribute::Destination(wanted.network().into());
+        let leads_there = |route: &RouteMessage| {
+            route.header.destination_prefix_length == wanted.prefix()
+                && (wanted.prefix() == 0 || route.attributes.contains(&destination))
         };
-        route.header.address_family == underlay::family(wanted.ip())
-            && route.header.destination_prefix_length == wanted.prefix()
-            && (wanted.prefix() == 0
-                || route
-                    .attributes
-                    .contains(&RouteAttribute::Destination(wanted.network().into())))
-    };
-    Ok(destinations
-        .iter()
-        .copied()
-        .find(|wanted| !routes.iter().any(|route| leads_to(route, wanted))))
+        if !nl
+            .routes(wanted.ip(), RouteHeader::RT_TABLE_UNSPEC)
+            .await?
+            .iter()
+            .any(leads_there)
+        {
+            return Ok(Some(*wanted));
+        }
+    }
+    Ok(None)
 }
 
 async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Result<(), NetError> {
@@ -118,9 +110,5 @@ async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Re
         Some(gateway) => builder.gateway(gateway).map_err(invalid)?,
         None => builder.scope(RouteScope::Link),
     };
-    let message = Message::NewRoute(builder.build());
-    ignore_errno(
-        nl.request(&action, RequestKind::Create, message).await,
-        libc::EEXIST,
-    )
+    nl.create(&action, Message::NewRoute(builder.build())).await
 }

@@ -143,6 +143,7 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
     message.header.flags = NeighbourFlags::Use;
     // `Create` fails for an existing entry, which is then updated with `Change`.
     let action = format!("resolve neighbour {address}");
+    // An entry that exists already is only changed by the second request.
     match nl
         .request(
             &action,
@@ -151,10 +152,7 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
         )
         .await
     {
-        Err(e) if e.errno() == Some(libc::EEXIST) => nl
-            .request(&action, RequestKind::Change, Message::NewNeighbour(message))
-            .await
-            .map(drop),
+        Err(e) if e.errno() == Some(libc::EEXIST) => nl.change(&action, Message::NewNeighbour(message)).await,
         result => result.map(drop),
     }
 }

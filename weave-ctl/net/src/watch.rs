@@ -9,8 +9,8 @@ use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use netlink_sys::{Socket, SocketAddr};
 use rtnetlink::MulticastGroup;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::bandwidth::Limits;
 use super::link::Link;
 use super::{Mac, NetError, Netns, underlay};
+use crate::raw_netlink;
 
 const GROUPS: [MulticastGroup; 6] = [
     MulticastGroup::Link,
@@ -132,36 +133,20 @@ impl Watcher {
 }
 
 fn subscribe() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_ROUTE)?;
-    socket.set_non_blocking(true)?;
+    let socket = raw_netlink::subscribe(NETLINK_ROUTE, &GROUPS.map(|group| group as u32))?;
     socket.set_rx_buf_sz(RECEIVE_BUFFER)?;
-    socket.bind(&SocketAddr::new(0, 0))?;
-    for group in GROUPS {
-        socket.add_membership(group as u32)?;
-    }
     Ok(socket)
 }
 
-fn read(mut datagram: &[u8], into: &mut VecDeque<Change>) {
-    while let Some(header) = datagram.first_chunk::<4>() {
-        let length = usize::try_from(u32::from_ne_bytes(*header)).unwrap_or(usize::MAX);
+fn read(datagram: &[u8], into: &mut VecDeque<Change>) {
+    for raw in raw_netlink::messages(datagram) {
         // Messages of the bridge family describe ports and their MAC addresses. Each new container causes several,
         // which are not worth decoding. The family follows the header in all messages.
-        let family = datagram
-            .get(size_of::<libc::nlmsghdr>())
-            .copied()
-            .map(AddressFamily::from);
-        if family != Some(AddressFamily::Bridge)
-            && let Ok(message) = NetlinkMessage::<Message>::deserialize(datagram)
+        if raw.body.first().copied().map(AddressFamily::from) != Some(AddressFamily::Bridge)
+            && let Ok(message) = NetlinkMessage::<Message>::deserialize(raw.whole)
             && let NetlinkPayload::InnerMessage(message) = message.payload
         {
             into.extend(change(&message));
-        }
-        // Messages begin at multiples of four bytes.
-        let step = length.saturating_add(3) & !3;
-        match datagram.get(step.max(4)..) {
-            Some(rest) => datagram = rest,
-            None => return,
         }
     }
 }

@@ -11,6 +11,8 @@ use netlink_packet_xfrm::{
     XfrmAttrs, XfrmMessage, policy, state,
 };
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
+
+use crate::raw_netlink;
 use weave_common::DECRYPTED_MARK;
 
 use crate::{NetError, Netns};
@@ -303,25 +305,16 @@ impl Xfrm {
         request.finalize();
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
-        self.0.send(&bytes, 0)?;
         let mut answers = Vec::new();
-        loop {
-            let (datagram, _) = self.0.recv_from_full()?;
-            let mut rest = datagram.as_slice();
-            while let Some(length) = rest
-                .first_chunk()
-                .map(|length| u32::from_ne_bytes(*length) as usize)
+        raw_netlink::exchange(&self.0, &bytes, |reply| {
+            // Entries of other programs may have attributes that cannot be parsed.
+            if let Ok(NetlinkPayload::InnerMessage(answer)) =
+                NetlinkMessage::deserialize(reply.whole).map(|reply| reply.payload)
             {
-                match NetlinkMessage::<XfrmMessage>::deserialize(rest).map(|answer| answer.payload) {
-                    Ok(NetlinkPayload::InnerMessage(answer)) => answers.push(answer),
-                    Ok(NetlinkPayload::Error(error)) if error.code.is_some() => return Err(error.to_io()),
-                    Ok(_) => return Ok(answers),
-                    // Entries of other programs may have attributes that the library cannot read.
-                    Err(_) => {}
-                }
-                rest = rest.get(length.max(1).next_multiple_of(4)..).unwrap_or_default();
+                answers.push(answer);
             }
-        }
+        })?;
+        Ok(answers)
     }
 }
 

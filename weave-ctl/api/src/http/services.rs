@@ -7,7 +7,7 @@ use weave_net::service::{Kind, Listen, Service, Target};
 
 use super::params::Params;
 use super::reply;
-use super::routes::RouteResult;
+use super::routes::{RouteResult, bad_request};
 use crate::backend::BackendError::{self, BadRequest};
 use crate::backend::{Backend, Call};
 
@@ -40,7 +40,7 @@ async fn add<B: Backend>(State(backend): State<B>, Path(port): Path<String>, par
         .find(|kind| params.first("kind") == Some(kind.name()));
     let service = Service {
         kind: kind.ok_or_else(|| BadRequest("kind must be export, import or route".to_owned()))?,
-        listen: port.parse().map_err(BadRequest)?,
+        listen: port.parse().map_err(bad_request)?,
         check: !params.is_true("no-check"),
         masquerade: params.is_true("masquerade"),
         targets: targets(params)?,
@@ -50,14 +50,14 @@ async fn add<B: Backend>(State(backend): State<B>, Path(port): Path<String>, par
 }
 
 async fn bind<B: Backend>(State(backend): State<B>, Path(port): Path<String>, params: Params) -> RouteResult {
-    let change = ServiceChange::Bind(port.parse().map_err(BadRequest)?, targets(params)?);
+    let change = ServiceChange::Bind(port.parse().map_err(bad_request)?, targets(params)?);
     backend.change_service(change).await?;
     Ok(reply::no_content())
 }
 
 async fn remove<B: Backend>(State(backend): State<B>, Path(port): Path<String>) -> RouteResult {
     backend
-        .change_service(ServiceChange::Remove(port.parse().map_err(BadRequest)?))
+        .change_service(ServiceChange::Remove(port.parse().map_err(bad_request)?))
         .await?;
     Ok(reply::no_content())
 }
@@ -66,6 +66,6 @@ fn targets(params: Params) -> Result<Vec<Target>, BackendError> {
     params
         .all("target")
         .iter()
-        .map(|text| text.parse().map_err(BadRequest))
+        .map(|text| text.parse().map_err(bad_request))
         .collect()
 }

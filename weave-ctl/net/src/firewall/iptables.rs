@@ -16,6 +16,8 @@ const FORWARD: &str = "WEAVE-FORWARD";
 /// Chain that accepts traffic to exposed subnets, as in Weave Net 2.8.
 const EXPOSE: &str = "WEAVE-EXPOSE";
 const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
+/// Parts of the messages with which `ip6tables` says that the kernel lacks IPv6 or its table.
+const NO_TABLE: [&str; 2] = ["not supported", "does not exist"];
 /// Options that make iptables wait up to five seconds for its lock.
 pub(super) const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
 
@@ -25,8 +27,6 @@ struct Table {
     ipv6: bool,
     legacy: bool,
     programs: Programs,
-    /// Programs on systems that have only one back end.
-    plain: Programs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,52 +35,11 @@ struct Programs {
     restore: &'static str,
 }
 
-const IPTABLES: Programs = Programs {
-    list: "iptables",
-    restore: "iptables-restore",
-};
-const IP6TABLES: Programs = Programs {
-    list: "ip6tables",
-    restore: "ip6tables-restore",
-};
-
 const TABLES: [Table; 4] = [
-    Table {
-        ipv6: false,
-        legacy: false,
-        programs: Programs {
-            list: "iptables-nft",
-            restore: "iptables-nft-restore",
-        },
-        plain: IPTABLES,
-    },
-    Table {
-        ipv6: true,
-        legacy: false,
-        programs: Programs {
-            list: "ip6tables-nft",
-            restore: "ip6tables-nft-restore",
-        },
-        plain: IP6TABLES,
-    },
-    Table {
-        ipv6: false,
-        legacy: true,
-        programs: Programs {
-            list: "iptables-legacy",
-            restore: "iptables-legacy-restore",
-        },
-        plain: IPTABLES,
-    },
-    Table {
-        ipv6: true,
-        legacy: true,
-        programs: Programs {
-            list: "ip6tables-legacy",
-            restore: "ip6tables-legacy-restore",
-        },
-        plain: IP6TABLES,
-    },
+    Table::new(false, false, "iptables-nft", "iptables-nft-restore"),
+    Table::new(true, false, "ip6tables-nft", "ip6tables-nft-restore"),
+    Table::new(false, true, "iptables-legacy", "iptables-legacy-restore"),
+    Table::new(true, true, "ip6tables-legacy", "ip6tables-legacy-restore"),
 ];
 
 /// Installed rules of all tables, used to detect changes by other programs.
@@ -162,6 +121,15 @@ async fn restore(ns: &Netns, programs: Programs, script: String) -> Result<(), N
 }
 
 impl Table {
+    const fn new(ipv6: bool, legacy: bool, list: &'static str, restore: &'static str) -> Self {
+        let programs = Programs { list, restore };
+        Self {
+            ipv6,
+            legacy,
+            programs,
+        }
+    }
+
     async fn reconcile(
         &self,
         ns: &Netns,
@@ -214,10 +182,21 @@ impl Table {
         let list = async |programs: Programs| nft::run_program(ns, programs.list, &args, String::new()).await;
         let (programs, listed) = match list(self.programs).await {
             Err(NetError::NoProgram(_)) => {
-                let version = nft::run_program(ns, self.plain.list, &["-V"], String::new()).await;
+                // Some distributions have only the programs without a suffix, of either kind.
+                let plain = match self.ipv6 {
+                    true => Programs {
+                        list: "ip6tables",
+                        restore: "ip6tables-restore",
+                    },
+                    false => Programs {
+                        list: "iptables",
+                        restore: "iptables-restore",
+                    },
+                };
+                let version = nft::run_program(ns, plain.list, &["-V"], String::new()).await;
                 let is_ours = |version: &String| version.contains("nf_tables") != self.legacy;
                 match version {
-                    Ok(version) if is_ours(&version) => (self.plain, list(self.plain).await),
+                    Ok(version) if is_ours(&version) => (plain, list(plain).await),
                     _ if self.legacy => return Err(NetError::NoProgram(self.programs.list)),
                     // Without the program no rules of iptables can exist.
                     _ => return Ok(None),
@@ -228,7 +207,9 @@ impl Table {
         match listed {
             Ok(listed) => Ok(Some((programs, Rules(listed)))),
             // The kernel has no IPv6, or no IPv6 `filter` table.
-            Err(_) if self.ipv6 => Ok(None),
+            Err(error) if self.ipv6 && NO_TABLE.iter().any(|text| error.to_string().contains(text)) => {
+                Ok(None)
+            }
             // The table contains rules that only `nft` can read: see `blocking_chains`.
             Err(NetError::Kernel { source, .. }) if source.to_string().contains("incompatible") => Ok(None),
             Err(error) => Err(error),
@@ -481,5 +462,16 @@ mod tests {
         let rules = nft::run_program(&ns, "nft", &["list", "ruleset"], String::new()).await;
         assert_eq!(rules.unwrap_or_default(), "");
         clear(&ns).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_failure_of_the_program_for_ipv6_is_an_error() {
+        let Some(ns) = new_netns() else { return };
+        assert!(
+            Table::new(true, false, "false", "false")
+                .rules(&ns)
+                .await
+                .is_err()
+        );
     }
 }

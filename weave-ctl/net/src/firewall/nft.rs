@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::process::Stdio;
 use std::time::Duration;
 
-use netlink_packet_core::{NLMSG_ERROR, NetlinkBuffer};
+use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::signal::{Signal, killpg};
@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
-use crate::{NetError, Netns, nfnetlink, time_limit};
+use crate::{NetError, Netns, nfnetlink, raw_netlink, time_limit};
 
 /// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes several seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
@@ -85,20 +85,25 @@ fn is_missing(family: &str, table: &str) -> io::Result<bool> {
         "inet" => libc::NFPROTO_INET,
         _ => return Ok(false),
     };
-    let socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.set_non_blocking(true)?;
     let name = nfnetlink::text(NFTA_TABLE_NAME, table);
-    socket.send(&nfnetlink::message(GET_TABLE, 0, family as u8, 0, &[name]), 0)?;
-    let (reply, _) = socket.recv_from_full()?;
-    let reply = NetlinkBuffer::new_checked(reply.as_slice()).map_err(io::Error::other)?;
-    Ok(reply.message_type() == NLMSG_ERROR && reply.payload().starts_with(&(-libc::ENOENT).to_ne_bytes()))
+    let request = nfnetlink::message(GET_TABLE, NLM_F_ACK, family as u8, 0, &[name]);
+    let found = raw_netlink::exchange(&Socket::new(NETLINK_NETFILTER)?, &request, |_| {});
+    Ok(found.is_err_and(|error| error.raw_os_error() == Some(libc::ENOENT)))
 }
 
 /// Deletes a table, whether or not it exists.
 ///
 /// # Errors
 /// If the kernel refuses. Without the program `nft` no table can exist, which is not an error.
-pub(crate) async fn remove_table(ns: &Netns, family: &str, table: &str) -> Result<(), NetError> {
+pub(crate) async fn remove_table(
+    ns: &Netns,
+    family: &'static str,
+    table: &'static str,
+) -> Result<(), NetError> {
+    // This also covers a kernel that was built without tables of this family.
+    if let Ok(Ok(true)) = ns.run(move || is_missing(family, table)).await {
+        return Ok(());
+    }
     match run_script(ns, delete_table(family, table)).await {
         Err(NetError::NoProgram(_)) => Ok(()),
         other => other,

@@ -3,9 +3,6 @@
 
 use std::io;
 
-use netlink_packet_route::link::LinkAttribute;
-use rtnetlink::LinkUnspec;
-
 use super::Client;
 use crate::bridge::{self, MIN_PORT_MTU, PortFlags};
 use crate::bridge_check::{self, MISSING, first_fault};
@@ -56,11 +53,7 @@ async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
     change(nl, DATAPATH, Client::create).await?;
     let link = nl.link(DATAPATH).await?;
     if !is_datapath(&link) {
-        return Err(NetError::WrongKind {
-            name: link.name,
-            found: link.kind.unwrap_or_else(|| "hardware".to_owned()),
-            wanted: KIND,
-        });
+        return Err(NetError::wrong_kind(&link, KIND));
     }
     bridge::add_overlay_port(nl, &link, bridge, FLAGS).await
 }
@@ -70,9 +63,7 @@ async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
 pub async fn ensure_vxlan(nl: &Netlink, name: &str, port: u16, bridge: &Link) -> Result<Link, NetError> {
     let datapath = ensure(nl, bridge).await?;
     let link = bridge::ensure_vxlan_for(nl, name, port, &datapath, None).await?;
-    let alias = LinkUnspec::new_with_index(link.index)
-        .append_extra_attribute(LinkAttribute::IfAlias(ALIAS.to_owned()));
-    nl.change_link(&format!("set the alias of {name}"), alias.build())
+    nl.set_alias(&format!("set the alias of {name}"), link.index, ALIAS.to_owned())
         .await?;
     Ok(link)
 }

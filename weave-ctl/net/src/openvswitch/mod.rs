@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use genl::{Attributes, Socket};
 use weave_types::sockopt;
 
-use crate::raw_netlink::{find, find_array};
+use crate::raw_netlink::{find, find_array, ignore_errno};
 
 /// Netlink families, in the order of [`FAMILIES`].
 #[derive(Clone, Copy)]
@@ -108,14 +108,6 @@ pub struct Client {
     name: &'static str,
     /// Interface index of the datapath; 0 before [`Client::direct_misses`].
     index: u32,
-}
-
-/// Treats one error number as success.
-fn ignore_errno<T>(result: io::Result<T>, errno: i32) -> io::Result<()> {
-    match result {
-        Err(error) if error.raw_os_error() != Some(errno) => Err(error),
-        _ => Ok(()),
-    }
 }
 
 /// Reads an attribute that consists of counters. Missing ones are zero.

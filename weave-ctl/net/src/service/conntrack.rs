@@ -67,25 +67,17 @@ pub async fn delete(ns: &Netns, is_stale: impl Fn(Flow) -> bool + Send + 'static
 
 fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
     let (lister, deleter) = (Socket::new(NETLINK_NETFILTER)?, Socket::new(NETLINK_NETFILTER)?);
-    send(&lister, IPCTNL_MSG_CT_GET, NLM_F_DUMP, &ALL_FAMILIES)?;
-    loop {
-        let (datagram, _) = lister.recv_from_full()?;
-        for message in raw_netlink::messages(&datagram) {
-            if let Some(result) = message.result() {
-                return result;
-            }
-            if flow(message.body).is_some_and(&mut is_stale) {
-                // The listed entry is sent back to name the flow. No reply is read: the flow may have ended meanwhile.
-                send(&deleter, IPCTNL_MSG_CT_DELETE, 0, message.body)?;
-            }
+    let (request, mut deleted) = (
+        raw_netlink::request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, &ALL_FAMILIES),
+        Ok(0),
+    );
+    raw_netlink::exchange(&lister, &request, |entry| {
+        if deleted.is_ok() && flow(entry.body).is_some_and(&mut is_stale) {
+            // The entry identifies itself. Errors of the kernel, such as for an expired flow, stay unread.
+            deleted = deleter.send(&raw_netlink::request(IPCTNL_MSG_CT_DELETE, 0, 0, entry.body), 0);
         }
-    }
-}
-
-fn send(socket: &Socket, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
-    socket
-        .send(&raw_netlink::request(kind, flags, 0, body), 0)
-        .map(drop)
+    })?;
+    deleted.map(drop)
 }
 
 fn flow(entry: &[u8]) -> Option<Flow> {

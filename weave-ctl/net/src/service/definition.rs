@@ -109,10 +109,25 @@ impl Listen {
     }
 }
 
-impl FromStr for Listen {
-    type Err = String;
+/// Error in the text of a service's port or target.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidService {
+    /// The text is no [`Listen`].
+    #[error(
+        "invalid port {0:?}: expected a form like 2211, eth0:2211, 192.0.2.1:53/udp or [2001:db8::1]:80/tcp"
+    )]
+    Listen(String),
+    /// The text is no [`Target`].
+    #[error(
+        "invalid target {0:?}: expected a form like web:80, 192.0.2.1:80 or [2001:db8::1]:80 (/tcp and /udp belong to the first port)"
+    )]
+    Target(String),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Listen {
+    type Err = InvalidService;
+
+    fn from_str(text: &str) -> Result<Self, InvalidService> {
         let parse = || {
             let (rest, protocol) = match text.split_once('/') {
                 Some((rest, name)) => (
@@ -138,9 +153,7 @@ impl FromStr for Listen {
                 protocol,
             })
         };
-        parse().ok_or_else(|| {
-            format!("invalid port {text:?}: expected a form like 2211, eth0:2211, 192.0.2.1:53/udp or [2001:db8::1]:80/tcp")
-        })
+        parse().ok_or_else(|| InvalidService::Listen(text.to_owned()))
     }
 }
 
@@ -165,9 +178,9 @@ pub struct Target {
 }
 
 impl FromStr for Target {
-    type Err = String;
+    type Err = InvalidService;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidService> {
         let parse = || {
             let (host, number) = text.rsplit_once(':')?;
             let name = host
@@ -187,12 +200,7 @@ impl FromStr for Target {
                 port: port(number)?,
             })
         };
-        parse().ok_or_else(|| {
-            format!(
-                "invalid target {text:?}: expected a form like web:80, 192.0.2.1:80 or [2001:db8::1]:80 (/tcp and /udp \
-                 belong to the first port)"
-            )
-        })
+        parse().ok_or_else(|| InvalidService::Target(text.to_owned()))
     }
 }
 

@@ -9,13 +9,13 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteScope};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage as Message};
 use rtnetlink::RouteMessageBuilder;
 
 use super::Protocol;
-use crate::link::{Link, ignore_errno};
+use crate::link::Link;
 use crate::netlink::RequestKind;
 use crate::{NetError, Netlink, bridge, namespaces, underlay};
 
@@ -84,12 +84,7 @@ pub async fn ensure(
         rule.header.src_len = if server.is_ipv4() { 32 } else { 128 };
         rule.attributes.push(RuleAttribute::Source(server.ip()));
     }
-    ignore_errno(
-        guest
-            .request(&action, RequestKind::Create, Message::NewRule(rule))
-            .await,
-        libc::EEXIST,
-    )?;
+    guest.create(&action, Message::NewRule(rule)).await?;
     Ok(true)
 }
 
@@ -101,21 +96,14 @@ async fn is_conflict_free(
     gateway: IpAddr,
     protocol: Protocol,
 ) -> Result<bool, NetError> {
-    let mut request = RouteMessage::default();
-    request.header.address_family = underlay::family(gateway);
-    let routes = guest
-        .request("list routes", RequestKind::Dump, Message::GetRoute(request))
-        .await?;
+    let routes = guest.routes(gateway, RouteHeader::RT_TABLE_MAIN).await?;
     let is_other_router = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(router) if *router != gateway.into());
-    Ok(routes.iter().all(|route| match route {
-        Message::NewRoute(route) if route.header.table == RouteHeader::RT_TABLE_MAIN => {
-            match route.attributes.contains(&RouteAttribute::Oif(index)) {
-                true => !route.attributes.iter().any(is_other_router),
-                false => protocol == Protocol::Tcp,
-            }
-        }
-        _ => true,
-    }))
+    Ok(routes.iter().all(
+        |route| match route.attributes.contains(&RouteAttribute::Oif(index)) {
+            true => !route.attributes.iter().any(is_other_router),
+            false => protocol == Protocol::Tcp,
+        },
+    ))
 }
 
 fn rule(family: AddressFamily) -> RuleMessage {
@@ -141,13 +129,7 @@ pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
         let guest = Netlink::open(&owner.ns).await?;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             // Each request deletes one rule, until the kernel finds none.
-            let delete = || {
-                guest.request(
-                    "delete a rule",
-                    RequestKind::Change,
-                    Message::DelRule(rule(family)),
-                )
-            };
+            let delete = || guest.change("delete a rule", Message::DelRule(rule(family)));
             while delete().await.is_ok() {}
         }
     }
