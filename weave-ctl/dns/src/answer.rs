@@ -114,6 +114,12 @@ pub(crate) enum Verdict {
     Forward,
     /// Not answered: the message is not a query.
     Ignore,
+    /// Another server has answered the query, after the verdict `Forward`.
+    Forwarded,
+    /// The cache had the answer, after the verdict `Forward`.
+    Cached,
+    /// No other server has answered, after the verdict `Forward`. This variant must stay the last.
+    Failed,
 }
 
 /// Generator of responses; reuses its buffers.

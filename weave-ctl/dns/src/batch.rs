@@ -2,10 +2,13 @@
 //!
 //! On a socket that listens on all addresses, each response leaves from the address that received the query.
 
-use std::io;
-use std::mem::{MaybeUninit, size_of};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsRawFd;
+
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrIn, recvmmsg, sendmmsg,
+};
 
 /// Maximum number of datagrams per call.
 pub(crate) const MAX_BATCH: usize = 32;
@@ -20,18 +23,6 @@ pub(crate) struct Endpoints {
     /// Address of this server to which the query was sent; `None` if the socket has only one address.
     pub(crate) server: Option<Ipv4Addr>,
 }
-
-/// Control message `IP_PKTINFO`.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Control {
-    header: libc::cmsghdr,
-    info: libc::in_pktinfo,
-    _pad: [u8; 4],
-}
-
-/// Length of the header and its payload, as in `cmsg_len`.
-const CONTROL_LEN: usize = size_of::<libc::cmsghdr>() + size_of::<libc::in_pktinfo>();
 
 /// Buffers for received datagrams.
 pub(crate) struct Batch {
@@ -54,62 +45,34 @@ impl Batch {
     /// query are skipped.
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
-        let mut headers = [const { MaybeUninit::<libc::mmsghdr>::zeroed() }; MAX_BATCH];
-        let mut addresses = [const { MaybeUninit::<libc::sockaddr_in>::zeroed() }; MAX_BATCH];
-        let mut vectors = [const { MaybeUninit::<libc::iovec>::zeroed() }; MAX_BATCH];
-        let mut controls = [const { MaybeUninit::<Control>::zeroed() }; MAX_BATCH];
-        let slots = headers
-            .iter_mut()
-            .zip(&mut addresses)
-            .zip(&mut vectors)
-            .zip(&mut controls);
-        for (query, (((header, address), vector), control)) in self.queries.iter_mut().zip(slots) {
-            let vector = vector.write(libc::iovec {
-                iov_base: query.as_mut_ptr().cast(),
-                iov_len: MAX_QUERY,
-            });
-            // SAFETY: zero is a valid value for each field: integers and pointers.
-            let header = &mut unsafe { header.assume_init_mut() }.msg_hdr;
-            header.msg_name = address.as_mut_ptr().cast();
-            header.msg_namelen = size_of::<libc::sockaddr_in>() as libc::socklen_t;
-            header.msg_iov = vector;
-            header.msg_iovlen = 1;
-            header.msg_control = control.as_mut_ptr().cast();
-            header.msg_controllen = size_of::<Control>() as _;
-        }
-        // SAFETY: all headers contain pointers to, and lengths of, buffers that outlive the call.
-        let count = unsafe {
-            libc::recvmmsg(
-                socket.as_raw_fd(),
-                headers.as_mut_ptr().cast(),
-                MAX_BATCH as u32,
-                libc::MSG_WAITFORONE,
-                std::ptr::null_mut(),
-            )
-        };
-        let count = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
-        let filled = headers.iter().zip(&addresses).zip(&controls).take(count);
-        for (index, ((header, address), control)) in filled.enumerate() {
-            // SAFETY: all three were zeroed, which is a valid value for each of their fields; the kernel wrote to
-            // them.
-            let (header, address, control) = unsafe {
-                (
-                    header.assume_init_ref(),
-                    address.assume_init_ref(),
-                    control.assume_init_ref(),
-                )
-            };
-            if header.msg_hdr.msg_flags & libc::MSG_TRUNC != 0 {
-                continue;
+        let mut buffers = Vec::from_iter(self.queries.iter_mut().map(|query| [IoSliceMut::new(query)]));
+        let mut headers = headers(MAX_BATCH, true);
+        let datagrams = recvmmsg(
+            socket.as_raw_fd(),
+            &mut headers,
+            &mut buffers,
+            MsgFlags::MSG_WAITFORONE,
+            None,
+        )?;
+        for (index, datagram) in datagrams.enumerate() {
+            let server = datagram
+                .cmsgs()
+                .into_iter()
+                .flatten()
+                .find_map(|control| match control {
+                    ControlMessageOwned::Ipv4PacketInfo(info) => {
+                        Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into())
+                    }
+                    _ => None,
+                });
+            if let Some(client) = datagram
+                .address
+                .filter(|_| !datagram.flags.contains(MsgFlags::MSG_TRUNC))
+            {
+                let client = client.into();
+                self.received
+                    .push((Endpoints { client, server }, index, datagram.bytes));
             }
-            let has_info = header.msg_hdr.msg_controllen >= CONTROL_LEN as _
-                && control.header.cmsg_level == libc::IPPROTO_IP
-                && control.header.cmsg_type == libc::IP_PKTINFO;
-            let endpoints = Endpoints {
-                client: SocketAddrV4::new(ip(address.sin_addr), u16::from_be(address.sin_port)),
-                server: has_info.then(|| ip(control.info.ipi_spec_dst)),
-            };
-            self.received.push((endpoints, index, header.msg_len as usize));
         }
         Ok(())
     }
@@ -123,78 +86,42 @@ impl Batch {
     }
 }
 
-fn ip(address: libc::in_addr) -> Ipv4Addr {
-    Ipv4Addr::from(address.s_addr.to_ne_bytes())
+/// Returns the headers of `count` datagrams, with or without room for this server's address.
+fn headers(count: usize, with_server: bool) -> MultiHeaders<SockaddrIn> {
+    MultiHeaders::preallocate(count, with_server.then(|| nix::cmsg_space!(libc::in_pktinfo)))
 }
 
-/// Sends up to [`MAX_BATCH`] responses without blocking. Those that the kernel does not accept at once are dropped,
-/// which UDP allows.
-pub(crate) fn send<'a>(socket: &impl AsRawFd, answers: impl Iterator<Item = (Endpoints, &'a [u8])>) {
-    let mut headers = [const { MaybeUninit::<libc::mmsghdr>::zeroed() }; MAX_BATCH];
-    let mut addresses = [const { MaybeUninit::<libc::sockaddr_in>::zeroed() }; MAX_BATCH];
-    let mut vectors = [const { MaybeUninit::<libc::iovec>::zeroed() }; MAX_BATCH];
-    let mut controls = [const { MaybeUninit::<Control>::zeroed() }; MAX_BATCH];
-    let slots = headers
-        .iter_mut()
-        .zip(&mut addresses)
-        .zip(&mut vectors)
-        .zip(&mut controls);
-    let mut count = 0;
-    for ((endpoints, answer), (((header, address), vector), control)) in answers.zip(slots) {
-        count += 1;
-        let vector = vector.write(libc::iovec {
-            iov_base: answer.as_ptr().cast_mut().cast(),
-            iov_len: answer.len(),
+/// Sends responses without blocking. Those that the kernel does not accept at once are dropped, which UDP allows.
+pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answers: &[Vec<u8>]) {
+    while let Some(Endpoints { server, .. }) = endpoints.first() {
+        // All datagrams of one call leave from the same address.
+        let clients = endpoints.iter().take_while(|next| next.server == *server);
+        let clients = Vec::from_iter(clients.map(|next| Some(SockaddrIn::from(next.client))));
+        let buffers = Vec::from_iter(
+            answers
+                .iter()
+                .take(clients.len())
+                .map(|answer| [IoSlice::new(answer)]),
+        );
+        let info = server.map(|server| libc::in_pktinfo {
+            ipi_ifindex: 0,
+            ipi_spec_dst: libc::in_addr {
+                s_addr: u32::from_ne_bytes(server.octets()),
+            },
+            ipi_addr: libc::in_addr { s_addr: 0 },
         });
-        let address = address.write(libc::sockaddr_in {
-            sin_family: libc::AF_INET as libc::sa_family_t,
-            sin_port: endpoints.client.port().to_be(),
-            sin_addr: in_addr(*endpoints.client.ip()),
-            sin_zero: [0; 8],
-        });
-        // SAFETY: zero is a valid value for each field: integers and pointers.
-        let header = &mut unsafe { header.assume_init_mut() }.msg_hdr;
-        header.msg_name = std::ptr::from_mut(address).cast();
-        header.msg_namelen = size_of::<libc::sockaddr_in>() as libc::socklen_t;
-        header.msg_iov = vector;
-        header.msg_iovlen = 1;
-        if let Some(server) = endpoints.server {
-            let control = control.write(Control {
-                header: libc::cmsghdr {
-                    cmsg_len: CONTROL_LEN as _,
-                    cmsg_level: libc::IPPROTO_IP,
-                    cmsg_type: libc::IP_PKTINFO,
-                },
-                info: libc::in_pktinfo {
-                    ipi_ifindex: 0,
-                    ipi_spec_dst: in_addr(server),
-                    ipi_addr: in_addr(Ipv4Addr::UNSPECIFIED),
-                },
-                _pad: [0; 4],
-            });
-            header.msg_control = std::ptr::from_mut(control).cast();
-            header.msg_controllen = size_of::<Control>() as _;
-        }
-    }
-    let mut done = 0;
-    while let Some(rest @ [_, ..]) = headers.get_mut(done..count) {
-        // SAFETY: these headers contain pointers to buffers that outlive the call; the kernel only reads the
-        // responses.
-        let sent = unsafe {
-            libc::sendmmsg(
-                socket.as_raw_fd(),
-                rest.as_mut_ptr().cast(),
-                rest.len() as u32,
-                libc::MSG_DONTWAIT,
-            )
-        };
-        // An error concerns the first remaining datagram, which is skipped.
-        done += usize::try_from(sent).map_or(1, |sent| sent.max(1));
-    }
-}
-
-fn in_addr(address: Ipv4Addr) -> libc::in_addr {
-    libc::in_addr {
-        s_addr: u32::from_ne_bytes(address.octets()),
+        let control = Vec::from_iter(info.as_ref().map(ControlMessage::Ipv4PacketInfo));
+        let mut headers = headers(clients.len(), server.is_some());
+        let sent = sendmmsg(
+            socket.as_raw_fd(),
+            &mut headers,
+            &buffers,
+            &clients,
+            &control,
+            MsgFlags::MSG_DONTWAIT,
+        );
+        // An error concerns the first datagram, which is skipped.
+        let done = sent.map_or(1, |sent| sent.count().max(1));
+        (endpoints, answers) = (&endpoints[done..], &answers[done..]);
     }
 }

@@ -1,22 +1,20 @@
 //! DNS client for `weave dns-lookup`.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
+use crate::socket_pool::SocketPool;
+use crate::upstream::{query_over_tcp, query_over_udp};
 use crate::wire::{self, Header, Reader, rcode};
 use crate::zone;
 
 /// Time limit for an answer, and number of attempts.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 3;
-/// Maximum length of an answer over UDP, in bytes.
-const UDP_LIMIT: usize = 4096;
 
 /// Domain name in wire format.
 #[derive(Debug, Clone)]
@@ -29,12 +27,6 @@ impl FromStr for Name {
         let name = zone::wire(text).map(Self);
         name.ok_or("it has at most 253 characters, and each part between dots 1 to 63")
     }
-}
-
-/// Relevant parts of a response.
-struct Response {
-    flags: u16,
-    addresses: Vec<IpAddr>,
 }
 
 /// Returns the IPv4 addresses of a name, or its IPv6 addresses if there are none; no addresses if the name does not
@@ -51,31 +43,26 @@ pub async fn lookup(server: SocketAddr, name: &Name) -> io::Result<Vec<IpAddr>> 
 
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
 async fn query(server: SocketAddr, name: &Name, kind: u16) -> io::Result<Vec<IpAddr>> {
-    let (id, mut question) = (rand::random(), Vec::new());
-    wire::put_header(
-        &mut question,
-        Header {
-            id,
-            flags: wire::RD,
-            counts: [1, 0, 0, 0],
-        },
-    );
+    // Each attempt gets a random ID.
+    let (flags, counts, mut question) = (wire::RD, [1, 0, 0, 0], Vec::new());
+    wire::put_header(&mut question, Header { id: 0, flags, counts });
     question.extend([&name.0[..], &kind.to_be_bytes(), &wire::IN.to_be_bytes()].concat());
+    let sockets = SocketPool::default();
     let mut response = Err(io::ErrorKind::TimedOut.into());
     for _ in 0..ATTEMPTS {
-        let result = timeout(TIMEOUT, over_udp(server, id, &question)).await;
+        let result = timeout(TIMEOUT, query_over_udp(&sockets, server, &question)).await;
         response = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         if response.is_ok() {
             break;
         }
     }
-    let mut response = response?;
-    if response.flags & wire::TC != 0 {
-        response = timeout(TIMEOUT, over_tcp(server, id, &question)).await??;
+    let (mut flags, mut addresses) = parse(&response?)?;
+    if flags & wire::TC != 0 {
+        (flags, addresses) = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
     }
     let failed = |why: &str| Err(io::Error::other(why));
-    match response.flags & wire::RCODE {
-        rcode::OK | rcode::NXDOMAIN => Ok(response.addresses),
+    match flags & wire::RCODE {
+        rcode::OK | rcode::NXDOMAIN => Ok(addresses),
         rcode::REFUSED => failed("it refuses queries from this host's address (REFUSED)"),
         rcode::SERVFAIL => {
             failed("the name is outside its domain, and no other DNS server has answered (SERVFAIL)")
@@ -84,53 +71,20 @@ async fn query(server: SocketAddr, name: &Name, kind: u16) -> io::Result<Vec<IpA
     }
 }
 
-async fn over_udp(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Response> {
-    let local: IpAddr = match server {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((local, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(question).await?;
-    let mut buffer = vec![0; UDP_LIMIT];
-    loop {
-        let length = socket.recv(&mut buffer).await?;
-        if let Some(response) = parse(id, buffer.get(..length).unwrap_or_default()) {
-            return Ok(response);
-        }
-    }
-}
-
-async fn over_tcp(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Response> {
-    let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
-    stream
-        .write_all(&[&length.to_be_bytes(), question].concat())
-        .await?;
-    let mut buffer = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut buffer).await?;
-    parse(id, &buffer).ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
-/// Parses the response to the query with this ID; `None` for any other packet.
-fn parse(id: u16, bytes: &[u8]) -> Option<Response> {
+/// Returns the flags and the addresses of a response.
+fn parse(bytes: &[u8]) -> io::Result<(u16, Vec<IpAddr>)> {
     let mut reader = Reader::new(bytes);
     let header = reader
         .header()
-        .filter(|header| header.id == id && header.flags & wire::QR != 0)?;
-    let [questions, answers, ..] = header.counts;
-    (0..questions).try_for_each(|_| reader.skip_question())?;
-    // A truncated response may end within a record.
-    let records = (0..answers).map_while(|_| reader.record());
+        .filter(|header| (0..header.counts[0]).all(|_| reader.skip_question().is_some()));
+    let header = header.ok_or(io::ErrorKind::InvalidData)?;
+    let records = (0..header.counts[1]).map_while(|_| reader.record());
     let addresses = records.filter_map(|record| match record.kind {
         wire::A => <[u8; 4]>::try_from(record.data).ok().map(IpAddr::from),
         wire::AAAA => <[u8; 16]>::try_from(record.data).ok().map(IpAddr::from),
         _ => None,
     });
-    Some(Response {
-        flags: header.flags,
-        addresses: addresses.collect(),
-    })
+    Ok((header.flags, addresses.collect()))
 }
 
 #[cfg(test)]
@@ -139,7 +93,9 @@ mod tests {
     use hickory_proto::op::{Message, ResponseCode};
     use hickory_proto::rr::rdata::A;
     use hickory_proto::rr::{RData, Record};
-    use tokio::net::TcpListener;
+    use std::net::Ipv4Addr;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, UdpSocket};
 
     use super::*;
 

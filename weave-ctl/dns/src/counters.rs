@@ -6,19 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::Verdict;
 
-/// Counters since the start, shared by all listeners.
+/// Counters that all listeners share, one for each [`Verdict`].
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
-    local: AtomicU64,
-    missing: AtomicU64,
-    reverse: AtomicU64,
-    malformed: AtomicU64,
-    refused: AtomicU64,
-    forwarded: AtomicU64,
-    cached: AtomicU64,
-    failed: AtomicU64,
-    dropped: AtomicU64,
-}
+pub(crate) struct Counters([AtomicU64; Verdict::Failed as usize + 1]);
 
 /// Snapshot of the counters. Each query is counted exactly once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,58 +52,25 @@ impl Counts {
     }
 }
 
-/// Outcome of a query for upstream servers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ForwardOutcome {
-    /// An upstream server answered.
-    Forwarded,
-    /// The response came from the cache.
-    Cached,
-    /// No upstream server answered.
-    Failed,
-    /// No upstream server was asked, as the client has too many queries waiting.
-    Refused,
-}
-
 impl Counters {
     /// Counts a query that was answered locally. Others are counted by [`Counters::count_forwarded`].
     pub(crate) fn count(&self, verdict: Verdict) {
-        let counter = match verdict {
-            Verdict::Local => &self.local,
-            Verdict::Missing => &self.missing,
-            Verdict::Reverse => &self.reverse,
-            Verdict::Malformed => &self.malformed,
-            Verdict::Refused => &self.refused,
-            Verdict::Ignore => &self.dropped,
-            Verdict::Forward => return,
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Counts a query for upstream servers.
-    pub(crate) fn count_forwarded(&self, outcome: ForwardOutcome) {
-        let counter = match outcome {
-            ForwardOutcome::Forwarded => &self.forwarded,
-            ForwardOutcome::Cached => &self.cached,
-            ForwardOutcome::Failed => &self.failed,
-            ForwardOutcome::Refused => &self.refused,
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
+        self.0[verdict as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the current values.
     pub(crate) fn counts(&self) -> Counts {
-        let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let value = |verdict: Verdict| self.0[verdict as usize].load(Ordering::Relaxed);
         Counts {
-            local: value(&self.local),
-            missing: value(&self.missing),
-            reverse: value(&self.reverse),
-            malformed: value(&self.malformed),
-            refused: value(&self.refused),
-            forwarded: value(&self.forwarded),
-            cached: value(&self.cached),
-            failed: value(&self.failed),
-            dropped: value(&self.dropped),
+            local: value(Verdict::Local),
+            missing: value(Verdict::Missing),
+            reverse: value(Verdict::Reverse),
+            malformed: value(Verdict::Malformed),
+            refused: value(Verdict::Refused),
+            forwarded: value(Verdict::Forwarded),
+            cached: value(Verdict::Cached),
+            failed: value(Verdict::Failed),
+            dropped: value(Verdict::Ignore),
         }
     }
 }

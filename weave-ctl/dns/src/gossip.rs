@@ -1,12 +1,14 @@
 //! Gossip of DNS entries in the format of Weave Net, on the channel `nameserver` (control.md 2.2, A.3).
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
-use weave_mesh::gob::{Decoder, Fields, GobError, Value, put_uint};
+use weave_mesh::gob::{Decoder, Fields, GobError, Value, put_bytes};
 use weave_mesh::reconcile::Reconcile;
 use weave_mesh::records::Limits;
+use weave_types::address::Address;
 use weave_types::name::PeerName;
 
 use super::entry::{Id, State};
@@ -27,8 +29,6 @@ const DESCRIPTORS: &[u8] = b"\x33\xff\x81\x03\x01\x01\x0aGossipData\x01\xff\x82\
     \x5e\xff\x83\x03\x01\x01\x05Entry\x01\xff\x84\x00\x01\x06\
     \x01\x0bContainerID\x01\x0c\x00\x01\x06Origin\x01\x06\x00\x01\x04Addr\x01\x06\x00\
     \x01\x08Hostname\x01\x0c\x00\x01\x07Version\x01\x04\x00\x01\x09Tombstone\x01\x04\x00\x00\x00";
-/// Type number of `GossipData`, which precedes the value.
-const GOSSIP_DATA: &[u8] = b"\xff\x82";
 
 /// Queued gossip. Encoding uses the state of the entries at the time of sending.
 #[derive(Clone)]
@@ -53,35 +53,32 @@ fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
         .map(|(id, state)| (id.wire_form(), id, state))
         .collect();
     // Weave Net expects this order: hostname with its letter case first.
-    entries.sort_by(
-        |((addr, hostname), id, _), ((other_addr, other_hostname), other, _)| {
-            (hostname, id.origin(), id.container(), addr).cmp(&(
-                other_hostname,
-                other.origin(),
-                other.container(),
-                other_addr,
-            ))
-        },
-    );
-    let mut value = GOSSIP_DATA.to_vec();
+    entries.sort_by(|((addr, name), id, _), ((other_addr, other_name), other, _)| {
+        (name, id.origin(), id.container(), addr).cmp(&(
+            other_name,
+            other.origin(),
+            other.container(),
+            other_addr,
+        ))
+    });
+    let write_entry =
+        |out: &mut Vec<u8>, ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State)| {
+            Fields::new(out)
+                .bytes(id.container().as_bytes())
+                .uint(id.origin().as_u64())
+                .uint(addr.into())
+                .bytes(hostname.as_bytes())
+                .int(i64::try_from(state.version).unwrap_or(i64::MAX))
+                .int(state.tombstone)
+                .end();
+        };
+    // The message begins with the ID of its type.
+    let (mut out, mut value) = (DESCRIPTORS.to_vec(), b"\xff\x82".to_vec());
     Fields::new(&mut value)
         .int(timestamp)
-        .slice(entries.len(), |out| {
-            for ((addr, hostname), id, state) in entries {
-                Fields::new(out)
-                    .bytes(id.container().as_bytes())
-                    .uint(id.origin().as_u64())
-                    .uint(addr.into())
-                    .bytes(hostname.as_bytes())
-                    .int(i64::try_from(state.version).unwrap_or(i64::MAX))
-                    .int(state.tombstone)
-                    .end();
-            }
-        })
+        .slice(entries.into_iter(), write_entry)
         .end();
-    let mut out = DESCRIPTORS.to_vec();
-    put_uint(&mut out, value.len() as u64);
-    out.extend(value);
+    put_bytes(&mut out, &value);
     out
 }
 

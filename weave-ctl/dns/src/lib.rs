@@ -8,10 +8,11 @@ mod cache;
 pub mod client;
 pub(crate) mod counters;
 pub mod entry;
+#[doc(hidden)]
+pub mod fuzzing;
 mod gossip;
 pub mod names;
 mod quota;
-mod reconcile;
 mod resolv;
 pub mod server;
 #[cfg(test)]
@@ -19,6 +20,7 @@ mod server_tests;
 #[cfg(test)]
 mod sim;
 mod socket_pool;
+mod stamps;
 mod tcp;
 mod udp;
 pub mod upstream;

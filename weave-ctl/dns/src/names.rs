@@ -32,9 +32,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for which entries of an unknown peer are kept until the topology contains that peer.
 const PENDING_LIFE: Duration = Duration::from_secs(60);
 /// Maximum number of entries per peer, tombstones included.
-pub(crate) const MAX_PER_ORIGIN: usize = 20_000;
+pub const MAX_PER_ORIGIN: usize = 20_000;
 /// Maximum number of entries of all other peers together.
-pub(crate) const MAX_ENTRIES: usize = 100_000;
+pub const MAX_ENTRIES: usize = 100_000;
 /// Limits of the channel, in entries. Peers that are not present have none in the table.
 pub(crate) const LIMITS: Limits = Limits {
     per_origin: MAX_PER_ORIGIN,

@@ -1,13 +1,13 @@
-//! Upstream DNS servers from resolv.conf(5), read again when the file changes (control.md 2.4).
+//! Upstream DNS servers from resolv.conf(5), read again every few seconds (control.md 2.4).
 
+use std::fs::File;
+use std::io::Read as _;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// Interval between two checks of the file.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of upstream servers.
-const MAX_SERVERS: usize = 8;
 /// Maximum number of bytes read from the file.
 const MAX_BYTES: u64 = 64 * 1024;
 
@@ -24,7 +24,7 @@ pub(crate) fn parse(text: &str, port: u16, is_own: impl Fn(IpAddr) -> bool) -> V
             servers.push(server);
         }
     }
-    servers.truncate(MAX_SERVERS);
+
     servers
 }
 
@@ -41,14 +41,6 @@ fn server(text: &str, port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(text.parse().ok()?, port))
 }
 
-/// Metadata that changes whenever the file is written or replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp {
-    modified: SystemTime,
-    device_and_inode: (u64, u64),
-    bytes: u64,
-}
-
 /// Upstream servers and the state of the file that lists them.
 #[derive(Debug)]
 pub(crate) struct ResolvConf {
@@ -56,7 +48,6 @@ pub(crate) struct ResolvConf {
     port: u16,
     own: Vec<IpAddr>,
     servers: Vec<SocketAddr>,
-    stamp: Option<Stamp>,
     last_check: Option<Instant>,
 }
 
@@ -68,7 +59,7 @@ impl ResolvConf {
             port,
             own: Vec::new(),
             servers: Vec::new(),
-            stamp: None,
+
             last_check: None,
         }
     }
@@ -85,7 +76,7 @@ impl ResolvConf {
     pub(crate) fn set_own_addresses(&mut self, own: Vec<IpAddr>) {
         if own != self.own {
             self.own = own;
-            (self.stamp, self.last_check) = (None, None);
+            self.last_check = None;
         }
     }
 
@@ -102,10 +93,9 @@ impl ResolvConf {
     }
 
     fn reload(&mut self) -> bool {
-        let Some((stamp, text)) = self.read() else {
+        let Some(text) = self.path.as_deref().and_then(read) else {
             return false;
         };
-        self.stamp = Some(stamp);
         let all = self.own.iter().any(IpAddr::is_unspecified);
         let host = if all { host_addresses() } else { Vec::new() };
         let is_own = |ip: IpAddr| self.own.contains(&ip) || host.contains(&ip) || all && ip.is_loopback();
@@ -114,27 +104,13 @@ impl ResolvConf {
         self.servers = servers;
         changed
     }
+}
 
-    /// Reads the file if it has changed.
-    fn read(&self) -> Option<(Stamp, String)> {
-        use std::io::Read as _;
-        use std::os::unix::fs::MetadataExt as _;
-
-        let path = self.path.as_ref()?;
-        let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
-        let stamp = Stamp {
-            modified: metadata.modified().ok()?,
-            device_and_inode: (metadata.dev(), metadata.ino()),
-            bytes: metadata.len(),
-        };
-        if self.stamp == Some(stamp) {
-            return None;
-        }
-        let mut bytes = Vec::new();
-        let file = std::fs::File::open(path).ok()?;
-        file.take(MAX_BYTES).read_to_end(&mut bytes).ok()?;
-        Some((stamp, String::from_utf8_lossy(&bytes).into_owned()))
-    }
+/// Reads the start of a regular file. Other files, such as pipes, could block.
+fn read(path: &Path) -> Option<String> {
+    let (file, mut bytes) = (path.is_file().then(|| File::open(path))?.ok()?, Vec::new());
+    file.take(MAX_BYTES).read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Returns all addresses of this host, or none if the kernel does not list them.

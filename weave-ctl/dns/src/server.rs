@@ -16,7 +16,7 @@ use super::answer::{Access, Client, LocalDomain};
 use super::counters::{Counters, Counts};
 use super::quota::Quota;
 use super::udp::Responder;
-use super::upstream::{ServerSource, Upstream};
+use super::upstream::{ServerSource, Upstream, lock};
 use super::zone::SharedZone;
 use super::{tcp, udp};
 
@@ -243,10 +243,6 @@ impl Handle {
             self.0.start_listeners(wanted, port);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {

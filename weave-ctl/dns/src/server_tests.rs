@@ -670,3 +670,24 @@ async fn one_client_cannot_exhaust_the_server() {
     assert!(server.handle().counts().refused > 0);
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_half_closes_gets_its_answers() {
+    let other = UpstreamServer::new(loopback(61, 0), with_address([192, 0, 2, 61]));
+    let (server, _dir) = start_with(&[&other], TIMEOUT);
+    let mut stream = connect(server.handle().address());
+    let queries = ["one.example.", "two.example."].map(|name| frame(&query(name, 1)));
+    stream.write_all(&queries.concat()).unwrap();
+    stream.shutdown(Shutdown::Write).unwrap();
+    for _ in queries {
+        assert_eq!(
+            address(&read_frame(&mut stream).unwrap()),
+            Some([192, 0, 2, 61].into())
+        );
+    }
+    assert_eq!(
+        read_frame(&mut stream).unwrap_err().kind(),
+        io::ErrorKind::UnexpectedEof
+    );
+    server.stop().await;
+}

@@ -18,7 +18,6 @@ use weave_types::sockopt;
 
 use super::answer::{ResponseBuilder, Verdict, put_servfail};
 use super::cache::{put_answer, put_key};
-use super::counters::ForwardOutcome;
 use super::quota::Quota;
 use super::server::Shared;
 use super::udp::forward_one;
@@ -81,7 +80,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     let client = shared.networks().client(true, from, local_address);
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
-    let mut read = Vec::new();
+    let (mut read, mut is_open) = (Vec::new(), true);
     let mut until = Instant::now() + IDLE_TIMEOUT;
     loop {
         let mut ready = VecDeque::new();
@@ -100,12 +99,14 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         }
         let answer = match ready.is_empty() {
             false => ready.into_iter().flat_map(encode_frame).collect(),
+            // A client that has closed its direction still reads the answers that it waits for.
+            true if !is_open && waiting.is_empty() => return Ok(()),
             true => tokio::select! {
                 Some(answer) = waiting.next() => encode_frame(answer),
-                count = stream.read_buf(&mut read), if waiting.len() < MAX_PENDING => match count? {
-                    0 => return Ok(()),
-                    _ => continue,
-                },
+                count = stream.read_buf(&mut read), if is_open && waiting.len() < MAX_PENDING => {
+                    is_open = count? > 0;
+                    continue;
+                }
                 () = sleep_until(until), if waiting.is_empty() => return Ok(()),
             },
         };
@@ -121,13 +122,13 @@ async fn resolve_upstream(shared: &Shared, request: Vec<u8>, from: Ipv4Addr) -> 
     match shared.upstream.cached(&key) {
         Some((answer, age)) => {
             put_answer(&answer, &request, age, &mut out);
-            shared.counters.count_forwarded(ForwardOutcome::Cached);
+            shared.counters.count(Verdict::Cached);
         }
         None => match shared.pending.acquire(from) {
             Some(slot) => forward_one(shared, key.into(), &request, slot, true, &mut out).await,
             None => {
                 put_servfail(&request, &mut out);
-                shared.counters.count_forwarded(ForwardOutcome::Refused);
+                shared.counters.count(Verdict::Refused);
             }
         },
     }

@@ -19,7 +19,6 @@ use weave_types::sockopt;
 use super::answer::{LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::batch::{Batch, Endpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
-use super::counters::ForwardOutcome;
 use super::quota::Slot;
 use super::server::Shared;
 
@@ -152,7 +151,7 @@ impl Responder {
                 match shared.upstream.cached(key) {
                     Some((answer, age)) => {
                         put_answer(&answer, request, age, out);
-                        shared.counters.count_forwarded(ForwardOutcome::Cached);
+                        shared.counters.count(Verdict::Cached);
                     }
                     None => {
                         let job = shared
@@ -166,7 +165,7 @@ impl Responder {
                             });
                         if job.is_none_or(|job| jobs.try_send(job).is_err()) {
                             put_servfail(request, out);
-                            shared.counters.count_forwarded(ForwardOutcome::Refused);
+                            shared.counters.count(Verdict::Refused);
                         }
                     }
                 }
@@ -177,10 +176,7 @@ impl Responder {
             }
         }
         drop((zone, clients));
-        send(
-            socket,
-            endpoints.iter().copied().zip(responses.iter().map(Vec::as_slice)),
-        );
+        send(socket, endpoints, responses);
     }
 }
 
@@ -208,7 +204,7 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
                 waiting.spawn(async move {
                     let mut out = Vec::new();
                     forward_one(&shared, job.key, &job.request, job.slot, false, &mut out).await;
-                    send(&*socket, std::iter::once((job.endpoints, out.as_slice())));
+                    send(&*socket, &[job.endpoints], &[out]);
                 });
             }
             Some(_) = waiting.join_next() => {}
@@ -228,11 +224,11 @@ pub(crate) async fn forward_one(
     match shared.upstream.resolve(key, request, slot, tcp).await {
         Some(answer) => {
             put_answer(&answer, request, 0, out);
-            shared.counters.count_forwarded(ForwardOutcome::Forwarded);
+            shared.counters.count(Verdict::Forwarded);
         }
         None => {
             put_servfail(request, out);
-            shared.counters.count_forwarded(ForwardOutcome::Failed);
+            shared.counters.count(Verdict::Failed);
         }
     }
 }

@@ -65,7 +65,7 @@ pub(crate) struct Upstream {
     preferred: Mutex<Option<(SocketAddr, Instant)>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -292,7 +292,11 @@ fn with_new_id(request: &[u8]) -> (u16, Vec<u8>) {
     (id, sent)
 }
 
-async fn query_over_udp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) async fn query_over_udp(
+    sockets: &SocketPool,
+    server: SocketAddr,
+    request: &[u8],
+) -> io::Result<Vec<u8>> {
     let connected = sockets.get(server).await?;
     let (id, sent) = with_new_id(request);
     connected.socket.send(&sent).await?;
@@ -307,7 +311,11 @@ async fn query_over_udp(sockets: &SocketPool, server: SocketAddr, request: &[u8]
     }
 }
 
-async fn query_over_tcp(sockets: &SocketPool, server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) async fn query_over_tcp(
+    sockets: &SocketPool,
+    server: SocketAddr,
+    request: &[u8],
+) -> io::Result<Vec<u8>> {
     let (id, sent) = with_new_id(request);
     let length = u16::try_from(sent.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let dialled = timeout(CONNECT_TIMEOUT, async {

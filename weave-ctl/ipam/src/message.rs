@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weave_mesh::gob::{Decoder, Encoder, GobError, Type, Value};
+use weave_mesh::gob::{Decoder, Fields, GobError, Type, Value, encode, put_bytes, put_uint};
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
@@ -104,20 +104,22 @@ impl State {
     /// Encodes the state as gossip or broadcast. `unix_now` is in seconds.
     #[must_use]
     pub fn encode(&self, unix_now: i64) -> Vec<u8> {
-        let nicknames = self.nicknames.iter();
-        let nicknames = nicknames.map(|(p, n)| (name_value(*p), Value::String(n.as_str().into())));
-        let mut fields = vec![
-            ("Now", Value::Int(unix_now)),
-            ("Nicknames", Value::Map(nicknames.collect())),
-        ];
-        if let Some(nodes) = &self.paxos {
-            let nodes = nodes.iter().map(|(n, c)| (node_value(n), claims_value(c)));
-            fields.push(("Paxos", Value::Map(nodes.collect())));
-        }
-        if let Some(ring) = &self.ring {
-            fields.push(("Ring", ring_value(ring)));
-        }
-        encode(&STATE, &Value::Struct(fields))
+        let nickname = |out: &mut Vec<u8>, (peer, nickname): (&PeerName, &String)| {
+            put_name(out, peer);
+            put_bytes(out, nickname.as_bytes());
+        };
+        let vote = |out: &mut Vec<u8>, (node, claims)| {
+            put_node(Fields::new(out), node).end();
+            put_claims(Fields::new(out), claims).end();
+        };
+        encode(&STATE, |out| {
+            Fields::new(out)
+                .int(unix_now)
+                .map(Some(self.nicknames.iter()), nickname)
+                .map(self.paxos.as_ref().map(Nodes::iter), vote)
+                .child(self.ring.as_ref(), put_ring)
+                .end()
+        })
     }
 
     /// Decodes a state like [`State::decode`], together with the sender's clock (Unix time in seconds).
@@ -164,9 +166,9 @@ impl Unicast {
     #[must_use]
     pub(crate) fn encode(&self, unix_now: i64) -> Vec<u8> {
         let (kind, rest) = match self {
-            Self::SpaceRequest(range) => (0, encode(&RANGE, &range_value(*range))),
+            Self::SpaceRequest(range) => (0, encode_range(*range)),
             Self::RingUpdate(state) => (1, state.encode(unix_now)),
-            Self::SpaceDenied(range) => (2, encode(&RANGE, &range_value(*range))),
+            Self::SpaceDenied(range) => (2, encode_range(*range)),
         };
         [&[kind], rest.as_slice()].concat()
     }
@@ -183,71 +185,52 @@ impl Unicast {
     }
 }
 
-fn encode(ty: &Type, value: &Value<'_>) -> Vec<u8> {
-    let mut encoder = Encoder::new();
-    encoder.encode(ty, value);
-    encoder.finish()
+fn encode_range(range: Range) -> Vec<u8> {
+    encode(&RANGE, |out| put_range(Fields::new(out), range).end())
 }
 
-fn number(value: u32) -> Value<'static> {
-    Value::Uint(value.into())
+fn put_range(fields: Fields<'_>, range: Range) -> Fields<'_> {
+    fields.uint(range.start.into()).uint(range.end.into())
 }
 
-fn name_value(name: PeerName) -> Value<'static> {
-    Value::Uint(name.as_u64())
+fn put_name(out: &mut Vec<u8>, name: &PeerName) {
+    put_uint(out, name.as_u64());
 }
 
-fn names_value(names: &[PeerName]) -> Value<'static> {
-    Value::Slice(names.iter().copied().map(name_value).collect())
+fn put_node<'o>(fields: Fields<'o>, node: &NodeId) -> Fields<'o> {
+    fields.uint(node.name.as_u64()).uint(node.uid)
 }
 
-fn node_value(node: &NodeId) -> Value<'static> {
-    Value::Struct(vec![
-        ("Name", name_value(node.name)),
-        ("UID", Value::Uint(node.uid)),
-    ])
+/// Writes a field with a proposal. Go sends structs even if they are zero.
+fn put_proposal<'o>(fields: Fields<'o>, proposal: Option<&Proposal>) -> Fields<'o> {
+    fields.child(Some(proposal), |fields, proposal| match proposal {
+        Some(proposal) => fields
+            .uint(proposal.round)
+            .child(Some(&proposal.proposer), put_node),
+        None => fields.uint(0).child(Some(()), |nobody, ()| nobody),
+    })
 }
 
-fn proposal_value(proposal: Option<&Proposal>) -> Value<'static> {
-    let round = proposal.map_or(0, |p| p.round);
-    let proposer = proposal.map_or(Value::Struct(Vec::new()), |p| node_value(&p.proposer));
-    Value::Struct(vec![("Round", Value::Uint(round)), ("Proposer", proposer)])
-}
-
-fn claims_value(claims: &Claims) -> Value<'static> {
+fn put_claims<'o>(fields: Fields<'o>, claims: &Claims) -> Fields<'o> {
     let accepted = claims.accepted.as_ref();
-    let value = accepted.map_or(&[] as &[_], |a| &a.value);
-    let value = vec![
-        ("Value", names_value(value)),
-        ("Origin", proposal_value(accepted.map(|a| &a.origin))),
-    ];
-    Value::Struct(vec![
-        ("Promise", proposal_value(claims.promise.as_ref())),
-        ("Accepted", proposal_value(accepted.map(|a| &a.proposal))),
-        ("AcceptedVal", Value::Struct(value)),
-    ])
+    let fields = put_proposal(fields, claims.promise.as_ref());
+    put_proposal(fields, accepted.map(|a| &a.proposal)).child(Some(accepted), |fields, accepted| {
+        let names = accepted.map_or(&[][..], |a| &a.value);
+        put_proposal(fields.slice(names.iter(), put_name), accepted.map(|a| &a.origin))
+    })
 }
 
-fn ring_value(ring: &Ring) -> Value<'static> {
-    let entry = |e: &Entry| {
-        Value::Struct(vec![
-            ("Token", number(e.token)),
-            ("Peer", name_value(e.peer)),
-            ("Version", number(e.version)),
-            ("Free", number(e.free)),
-        ])
+fn put_ring<'o>(fields: Fields<'o>, ring: &Ring) -> Fields<'o> {
+    let entry = |out: &mut Vec<u8>, entry: &Entry| {
+        let fields = Fields::new(out)
+            .uint(entry.token.into())
+            .uint(entry.peer.as_u64());
+        fields.uint(entry.version.into()).uint(entry.free.into()).end();
     };
-    Value::Struct(vec![
-        ("Start", number(ring.range.start)),
-        ("End", number(ring.range.end)),
-        ("Peer", name_value(ring.peer)),
-        ("Entries", Value::Slice(ring.entries.iter().map(entry).collect())),
-        ("Seeds", names_value(&ring.seeds)),
-    ])
-}
-
-fn range_value(range: Range) -> Value<'static> {
-    Value::Struct(vec![("Start", number(range.start)), ("End", number(range.end))])
+    let fields = put_range(fields, ring.range).uint(ring.peer.as_u64());
+    fields
+        .slice(ring.entries.iter(), entry)
+        .slice(ring.seeds.iter(), put_name)
 }
 
 fn uint32(value: &Value<'_>, field: &'static str) -> Result<u32, MessageError> {
@@ -462,16 +445,10 @@ mod tests {
         let decoded = State::decode(&strange.encode(0)).unwrap();
         assert_eq!(decoded.nicknames, named_one().nicknames);
 
-        let backwards = range_value(Range { start: 5, end: 4 });
-        assert_eq!(
-            decode_range(&encode(&RANGE, &backwards)),
-            Err(MessageError::OutOfRange("Start"))
-        );
-        let wide = Value::Struct(vec![("End", Value::Uint(1 << 32))]);
-        assert_eq!(
-            decode_range(&encode(&RANGE, &wide)),
-            Err(MessageError::OutOfRange("End"))
-        );
+        let backwards = encode_range(Range { start: 5, end: 4 });
+        assert_eq!(decode_range(&backwards), Err(MessageError::OutOfRange("Start")));
+        let wide = encode(&RANGE, |out| Fields::new(out).uint(0).uint(1 << 32).end());
+        assert_eq!(decode_range(&wide), Err(MessageError::OutOfRange("End")));
     }
 
     proptest! {

@@ -21,7 +21,7 @@ use super::reconcile::pending::{DigestSize, PendingMessages};
 use super::reconcile::{FEATURE, FEATURE_VALUE};
 use super::routes::Edges;
 use super::summary::{ConnectionSummary, PeerSummary};
-use super::targets::{self, OpenConnection, Outcome};
+use super::targets::{self, AttemptEnd, OpenConnection};
 use super::token_bucket::TokenBucket;
 
 /// Reasons why a connection is not admitted to the mesh (texts of wire.md 2.7, 2.8).
@@ -207,9 +207,9 @@ impl Mesh {
             _ => false,
         };
         let outcome = if is_permanent {
-            Outcome::Permanent
+            AttemptEnd::Permanent
         } else {
-            Outcome::Failed
+            AttemptEnd::Failed
         };
         if let Some(target) = dialled {
             self.targets
@@ -407,7 +407,7 @@ impl Mesh {
         self.statistics.terminations += 1;
         if let Some(target) = connection.dialled {
             self.targets
-                .record_end(call.now, target, Outcome::Lost, error, &mut self.rng);
+                .record_end(call.now, target, AttemptEnd::Lost, error, &mut self.rng);
         }
         self.collect_garbage(call);
         self.topology_changed(call.now);
@@ -425,7 +425,7 @@ impl Mesh {
         tracing::info!(%target, %error, "dial failed");
         self.statistics.terminations += u64::from(connected);
         self.targets
-            .record_end(call.now, target, Outcome::Failed, error, &mut self.rng);
+            .record_end(call.now, target, AttemptEnd::Failed, error, &mut self.rng);
         self.timers.dial.get_or_insert(call.now);
     }
 

@@ -1,11 +1,19 @@
 //! Bodies of the fuzz targets in `tests/fuzz/`, shared with the unit tests.
 //!
 //! Each function takes any bytes, must not panic, and checks that a decoded value survives encoding. A new
-//! target needs a function here, samples for it in the tests below, and a `[[bin]]` in `tests/fuzz/`.
+//! target needs a function here, and a line in `tests/fuzz/src/lib.rs`.
 
+use std::time::Duration;
+
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use super::channel::{Channel, ChannelContext, GossipData, Membership, UnicastError};
 use super::gob::Decoder;
 use super::handshake::Features;
-use super::message::Message;
+use super::message::{Envelope, Message};
+use super::reconcile::Stamp;
+use super::reconcile::wire::{Body, List, Packet};
 use super::summary::{decode_topology, encode_topology};
 
 /// Decodes any gob stream.
@@ -40,6 +48,111 @@ pub fn features(data: &[u8]) {
     if let Ok(features) = Features::decode(data) {
         assert_eq!(Features::decode(&features.encode()), Ok(features));
     }
+}
+
+/// Returns valid inputs for [`message`].
+#[must_use]
+pub fn messages() -> Vec<Vec<u8>> {
+    let envelope = Envelope {
+        channel: "topology".to_owned(),
+        source: PeerName::MIN,
+        payload: vec![1],
+    };
+    let unicast = Message::Unicast {
+        to: PeerName::MIN,
+        envelope: envelope.clone(),
+        raw: None,
+    };
+    vec![Message::Gossip(envelope).encode(), unicast.encode()]
+}
+
+/// Decodes a packet of the reconcile protocol.
+pub fn reconcile(data: &[u8]) {
+    if let Ok(packet) = Packet::decode(data) {
+        assert_eq!(Packet::decode(&packet.encode()), Ok(packet));
+    }
+}
+
+/// Returns valid inputs for [`reconcile`].
+#[must_use]
+pub fn reconcile_packets() -> Vec<Vec<u8>> {
+    let stamps = || {
+        [1, 300, u64::MAX]
+            .map(|key| (key, Stamp { version: key, tag: 7 }))
+            .into()
+    };
+    let list = List {
+        buckets: 2,
+        hashes: Some(vec![1, 2]),
+        mask: 3,
+        reply: true,
+        stamps: stamps(),
+    };
+    let digest = Body::Digest {
+        clock: 1,
+        hashes: vec![1, 2],
+    };
+    let announce = Body::Announce {
+        origin: Some(PeerName::MIN),
+        stamps: stamps(),
+    };
+    let bodies = [
+        digest,
+        Body::List(list),
+        Body::Request(stamps()),
+        announce,
+        Body::Records(vec![1]),
+    ];
+    let packet = |body| Packet {
+        channel: "topology".to_owned(),
+        scope: 0,
+        body,
+    };
+    bodies.map(|body| packet(body).encode()).into()
+}
+
+/// Passes `data` to a channel in each way in which a peer can, and lets it write what it then knows.
+pub fn channel(channel: &mut dyn Channel, data: &[u8]) {
+    let (out, from) = (&mut Surroundings, PeerName::MIN);
+    let _ = channel.on_gossip(out, data);
+    let _ = channel.on_broadcast(out, from, data);
+    let _ = channel.on_unicast(out, from, data);
+    if let Some(records) = channel.reconcile() {
+        records.apply(out, from, data);
+        records.records(&mut records.stamps(), usize::MAX);
+    }
+    if let Some(all) = channel.full_state(out) {
+        channel.encode(out.unix_now(), &all);
+    }
+}
+
+/// Context of a channel in which all peers are known, and all messages vanish.
+pub struct Surroundings;
+
+impl ChannelContext for Surroundings {
+    fn now(&self) -> Now {
+        Duration::from_secs(100)
+    }
+    fn unix_now(&self) -> i64 {
+        1_800_000_000
+    }
+    fn is_known(&self, _: PeerName) -> bool {
+        true
+    }
+    fn nickname(&self, _: PeerName) -> Option<String> {
+        None
+    }
+    fn active_targets(&self) -> usize {
+        0
+    }
+    fn membership(&self) -> Membership {
+        Membership::default()
+    }
+    fn unicast(&mut self, _: PeerName, _: Vec<u8>) -> Result<(), UnicastError> {
+        Ok(())
+    }
+    fn broadcast(&mut self, _: GossipData) {}
+    fn gossip(&mut self, _: GossipData) {}
 }
 
 #[cfg(test)]

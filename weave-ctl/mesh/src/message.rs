@@ -2,7 +2,7 @@
 
 use weave_types::name::PeerName;
 
-use super::gob::{Decoder, Encoder, GobError, Type, Value};
+use super::gob::{Decoder, Encoder, GobError, Type, put_bytes, put_uint};
 use super::name_claim::NameHolder;
 use super::passwords::Proof;
 
@@ -156,12 +156,11 @@ fn decode_envelope(payload: &[u8], unicast: bool) -> Result<Option<(PeerName, En
 
 fn encode_envelope(tag: u8, to: Option<PeerName>, envelope: &Envelope) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    encoder.encode(&Type::String, &Value::String(envelope.channel.as_str().into()));
-    encoder.encode(&Type::Uint, &Value::Uint(envelope.source.as_u64()));
-    if let Some(to) = to {
-        encoder.encode(&Type::Uint, &Value::Uint(to.as_u64()));
+    encoder.encode_with(&Type::String, |out| put_bytes(out, envelope.channel.as_bytes()));
+    for peer in [envelope.source].into_iter().chain(to) {
+        encoder.encode_with(&Type::Uint, |out| put_uint(out, peer.as_u64()));
     }
-    encoder.encode(&Type::Bytes, &Value::Bytes(envelope.payload.as_slice().into()));
+    encoder.encode_with(&Type::Bytes, |out| put_bytes(out, &envelope.payload));
     let mut body = encoder.finish();
     body.insert(0, tag);
     body

@@ -128,9 +128,9 @@ pub(crate) struct OpenConnection {
     pub remote: PeerName,
 }
 
-/// Outcome of an attempt or a connection.
+/// End of an attempt or a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum AttemptEnd {
     /// Dialling or the handshake failed.
     Failed,
     /// An open connection was lost.
@@ -335,7 +335,7 @@ impl Targets {
         &mut self,
         now: Now,
         addr: SocketAddr,
-        how: Outcome,
+        how: AttemptEnd,
         error: String,
         rng: &mut SmallRng,
     ) {
@@ -345,12 +345,14 @@ impl Targets {
         target.state = State::Waiting;
         target.error = Some(error);
         match how {
-            Outcome::Permanent => {
+            AttemptEnd::Permanent => {
                 target.try_at = None;
                 target.interval = LONGEST_INTERVAL;
             }
-            Outcome::Lost if target.try_at.is_some_and(|at| now > at + STABLE_AFTER) => target.retry_now(now),
-            Outcome::Failed | Outcome::Lost => target.back_off(now, rng),
+            AttemptEnd::Lost if target.try_at.is_some_and(|at| now > at + STABLE_AFTER) => {
+                target.retry_now(now)
+            }
+            AttemptEnd::Failed | AttemptEnd::Lost => target.back_off(now, rng),
         }
     }
 

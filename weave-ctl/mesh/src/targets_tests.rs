@@ -77,7 +77,7 @@ impl World {
             .map(ToString::to_string)
             .collect()
     }
-    fn fails(&mut self, now: Now, text: &str, how: Outcome) {
+    fn fails(&mut self, now: Now, text: &str, how: AttemptEnd) {
         self.targets
             .record_end(now, addr(text), how, "broken".to_owned(), &mut self.rng);
     }
@@ -111,7 +111,7 @@ fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
         "with a port it may be another peer"
     );
     w.targets.record_answer(addr("10.0.0.1:6784"), peer(1), false);
-    w.fails(at(1), "10.0.0.1:6784", Outcome::Failed);
+    w.fails(at(1), "10.0.0.1:6784", AttemptEnd::Failed);
     assert_eq!(w.dials(100), [""; 0], "it was the same peer");
     assert_eq!(w.state("10.0.0.1:6784"), Some(State::Suspended));
     w.links.clear();
@@ -124,7 +124,7 @@ fn discovered_addresses_are_added_and_removed() {
     w.found = vec!["10.0.0.1:6783", "10.0.0.2:6783"];
     w.links.push(link("10.0.0.2:6783", true, 2));
     assert_eq!(w.dials(0), ["10.0.0.1:6783"]);
-    w.fails(at(0), "10.0.0.1:6783", Outcome::Failed);
+    w.fails(at(0), "10.0.0.1:6783", AttemptEnd::Failed);
     assert_eq!(w.state("10.0.0.1:6783"), Some(State::Waiting));
     w.found.clear();
     w.dials(0);
@@ -140,7 +140,7 @@ fn retry_intervals_grow() {
     for _ in 0..30 {
         assert_eq!(w.dials_at(now), ["10.0.0.1:6783"]);
         assert_eq!(w.targets.next_try(), None);
-        w.fails(now, "10.0.0.1:6783", Outcome::Failed);
+        w.fails(now, "10.0.0.1:6783", AttemptEnd::Failed);
         let next = w.targets.next_try().unwrap();
         assert!(
             (interval / 2..interval * 3 / 2).contains(&(next - now)),
@@ -167,12 +167,12 @@ fn only_a_stable_connection_resets_the_backoff() {
     w.dials(0);
     w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
     assert_eq!(w.state("10.0.0.1:6783"), Some(State::Connected));
-    w.fails(at(60), "10.0.0.1:6783", Outcome::Lost);
+    w.fails(at(60), "10.0.0.1:6783", AttemptEnd::Lost);
     assert_ne!(w.targets.next_try(), Some(at(60)), "not more than a minute");
     let tried = w.targets.next_try().unwrap();
     assert_eq!(w.dials_at(tried), ["10.0.0.1:6783"]);
     w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
-    w.fails(tried + at(61), "10.0.0.1:6783", Outcome::Lost);
+    w.fails(tried + at(61), "10.0.0.1:6783", AttemptEnd::Lost);
     assert_eq!(w.dials_at(tried + at(61)), ["10.0.0.1:6783"]);
 }
 
@@ -181,7 +181,7 @@ fn hopeless_targets_are_not_retried_until_added_again() {
     let mut w = World::new(0);
     w.connect(0, &["10.0.0.1", "10.0.0.2"]);
     w.dials(0);
-    w.fails(at(0), "10.0.0.1:6783", Outcome::Permanent);
+    w.fails(at(0), "10.0.0.1:6783", AttemptEnd::Permanent);
     assert_eq!((w.dials(100_000), w.targets.next_try()), (Vec::new(), None));
     assert_eq!(w.targets.active(), 1);
     w.connect(100_000, &["10.0.0.1"]);
@@ -201,7 +201,7 @@ fn forget_and_replace() {
         ["10.0.0.1"],
         "the text counts, not the address"
     );
-    w.fails(at(0), "10.0.0.2:6783", Outcome::Failed);
+    w.fails(at(0), "10.0.0.2:6783", AttemptEnd::Failed);
     w.dials(0);
     assert_eq!(w.state("10.0.0.2:6783"), None);
     w.targets.connect(at(1), vec![direct("10.0.0.3")], true);
@@ -286,7 +286,7 @@ fn a_direct_peer_is_dialled_at_its_new_address() {
     let texts = |w: &World, text: &str| w.targets.direct_at(addr(text)).count();
     assert_eq!((texts(&w, "10.0.0.1:6783"), texts(&w, "10.0.0.2:6783")), (1, 0));
     w.targets.update_address(&named("10.0.0.2"));
-    w.fails(at(1), "10.0.0.1:6783", Outcome::Failed);
+    w.fails(at(1), "10.0.0.1:6783", AttemptEnd::Failed);
     assert_eq!(w.dials(1), ["10.0.0.2:6783"], "at once");
     assert_eq!(w.state("10.0.0.1:6783"), None, "and no longer where it was");
     assert!(w.targets.is_direct(addr("10.0.0.2:6783")));
@@ -307,7 +307,7 @@ fn dials_to_discovered_addresses_are_rate_limited() {
         for target in w.targets.refresh(now, &[], found.collect(), &mut w.rng) {
             dialled += 1;
             w.targets
-                .record_end(now, target, Outcome::Failed, String::new(), &mut w.rng);
+                .record_end(now, target, AttemptEnd::Failed, String::new(), &mut w.rng);
         }
     }
     assert!((1000..=256 + 1200).contains(&dialled), "{dialled} in ten minutes");

@@ -1,23 +1,25 @@
 //! Encoder for gob streams: one stream, each type descriptor once, ids from 65 upward (wire.md 3.2, 3.3).
 
-use super::{Type, Value};
+use super::Type;
 
 const FIRST_ID: i64 = 65;
 
 /// Encodes a stream that contains only one map of strings.
 #[must_use]
 pub(crate) fn encode_strings<K: AsRef<str>, V: AsRef<str>>(pairs: &[(K, V)]) -> Vec<u8> {
-    fn string(text: &str) -> Value<'_> {
-        Value::String(text.into())
-    }
-    let pairs = pairs
-        .iter()
-        .map(|(key, value)| (string(key.as_ref()), string(value.as_ref())));
+    encode(&Type::Map(&Type::String, &Type::String), |out| {
+        put_uint(out, pairs.len() as u64);
+        for (key, value) in pairs {
+            put_bytes(out, key.as_ref().as_bytes());
+            put_bytes(out, value.as_ref().as_bytes());
+        }
+    })
+}
+
+/// Returns a stream with one value of type `ty`, which `write` writes.
+pub fn encode(ty: &Type, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    encoder.encode(
-        &Type::Map(&Type::String, &Type::String),
-        &Value::Map(pairs.collect()),
-    );
+    encoder.encode_with(ty, write);
     encoder.finish()
 }
 
@@ -36,16 +38,8 @@ impl Encoder {
         Self::default()
     }
 
-    /// Appends `value`, preceded by the type descriptors that the stream still lacks.
-    ///
-    /// A value that does not match `ty` is a programming error: it causes a panic in debug builds and is
-    /// encoded as zero otherwise.
-    pub fn encode(&mut self, ty: &Type, value: &Value<'_>) {
-        self.encode_with(ty, |out| put_value(out, ty, value));
-    }
-
     /// Appends a value that `write` encodes, which avoids a tree of values for large tables.
-    pub(crate) fn encode_with(&mut self, ty: &Type, write: impl FnOnce(&mut Vec<u8>)) {
+    pub fn encode_with(&mut self, ty: &Type, write: impl FnOnce(&mut Vec<u8>)) {
         let id = self.id_of(ty);
         let mut message = Vec::new();
         put_int(&mut message, id);
@@ -108,11 +102,8 @@ impl<'o> Fields<'o> {
         Self { out, delta: 0 }
     }
 
-    pub fn uint(mut self, number: u64) -> Self {
-        if self.begin_field(number != 0) {
-            put_uint(self.out, number);
-        }
-        self
+    pub fn uint(self, number: u64) -> Self {
+        self.field(number != 0, |out| put_uint(out, number))
     }
 
     pub fn int(self, number: i64) -> Self {
@@ -124,17 +115,41 @@ impl<'o> Fields<'o> {
     }
 
     /// Appends a byte slice or a string.
-    pub fn bytes(mut self, bytes: &[u8]) -> Self {
-        if self.begin_field(!bytes.is_empty()) {
-            put_bytes(self.out, bytes);
-        }
-        self
+    pub fn bytes(self, bytes: &[u8]) -> Self {
+        self.field(!bytes.is_empty(), |out| put_bytes(out, bytes))
     }
 
-    /// Appends a slice of `count` elements, which `write` encodes.
-    pub fn slice(mut self, count: usize, write: impl FnOnce(&mut Vec<u8>)) -> Self {
-        if self.begin_field(count != 0) {
-            put_uint(self.out, count as u64);
+    /// Writes a slice, unless it is empty. `write` writes one element.
+    #[must_use]
+    pub fn slice<I: ExactSizeIterator>(self, items: I, write: impl FnMut(&mut Vec<u8>, I::Item)) -> Self {
+        self.map((items.len() > 0).then_some(items), write)
+    }
+
+    /// Writes a map, which may be empty, or leaves it out. `write` writes one key with its element.
+    #[must_use]
+    pub fn map<I: ExactSizeIterator>(
+        self,
+        items: Option<I>,
+        mut write: impl FnMut(&mut Vec<u8>, I::Item),
+    ) -> Self {
+        self.field(items.is_some(), |out| {
+            put_uint(out, items.as_ref().map_or(0, I::len) as u64);
+            items.into_iter().flatten().for_each(|item| write(out, item));
+        })
+    }
+
+    /// Writes a struct, or leaves it out. `write` writes its fields.
+    #[must_use]
+    pub fn child<T>(self, value: Option<T>, write: impl FnOnce(Fields<'_>, T) -> Fields<'_>) -> Self {
+        self.field(value.is_some(), |out| {
+            value.map_or((), |value| write(Fields::new(out), value).end())
+        })
+    }
+
+    fn field(mut self, is_present: bool, write: impl FnOnce(&mut Vec<u8>)) -> Self {
+        self.delta += 1;
+        if is_present {
+            put_uint(self.out, std::mem::take(&mut self.delta));
             write(self.out);
         }
         self
@@ -143,114 +158,24 @@ impl<'o> Fields<'o> {
     pub fn end(self) {
         self.out.push(0);
     }
-
-    fn begin_field(&mut self, present: bool) -> bool {
-        self.delta += 1;
-        if present {
-            put_uint(self.out, self.delta);
-            self.delta = 0;
-        }
-        present
-    }
 }
 
 /// Encodes a type descriptor. The tuple contains the field number in `wireType` and the parts of the type.
 fn descriptor(ty: &Type, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<u8> {
     let mut out = Vec::new();
     put_int(&mut out, -id);
+    // A descriptor is a struct with one field for each kind of type, which begins with the name and the ID.
     out.push(kind);
-    out.push(1);
+    let name = if let Type::Struct(name, _) = ty { name } else { "" };
+    let named = |fields: Fields<'_>, (name, id): (&str, i64)| fields.bytes(name.as_bytes()).int(id).end();
+    let fields = Fields::new(&mut out).field(true, |out| named(Fields::new(out), (name, id)));
     match ty {
-        Type::Struct(name, _) if !name.is_empty() => {
-            out.push(1);
-            put_bytes(&mut out, name.as_bytes());
-            out.push(1);
-        }
-        _ => out.push(2),
+        Type::Struct(..) => fields.slice(parts.into_iter(), |out, part| named(Fields::new(out), part)),
+        _ => parts.iter().fold(fields, |fields, (_, id)| fields.int(*id)),
     }
-    put_int(&mut out, id);
+    .end();
     out.push(0);
-    if matches!(ty, Type::Struct(..)) && !parts.is_empty() {
-        out.push(1);
-        put_uint(&mut out, parts.len() as u64);
-        for (name, id) in parts {
-            out.push(1);
-            put_bytes(&mut out, name.as_bytes());
-            out.push(1);
-            put_int(&mut out, id);
-            out.push(0);
-        }
-    } else {
-        for (_, id) in parts {
-            out.push(1);
-            put_int(&mut out, id);
-        }
-    }
-    out.extend([0, 0]);
     out
-}
-
-fn put_value(out: &mut Vec<u8>, ty: &Type, value: &Value<'_>) {
-    match (ty, value) {
-        (Type::Bool, Value::Bool(v)) => out.push(u8::from(*v)),
-        (Type::Int, Value::Int(v)) => put_int(out, *v),
-        (Type::Uint, Value::Uint(v)) => put_uint(out, *v),
-        (Type::Bytes, Value::Bytes(v)) => put_bytes(out, v),
-        (Type::String, Value::String(v)) => put_bytes(out, v.as_bytes()),
-        (Type::Slice(element), Value::Slice(values)) => {
-            put_uint(out, values.len() as u64);
-            for v in values {
-                put_value(out, element, v);
-            }
-        }
-        (Type::Map(key, element), Value::Map(pairs)) => {
-            put_uint(out, pairs.len() as u64);
-            for (k, v) in pairs {
-                put_value(out, key, k);
-                put_value(out, element, v);
-            }
-        }
-        (Type::Struct(_, fields), Value::Struct(values)) => put_fields(out, fields, values),
-        _ => {
-            debug_assert!(false, "{value:?} is not a {ty:?}");
-            // This byte encodes the zero value of every type.
-            out.push(0);
-        }
-    }
-}
-
-fn put_fields(out: &mut Vec<u8>, fields: &[(&str, Type)], values: &[(&str, Value<'_>)]) {
-    debug_assert!(
-        values
-            .iter()
-            .all(|(name, _)| fields.iter().any(|(known, _)| known == name)),
-        "unknown field among {values:?}"
-    );
-    let mut delta = 0;
-    for (name, ty) in fields {
-        delta += 1;
-        let found = values.iter().find(|(n, _)| n == name).map(|(_, v)| v);
-        if let Some(value) = found.filter(|v| !is_omitted(v)) {
-            put_uint(out, delta);
-            put_value(out, ty, value);
-            delta = 0;
-        }
-    }
-    out.push(0);
-}
-
-/// Returns whether a field is left out: zero fields are, but present structs and maps are always encoded
-/// (wire.md 3.1).
-fn is_omitted(value: &Value<'_>) -> bool {
-    match value {
-        Value::Bool(v) => !v,
-        Value::Int(v) => *v == 0,
-        Value::Uint(v) => *v == 0,
-        Value::Bytes(v) => v.is_empty(),
-        Value::String(v) => v.is_empty(),
-        Value::Slice(v) => v.is_empty(),
-        Value::Map(_) | Value::Struct(_) => false,
-    }
 }
 
 pub fn put_uint(out: &mut Vec<u8>, number: u64) {
@@ -267,7 +192,7 @@ pub fn put_uint(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(significant);
 }
 
-fn put_int(out: &mut Vec<u8>, number: i64) {
+pub(crate) fn put_int(out: &mut Vec<u8>, number: i64) {
     put_uint(out, zigzag(number));
 }
 
@@ -277,7 +202,7 @@ fn zigzag(number: i64) -> u64 {
     if number < 0 { !doubled } else { doubled }
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_uint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }

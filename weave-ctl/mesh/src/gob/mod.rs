@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub use decode::{Decoder, MAX_DEPTH, MAX_VALUES};
 pub use encode::Encoder;
 pub(crate) use encode::encode_strings;
-pub use encode::{Fields, put_uint};
+pub use encode::{Fields, encode, put_bytes, put_uint};
 pub(crate) use record::{Field, RecordReader};
 
 /// Error in a gob stream, or in a decoded value.

@@ -4,6 +4,7 @@
 use proptest::prelude::*;
 use weave_testkit::{unhex, vector};
 
+use super::encode::put_int;
 use super::*;
 
 fn all(stream: &[u8]) -> Result<Vec<Value<'_>>, GobError> {
@@ -369,5 +370,75 @@ proptest! {
             let _ = all(&stream);
             let _ = all(&stream[..at]);
         }
+    }
+}
+
+impl Encoder {
+    /// Appends any value, also one that no peer would send.
+    pub(crate) fn encode(&mut self, ty: &Type, value: &Value<'_>) {
+        self.encode_with(ty, |out| put_value(out, ty, value));
+    }
+}
+
+fn put_value(out: &mut Vec<u8>, ty: &Type, value: &Value<'_>) {
+    match (ty, value) {
+        (Type::Bool, Value::Bool(v)) => out.push(u8::from(*v)),
+        (Type::Int, Value::Int(v)) => put_int(out, *v),
+        (Type::Uint, Value::Uint(v)) => put_uint(out, *v),
+        (Type::Bytes, Value::Bytes(v)) => put_bytes(out, v),
+        (Type::String, Value::String(v)) => put_bytes(out, v.as_bytes()),
+        (Type::Slice(element), Value::Slice(values)) => {
+            put_uint(out, values.len() as u64);
+            for v in values {
+                put_value(out, element, v);
+            }
+        }
+        (Type::Map(key, element), Value::Map(pairs)) => {
+            put_uint(out, pairs.len() as u64);
+            for (k, v) in pairs {
+                put_value(out, key, k);
+                put_value(out, element, v);
+            }
+        }
+        (Type::Struct(_, fields), Value::Struct(values)) => put_fields(out, fields, values),
+        _ => {
+            debug_assert!(false, "{value:?} is not a {ty:?}");
+            // This byte encodes the zero value of every type.
+            out.push(0);
+        }
+    }
+}
+
+fn put_fields(out: &mut Vec<u8>, fields: &[(&str, Type)], values: &[(&str, Value<'_>)]) {
+    debug_assert!(
+        values
+            .iter()
+            .all(|(name, _)| fields.iter().any(|(known, _)| known == name)),
+        "unknown field among {values:?}"
+    );
+    let mut delta = 0;
+    for (name, ty) in fields {
+        delta += 1;
+        let found = values.iter().find(|(n, _)| n == name).map(|(_, v)| v);
+        if let Some(value) = found.filter(|v| !is_omitted(v)) {
+            put_uint(out, delta);
+            put_value(out, ty, value);
+            delta = 0;
+        }
+    }
+    out.push(0);
+}
+
+/// Returns whether a field is left out: zero fields are, but present structs and maps are always encoded
+/// (wire.md 3.1).
+fn is_omitted(value: &Value<'_>) -> bool {
+    match value {
+        Value::Bool(v) => !v,
+        Value::Int(v) => *v == 0,
+        Value::Uint(v) => *v == 0,
+        Value::Bytes(v) => v.is_empty(),
+        Value::String(v) => v.is_empty(),
+        Value::Slice(v) => v.is_empty(),
+        Value::Map(_) | Value::Struct(_) => false,
     }
 }

@@ -1,0 +1,92 @@
+//! Bodies of the fuzz targets for DNS in `tests/fuzz/`. They take any bytes, and must not panic.
+
+use std::sync::Arc;
+
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+use weave_mesh::fuzzing::{Surroundings, channel};
+use weave_mesh::reconcile::Reconcile as _;
+use weave_types::name::PeerName;
+
+use crate::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
+use crate::cache::{Cache, put_answer, put_key};
+use crate::names::Names;
+use crate::wire::Query;
+use crate::zone::{Answer, Zone};
+
+const DOMAIN: &str = "weave.local.";
+const NAME: &str = "web.weave.local.";
+
+/// Treats `data` as the query of a client, and as the response of another server.
+pub fn message(data: &[u8]) {
+    let Ok(local) = LocalDomain::new(DOMAIN, 1) else {
+        return;
+    };
+    let (mut zone, mut out) = (Zone::default(), Vec::new());
+    let (addr, ipv6) = (Some([10, 32, 0, 1].into()), Some(1.into()));
+    zone.set(
+        NAME,
+        vec![Answer {
+            addr,
+            ipv6,
+            origin: PeerName::MIN,
+            local: true,
+            reachable: true,
+        }],
+    );
+    zone.set_reverse([10, 32, 0, 1].into(), Some(NAME));
+    for (local, access) in [
+        (local.clone().beside_docker(), Access::Full),
+        (local, Access::Local),
+    ] {
+        let client = Client {
+            tcp: false,
+            subnet: None,
+            access,
+        };
+        let verdict =
+            ResponseBuilder::new(local, SmallRng::seed_from_u64(1)).answer(data, &zone, client, &mut out);
+        if !matches!(verdict, Verdict::Forward | Verdict::Ignore) {
+            assert!(
+                Query::read(&out).is_ok() && out[..2] == data[..2],
+                "a response is valid, and has the query's ID"
+            );
+        }
+    }
+    let mut key = Vec::new();
+    put_key(data, false, &mut key);
+    Cache::default().put(key.into(), &Arc::from(data), 0);
+    put_answer(data, data, 5, &mut out);
+}
+
+/// Returns valid inputs for [`message`]: queries for a name and an address, and a response.
+#[must_use]
+pub fn messages() -> Vec<Vec<u8>> {
+    let (query, name) = (
+        b"\0\x01\x01\0\0\x01\0\0\0\0\0\0",
+        b"\x03web\x05weave\x05local\0\0\x01\0\x01",
+    );
+    let reverse = b"\x011\x010\x0232\x0210\x07in-addr\x04arpa\0\0\x0c\0\x01";
+    let (response, record) = (
+        b"\0\x01\x81\x80\0\x01\0\x01\0\0\0\0",
+        b"\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04\x0a\x20\0\x01",
+    );
+    vec![
+        [&query[..], name].concat(),
+        [&query[..], reverse].concat(),
+        [&response[..], name, record].concat(),
+    ]
+}
+
+/// Treats `data` as gossip about names, and as their records in the reconcile protocol.
+pub fn names(data: &[u8]) {
+    channel(&mut Names::new(PeerName::MIN, DOMAIN), data);
+}
+
+/// Returns valid records for [`names`].
+#[must_use]
+pub fn records() -> Vec<u8> {
+    let mut names = Names::new(PeerName::MIN, DOMAIN);
+    let _ = names.register(&mut Surroundings, "c1", [10, 32, 0, 1].into(), NAME);
+    names.records(&mut names.stamps(), usize::MAX)
+}
