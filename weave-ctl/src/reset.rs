@@ -1,7 +1,7 @@
 //! `weave reset` (cli.md 4.16): leaves the cluster and removes everything that weave created.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use weave_daemon::lock::Lock;
 use weave_daemon::standby;
@@ -12,11 +12,13 @@ use weave_net::{NetError, Netlink, bridge, firewall, gateway, interconnect};
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::vxlan_name;
 
+use super::client::Client;
 use super::launch::saved;
 use super::{Context, Failure, Outcome, Paths, need_root, note, stop};
 
-/// Time for other peers to learn who takes over the addresses.
-const HANDOVER: Duration = Duration::from_millis(500);
+/// Maximum wait until another host confirms that it has the addresses, and the interval between two checks.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_POLL: Duration = Duration::from_millis(20);
 /// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,16 +43,12 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
                     Re-launch weave before reset or use --force to override.";
         let for_people = "weave is not running, so it cannot hand this host's addresses to another one.\n\
             Run 'weave launch --resume' first; or 'weave reset --force', and then 'weave rmpeer' on another host.";
-        return Err(Failure::new(1, super::terminal::wording(text, for_people)));
+        return Err(Failure::error(super::terminal::wording(text, for_people)));
     }
-    if running && let Ok(reply) = context.env.client().request("DELETE", "/peer", &[]).await {
-        if reply.status == 503 {
-            let why = reply.body.trim_end();
-            note(&format!(
-                "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
-            ));
-        }
-        tokio::time::sleep(HANDOVER).await;
+    if running && let Some(why) = hand_over(&context.env.client()).await {
+        note(&format!(
+            "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
+        ));
     }
     // Docker removes the network only if its plugin answers.
     if running || standby::is_running(&paths.run_dir) {
@@ -66,11 +64,27 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
         }
     }
     // The lock prevents a launch during the removal.
-    let lock = Lock::acquire(&paths.run_dir).map_err(|e| Failure::new(1, e.to_string()))?;
+    let lock = Lock::acquire(&paths.run_dir).map_err(Failure::error)?;
     remove_all(paths, &context.env.bridge).await;
     warn_on_error(saved::forget(paths));
     drop(lock);
     Ok(())
+}
+
+/// Gives the addresses of this host to another one, and waits for its confirmation. Returns the reason of a failure.
+async fn hand_over(client: &Client) -> Option<String> {
+    let reply = client.request("DELETE", "/peer", &[]).await.ok()?;
+    if reply.status == 503 {
+        return Some(reply.body.trim_end().to_owned());
+    }
+    let until = Instant::now() + HANDOVER_TIMEOUT;
+    loop {
+        let heir = client.report().await.ok()?.ipam?.unconfirmed_heir?;
+        if Instant::now() > until {
+            return Some(format!("{heir} does not confirm it"));
+        }
+        tokio::time::sleep(HANDOVER_POLL).await;
+    }
 }
 
 /// Removes everything that a daemon leaves behind. A failed step does not prevent the next ones, so that an

@@ -46,17 +46,15 @@ impl Allocator {
         match self.choose_conflict(peer) {
             Ok(_) if self.lifecycle.read_only => self.outbox.fail(request, IpamError::NotSaved),
             Ok(conflict) => self.adopt_ring(out, request, &conflict),
-            Err(why) => self
-                .outbox
-                .reply(request, Reply::Failed(IpamError::NotAdopted(why))),
+            Err(error) => self.outbox.fail(request, error),
         }
         self.finish();
     }
 
-    fn choose_conflict(&self, peer: Option<&str>) -> Result<Conflict, String> {
+    fn choose_conflict(&self, peer: Option<&str>) -> Result<Conflict, IpamError> {
         if self.lifecycle.stopping || self.lifecycle.departed || self.pending.adoptions.len() >= MAX_ADOPTIONS
         {
-            return Err("weave is leaving the cluster, or busy with other adoptions".to_owned());
+            return Err(IpamError::CannotAdoptNow);
         }
         let name = |c: &&Conflict| {
             peer.is_none_or(|text| {
@@ -69,16 +67,11 @@ impl Allocator {
             ([one], _) => *one,
             // Several peers match, but their rings stem from the same first division: any of them will do.
             ([one, rest @ ..], _) if rest.iter().all(|c| c.ring.seeds == one.ring.seeds) => *one,
-            ([], Some(peer)) => {
-                return Err(format!(
-                    "there is no conflict with {peer}; see 'weave status ipam'"
-                ));
-            }
-            ([], None) => return Err("there is no conflict; see 'weave status ipam'".to_owned()),
-            _ => return Err("there are several conflicts; name the peer whose ring to adopt".to_owned()),
+            ([], _) => return Err(IpamError::NoConflict(peer.map(str::to_owned))),
+            _ => return Err(IpamError::SeveralConflicts),
         };
         if conflict.kind == Kind::Range {
-            return Err(format!("{}; {}", conflict.text, conflict.remedy()));
+            return Err(IpamError::NotAdopted(conflict.text.clone(), conflict.remedy()));
         }
         Ok(conflict.clone())
     }

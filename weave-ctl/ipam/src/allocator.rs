@@ -83,6 +83,8 @@ pub(super) struct Lifecycle {
     pub(crate) stopping: bool,
     /// Whether this peer has given away all its address space.
     pub(crate) departed: bool,
+    /// Peer that has yet to confirm that it knows of the departure.
+    pub(super) heir: Option<PeerName>,
     /// Whether the allocator is in read-only mode, because nothing can be saved.
     pub(crate) read_only: bool,
 }

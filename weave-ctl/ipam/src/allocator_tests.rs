@@ -680,6 +680,7 @@ fn a_departing_peer_hands_over_its_space() {
     net.at(0, |a, out| a.depart(out));
     assert_eq!(net.allocators[1].our_ranges(), [cidr("10.2.0.0/16").range()]);
     assert_eq!(net.allocators[0].our_ranges(), []);
+    assert_eq!(net.allocators[0].lifecycle.heir, None, "confirmed");
     assert!(persist(&mut net.allocators[0]).owned.is_empty());
     assert_eq!(net.allocate(0, "b", "10.2.0.0/16"), some("cancelled"));
     // The last owner hands over to a peer that owns nothing yet.
@@ -687,6 +688,19 @@ fn a_departing_peer_hands_over_its_space() {
     net.at(1, |a, out| a.depart(out));
     assert_eq!(net.allocators[2].our_ranges(), [cidr("10.2.0.0/16").range()]);
     assert!(net.allocate(2, "c", "10.2.0.0/16").is_some());
+}
+
+#[test]
+fn a_departure_is_unconfirmed_while_the_heir_does_not_answer() {
+    let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
+    let mut net = Net::new("10.2.0.0/24", 0, &[seeds.clone(), seeds]);
+    net.gossip();
+    // A peer that cannot save changes ignores requests for space.
+    net.allocators[1].lifecycle.read_only = true;
+    net.at(0, |a, out| a.depart(out));
+    assert_eq!(net.allocators[0].lifecycle.heir, Some(peer(1)));
+    net.gossip();
+    assert_eq!(net.allocators[0].lifecycle.heir, None);
 }
 
 /// A grant from a peer that had not yet received the departure is returned.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{debug, warn};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, UnicastError};
 use weave_mesh::reconcile::Reconcile;
 use weave_mesh::records::Limits;
 use weave_types::Now;
@@ -16,8 +16,8 @@ use super::conflicts::Kind;
 use super::initial_sync::InitialSync;
 use super::message::{State, Unicast};
 use super::ownership::Merged;
-use super::reconcile::Announced;
 use super::ring::{MAX_ENTRIES, Ring, RingError};
+use super::stamps::Announced;
 
 /// Placeholder for queued gossip, which is encoded from the current state when it is sent.
 struct CurrentState;
@@ -60,12 +60,9 @@ impl Allocator {
         out: &mut dyn ChannelContext,
         to: PeerName,
         message: &Unicast,
-    ) -> Result<(), String> {
-        let payload = message.encode(out.unix_now());
-        out.unicast(to, payload).map_err(|error| {
-            debug!("[allocator {}] sending to {to}: {error}", self.config.name);
-            error.to_string()
-        })
+    ) -> Result<(), UnicastError> {
+        let sent = out.unicast(to, message.encode(out.unix_now()));
+        sent.inspect_err(|error| debug!("[allocator {}] sending to {to}: {error}", self.config.name))
     }
 
     pub(super) fn send_state(&mut self, out: &mut dyn ChannelContext, to: PeerName) {
@@ -126,6 +123,9 @@ impl Allocator {
                 } = merged;
                 self.ownership.add_recent(out.now(), merged.gained);
                 self.ring = merged.ring;
+                self.lifecycle
+                    .heir
+                    .take_if(|heir| *heir == theirs.peer && !theirs.owns(self.config.name));
                 if corrected > 0 {
                     self.publish_corrections(out, theirs.peer, corrected);
                 }

@@ -27,7 +27,6 @@ mod peers;
 pub mod persist;
 mod read_only;
 pub mod reclaim;
-mod reconcile;
 mod removal;
 pub mod ring;
 #[cfg(test)]
@@ -36,6 +35,7 @@ mod ring_tests;
 mod sim;
 pub(crate) mod sizes;
 pub(crate) mod space;
+mod stamps;
 mod status;
 mod takeover;
 pub mod takeover_channel;

@@ -151,11 +151,10 @@ impl Ring {
                     version: version as u32,
                     ..*ours
                 });
-                // A later version of this peer's own entry is from before a restart, and no change of the ring.
-                if keeps(new) || order.is_eq() {
-                    last = Some(us);
-                    changed = true;
-                }
+                // A later version of this peer's own entry is from before a restart, and may come with a split of the
+                // range that this peer has made and forgotten.
+                last = (keeps(new) || order.is_eq()).then_some(us);
+                changed = true;
                 continue;
             }
             let keep = match order {

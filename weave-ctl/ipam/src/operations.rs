@@ -86,8 +86,17 @@ pub enum IpamError {
     )]
     TakenOverBy(String, String),
     /// Adoption that is impossible, with the reason.
-    #[error("{0}")]
-    NotAdopted(String),
+    #[error("{0}; {1}")]
+    NotAdopted(String, String),
+    /// No ring can be adopted at the moment.
+    #[error("weave is leaving the cluster, or busy with other adoptions")]
+    CannotAdoptNow,
+    /// There is no ring to adopt, or none of this peer.
+    #[error("there is no conflict{with}; see 'weave status ipam'", with = .0.as_ref().map_or(String::new(), |peer| format!(" with {peer}")))]
+    NoConflict(Option<String>),
+    /// It is unclear which ring to adopt.
+    #[error("there are several conflicts; name the peer whose ring to adopt")]
+    SeveralConflicts,
     /// Change refused because the disk cannot be written.
     #[error("the change cannot be saved, because writing to the data directory fails; see 'weave doctor'")]
     NotSaved,
@@ -339,7 +348,8 @@ impl Allocator {
             self.answer_claim(claim, Ok(()));
             return None;
         }
-        (claim.tries > MAX_CLAIM_TRIES).then(|| Err(self.other_peer_error(claim.cidr, owner, Some(&reason))))
+        (claim.tries > MAX_CLAIM_TRIES)
+            .then(|| Err(self.other_peer_error(claim.cidr, owner, Some(&reason.to_string()))))
     }
 
     fn claim_outside_range(&mut self, claim: &Claim) -> Result<(), IpamError> {

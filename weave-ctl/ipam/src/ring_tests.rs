@@ -462,3 +462,18 @@ proptest! {
         }
     }
 }
+
+/// The host was restored from a backup, and had given a part of its second range away after that backup.
+#[test]
+fn a_later_version_of_an_own_entry_changes_the_ring_and_may_bring_a_split() {
+    let before = ring(1, &[entry(0, 1, 3, 50), entry(50, 1, 3, 50)]);
+    let mut ours = before.clone();
+    let later = ring(2, &[entry(0, 1, 3, 50), entry(50, 1, 7, 50)]);
+    assert_eq!(ours.merge(&later, |_| false), Ok(true));
+    assert!(ours.entries[1].version >= 7);
+
+    let mut ours = before;
+    let split = ring(2, &[entry(0, 1, 3, 50), entry(50, 1, 7, 25), entry(75, 2, 1, 25)]);
+    assert_eq!(ours.merge(&split, |_| false), Ok(true));
+    assert_eq!(ours.owner(80), Some(peer(2)));
+}

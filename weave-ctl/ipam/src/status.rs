@@ -88,6 +88,7 @@ impl Allocator {
                 .map(|since| out.now().saturating_sub(since).as_secs())
                 .filter(|seconds| *seconds > 0),
             reclaim_after_seconds: self.reclaim_after().map(|after| after.as_secs()),
+            unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
             withheld: self.is_paused(),
             conflicts: self.report_conflicts(out.now()),
             lost: self.report_lost(out.now()),

@@ -3,10 +3,12 @@
 
 use tracing::info;
 use weave_mesh::channel::ChannelContext;
+use weave_types::address::Range;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::gossip::broadcast;
+use super::message::Unicast;
 use super::reclaim::Reclaim;
 use super::removal::Removals;
 use super::takeover_channel::TakeoverMessage;
@@ -63,7 +65,15 @@ impl Allocator {
         let peer = self.config.name;
         self.outbox.announce(TakeoverMessage::Left { peer });
         self.space.clear();
+        let heir = self.successor(out).filter(|_| self.has_ring());
         self.hand_over(out);
+        // The protocol has no acknowledgement, but every peer answers a request for space with its ring. Nobody owns
+        // the address that is asked for.
+        self.lifecycle.heir = heir.filter(|heir| {
+            self.send_state(out, *heir);
+            self.send(out, *heir, &Unicast::SpaceRequest(Range { start: 0, end: 1 }))
+                .is_ok()
+        });
         self.finish();
     }
 

@@ -370,6 +370,9 @@ pub struct Ipam {
     /// and others may take over its space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
+    /// Peer that has not yet confirmed that it has the addresses of this host, which is leaving.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed_heir: Option<String>,
     /// Extension: neighbours whose ring cannot be merged with this peer's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<IpamConflict>,
