@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use weave_common::policy::{ICMP, ICMPV6, Verdict};
 
 use crate::Direction;
+use crate::PolicyError;
 use crate::document::{Action, Document, DocumentId, Tier, join};
 use crate::parse::peers_field;
 use crate::request::Reply;
@@ -42,7 +43,7 @@ pub struct Forwarded {
 }
 
 /// Returns the addresses of `NAME`, `NAMESPACE/NAME`, `netns:NAME` or an address.
-fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, String> {
+fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> {
     if let Ok(address) = text
         .trim_start_matches('[')
         .trim_end_matches(']')
@@ -68,13 +69,12 @@ fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, String> {
     let has_local = found.keys().any(|(is_local, _)| *is_local);
     found.retain(|(is_local, _), _| *is_local == has_local);
     if found.len() > 1 {
-        return Err(format!(
-            "{text} is ambiguous: write {}",
-            join(found.keys().map(|(_, name)| name), " or ")
+        return Err(PolicyError::Ambiguous(
+            text.to_owned(),
+            found.into_keys().map(|(_, name)| name).collect(),
         ));
     }
-    let missing =
-        || format!("no attached container is called {text}: give its name, NAMESPACE/NAME, or an address");
+    let missing = || PolicyError::NoContainer(text.to_owned());
     found.into_values().next().ok_or_else(missing)
 }
 
@@ -92,17 +92,17 @@ fn name_of(world: &World, address: IpAddr) -> String {
 pub fn find_document<'a>(
     ids: impl Iterator<Item = &'a DocumentId>,
     text: &str,
-) -> Result<DocumentId, String> {
+) -> Result<DocumentId, PolicyError> {
     let full = DocumentId::full_path;
     let found: Vec<_> = ids
         .filter(|id| id.name == text || id.path() == text || full(id).eq_ignore_ascii_case(text))
         .collect();
     match found.as_slice() {
         [only] => Ok((*only).clone()),
-        [] => Err(format!("there is no document {text}: see 'weave policy list'")),
-        _ => Err(format!(
-            "{text} is ambiguous: write {}",
-            join(found.into_iter().map(full), " or ")
+        [] => Err(PolicyError::NoDocument(text.to_owned())),
+        _ => Err(PolicyError::Ambiguous(
+            text.to_owned(),
+            found.into_iter().map(full).collect(),
         )),
     }
 }
@@ -136,7 +136,7 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
         .values()
         .map(|holder| ((holder.instance, &holder.workload.name), &holder.workload))
         .collect();
-    let mut rows = vec![["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"].map(str::to_owned)];
+    let mut rows = Vec::new();
     for document in &world.documents {
         let Some((source, denied)) = facts(document) else {
             continue;
@@ -163,34 +163,25 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
             source,
         ]);
     }
-    if rows.len() == 1 {
+    if rows.is_empty() {
         return "No policies: all connections are allowed.\n".to_owned();
     }
-    let widths: [usize; 6] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
-    let line = |row: &[String; 6]| {
-        join(
-            row.iter()
-                .zip(widths)
-                .map(|(cell, width)| format!("{cell:width$}")),
-            "  ",
-        )
-    };
-    rows.iter()
-        .map(|row| line(row).trim_end().to_owned() + "\n")
-        .collect()
+    weave_types::table::render(
+        ["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"],
+        rows,
+    )
 }
 
 /// Describes a container and its rules.
 ///
 /// # Errors
 /// Fails if there is no such container.
-pub fn show(world: &World, container: &str) -> Result<String, String> {
+pub fn show(world: &World, container: &str) -> Result<String, PolicyError> {
     let address = addresses(world, container)?[0];
     let holder = world
         .holders
         .get(&address)
-        .ok_or_else(|| format!("no container has the address {address}: see 'weave ps'"))?;
+        .ok_or(PolicyError::NoHolder(address))?;
     let workload = &holder.workload;
     let all = world
         .holders
@@ -204,14 +195,8 @@ pub fn show(world: &World, container: &str) -> Result<String, String> {
     let pairs = |labels: &Labels| join(labels.iter().map(|(key, value)| format!("{key}={value}")), " ");
     let _ = writeln!(text, "   Labels: {}", pairs(&workload.labels));
     if !workload.ports.is_empty() {
-        let _ = writeln!(
-            text,
-            "    Ports: {}",
-            join(
-                workload.ports.iter().map(|(name, port)| format!("{name}={port}")),
-                " "
-            )
-        );
+        let ports = workload.ports.iter().map(|(name, port)| format!("{name}={port}"));
+        let _ = writeln!(text, "    Ports: {}", join(ports, " "));
     }
     if !workload.inherited.labels.is_empty() {
         let _ = writeln!(
@@ -276,19 +261,19 @@ fn rule_line(placed: &PlacedRule<'_>) -> String {
 ///
 /// # Errors
 /// Fails if an end is unknown, or the kernel cannot be asked.
-pub fn check(
+pub fn check<E: From<PolicyError>>(
     world: &World,
     (from, to, mut port): (&str, &str, Port),
     forwarded: &[Forwarded],
-    mut kernel: impl FnMut(&Probe) -> Result<Verdict, String>,
-) -> Result<Reply, String> {
+    mut kernel: impl FnMut(&Probe) -> Result<Verdict, E>,
+) -> Result<Reply, E> {
     let (sources, destinations) = (addresses(world, from)?, addresses(world, to)?);
     let mut pairs = sources
         .iter()
         .flat_map(|source| destinations.iter().map(|destination| (*source, *destination)));
     let pair = pairs.find(|(source, destination)| source.is_ipv4() == destination.is_ipv4());
     let (source, destination) =
-        pair.ok_or_else(|| format!("{from} and {to} have no common address family"))?;
+        pair.ok_or_else(|| PolicyError::NoCommonFamily(from.to_owned(), to.to_owned()))?;
     if port.protocol == ICMP && source.is_ipv6() {
         port.protocol = ICMPV6;
     }

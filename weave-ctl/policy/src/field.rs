@@ -4,11 +4,12 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
 
+use crate::PolicyError;
 use crate::document::join;
 use crate::workload::{Labels, check_key, check_value};
 
 /// Mistake in a document.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {reason}", path.strip_prefix('.').unwrap_or("document").escape_debug())]
 pub struct Invalid {
     /// Position, for example `.spec.ingress[0].ports`.
@@ -116,7 +117,10 @@ impl<'a> Field<'a> {
     }
 
     /// Reads a text. In strict mode the text must pass `check`.
-    pub(crate) fn validated_text(&self, check: fn(&str) -> Result<(), String>) -> Result<String, Invalid> {
+    pub(crate) fn validated_text(
+        &self,
+        check: fn(&str) -> Result<(), PolicyError>,
+    ) -> Result<String, Invalid> {
         let text = self.text()?;
         if self.is_strict {
             check(text).map_err(|why| self.invalid(why))?;

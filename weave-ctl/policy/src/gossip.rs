@@ -84,26 +84,16 @@ pub struct PolicyChannel {
 impl PolicyChannel {
     #[must_use]
     pub fn new(records: Records) -> Self {
-        let (
-            changed,
-            receipts,
-            confirmed,
-            is_contradicted,
-            has_announced,
-            has_received,
-            has_other_documents,
-            refused,
-        ) = Default::default();
         Self {
             records,
-            changed,
-            receipts,
-            confirmed,
-            is_contradicted,
-            has_announced,
-            has_received,
-            has_other_documents,
-            refused,
+            changed: Keys::new(),
+            receipts: Receipts::default(),
+            confirmed: BTreeMap::new(),
+            is_contradicted: false,
+            has_announced: false,
+            has_received: false,
+            has_other_documents: false,
+            refused: 0,
         }
     }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weave_mesh::reconcile::hash;
 
+use crate::PolicyError;
 use crate::document::Document;
 use crate::records::Endpoint;
 use crate::workload::Port;
@@ -55,7 +56,7 @@ type Key = (Kind, String, String);
 pub struct Update {
     /// Type whose objects are deleted unless they are listed.
     replaces: Option<Kind>,
-    objects: BTreeMap<Key, Result<Option<Object>, String>>,
+    objects: BTreeMap<Key, Result<Option<Object>, PolicyError>>,
 }
 
 impl Update {
@@ -70,8 +71,9 @@ impl Update {
         };
         let read = |value| {
             let key = key(value);
-            let object = Object::read(kind, value)
-                .map_err(|why| format!("cannot read {kind:?} {}/{}: {why}", key.1, key.2));
+            let object = Object::read(kind, value).map_err(|why| {
+                PolicyError::from(why).at(format!("cannot read {kind:?} {}/{}", key.1, key.2))
+            });
             (key, object)
         };
         match change {
@@ -136,7 +138,7 @@ impl Cluster {
     ) -> Vec<String> {
         let problems = objects
             .values()
-            .filter_map(|object| object.as_ref().err().cloned())
+            .filter_map(|object| object.as_ref().err().map(ToString::to_string))
             .collect();
         let had_synced = self.has_synced();
         let target = if had_synced {
@@ -157,7 +159,7 @@ impl Cluster {
         for (key, object) in objects {
             self.problems.remove(&key);
             match object {
-                Err(why) => drop(self.problems.insert(key, why)),
+                Err(why) => drop(self.problems.insert(key, why.to_string())),
                 Ok(object) if target.get(&key) == object.as_ref() => {}
                 Ok(object) => {
                     self.changes.extend(had_synced.then(|| key.clone()));

@@ -9,8 +9,11 @@
 pub mod block;
 pub mod compile;
 pub mod document;
+mod error;
 pub mod explain;
 mod field;
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod gossip;
 #[cfg(test)]
 mod image_tests;
@@ -28,4 +31,5 @@ pub mod workload;
 pub mod world;
 pub mod yaml;
 
+pub use error::PolicyError;
 pub use weave_common::policy::Direction;

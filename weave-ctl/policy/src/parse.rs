@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use weave_common::policy::{SCTP, TCP, UDP};
 
 use crate::Direction;
+use crate::PolicyError;
 use crate::block::Block;
 use crate::document::{
     AUDIT_ANNOTATION, Action, Document, DocumentId, DocumentKind, NAME_LABEL, Peer, Pods, Policy, Ports,
@@ -235,12 +236,10 @@ fn range(protocol: u8, first: &Field<'_>, last: &Field<'_>) -> Result<Ports, Inv
     Ok(Ports::Range(protocol, first..=last.number(first..=u16::MAX)?))
 }
 
-fn check_port_name(text: &str) -> Result<(), String> {
+fn check_port_name(text: &str) -> Result<(), PolicyError> {
     match text.contains(|c: char| c.is_ascii_alphabetic()) {
         true => check_name(text),
-        false => Err(format!(
-            "{text:?} is not the name of a port: write a number without quotes, a range with endPort"
-        )),
+        false => Err(PolicyError::PortName(text.to_owned())),
     }
 }
 

@@ -11,6 +11,7 @@ use weave_mesh::reconcile::{Stamp, hash};
 use weave_mesh::records::{Limits, Shares, Standing, correction, highest_timestamp};
 use weave_types::name::PeerName;
 
+use crate::PolicyError;
 use crate::document::{Document, DocumentId};
 use crate::workload::{Workload, check_name};
 
@@ -121,13 +122,14 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// Checks a record. `now`: the time in Unix milliseconds.
-    pub(crate) fn decode(line: &str, now: u64) -> Result<Self, String> {
+    pub(crate) fn decode(line: &str, now: u64) -> Result<Self, PolicyError> {
         if line.len() > MAX_RECORD {
-            return Err(format!("it is larger than {} MiB: divide it", MAX_RECORD >> 20));
+            return Err(PolicyError::TooLarge("it".to_owned(), MAX_RECORD));
         }
-        let mut record: Record = serde_json::from_str(line).map_err(|_| "it is not a record")?;
+        let mut record: Record =
+            serde_json::from_str(line).map_err(|_| PolicyError::Record("it is not a record"))?;
         if record.version > highest_timestamp(now) {
-            return Err("its version is too high".to_owned());
+            return Err(PolicyError::Record("its version is too high"));
         }
         let (is_valid, document) = match &mut record.content {
             Content::Endpoints { bucket, endpoints } => (
@@ -135,12 +137,7 @@ impl Entry {
                 None,
             ),
             Content::Document { id, file, source } => {
-                let document = source
-                    .take()
-                    .as_ref()
-                    .map(Document::parse)
-                    .transpose()
-                    .map_err(|e| e.to_string())?;
+                let document = source.take().as_ref().map(Document::parse).transpose()?;
                 let is_named = document
                     .as_ref()
                     .map_or(check_name(&id.name).is_ok(), |document| document.id == *id);
@@ -162,7 +159,7 @@ impl Entry {
                 stamp,
                 document,
             })
-            .ok_or_else(|| "it has invalid names".to_owned())
+            .ok_or(PolicyError::Record("it has invalid names"))
     }
 
     pub(crate) fn key(&self) -> u64 {
@@ -273,7 +270,7 @@ impl Records {
     }
 
     /// Adds a record unless a newer one is there; returns whether it was added. `is_first_hand`: its origin has sent it.
-    pub(crate) fn merge(&mut self, entry: Entry, is_first_hand: bool) -> Result<bool, String> {
+    pub(crate) fn merge(&mut self, entry: Entry, is_first_hand: bool) -> Result<bool, PolicyError> {
         let (origin, known) = (entry.record.origin, self.entries.get(&entry.key()));
         if known.is_some_and(|known| !entry.is_newer_than(known)) {
             return Ok(false);
@@ -286,21 +283,15 @@ impl Records {
         Ok(true)
     }
 
-    fn check_room(&self, origin: PeerName, new: &[Entry], is_first_hand: bool) -> Result<(), String> {
+    fn check_room(&self, origin: PeerName, new: &[Entry], is_first_hand: bool) -> Result<(), PolicyError> {
         let replaced = new.iter().filter_map(|entry| self.entries.get(&entry.key()));
         let replaced = replaced.filter(|entry| entry.record.origin == origin);
         let more = new.iter().map(Entry::size).sum::<usize>();
         let more = more.saturating_sub(replaced.map(Entry::size).sum());
-        self.shares
-            .admits(origin, more, is_first_hand)
-            .then_some(())
-            .ok_or_else(|| {
-                format!(
-                    "the policies and labels exceed {} MiB from one host, or {} MiB from all: delete some",
-                    LIMITS.per_origin >> 20,
-                    LIMITS.total >> 20
-                )
-            })
+        match self.shares.admits(origin, more, is_first_hand) {
+            true => Ok(()),
+            false => Err(PolicyError::Full(LIMITS.per_origin >> 20, LIMITS.total >> 20)),
+        }
     }
 
     pub(crate) fn set(&mut self, key: u64, entry: Option<Entry>) {
@@ -329,7 +320,7 @@ impl Records {
     }
 
     /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
-    fn publish(&mut self, now: u64, origin: PeerName, contents: Vec<Content>) -> Result<(), String> {
+    fn publish(&mut self, now: u64, origin: PeerName, contents: Vec<Content>) -> Result<(), PolicyError> {
         let entry = |content: Content| {
             let (name, competing_keys) = match &content {
                 Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
@@ -352,7 +343,7 @@ impl Records {
                 content,
             })
             .unwrap_or_default();
-            Entry::decode(&line, u64::MAX).map_err(|why| format!("cannot publish {name}: {why}"))
+            Entry::decode(&line, u64::MAX).map_err(|why| why.at(format!("cannot publish {name}")))
         };
         let entries: Vec<Entry> = contents.into_iter().map(entry).collect::<Result<_, _>>()?;
         // A withdrawal always succeeds, because it is the way out of a full store.
@@ -373,7 +364,7 @@ impl Records {
     ///
     /// # Errors
     /// Fails, without any change, if they are too large. So do the other functions that publish.
-    pub fn apply(&mut self, now: u64, documents: Vec<Document>) -> Result<(), String> {
+    pub fn apply(&mut self, now: u64, documents: Vec<Document>) -> Result<(), PolicyError> {
         let content = |Document { id, source, .. }| Content::Document {
             id,
             file: None,
@@ -383,7 +374,7 @@ impl Records {
     }
 
     /// Withdraws documents, wherever they were published.
-    pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), String> {
+    pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), PolicyError> {
         let content = |id| Content::Document {
             id,
             file: None,
@@ -398,7 +389,7 @@ impl Records {
         &mut self,
         now: u64,
         files: &BTreeMap<String, Option<Vec<Document>>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), PolicyError> {
         let own = self
             .entries
             .values()
@@ -432,7 +423,7 @@ impl Records {
         &mut self,
         now: u64,
         endpoints: impl Iterator<Item = (u32, Endpoint)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), PolicyError> {
         let mut buckets = vec![Vec::new(); BUCKETS.into()];
         for (number, endpoint) in endpoints {
             buckets[number as usize % usize::from(BUCKETS)].push(endpoint);
@@ -452,7 +443,7 @@ impl Records {
     }
 
     /// Withdraws the containers of a host that has left the cluster for good.
-    pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), String> {
+    pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), PolicyError> {
         // The news may be forged. Another host corrects the withdrawal, but this one would not notice its own.
         if host == self.own {
             return Ok(());

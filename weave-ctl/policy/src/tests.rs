@@ -86,7 +86,9 @@ fn mistakes_are_reported_with_line_and_reason() {
             "f:7: NetworkPolicy y/a is there twice",
         ),
     ] {
-        let error = yaml::parse("f", &format!("{HEAD}  {spec}\n")).unwrap_err();
+        let error = yaml::parse("f", &format!("{HEAD}  {spec}\n"))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(expected), "{spec:.80}: {error}");
     }
     assert!(yaml::parse("f", "# nothing\n---\n").unwrap().is_empty());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+use crate::PolicyError;
 use serde::{Deserialize, Serialize};
 use weave_common::policy::{ICMP, ICMPV6, SCTP, TCP, UDP, protocol_port};
 use weave_mesh::sanitize::printable;
@@ -69,7 +70,7 @@ impl Workload {
     ///
     /// # Errors
     /// The reason why the labels cannot be used.
-    pub fn of_container(name: &str, labels: Labels) -> Result<Self, String> {
+    pub fn of_container(name: &str, labels: Labels) -> Result<Self, PolicyError> {
         Self::of_docker(name, labels, &BTreeSet::new())
     }
 
@@ -77,12 +78,14 @@ impl Workload {
     ///
     /// # Errors
     /// The reason why the labels cannot be used.
-    pub fn of_docker(name: &str, mut labels: Labels, inherited: &BTreeSet<String>) -> Result<Self, String> {
+    pub fn of_docker(
+        name: &str,
+        mut labels: Labels,
+        inherited: &BTreeSet<String>,
+    ) -> Result<Self, PolicyError> {
         labels.retain(|key, _| check_key(key).is_ok());
         if labels.len() > MAX_LABELS {
-            return Err(format!(
-                "container {name} has more than {MAX_LABELS} labels: remove some"
-            ));
+            return Err(PolicyError::TooManyLabels(name.to_owned(), MAX_LABELS));
         }
         let (of_image, labels): (Labels, Labels) =
             labels.into_iter().partition(|(key, _)| inherited.contains(key));
@@ -90,7 +93,7 @@ impl Workload {
         let (chosen, project) = (labels.get(NAMESPACE_LABEL), labels.get(COMPOSE_LABEL));
         chosen
             .map_or(Ok(()), |name| check_name(name))
-            .map_err(|why| format!("label {NAMESPACE_LABEL}: {why}"))?;
+            .map_err(|why| why.at(format!("label {NAMESPACE_LABEL}")))?;
         let namespace = text(chosen.or(project).map_or(DEFAULT_NAMESPACE, String::as_str));
         let others = [NAMESPACE_LABEL, COMPOSE_LABEL].into_iter();
         let others = others.filter_map(|key| of_image.get(key));
@@ -132,10 +135,10 @@ impl Workload {
 }
 
 /// Returns the ports that labels name.
-fn named_ports(labels: &Labels) -> impl Iterator<Item = Result<(String, Port), String>> {
+fn named_ports(labels: &Labels) -> impl Iterator<Item = Result<(String, Port), PolicyError>> {
     labels.iter().filter_map(|(key, value)| {
         let name = key.strip_prefix(PORT_LABEL)?;
-        let port = value.parse().map_err(|why| format!("label {key}: {why}"));
+        let port = Port::from_str(value).map_err(|why| why.at(format!("label {key}")));
         Some(port.map(|port| (name.to_owned(), port)))
     })
 }
@@ -192,9 +195,9 @@ pub fn has_ports(protocol: u8) -> bool {
 }
 
 impl FromStr for Port {
-    type Err = String;
+    type Err = PolicyError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, PolicyError> {
         if text.eq_ignore_ascii_case("icmp") {
             return Ok(Self {
                 protocol: ICMP,
@@ -207,9 +210,7 @@ impl FromStr for Port {
             .find(|(name, _)| name.eq_ignore_ascii_case(protocol));
         match (number.parse(), protocol) {
             (Ok(number @ 1..), Some(&(_, protocol))) if has_ports(protocol) => Ok(Self { protocol, number }),
-            _ => Err(format!(
-                "{text:?} is not a port: write it like 80, 53/udp or 9899/sctp"
-            )),
+            _ => Err(PolicyError::Port(text.to_owned())),
         }
     }
 }
@@ -223,7 +224,7 @@ impl fmt::Display for Port {
     }
 }
 
-fn check_word(text: &str, what: &str, max: usize) -> Result<(), String> {
+fn check_word(text: &str, what: &'static str, max: usize) -> Result<(), PolicyError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric();
     if text.len() <= max
         && text.starts_with(is_plain)
@@ -231,26 +232,23 @@ fn check_word(text: &str, what: &str, max: usize) -> Result<(), String> {
     {
         return Ok(());
     }
-    let truncated: String = text.chars().take(80).collect();
-    Err(format!(
-        "{truncated:?} is not a valid {what}: use up to {max} letters, digits, '-', '_' and '.', and begin with a letter or digit"
-    ))
+    Err(PolicyError::Word(text.chars().take(80).collect(), what, max))
 }
 
 /// Checks the name of a namespace or document. Names of Compose projects are valid, unlike in Kubernetes.
 ///
 /// # Errors
 /// The rule that the name breaks.
-pub fn check_name(text: &str) -> Result<(), String> {
+pub fn check_name(text: &str) -> Result<(), PolicyError> {
     check_word(text, "name", 253)
 }
 
-pub(crate) fn check_key(text: &str) -> Result<(), String> {
+pub(crate) fn check_key(text: &str) -> Result<(), PolicyError> {
     text.splitn(2, '/')
         .try_for_each(|part| check_word(part, "label key", 253))
 }
 
-pub(crate) fn check_value(text: &str) -> Result<(), String> {
+pub(crate) fn check_value(text: &str) -> Result<(), PolicyError> {
     if text.is_empty() {
         Ok(())
     } else {
@@ -262,8 +260,8 @@ pub(crate) fn check_value(text: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// The rule that the label breaks.
-pub fn parse_label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write a label as KEY=VALUE")?;
+pub fn parse_label(text: &str) -> Result<(String, String), PolicyError> {
+    let (key, value) = text.split_once('=').ok_or(PolicyError::LabelWithoutValue)?;
     check_key(key)?;
     match key.starts_with(PORT_LABEL) {
         true => drop(value.parse::<Port>()?),

@@ -7,6 +7,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use serde_saphyr::Spanned;
 
+use crate::PolicyError;
 use crate::document::Document;
 use crate::field::{Field, Invalid};
 
@@ -17,9 +18,9 @@ pub const MAX_FILE: usize = 8 << 20;
 ///
 /// # Errors
 /// The first mistake, as `FILE:LINE: FIELD: REASON`.
-pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, String> {
+pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
     if text.len() > MAX_FILE {
-        return Err(format!("{file} is larger than {} MiB: divide it", MAX_FILE >> 20));
+        return Err(PolicyError::TooLarge(file.to_owned(), MAX_FILE));
     }
     let options = serde_saphyr::options! {
         // Otherwise a namespace `y` or a label `on` would be a boolean.
@@ -30,25 +31,20 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, String> {
     let roots: Vec<Spanned<Node>> =
         serde_saphyr::from_str_multiple_with_options(text, options).map_err(|error| {
             let line = error.location().map_or(1, |location| location.line());
-            format!("{file}:{line}: not valid YAML: {error}")
+            PolicyError::Yaml(error.to_string()).at(format!("{file}:{line}"))
         })?;
     let (mut all, mut seen) = (Vec::new(), BTreeSet::new());
     for root in roots {
         let first_line = root.referenced.line();
         let documents = documents(&root.value.to_json()).map_err(|invalid| {
-            format!(
-                "{file}:{}: {invalid}",
-                root.value.line_of(&invalid.path).unwrap_or(first_line)
-            )
+            let line = root.value.line_of(&invalid.path).unwrap_or(first_line);
+            PolicyError::from(invalid).at(format!("{file}:{line}"))
         })?;
         if let Some(duplicate) = documents
             .iter()
             .find(|document| !seen.insert(document.id.clone()))
         {
-            return Err(format!(
-                "{file}:{first_line}: {} is there twice: rename or remove one",
-                duplicate.id
-            ));
+            return Err(PolicyError::Duplicate(duplicate.id.clone()).at(format!("{file}:{first_line}")));
         }
         all.extend(documents);
     }

@@ -205,7 +205,11 @@ async fn docker_workload(
         {
             Some(container) => {
                 let inherited = container.inherited_labels();
-                return Workload::of_docker(&container.name, container.labels, &inherited).map(Some);
+                return Ok(Some(Workload::of_docker(
+                    &container.name,
+                    container.labels,
+                    &inherited,
+                )?));
             }
             None if is_plugin_port => return Err("Docker does not know its container".to_owned()),
             None => {}

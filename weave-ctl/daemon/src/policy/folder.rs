@@ -139,7 +139,12 @@ impl Daemon {
     /// Publishes the differences between the folder and this host's records. Returns the error, if any.
     pub(super) fn publish_folder(&mut self) -> Option<String> {
         let files = self.policy.folder.as_ref()?;
-        self.channels.policy.records.set_folder(unix_ms(), files).err()
+        self.channels
+            .policy
+            .records
+            .set_folder(unix_ms(), files)
+            .err()
+            .map(String::from)
     }
 
     fn on_folder(

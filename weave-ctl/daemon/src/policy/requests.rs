@@ -31,7 +31,7 @@ impl PolicyCalls for Handle {
             Request::List => self.list().await,
             Request::Show { container } => explain::show(&world().await?, &container)
                 .map(Reply::from)
-                .map_err(BadRequest),
+                .map_err(|why| BadRequest(why.into())),
             Request::Check { from, to, port } => {
                 let warnings = self
                     .events
@@ -90,7 +90,7 @@ impl Handle {
                 .map(|document| explain::describe_applied(&before, document))
                 .collect()
         });
-        self.change(text, |records| records.apply(unix_ms(), documents))
+        self.change(text, |records| Ok(records.apply(unix_ms(), documents)?))
             .await
     }
 
@@ -109,7 +109,7 @@ impl Handle {
                         daemon.policy.cluster.documents().map(|document| &document.id),
                         name,
                     );
-                    in_cluster.map_or(why, |id| {
+                    in_cluster.map_or(why.into(), |id| {
                         format!("{id} belongs to Kubernetes: delete it with kubectl")
                     })
                 })
@@ -122,7 +122,7 @@ impl Handle {
         let ids = found.await?.map_err(BadRequest)?;
         let text = ids.iter().map(|id| format!("{id} deleted\n")).collect();
         self.change(text, |records| {
-            records.delete(unix_ms(), ids.into_iter().collect())
+            Ok(records.delete(unix_ms(), ids.into_iter().collect())?)
         })
         .await
     }
@@ -313,7 +313,7 @@ impl Daemon {
 fn parse(files: &[File]) -> Result<BTreeMap<DocumentId, Document>, BackendError> {
     let mut all = BTreeMap::new();
     for File { name, text } in files {
-        let documents = block_in_place(|| yaml::parse(name, text)).map_err(BadRequest)?;
+        let documents = block_in_place(|| yaml::parse(name, text)).map_err(|why| BadRequest(why.into()))?;
         if documents.is_empty() {
             return Err(BadRequest(format!("{name} contains no document")));
         }
