@@ -11,6 +11,7 @@ pub(crate) mod finding;
 mod host;
 mod ipv6;
 pub mod joining;
+mod limits;
 mod maps;
 mod mtu;
 mod names;
@@ -64,6 +65,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             mtu::check,
             ipv6::check,
             maps::check,
+            limits::check,
             policy::check,
             versions::check,
         ] {

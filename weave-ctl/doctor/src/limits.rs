@@ -1,0 +1,99 @@
+//! Check for tables that are full. What does not fit is left out without an error.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_common::policy::MAX_COUNTED_RULES;
+use weave_common::{MAX_FLOOD_HOPS, MAX_MACS};
+use weave_dns::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
+
+use super::{Finding, View};
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let (report, mut found) = (view.report, Vec::new());
+    let mut limit = |what: &str, used: usize, most: usize, why, remedy| {
+        if used >= most && most > 0 {
+            let text = format!("{what} have reached their limit: {used} of {most}");
+            found.push(Finding::warning("limit-reached", text).why(why).run(remedy));
+        }
+    };
+    if let Some(fast) = report.fast_datapath.as_ref().filter(|fast| fast.is_available()) {
+        // All neighbours on sleeve share one next hop.
+        let on_sleeve = view.remotes().filter(|remote| remote.overlay == "sleeve");
+        let on_sleeve = BTreeSet::from_iter(on_sleeve.map(|remote| &remote.name));
+        let trees = report.router.broadcast_routes.iter();
+        let hops = trees.map(|tree| tree.via.iter().filter(|name| !on_sleeve.contains(name)).count());
+        let (why, remedy) = (
+            "further hosts get no broadcasts, such as ARP requests",
+            "weave options set --conn-limit=200",
+        );
+        limit(
+            "the next hops of a broadcast",
+            hops.max().unwrap_or(0),
+            MAX_FLOOD_HOPS,
+            why,
+            remedy,
+        );
+        // `OWNERS` is a cache, which replaces its oldest entries. MAC addresses follow below.
+        for map in fast
+            .maps
+            .iter()
+            .filter(|map| !["OWNERS", "MACS"].contains(&map.name.as_str()))
+        {
+            let (what, why) = (
+                format!("the entries of the BPF map {}", map.name),
+                "the fast path does not know further ones",
+            );
+            limit(
+                &what,
+                map.entries as usize,
+                map.most as usize,
+                why,
+                "use fewer hosts, containers or addresses of this host",
+            );
+        }
+    }
+    // Sleeve's table consists of parts, of which the first is full a little earlier.
+    let (macs, most) = (report.router.macs.len(), MAX_MACS as usize / 20 * 19);
+    limit(
+        "the MAC addresses",
+        macs,
+        most,
+        "packets to further ones go to all hosts",
+        "find the container that makes them up: weave report",
+    );
+    let mut names = BTreeMap::<_, usize>::new();
+    for entry in report.dns.iter().flat_map(|dns| &dns.entries) {
+        *names.entry(&entry.origin).or_default() += 1;
+    }
+    let (why, remedy) = (
+        "further names are not resolved",
+        "remove names; deleted ones count for up to 30 minutes",
+    );
+    limit(
+        "the names of WeaveDNS",
+        names.values().sum(),
+        MAX_ENTRIES,
+        why,
+        remedy,
+    );
+    limit(
+        "the names of one host",
+        names.into_values().max().unwrap_or(0),
+        MAX_PER_ORIGIN,
+        why,
+        remedy,
+    );
+    let counted = report
+        .policy
+        .as_ref()
+        .map_or(0, |policy| policy.usage.denied.len());
+    let why = "further rules are enforced, but their denials are not counted";
+    limit(
+        "the counters of policy rules",
+        counted,
+        MAX_COUNTED_RULES as usize - 3,
+        why,
+        "use fewer rules",
+    );
+    found
+}
