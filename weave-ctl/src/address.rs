@@ -28,7 +28,7 @@ pub fn leading(args: &[String]) -> Result<(Vec<AddressArg>, &[String]), Failure>
 }
 
 fn parse(text: &str) -> Result<AddressArg, Failure> {
-    let bad = |e: address::CidrError| Failure::new(1, e.to_string());
+    let bad = Failure::error;
     match text.strip_prefix("net:") {
         Some("default") => Ok(AddressArg::Net(None)),
         Some(subnet) => Ok(AddressArg::Net(Some(Cidr::parse_subnet(subnet).map_err(bad)?))),
@@ -138,7 +138,7 @@ mod tests {
                 "invalid subnet - smaller than minimum size 4: 10.2.3.2/31",
             ),
         ] {
-            assert_eq!(leading(&[text.to_owned()]).unwrap_err(), Failure::new(1, error));
+            assert_eq!(leading(&[text.to_owned()]).unwrap_err(), Failure::error(error));
         }
     }
 

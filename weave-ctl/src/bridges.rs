@@ -82,10 +82,9 @@ pub(super) async fn bridge_ip(name: Option<&str>, context: &Context) -> Outcome 
             true => ": run 'weave expose' to give it one",
             false => "",
         };
-        return Err(Failure::new(
-            1,
-            format!("bridge \"{name}\" has no IP address{hint}"),
-        ));
+        return Err(Failure::error(format!(
+            "bridge \"{name}\" has no IP address{hint}"
+        )));
     };
     out(&std::net::Ipv4Addr::from(first.addr).to_string());
     Ok(())
@@ -106,7 +105,7 @@ pub(super) async fn attach_bridge(args: AttachBridgeArgs, context: &Context) -> 
     match interconnect::connect(&nl, &env.bridge, other).await {
         Err(NetError::NoBridge(_)) => {
             let text = "Weave bridge not found. Please run 'weave launch' and try again";
-            Err(Failure::new(1, text))
+            Err(Failure::error(text))
         }
         joined => Ok(joined?),
     }

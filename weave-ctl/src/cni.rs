@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use super::reset::remove;
 use super::{Failure, Outcome, note, out};
 
 /// Names under which runtimes run the program.
@@ -58,7 +59,7 @@ pub(super) fn cni(args: &CniArgs) -> Outcome {
         Step::Install(folders) => install(folders),
         Step::Uninstall(folders) => uninstall(folders),
     }
-    .map_err(|error| Failure::new(1, error.to_string()))
+    .map_err(Failure::error)
 }
 
 fn install(folders: &Folders) -> io::Result<()> {
@@ -134,13 +135,6 @@ fn replace(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     written.map_err(|error| failed("write", file, &error))?;
     out(&format!("{}\n", file.display()));
     Ok(())
-}
-
-fn remove(file: &Path) -> io::Result<()> {
-    match fs::remove_file(file) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", file, &error)),
-        _ => Ok(()),
-    }
 }
 
 fn failed(action: &str, file: &Path, error: &io::Error) -> io::Error {

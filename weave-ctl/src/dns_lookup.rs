@@ -34,22 +34,22 @@ pub(crate) struct DnsArgsArgs {
 }
 
 pub(super) async fn dns_lookup(args: DnsLookupArgs, context: &Context) -> Outcome {
-    let failure = |text: String| Failure::new(1, text);
     let server = match &context.env.dns_address {
         Some(given) => given.clone(),
         None => context.env.client().call("GET", "/dns-address-port", &[]).await?,
     };
     let mut server = endpoint(server.trim())
-        .ok_or_else(|| failure(format!("\"{server}\" is not the address of a DNS server")))?;
+        .ok_or_else(|| Failure::error(format!("\"{server}\" is not the address of a DNS server")))?;
     if server.ip().is_unspecified() {
         // The bridge's address is preferred, because another DNS server may listen at the loopback address.
         let exposed = reachable("0.0.0.0", context).await.and_then(|ip| ip.parse().ok());
         server.set_ip(exposed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
     let name = args.name.parse();
-    let name = name.map_err(|e| failure(format!("\"{}\" is not a valid name: {e}", args.name)))?;
+    let name = name.map_err(|e| Failure::error(format!("\"{}\" is not a valid name: {e}", args.name)))?;
     let addresses = client::lookup(server, &name).await;
-    let addresses = addresses.map_err(|e| failure(format!("no answer from WeaveDNS at {server}: {e}")))?;
+    let addresses =
+        addresses.map_err(|e| Failure::error(format!("no answer from WeaveDNS at {server}: {e}")))?;
     out(&addresses.iter().map(|a| format!("{a}\n")).collect::<String>());
     Ok(())
 }

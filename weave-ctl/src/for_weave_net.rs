@@ -20,7 +20,7 @@ pub(super) async fn prepare(context: &Context) -> Outcome {
     let (env, run_dir) = (&context.env, &context.env.paths.run_dir);
     standby::end(run_dir);
     // The lock prevents a concurrent launch.
-    let _lock = Lock::acquire(run_dir).map_err(|e| Failure::new(1, e.to_string()))?;
+    let _lock = Lock::acquire(run_dir).map_err(Failure::error)?;
     let nl = Netlink::current().await?;
     warn_on_error(mark_outdated(&env.paths.data_dir));
     warn_on_error(remove(&env.paths.bpf_dir));

@@ -85,7 +85,7 @@ pub(super) fn man(args: &ManArgs) -> Outcome {
     let written = clap_mangen::generate_to(Command::command(), &args.folder);
     written.and_then(|()| examples(&args.folder)).map_err(|error| {
         let folder = args.folder.display();
-        Failure::new(1, format!("cannot write manual pages to {folder}: {error}"))
+        Failure::error(format!("cannot write manual pages to {folder}: {error}"))
     })
 }
 

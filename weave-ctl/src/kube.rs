@@ -103,5 +103,5 @@ fn prepare_kernel() -> Outcome {
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::new(1, format!("{error:#}"))
+    Failure::error(format!("{error:#}"))
 }

@@ -1,6 +1,9 @@
 //! `weave logs` (cli.md 4.15): the daemon's log, from the journal or from its file.
 
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use weave_daemon::lock::Lock;
@@ -42,19 +45,25 @@ pub(super) fn logs(args: &LogsArgs, context: &Context) -> Outcome {
             .arg(file);
         tail
     } else {
-        return Err(Failure::new(
-            1,
-            match daemon {
-                Some(_) => {
-                    "the daemon runs in the foreground, and logs to its standard error: see 'docker logs' or 'kubectl logs'"
-                }
-                None => "there is no log, because weave has not run since this host has booted or was reset",
-            },
-        ));
+        return Err(Failure::error(match daemon {
+            Some(_) => {
+                "the daemon runs in the foreground, and logs to its standard error: see 'docker logs' or 'kubectl logs'"
+            }
+            None => "there is no log, because weave has not run since this host has booted or was reset",
+        }));
     };
     let error = reader.exec();
-    Err(Failure::new(
-        1,
-        format!("cannot run {}: {error}", reader.get_program().display()),
-    ))
+    Err(Failure::error(format!(
+        "cannot run {}: {error}",
+        reader.get_program().display()
+    )))
+}
+
+/// Returns the last 64 KiB of a log.
+pub(super) fn tail(log: &Path) -> io::Result<String> {
+    const LENGTH: u64 = 64 << 10;
+    let (mut file, mut bytes) = (File::open(log)?, Vec::new());
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LENGTH)))?;
+    file.take(LENGTH).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

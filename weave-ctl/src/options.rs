@@ -38,7 +38,7 @@ pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
     let paths = &context.env.paths;
     let _lock = args.change.as_ref().map(|_| restart::lock(context)).transpose()?;
     let old = saved::read(paths)?
-        .ok_or_else(|| refused("no options are saved, because this host has not been launched"))?;
+        .ok_or_else(|| Failure::error("no options are saved, because this host has not been launched"))?;
     let Some(change) = args.change else {
         out(&words(&old).map(|word| word + "\n").collect::<String>());
         return Ok(());
@@ -47,19 +47,20 @@ pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
     launch::checked(parse(words(&new).collect())?, &context.env)?;
     let running = Running::find(context)?;
     if matches!(running, Running::Service) {
-        return Err(refused(
+        return Err(Failure::error(
             "the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'",
         ));
     }
     let apply = |values| {
-        saved::write(paths, values).map_err(|error| refused(format!("cannot save the options: {error}")))?;
+        saved::write(paths, values)
+            .map_err(|error| Failure::error(format!("cannot save the options: {error}")))?;
         running.replace(context)
     };
     if let Err(failure) = apply(&new) {
         failure.print();
         note("Going back to the previous options...");
         apply(&old)?;
-        return Err(refused("weave runs with its previous options."));
+        return Err(Failure::error("weave runs with its previous options."));
     }
     if Terminal::from_process().is_terminal {
         out(&format!(
@@ -79,12 +80,14 @@ fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
                 .try_for_each(check_changeable)?;
             let args = parse(options)?;
             if args.has_peers() {
-                return Err(refused(
+                return Err(Failure::error(
                     "write options as --name=value. For peers, use 'weave connect' and 'weave forget'",
                 ));
             }
             args.other.notes.iter().for_each(|line| note(line));
-            args.other.refused.map_or(Ok(()), |why| Err(refused(why)))?;
+            args.other
+                .refused
+                .map_or(Ok(()), |why| Err(Failure::error(why)))?;
             values.extend(args.given);
         }
         Change::Unset { names } => {
@@ -98,7 +101,7 @@ fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
                 if ["--ipv6", IPV6_PREFIX].contains(&name.as_str()) {
                     values.insert(IPV6_PREFIX.to_owned(), vec![NO_PREFIX.to_owned()]);
                 } else if values.remove(&name).is_none() {
-                    return Err(refused(format!(
+                    return Err(Failure::error(format!(
                         "{name} is not set; 'weave options' lists the options that are"
                     )));
                 }
@@ -117,7 +120,7 @@ fn check_changeable(name: &str) -> Outcome {
         _ if NOT_SAVED.contains(&name) => "it concerns one launch only",
         _ => return Ok(()),
     };
-    Err(refused(format!("{name} cannot be changed here: {why}")))
+    Err(Failure::error(format!("{name} cannot be changed here: {why}")))
 }
 
 fn parse(options: Vec<String>) -> Result<launch::LaunchArgs, Failure> {
@@ -132,8 +135,4 @@ fn words(values: &Values) -> impl Iterator<Item = String> {
     values
         .iter()
         .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}={value}")))
-}
-
-fn refused(why: impl Into<String>) -> Failure {
-    Failure::new(1, why)
 }

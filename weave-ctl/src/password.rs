@@ -82,10 +82,10 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
 
 /// Asks for the new password twice, because typing errors are invisible.
 fn ask_twice() -> Result<Password, Failure> {
-    let failed = |error: io::Error| Failure::new(1, format!("cannot read the password: {error}"));
+    let failed = |error: io::Error| Failure::error(format!("cannot read the password: {error}"));
     let new = ask("New password: ").map_err(failed)?;
     if ask("Retype new password: ").map_err(failed)? != new {
-        return Err(Failure::new(1, "the two passwords differ: nothing was changed"));
+        return Err(Failure::error("the two passwords differ: nothing was changed"));
     }
     Ok(new)
 }

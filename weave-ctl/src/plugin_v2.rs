@@ -71,7 +71,7 @@ pub(crate) fn launch() -> Outcome {
     })?;
     let has_info = info.is_some();
     let args = arguments(&root, &range, is_restart, &info.unwrap_or_default(), lookup);
-    let failed = |error: std::io::Error| Failure::new(1, format!("cannot start the daemon: {error}"));
+    let failed = |error: std::io::Error| Failure::error(format!("cannot start the daemon: {error}"));
     let program = std::env::current_exe().map_err(failed)?;
     let mut daemon = Command::new(program);
     if has_info {
@@ -94,7 +94,7 @@ fn mount_proc_sys(root: &Path) {
 
 /// Fails if the address range overlaps a route of the host.
 pub(super) async fn check_range(range: &str) -> Outcome {
-    let range = Cidr::parse_subnet(range).map_err(|e| Failure::new(1, e.to_string()))?;
+    let range = Cidr::parse_subnet(range).map_err(Failure::error)?;
     let nl = Netlink::current().await?;
     Ok(overlap::check_network(&nl, range.into(), &["weave"]).await?)
 }

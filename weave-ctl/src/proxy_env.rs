@@ -28,8 +28,7 @@ pub(super) async fn env(args: EnvArgs, context: &Context) -> Outcome {
                 out(&format!("DOCKER_HOST={original}\n"));
                 Ok(())
             }
-            None => Err(Failure::new(
-                1,
+            None => Err(Failure::error(
                 "Nothing to restore. This is most likely because there was no preceding invocation of 'eval $(weave \
                  env)' in this shell.",
             )),

@@ -20,13 +20,10 @@ pub(super) fn check(context: &Context, command: &str) -> Outcome {
     };
     match host(&endpoint).filter(|host| is_other_machine(host)) {
         None => Ok(()),
-        Some(host) => Err(Failure::new(
-            1,
-            format!(
-                "{setting}{endpoint} is another machine, but weave commands work only on the local host.\n\
+        Some(host) => Err(Failure::error(format!(
+            "{setting}{endpoint} is another machine, but weave commands work only on the local host.\n\
                  For that machine: ssh {host} weave {command} ...\nFor this one:      weave --local {command} ..."
-            ),
-        )),
+        ))),
     }
 }
 

@@ -209,8 +209,7 @@ pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
     let is_foreign =
         |pid: i32| !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid);
     match Lock::holder(run_dir) {
-        Some(pid) if is_foreign(pid) => Err(Failure::new(
-            1,
+        Some(pid) if is_foreign(pid) => Err(Failure::error(
             "the daemon runs in another PID namespace, such as a container: run this command there, or stop that container",
         )),
         pid => Ok(pid),
@@ -225,10 +224,9 @@ async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) ->
         match kill(Pid::from_raw(pid), signal) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
             Err(e) => {
-                return Err(Failure::new(
-                    1,
-                    format!("cannot stop the daemon (process {pid}): {e}"),
-                ));
+                return Err(Failure::error(format!(
+                    "cannot stop the daemon (process {pid}): {e}"
+                )));
             }
         }
         let until = Instant::now() + limit;
@@ -239,10 +237,9 @@ async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) ->
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    Err(Failure::new(
-        1,
-        format!("the daemon (process {pid}) is still running after SIGKILL"),
-    ))
+    Err(Failure::error(format!(
+        "the daemon (process {pid}) is still running after SIGKILL"
+    )))
 }
 
 #[cfg(test)]

@@ -90,7 +90,7 @@ pub async fn watch(
     mut page: impl AsyncFnMut() -> Result<String, Failure>,
 ) -> Outcome {
     let interrupt = signal(SignalKind::interrupt());
-    let mut interrupt = interrupt.map_err(|e| Failure::new(1, format!("cannot wait for Ctrl-C: {e}")))?;
+    let mut interrupt = interrupt.map_err(|e| Failure::error(format!("cannot wait for Ctrl-C: {e}")))?;
     let mut first = true;
     loop {
         let result = tokio::select! {

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Read as _, Seek as _, SeekFrom};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +19,6 @@ use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_net::link::Link;
 use weave_net::{Netlink, Netns, overlap, ps};
 use weave_overlay::fastdp::attach::{self, Hook};
-use weave_overlay::fastdp::loader;
 use weave_report::Report;
 use weave_types::address::Cidr;
 
@@ -32,8 +30,6 @@ use crate::{Context, Paths, restart};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for resolving the name of a target.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum length of the log that is read, in bytes, and of a line that is shown, in characters.
-const LOG_TAIL: u64 = 64 * 1024;
 const MAX_LINE_LENGTH: usize = 200;
 
 /// Input of the checks.
@@ -101,7 +97,10 @@ pub(super) async fn collect(context: &Context) -> Observations {
             facts.blocking_chains = blocking_chains::find(&nl, &traffic).await;
         }
         if no_daemon {
-            facts.stale_pins = stale_pins(&env.paths.bpf_dir, &links);
+            let stale = attach::stale_pins(&env.paths.bpf_dir, |index| {
+                links.iter().any(|link| link.index == index)
+            });
+            facts.stale_pins = stale.map(|pin| pin.display().to_string()).collect();
             facts.port_users = port_users(context);
         }
         if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
@@ -142,12 +141,7 @@ async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
 
 /// Latest error in the log.
 fn last_error(log: &Path) -> Option<String> {
-    let mut file = fs::File::open(log).ok()?;
-    let length = file.metadata().ok()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL))).ok()?;
-    let mut bytes = Vec::new();
-    file.take(LOG_TAIL).read_to_end(&mut bytes).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
+    let text = crate::logs::tail(log).ok()?;
     let is_error =
         |line: &&str| line.starts_with("FATA") || line.starts_with("ERRO") || line.contains("panicked at");
     Some(
@@ -304,22 +298,6 @@ fn lacks_program(name: &str, underlay: bool) -> bool {
         .any(|hook| attach::is_attached(*hook, name) == Some(false))
 }
 
-/// Pinned BPF links whose interface no longer exists.
-fn stale_pins(bpf_dir: &Path, links: &[Link]) -> Vec<String> {
-    let entries = fs::read_dir(loader::links_dir(bpf_dir))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let stale = entries.filter(|entry| {
-        let name = entry.file_name();
-        let index = name
-            .to_str()
-            .and_then(|name| name.rsplit_once('-')?.1.parse::<u32>().ok());
-        index.is_some_and(|index| links.iter().all(|link| link.index != index))
-    });
-    stale.map(|entry| entry.path().display().to_string()).collect()
-}
-
 /// Processes that use ports which the daemon needs.
 fn port_users(context: &Context) -> Vec<PortUser> {
     let env = &context.env;
@@ -379,16 +357,12 @@ mod tests {
     #[test]
     fn pins_of_removed_interfaces() {
         let dir = tempfile::tempdir().unwrap();
-        let links_dir = loader::links_dir(dir.path());
+        let links_dir = weave_overlay::fastdp::loader::links_dir(dir.path());
         fs::create_dir_all(&links_dir).unwrap();
         for name in ["port-7", "underlay-8", "other"] {
             fs::write(links_dir.join(name), "").unwrap();
         }
-        let here = Link {
-            index: 8,
-            ..Link::default()
-        };
-        let stale = stale_pins(dir.path(), &[here]);
-        assert_eq!(stale, [links_dir.join("port-7").display().to_string()]);
+        let stale = Vec::from_iter(attach::stale_pins(dir.path(), |index| index == 8));
+        assert_eq!(stale, [links_dir.join("port-7")]);
     }
 }

@@ -7,6 +7,7 @@ use weave_net::bridge::HOST_END;
 use weave_net::{NetError, Netlink, bridge};
 
 use crate::Context;
+use crate::Failure;
 use crate::client::Reply;
 
 /// Applies a repair. Returns what was done, or why it failed.
@@ -26,33 +27,29 @@ pub(super) async fn apply(fix: &Fix, context: &Context) -> String {
         ),
         Fix::Replug { port } => (
             format!("put {port} into the bridge again"),
-            replug(port, &context.env.bridge).await.map_err(|e| e.to_string()),
+            replug(port, &context.env.bridge).await.map_err(Failure::from),
         ),
-        Fix::Remove { path } => (format!("remove {path}"), remove(path)),
+        Fix::Remove { path } => (
+            format!("remove {path}"),
+            crate::reset::remove(Path::new(path))
+                .map(|()| String::new())
+                .map_err(Failure::error),
+        ),
     };
     match done {
         Ok(result) if result.is_empty() => format!("done: {what}"),
         Ok(result) => format!("done: {what}: {result}"),
-        Err(why) => format!("failed: {what}: {why}"),
+        Err(failure) => format!("failed: {what}: {}", failure.text.trim()),
     }
 }
 
-async fn post(context: &Context, path: &str, peer: &str) -> Result<String, String> {
-    match context
-        .env
-        .client()
-        .request("POST", path, &[("peer", peer)])
-        .await
-    {
-        Ok(Reply {
-            status: 200..=299,
-            body,
-        }) => Ok(body.trim().replace('\n', "; ")),
+async fn post(context: &Context, path: &str, peer: &str) -> Result<String, Failure> {
+    let client = context.env.client();
+    match client.request("POST", path, &[("peer", peer)]).await {
         Ok(Reply {
             status: 404 | 405, ..
-        }) => Err("this daemon does not support the repair".to_owned()),
-        Ok(Reply { body, .. }) => Err(body.trim().to_owned()),
-        Err(error) => Err(error.to_string()),
+        }) => Err(Failure::error("this daemon does not support the repair")),
+        response => Ok(client.outcome(response)?.trim().replace('\n', "; ")),
     }
 }
 
@@ -65,11 +62,4 @@ async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let hairpin = link.port.map_or(port.starts_with(HOST_END), |port| port.hairpin);
     bridge::reset_container_port(&nl, &link, &bridge, hairpin).await?;
     Ok(String::new())
-}
-
-fn remove(path: &str) -> Result<String, String> {
-    match std::fs::remove_file(Path::new(path)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.to_string()),
-        _ => Ok(String::new()),
-    }
 }

@@ -214,11 +214,11 @@ pub(super) fn boolean(text: &str) -> Result<bool, Box<dyn std::error::Error + Se
 }
 
 /// Parses the duration for `--reclaim-after`, which is at least a minute.
-fn reclaim_delay(text: &str) -> Result<Duration, String> {
+fn reclaim_delay(text: &str) -> Result<Duration, &'static str> {
     let longest = Duration::from_secs(10 * 365 * 86_400);
     let parsed = duration(text).ok();
     let parsed = parsed.filter(|after| (weave_ipam::reclaim::MIN_RECLAIM_AFTER..=longest).contains(after));
-    parsed.ok_or_else(|| "expected a duration of at least a minute, like 1h or 30m".to_owned())
+    parsed.ok_or("expected a duration of at least a minute, like 1h or 30m")
 }
 
 fn address(text: &str) -> Result<std::net::IpAddr, std::net::AddrParseError> {
@@ -277,11 +277,8 @@ pub fn flag_error(error: &clap::Error) -> Failure {
         _ => error.to_string().lines().next().unwrap_or_default().to_owned(),
     };
     let hint = crate::suggestion(Some(error));
-    Failure::new(
-        1,
-        format!(
-            "{text}\n{hint}See '{}'.",
-            crate::terminal::wording("weave --help", "weave launch --help")
-        ),
-    )
+    Failure::error(format!(
+        "{text}\n{hint}See '{}'.",
+        crate::terminal::wording("weave --help", "weave launch --help")
+    ))
 }

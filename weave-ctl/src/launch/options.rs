@@ -22,10 +22,7 @@ pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
 
 /// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
 pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
-    Failure::new(
-        1,
-        format!("{}{text}", crate::terminal::wording("FATA: ", "ERROR: ")),
-    )
+    Failure::error(format!("{}{text}", crate::terminal::wording("FATA: ", "ERROR: ")))
 }
 
 /// Checks the flags. Environment variables supply what is not given.
@@ -71,7 +68,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         ))
     })?;
     let mut paths = env.paths.clone();
-    weave_overlay::policy::pins::flow_capacity().map_err(|why| Failure::new(1, why))?;
+    weave_overlay::policy::pins::flow_capacity().map_err(Failure::error)?;
     if let Some(dir) = &args.data_dir {
         paths.data_dir = absolute(dir);
     }
@@ -162,7 +159,7 @@ fn from_env<T: FromStr>(
         (None, None) => Ok(default),
         (None, Some(text)) => {
             let value = text.parse().ok().filter(|v| is_valid(v));
-            value.ok_or_else(|| Failure::new(1, format!("invalid value \"{text}\" for {name}")))
+            value.ok_or_else(|| Failure::error(format!("invalid value \"{text}\" for {name}")))
         }
     }
 }

@@ -107,9 +107,7 @@ pub(super) fn checked(
     }
     let place = |text: String| match text.parse() {
         Ok(place) => Ok((text, place)),
-        Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => {
-            Err(Failure::new(1, error.to_string()))
-        }
+        Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => Err(Failure::error(error)),
         Err(error) => Err(fatal(error)),
     };
     let places: Vec<(String, ListenAddress)> = texts.into_iter().map(place).collect::<Result<_, _>>()?;
@@ -429,7 +427,7 @@ mod tests {
                 "When launching the proxy, unix sockets must be specified as an absolute path.",
             ),
         ] {
-            assert_eq!(options(line, "x", None, None).unwrap_err(), Failure::new(1, text));
+            assert_eq!(options(line, "x", None, None).unwrap_err(), Failure::error(text));
         }
         let error = options("--hostname-match (", "x", None, None).unwrap_err().text;
         assert!(

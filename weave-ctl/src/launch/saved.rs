@@ -107,7 +107,7 @@ pub(crate) fn is_saved_file(path: &Path) -> bool {
 }
 
 /// Returns the first copy that can be read; `None` if there is no copy.
-fn load(folders: &[PathBuf]) -> Result<Option<Values>, String> {
+fn load(folders: &[PathBuf]) -> Result<Option<Values>, Failure> {
     let mut result = Ok(None);
     for path in folders
         .iter()
@@ -117,10 +117,10 @@ fn load(folders: &[PathBuf]) -> Result<Option<Values>, String> {
         match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(values) => return Ok(Some(values)),
             Err(error) => {
-                result = Err(format!(
-                    "cannot read the options of the last launch from {}: {error}",
-                    path.display()
-                ))
+                let path = path.display();
+                result = Err(Failure::error(format!(
+                    "cannot read the options of the last launch from {path}: {error}"
+                )))
             }
         }
     }
@@ -168,12 +168,12 @@ pub(super) fn complete(args: &LaunchArgs, env: &Env) -> Result<Completed, Failur
     let is_configured = args.kubernetes || all.contains_key("--plugin-v2");
     let resumes = args.resume == Some(true) && !is_configured;
     let saved = match load(&folders(&env.paths, args.data_dir.as_deref())) {
-        Err(why) if resumes => {
+        Err(Failure { text: why, .. }) if resumes => {
             return Err(fatal(format!(
                 "{why}. Launch with all options and peers, without --resume."
             )));
         }
-        Err(why) => {
+        Err(Failure { text: why, .. }) => {
             notes.push(format!("WARNING: {why}"));
             None
         }
@@ -243,7 +243,7 @@ fn earlier_prefix(saved: Option<&Values>, bridge: &str) -> String {
 
 /// Returns the saved options; `None` if there are none.
 pub(crate) fn read(paths: &Paths) -> Result<Option<Values>, Failure> {
-    load(&folders(paths, None)).map_err(|why| Failure::new(1, why))
+    load(&folders(paths, None))
 }
 
 /// Replaces all copies of the saved options.

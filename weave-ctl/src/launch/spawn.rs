@@ -1,7 +1,7 @@
 //! Spawns the daemon process: directly, through the supervisor, or through systemd.
 
 use std::fs::{self, File};
-use std::io::{self, PipeWriter, Read as _, Seek as _, SeekFrom};
+use std::io::{self, PipeWriter};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -18,8 +18,6 @@ use crate::env::PASSWORD;
 use crate::restart::{self, DETACHED, ONCE, supervisor, systemd};
 use crate::{Failure, Paths, note};
 
-/// Maximum length of the log excerpt that is shown after a failed start, in bytes and in lines.
-const TAIL: u64 = 16 * 1024;
 const TAIL_LINES: usize = 20;
 
 /// Daemon that has been spawned and may not be ready yet.
@@ -138,7 +136,7 @@ fn parent(pid: i32) -> Option<i32> {
 }
 
 fn failed(what: &str, error: &io::Error) -> Failure {
-    Failure::new(1, format!("cannot {what}: {error}"))
+    Failure::error(format!("cannot {what}: {error}"))
 }
 
 /// Starts a command in a session of its own, with output to the log.
@@ -220,12 +218,7 @@ fn start_error(code: Option<u8>, lines: &str, location: &str) -> Failure {
 }
 
 fn tail(log: &Path) -> io::Result<String> {
-    let mut file = File::open(log)?;
-    let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(TAIL)))?;
-    let mut bytes = Vec::new();
-    file.take(TAIL).read_to_end(&mut bytes)?;
-    let text = String::from_utf8_lossy(&bytes);
+    let text = crate::logs::tail(log)?;
     let lines: Vec<&str> = text.lines().collect();
     let last = &lines[lines.len().saturating_sub(TAIL_LINES)..];
     Ok(last.iter().map(|line| format!("{line}\n")).collect())

@@ -79,7 +79,7 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
     // reads it from a pipe.
     if foreground && !detached && password::exposed(given_words) {
         let error = spawn::daemon_command(&options, given_words)?.exec();
-        return Err(Failure::new(1, format!("cannot start the daemon: {error}")));
+        return Err(Failure::error(format!("cannot start the daemon: {error}")));
     }
     if !no_password {
         password::keep(&mut options)?.map(note);
@@ -163,10 +163,10 @@ async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
             "weave is created, paused, or restarting; you can stop it with 'weave stop'.",
             "weave has crashed and is about to start again. 'weave logs' shows why; 'weave stop' ends the attempts.",
         );
-        return Err(Failure::new(1, text));
+        return Err(Failure::error(text));
     }
     if !options.http_addr.is_empty() && daemon_responds(client).await {
-        return Err(Failure::new(1, "Weave Net is already running"));
+        return Err(Failure::error("Weave Net is already running"));
     }
     Ok(())
 }
@@ -200,7 +200,7 @@ fn already_running() -> Failure {
 fn run_in_foreground(options: LaunchOptions, completed: Option<Completed>) -> Outcome {
     let lock = Lock::acquire(&options.paths.run_dir).map_err(|e| match e {
         LockError::Held(_) => already_running(),
-        LockError::File { .. } => Failure::new(1, e.to_string()),
+        LockError::File { .. } => Failure::error(e),
     })?;
     if let Some(completed) = completed {
         completed.save(&options);
@@ -212,7 +212,7 @@ fn run_in_foreground(options: LaunchOptions, completed: Option<Completed>) -> Ou
     let result = weave_daemon::run(options);
     // The lock must last until the process ends, because a thread may still have the database or a port open.
     std::mem::forget(lock);
-    result.map_err(|e| Failure::new(1, format!("FATA: {e:#}")))
+    result.map_err(|e| Failure::error(format!("FATA: {e:#}")))
 }
 
 /// Refuses a different bridge name while the bridge of the last launch still exists.
@@ -224,12 +224,9 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
     if Netlink::current().await?.find_link(&before).await?.is_none() {
         return Ok(());
     }
-    Err(Failure::new(
-        1,
-        format!(
-            "The containers of this host are attached to the bridge {before}, which the last launch used. Launch with --weave-bridge {before}, or run 'weave reset' first."
-        ),
-    ))
+    Err(Failure::error(format!(
+        "The containers of this host are attached to the bridge {before}, which the last launch used. Launch with --weave-bridge {before}, or run 'weave reset' first."
+    )))
 }
 
 /// Checks the allocation range for overlaps with the host's routes (cli.md 4.3, step 7).
@@ -266,13 +263,10 @@ pub(super) fn range_outcome(
 ) -> Outcome {
     match checked {
         Ok(()) => Ok(()),
-        Err(e @ NetError::NetworkOverlap { .. }) if is_default => Err(Failure::new(
-            1,
-            format!(
-                "{e}\nERROR: Default --ipalloc-range {range} overlaps with existing route on host.\n\
+        Err(e @ NetError::NetworkOverlap { .. }) if is_default => Err(Failure::error(format!(
+            "{e}\nERROR: Default --ipalloc-range {range} overlaps with existing route on host.\n\
                  You must pick another range and set it on all hosts."
-            ),
-        )),
+        ))),
         Err(NetError::NetworkOverlap { .. }) => {
             warn(&format!(
                 "WARNING: Specified --ipalloc-range {range} overlaps with existing route on host."

@@ -43,7 +43,7 @@ pub(crate) fn restart(args: &RestartArgs, context: &Context) -> Outcome {
         let text = format!(
             "'weave restart' restarts the daemon, and takes no arguments. For a container: docker restart {name}"
         );
-        return Err(Failure::new(1, text));
+        return Err(Failure::error(text));
     }
     let _lock = lock(context)?;
     Running::find(context)?.replace(context)?;
@@ -70,8 +70,8 @@ pub(crate) fn lock(context: &Context) -> Result<fs::File, Failure> {
         Ok(file)
     });
     locked.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => Failure::new(1, NOT_RUNNING),
-        _ => Failure::new(1, format!("cannot lock {}: {error}", path.display())),
+        io::ErrorKind::NotFound => Failure::error(NOT_RUNNING),
+        _ => Failure::error(format!("cannot lock {}: {error}", path.display())),
     })
 }
 
@@ -89,8 +89,7 @@ impl Running {
     /// # Errors
     /// If there is none, or only its parent can start it again.
     pub(crate) fn find(context: &Context) -> Result<Self, Failure> {
-        let pid =
-            stop::own_daemon(&context.env.paths.run_dir)?.ok_or_else(|| Failure::new(1, NOT_RUNNING))?;
+        let pid = stop::own_daemon(&context.env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         let variable = |text: &[u8]| {
             let mut parts = text
@@ -105,16 +104,14 @@ impl Running {
         if environment.iter().any(|(name, _)| name == DETACHED) {
             return match saved::read(&context.env.paths)? {
                 Some(_) => Ok(Self::Launched(environment)),
-                None => Err(Failure::new(
-                    1,
+                None => Err(Failure::error(
                     "the options of the daemon were not saved: run 'weave stop --keep-traffic', then 'weave launch' with its options",
                 )),
             };
         }
         match systemd::runs(pid) {
             true => Ok(Self::Service),
-            false => Err(Failure::new(
-                1,
+            false => Err(Failure::error(
                 "the daemon runs in the foreground of another program: restart it there",
             )),
         }
@@ -133,7 +130,7 @@ impl Running {
                         systemd::failure(LOG_LINES).1
                     )
                 };
-                systemd::restart().map_err(|error| Failure::new(1, failed(error)))
+                systemd::restart().map_err(|error| Failure::error(failed(error)))
             }
         }
     }
@@ -157,10 +154,10 @@ fn resume(environment: &[(OsString, OsString)]) -> Outcome {
         launch.stdout(Stdio::null()).status()
     });
     match status
-        .map_err(|error| Failure::new(1, format!("cannot start the daemon: {error}")))?
+        .map_err(|error| Failure::error(format!("cannot start the daemon: {error}")))?
         .code()
     {
         Some(0) => Ok(()),
-        _ => Err(Failure::new(1, "The restart has failed.")),
+        _ => Err(Failure::error("The restart has failed.")),
     }
 }

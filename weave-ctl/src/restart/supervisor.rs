@@ -58,7 +58,7 @@ pub(super) fn end(run_dir: &Path) {
 /// `launch` waits for the daemon; a daemon that ends during this time is not restarted.
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     SUPERVISOR.set_process_name();
-    let failed = |error: io::Error| Failure::new(1, format!("{COMMAND}: {error}"));
+    let failed = |error: io::Error| Failure::error(format!("{COMMAND}: {error}"));
     // If two launches run at the same time, the other supervisor may exist already: this daemon will then find the
     // lock held.
     if !is_running(&paths.run_dir) {

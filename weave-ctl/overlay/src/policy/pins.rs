@@ -39,18 +39,21 @@ pub fn is_enabled(bpf_dir: &Path) -> bool {
     })
 }
 
+/// Error: the value of `WEAVE_POLICY_FLOWS` is out of range, or no number.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid value {0:?} of WEAVE_POLICY_FLOWS: give a number from 16 to 4000000")]
+pub struct InvalidFlows(String);
+
 /// Returns the number of flows that are tracked for each container and direction: `WEAVE_POLICY_FLOWS`, or the default.
 ///
 /// # Errors
 /// The text for an invalid value.
-pub fn flow_capacity() -> Result<u32, String> {
+pub fn flow_capacity() -> Result<u32, InvalidFlows> {
     let Ok(text) = std::env::var("WEAVE_POLICY_FLOWS") else {
         return Ok(DEFAULT_FLOWS);
     };
     let size = text.parse().ok().filter(|size| (16..=4_000_000).contains(size));
-    size.ok_or_else(|| {
-        format!("invalid value {text:?} of WEAVE_POLICY_FLOWS: give a number from 16 to 4000000")
-    })
+    size.ok_or(InvalidFlows(text))
 }
 
 /// Makes a loader use the pinned maps, and pin those that it creates.
