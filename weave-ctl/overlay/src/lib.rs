@@ -2,6 +2,8 @@
 //! userspace). [`weave_paths`] chooses between the two.
 
 pub mod backend;
+#[cfg(test)]
+mod decision_tests;
 pub mod fastdp;
 pub mod ovs;
 pub mod policy;

@@ -281,3 +281,53 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_rules_decide_by_the_table() {
+    use crate::decision_tests::{self as table, Fate, Origin};
+    let mut rules = rules::Rules {
+        own_id: table::OWN.into(),
+        tables: table::tables(),
+        interfaces: table::CONTAINERS.into(),
+        ..Default::default()
+    };
+    table::check(|origin, macs| {
+        let ingress = match origin {
+            Origin::Container => Ingress::Bridge,
+            Origin::Neighbour(via, src, dst) => Ingress::Vxlan(Outer {
+                port: table::PORT,
+                remote: table::address(via).into(),
+                local: table::address(table::OWN).into(),
+                peers: Peers {
+                    dst: dst.into(),
+                    src: src.into(),
+                },
+                ttl: 64,
+                decrypted: false,
+            }),
+        };
+        let decision = rules.decide(&rules.widen(Key {
+            ingress,
+            macs: Some(macs),
+            ..Key::default()
+        }));
+        if let Some((mac, peer)) = decision.source {
+            rules.macs.insert(
+                mac,
+                rules::Location {
+                    peer,
+                    last_seen: Now::ZERO,
+                },
+            );
+        }
+        match &decision.tunnels[..] {
+            // The bridge delivers between local containers, and the datapath gets only a copy.
+            _ if decision.verdict == "drop_local_destination" => Fate::Local,
+            _ if decision.is_drop() => Fate::Dropped,
+            [_, ..] if decision.is_flood() => Fate::Flooded,
+            [only] => Fate::Sent(only.via as u8, only.peers.src as u8, only.peers.dst as u8),
+            [] if decision.to_bridge => Fate::Local,
+            _ => panic!("{decision:?}"),
+        }
+    });
+}

@@ -606,7 +606,7 @@ fn datagram(src_mac: u8, dst_mac: u8, text: &str) -> Vec<u8> {
 
 /// Opens a packet socket on an interface. `all`: the socket also receives incoming frames, with their VLAN
 /// tags.
-fn packet_socket(dev: &str, all: bool) -> OwnedFd {
+pub(crate) fn packet_socket(dev: &str, all: bool) -> OwnedFd {
     let protocol = if all { libc::ETH_P_ALL as u16 } else { 0 };
     let index = nix::net::if_::if_nametoindex(dev).unwrap();
     let address = libc::sockaddr_ll {

@@ -15,7 +15,7 @@ mod coalesce;
 pub mod counters;
 pub mod engine;
 #[cfg(test)]
-mod engine_tests;
+pub(crate) mod engine_tests;
 pub(crate) mod fragment;
 mod frame_sender;
 #[doc(hidden)]
