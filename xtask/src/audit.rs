@@ -36,6 +36,7 @@ pub fn run() -> Result<()> {
         // One file of settings serves both workspaces, so each leaves some of them unused.
         command.args([
             "--allow=license-not-encountered",
+            "--allow=license-exception-not-encountered",
             "--allow=unmatched-skip",
             "--allow=unnecessary-skip",
         ]);

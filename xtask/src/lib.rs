@@ -7,6 +7,7 @@ mod cnitool;
 mod cross;
 pub mod dist;
 pub mod ebpf;
+pub mod fuzz;
 pub mod setup;
 pub mod setup_kubernetes;
 pub mod shell;

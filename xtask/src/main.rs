@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 use xtask::shell::heading;
 use xtask::vm::{self, Arch, Kernel};
-use xtask::{audit, build, dist, setup, setup_kubernetes, test};
+use xtask::{audit, build, dist, fuzz, setup, setup_kubernetes, test};
 
 /// Commands of the program `xtask-lab`, which defines their options.
 const IN_LAB: &str = "\
@@ -83,6 +83,8 @@ enum Task {
     Dist(dist::Arguments),
     /// Check the licences and versions of all crates, and the workflow of the hosted CI
     Audit,
+    /// Feed the decoders of all input from others with changed inputs, guided by coverage
+    Fuzz(fuzz::Arguments),
     /// Build a release and install it
     Install {
         /// Directory for bin, lib and share
@@ -117,6 +119,7 @@ fn main() -> ExitCode {
             commands,
         } => vm::run(kernel, arch, &commands),
         Task::Dist(arguments) => dist::run(&arguments),
+        Task::Fuzz(arguments) => fuzz::run(&arguments),
         Task::Audit => audit::run(),
         Task::Install { prefix } => dist::install(&prefix),
         Task::InLab(args) => in_lab(&args),

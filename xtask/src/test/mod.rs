@@ -63,8 +63,7 @@ impl Results {
     fn run_all(&mut self, is_complete: bool) {
         self.check("Format", || {
             check_format(None)?;
-            check_format(Some("weave-ebpf"))?;
-            check_format(Some("tests/fuzz"))
+            check_format(Some("weave-ebpf"))
         });
         let ready = self.check("Setup", || {
             setup::run(setup::Detail::Changes)?;
