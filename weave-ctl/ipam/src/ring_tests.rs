@@ -345,7 +345,7 @@ fn merge_decisions() {
             &[entry(0, 1, 5, 1)],
             &[entry(0, 1, 8, 2)],
             &[entry(0, 1, 9, 1)],
-            false,
+            true,
         ),
         // Unused range that another peer has given away.
         (

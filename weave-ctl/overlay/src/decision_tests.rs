@@ -253,6 +253,13 @@ fn check_bpf(with_shortcut: bool) {
             2 => Dropped,
             7 if out.len() == inner.len() + OUTER => Sent(out[33], out[48], out[47] >> 4),
             7 => Local,
+            // The bridge knows no other port for a remote address than the VXLAN device.
+            _ if matches!(origin, Container) => {
+                let unroutable = || maps.counters().unwrap().drop_no_route;
+                let before = unroutable();
+                pass(Hook::VxlanOut, &inner);
+                if unroutable() == before { Flooded } else { Dropped }
+            }
             // The bridge floods what the programs leave to it.
             _ => Flooded,
         }
