@@ -40,7 +40,7 @@ exec runc "$@"
 /// (/run/docker/plugins), and for what managed plugins mount from the host.
 const INIT: &str = r#"
 mkdir -p /run/containerd /run/docker "$1/plugins" "$1/lib"
-mount --make-rprivate / && mount -t tmpfs tmpfs /run/containerd && mount -t tmpfs tmpfs /run/docker &&
+mount --make-rslave / && mount -t tmpfs tmpfs /run/containerd && mount -t tmpfs tmpfs /run/docker &&
     mkdir /run/docker/plugins && mount --bind "$1/plugins" /run/docker/plugins && mount --bind "$1/lib" /var/lib &&
     mount -t bpf bpf /sys/fs/bpf && hostname "$2" || exit 1
 sleep infinity & : > "$1/ready"
@@ -163,7 +163,7 @@ impl<'a> Engine<'a> {
         fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755))?;
         let text = folder.display().to_string();
         #[rustfmt::skip]
-        let init = host.spawn(&["unshare", "--mount", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc",
+        let init = host.spawn(&["unshare", "--mount", "--propagation=slave", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc",
                                 "sh", "-c", INIT, "sh", &text, &host.name()])?;
         let ready = wait_for("the namespaces of the engine", LIMIT, || {
             Ok(folder.join("ready").exists().then_some(()))

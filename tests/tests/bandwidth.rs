@@ -9,7 +9,6 @@ use weave_overlay::fastdp::table::Hash;
 use weave_tests::endpoints::Endpoint;
 use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::proxied::World;
 use weave_tests::runtime::{self, Runtime};
 use weave_tests::traffic::bulk_tcp;
 
@@ -230,45 +229,5 @@ fn cni_sets_a_limit_for_each_direction() {
         wait_limited(host, 2)?;
         assert_limited(host, &other, &receiver)?;
         assert_limited(host, &sender, &other)
-    });
-}
-
-#[test]
-fn docker_labels_set_limits() {
-    Plan::mesh(1).test("ratelabel", |lab: &Lab| {
-        let world = World::start(lab.host(1)?)?;
-        world.launch(&[])?;
-        let engine = &world.engine;
-        let shows = |name, end| wait_ps(|| engine.weave(&["ps", name])?.ok(), end);
-
-        // Labels apply to a container that is started through the API proxy.
-        world.run_detached(
-            "proxied",
-            &["--label=weave.rate=5mbit", "--label=weave.burst=1mb"],
-        )?;
-        shows("proxied", " rate=5mbit burst=1mb")?;
-
-        // Labels apply to a container on the network of the Docker plugin.
-        wait_for("the Docker network", LIMIT, || {
-            engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
-        })?;
-        engine.run_with(
-            "box",
-            &["--name=via-plugin", "--network=weave", "--label=weave.rate=6mbit"],
-        )?;
-        shows("via-plugin", " rate=6mbit")?;
-
-        // Labels apply to a container that is attached by `weave attach`.
-        engine.run_with(
-            "box",
-            &["--name=manual", "--network=none", "--label=weave.rate=7mbit"],
-        )?;
-        engine.attach("manual")?;
-        shows("manual", " rate=7mbit")?;
-
-        // `--rate` overrides the label, also after a restart of the container.
-        engine.weave(&["attach", "--rate=9mbit", "manual"])?.ok()?;
-        engine.docker(&["restart", "-t", "0", "manual"])?.ok()?;
-        shows("manual", " rate=9mbit")
     });
 }

@@ -346,7 +346,10 @@ fn garbage_is_collected_in_its_own_network_only() {
         // Without a list of valid attachments, GC releases only containers whose interface has vanished. `keep`, `lost`
         // and `other` remain.
         let (vanished, _) = runtime.attached("vanished")?;
-        vanished.exec(&["ip", "link", "delete", "eth0"])?.ok()?;
+        netns::destroy(vanished.netns())?;
+        wait_for("the interface to vanish", LIMIT, || {
+            Ok((runtime.ports()? == 4).then_some(()))
+        })?;
         collect(&config("1.1.0"))?.ok()?;
         ensure!(runtime.attachments()? == 3);
 
@@ -379,51 +382,6 @@ fn garbage_is_collected_in_its_own_network_only() {
         ))?
         .ok()?;
         ensure!(runtime.attachments()? == 1);
-        Ok(())
-    });
-}
-
-/// Replays the calls that netavark, podman's network back end, makes to a plugin.
-#[test]
-fn netavark_attaches_containers_with_the_same_plugin() {
-    Plan::mesh(1).test("cni-netavark", |lab: &Lab| {
-        let host = lab.host(1)?;
-        host.launch(&[])?;
-        let runtime = Runtime::new(host)?;
-        let container = host.container("c")?;
-        let netns = format!("/run/netns/{}", container.netns());
-        let input = json!({
-            "container_id": "752947ff",
-            "container_name": "c",
-            "port_mappings": null,
-            "network": {
-                "name": "example",
-                "driver": "weave",
-                "internal": false,
-                "subnets": [{"subnet": "10.33.0.0/16", "gateway": "10.33.0.99"}],
-            },
-            "network_options": {"interface_name": "eth0", "static_ips": ["10.33.0.50"], "static_mac": null},
-        });
-
-        // `create` turns off podman's own address allocation.
-        let network = runtime.netavark(&["create"], &input["network"])?.ok()?;
-        ensure!(
-            network["name"] == "example" && network["ipam_options"]["driver"] == "none",
-            "{network}"
-        );
-
-        // `setup` attaches the container with the requested address.
-        let status = runtime.netavark(&["setup", &netns], &input)?.ok()?;
-        let subnet = &status["interfaces"]["eth0"]["subnets"][0];
-        ensure!(subnet["ipnet"] == "10.33.0.50/16", "{status}");
-        let gateway: Ipv4Addr = subnet["gateway"].as_str().context("no gateway")?.parse()?;
-        container.wait_ping(gateway)?;
-
-        // `teardown` removes the interface, and may be repeated.
-        for _ in 0..2 {
-            runtime.netavark(&["teardown", &netns], &input)?.ok()?;
-        }
-        ensure!(runtime.ports()? == 0, "the interface is still there");
         Ok(())
     });
 }

@@ -2,52 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
-
-#[test]
-fn docker_containers_can_be_attached() {
-    Plan::mesh(2).test("docker", |lab: &Lab| {
-        let engine = Engine::start(lab.host(1)?)?;
-        lab.launch_all(&[])?;
-        let (other, other_address) = lab.host(2)?.attached("other")?;
-
-        // A container can be attached by name or by ID, and communicates with another host.
-        let id = engine.run("web", "none")?;
-        let address = engine.attach("web")?;
-        ensure!(
-            engine.attach(&id)? == address,
-            "attach by ID returned another address"
-        );
-        other.wait_ping(address)?;
-        engine.wait_ping("web", other_address)?;
-
-        // `ps` prints the short ID, or the name that was given.
-        let short = id.get(..12).context("docker run printed no ID")?;
-        let all = engine.weave(&["ps"])?.ok()?;
-        ensure!(
-            all.lines()
-                .any(|line| line.starts_with(&format!("{short} "))
-                    && line.contains(&format!(" {address}/12 "))),
-            "ps printed {all:?}"
-        );
-        let one = engine.weave(&["ps", "web"])?.ok()?;
-        ensure!(
-            one.starts_with("web ") && one.lines().count() == 1,
-            "ps web printed {one:?}"
-        );
-
-        // `detach` prints the address and disconnects the container.
-        let detached = engine.weave(&["detach", "web"])?.ok()?;
-        ensure!(
-            detached.trim() == address.to_string(),
-            "detach printed {detached:?}"
-        );
-        other.no_ping(address)
-    });
-}
 
 #[test]
 fn attach_refuses_docker_containers_with_a_clear_error() {

@@ -348,7 +348,9 @@ fn expose_names_a_missing_program() {
             .env("PATH", "/nowhere")
             .args(["launch", "--name", &host.peer_name()]);
         weave_tests::process::run(&mut command, Duration::from_secs(120))?.ok()?;
-        let message = host.weave(&["expose"])?.fails_with(1)?;
+        let message = host
+            .weave(&["expose", "net:default", "10.33.0.1/24", "-h", "host.weave.local"])?
+            .fails_with(1)?;
         ensure!(
             message.contains("unable to expose: the program nft is missing") && message.contains("nftables"),
             "{message}"
@@ -358,6 +360,8 @@ fn expose_names_a_missing_program() {
             !ps.contains('/'),
             "an address is exposed although the command failed: {ps}"
         );
+        let left = host.page("/ip")? + &host.weave(&["status", "dns"])?.ok()?;
+        ensure!(!left.contains("10.3"), "{left}");
         Ok(())
     });
 }

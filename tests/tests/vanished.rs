@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::load::{self, CONTROL};
 use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::runtime::Runtime;
 
 /// Time limit that exceeds the 30 s for which the daemon keeps addresses of vanished containers.
 const RELEASE_LIMIT: Duration = Duration::from_secs(90);
@@ -37,7 +38,7 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         let (away, _) = host.attached("away")?;
         let (stays, _) = host.attached("stays")?;
         // This network namespace loses its name, but a process keeps the namespace and its interface.
-        let (hidden, used) = host.attached("hidden")?;
+        let (hidden, _) = host.attached("hidden")?;
         let sleeper = hidden.spawn(&["sleep", "600"])?;
         netns::ip(&["netns", "del", hidden.netns()])?;
 
@@ -46,19 +47,18 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         host.weave(&["dns-add", &first.id(), "-h", "first.weave.local"])?
             .ok()?;
         netns::destroy(first.netns())?;
-        // The command waits 5 s for the kernel to remove the interface, which may take longer on a busy machine.
-        wait_for("the interface to be removed", LIMIT, || {
-            let output = host.weave(&["dns-remove", &first.id()])?;
-            Ok((!output.stderr.contains("a process still uses")).then_some(output))
-        })?
-        .ok()?;
+        host.weave(&["dns-remove", &first.id()])?.ok()?;
         ensure!(host.weave(&["dns-lookup", "first"])?.ok()?.trim().is_empty());
         ensure!(host.detach(&first, &[])? == [address]);
         wait_free(host, &[&first.id()])?;
 
-        // `detach` refuses to release an address that the unnamed namespace still uses.
-        let refused = host.weave(&["detach", &hidden.id()])?.fails_with(1)?;
-        ensure!(refused.contains(&used.to_string()), "{refused}");
+        // `detach` takes the interface away from a namespace that has lost its name.
+        let (nameless, address) = host.attached("nameless")?;
+        let holder = nameless.spawn(&["sleep", "600"])?;
+        netns::ip(&["netns", "del", nameless.netns()])?;
+        ensure!(host.detach(&nameless, &[])? == [address]);
+        ensure!(!host.weave(&["ps"])?.ok()?.contains(&format!(" {address}/")));
+        drop(holder);
 
         // `detach` also accepts the ID of a process that has ended, whose network namespace never had a name.
         let process = host.spawn(&["unshare", "--net", "sleep", "600"])?;
@@ -91,18 +91,11 @@ fn addresses_and_names_of_vanished_containers_are_released() {
             load::request(CONTROL.parse()?, "POST", &format!("/ip/{interrupted}"), LIMIT)
         })?;
 
-        // Simulate an `attach` that was killed while the container continues to run: the parameter `attaching` names a
-        // process that no longer exists.
-        let without_interface = host.container("unplugged")?;
-        let gone = host.spawn(&["true"])?;
-        let path = format!("/ip/{}?attaching={}", without_interface.id(), gone.pid());
-        drop(gone);
-        netns::inside(host.netns(), || {
-            load::request(CONTROL.parse()?, "POST", &path, LIMIT)
-        })?;
+        // A runtime has lost a pod without DEL.
+        let (pod, _) = Runtime::new(host)?.attached("pod")?;
+        netns::destroy(pod.netns())?;
 
-        // An address requested without `attaching` stays allocated while its container exists, even without an
-        // interface.
+        // An address requested through the API stays allocated while its container exists, even without an interface.
         let held = host.container("held")?;
         let path = format!("/ip/{}", held.id());
         netns::inside(host.netns(), || {
@@ -111,7 +104,12 @@ fn addresses_and_names_of_vanished_containers_are_released() {
 
         wait_free(
             host,
-            &[&away.id(), &second.id(), interrupted, &without_interface.id()],
+            &[
+                &away.id(),
+                &second.id(),
+                interrupted,
+                &format!("cni:weave:{}:eth0", pod.netns()),
+            ],
         )?;
         ensure!(host.weave(&["dns-lookup", "second"])?.ok()?.trim().is_empty());
 

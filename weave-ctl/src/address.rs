@@ -2,39 +2,31 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use weave_endpoints::Wanted;
 use weave_types::address::{self, Cidr, IpNetwork};
 
 use super::Failure;
 
-/// Address argument of a command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AddressArg {
-    /// A given address with its prefix length.
-    Plain(IpNetwork),
-    /// Any free address in this subnet; `None` stands for the default subnet.
-    Net(Option<Cidr>),
-}
-
 /// Splits the arguments into the leading addresses and the rest. If there is no address, the result is one
 /// request for a free address in the default subnet.
-pub fn leading(args: &[String]) -> Result<(Vec<AddressArg>, &[String]), Failure> {
+pub fn leading(args: &[String]) -> Result<(Vec<Wanted>, &[String]), Failure> {
     let count = args.iter().take_while(|a| is_address(a)).count();
     let (addresses, rest) = args.split_at(count);
     if addresses.is_empty() {
-        return Ok((vec![AddressArg::Net(None)], rest));
+        return Ok((vec![Wanted::Any(None)], rest));
     }
-    let addresses: Result<Vec<AddressArg>, Failure> = addresses.iter().map(|a| parse(a)).collect();
+    let addresses: Result<Vec<Wanted>, Failure> = addresses.iter().map(|a| parse(a)).collect();
     Ok((addresses?, rest))
 }
 
-fn parse(text: &str) -> Result<AddressArg, Failure> {
+fn parse(text: &str) -> Result<Wanted, Failure> {
     let bad = Failure::error;
     match text.strip_prefix("net:") {
-        Some("default") => Ok(AddressArg::Net(None)),
-        Some(subnet) => Ok(AddressArg::Net(Some(Cidr::parse_subnet(subnet).map_err(bad)?))),
+        Some("default") => Ok(Wanted::Any(None)),
+        Some(subnet) => Ok(Wanted::Any(Some(Cidr::parse_subnet(subnet).map_err(bad)?))),
         None => {
             let given = address::parse(text.strip_prefix("ip:").unwrap_or(text));
-            Ok(AddressArg::Plain(given.map_err(bad)?))
+            Ok(Wanted::Exact(given.map_err(bad)?))
         }
     }
 }
@@ -88,11 +80,11 @@ mod tests {
 
     #[test]
     fn leading_arguments() {
-        let plain = |t: &str| AddressArg::Plain(t.parse().unwrap());
-        let net = |t: &str| AddressArg::Net(Some(t.parse().unwrap()));
+        let plain = |t: &str| Wanted::Exact(t.parse().unwrap());
+        let net = |t: &str| Wanted::Any(Some(t.parse().unwrap()));
         for (args, addresses, left) in [
-            ("c", vec![AddressArg::Net(None)], "c"),
-            ("net:default c", vec![AddressArg::Net(None)], "c"),
+            ("c", vec![Wanted::Any(None)], "c"),
+            ("net:default c", vec![Wanted::Any(None)], "c"),
             (
                 "10.0.0.1/8 ip:10.0.0.2/8 c",
                 vec![plain("10.0.0.1/8"), plain("10.0.0.2/8")],
@@ -108,10 +100,10 @@ mod tests {
                 vec![plain("fd00:1::5/64"), plain("::1/128")],
                 "c",
             ),
-            ("c 10.0.0.1/8", vec![AddressArg::Net(None)], "c 10.0.0.1/8"),
-            ("10.0.0.1 c", vec![AddressArg::Net(None)], "10.0.0.1 c"),
-            ("ip:default c", vec![AddressArg::Net(None)], "ip:default c"),
-            ("netns:x", vec![AddressArg::Net(None)], "netns:x"),
+            ("c 10.0.0.1/8", vec![Wanted::Any(None)], "c 10.0.0.1/8"),
+            ("10.0.0.1 c", vec![Wanted::Any(None)], "10.0.0.1 c"),
+            ("ip:default c", vec![Wanted::Any(None)], "ip:default c"),
+            ("netns:x", vec![Wanted::Any(None)], "netns:x"),
         ] {
             let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
             let (found, rest) = leading(&args).unwrap();

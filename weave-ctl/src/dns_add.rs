@@ -2,13 +2,11 @@
 
 use std::net::IpAddr;
 
-use weave_docker::container;
-use weave_net::{NetError, Netlink, ipv6, ps};
+use weave_endpoints::Record;
+use weave_net::NetError;
 
-use super::client::DISABLED;
-use super::missing_container::MissingContainer;
 use super::names::Names;
-use super::{Context, Failure, Outcome, need_root};
+use super::{Context, Failure, Outcome, container, need_root};
 
 /// Owner of names that belong to no container.
 const EXTERN: &str = "weave:extern";
@@ -90,52 +88,69 @@ fn is_address(text: &str) -> bool {
     text.split('.').count() == 4 && text.split('.').all(group) || text.parse::<IpAddr>().is_ok()
 }
 
-/// Owner and addresses of the names to add or remove.
-struct Target {
-    names: Names,
-    addresses: Vec<IpAddr>,
-    /// Host name of the container, if it has a domain.
-    fqdn: Option<String>,
-}
-
-/// Resolves the arguments. Returns `None` if WeaveDNS is off, in which case there is nothing to do.
-async fn target(args: &NameArgs<'_>, context: &Context) -> Result<Option<Target>, Failure> {
+/// Returns the owners of names with their addresses: the given ones, or else those of the container's interfaces. `None`
+/// stands for all addresses of a container that has ended, which only `dns-remove` accepts (`may_have_ended`). Also
+/// returns the container's host name, if that has a domain.
+async fn owners(
+    args: &NameArgs<'_>,
+    may_have_ended: bool,
+    context: &Context,
+) -> Result<(Vec<(Names, Option<IpAddr>)>, Option<String>), Failure> {
     need_root()?;
-    let dns = context.env.client().call("GET", "/domain", &[]).await;
-    let container = match args.container {
-        None => None,
-        Some(text) => Some(
-            container::resolve(text)
-                .await
-                .map_err(|error| container_error(text, error))?,
-        ),
+    let given = |owner: &str, in_docker| {
+        Vec::from_iter(
+            args.addresses
+                .iter()
+                .map(|ip| (Names::new(context, owner, in_docker), Some(*ip))),
+        )
     };
-    match dns {
-        Err(failure) if failure.code == DISABLED => return Ok(None),
-        other => other?,
+    let Some(text) = args.container else {
+        return Ok((given(EXTERN, false), None));
     };
-    let Some(container) = container else {
-        return Ok(Some(Target {
-            names: Names::for_owner(context, EXTERN),
-            addresses: args.addresses.clone(),
-            fqdn: None,
+    let client = context.env.client();
+    let running = match container::find(text, context).await? {
+        Ok(running) => running,
+        Err(error) if may_have_ended => {
+            let records: Vec<Record> = container::request(&client, "find", &container::named(text)).await?;
+            let unattached = text
+                .strip_prefix("netns:")
+                .map(weave_net::container::netns_id_text);
+            let owner = records
+                .into_iter()
+                .map(|record| record.owner)
+                .next()
+                .or(unattached);
+            let owner = owner.ok_or_else(|| container_error(text, error))?;
+            let all = args
+                .addresses
+                .is_empty()
+                .then(|| (Names::for_owner(context, &owner), None));
+            return Ok((given(&owner, false).into_iter().chain(all).collect(), None));
+        }
+        Err(error) => return Err(container_error(text, error)),
+    };
+    let records: Vec<Record> = container::request(&client, "find", &running.target().await?).await?;
+    let (in_docker, fqdn) = (
+        running.docker.is_some(),
+        running.docker.as_ref().and_then(|docker| docker.fqdn()),
+    );
+    // Docker's plugin learns the container of an interface only after its start.
+    let owner = |record: Option<&Record>| {
+        record
+            .map(|record| record.owner.clone())
+            .filter(|owner| !owner.is_empty())
+            .unwrap_or(running.opened.id.clone())
+    };
+    let mut all = given(&owner(records.first()), in_docker);
+    for record in records.iter().filter(|_| args.addresses.is_empty()) {
+        all.extend(record.addresses.iter().map(|own| {
+            (
+                Names::new(context, &owner(Some(record)), in_docker),
+                Some(own.cidr.ip()),
+            )
         }));
-    };
-    let mut addresses = args.addresses.clone();
-    if addresses.is_empty() {
-        let nl = Netlink::current().await?;
-        let interfaces = ps::attached(&nl, &context.env.bridge, &container.ns).await?;
-        // A name for an IPv4 address also resolves to the IPv6 address derived from it.
-        let range = ipv6::range(&nl, &context.env.bridge).await;
-        let all = interfaces.iter().flat_map(|interface| interface.addresses());
-        let given = ipv6::without_implied(range, all.collect());
-        addresses.extend(given.map(|address| address.ip()));
     }
-    Ok(Some(Target {
-        names: Names::for_container(context, &container),
-        addresses,
-        fqdn: container.docker.as_ref().and_then(|d| d.fqdn()),
-    }))
+    Ok((all, fqdn))
 }
 
 /// Error about a container that cannot be used, with the texts of cli.md 1.2.
@@ -157,12 +172,10 @@ fn container_error(text: &str, error: NetError) -> Failure {
 
 pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
     let args = args.raw.parse()?;
-    let Some(target) = target(&args, context).await? else {
-        return Ok(());
-    };
-    if let Some(name) = args.name.or(target.fqdn.as_deref()) {
-        for address in target.addresses {
-            target.names.add(address, name).await?;
+    let (owners, fqdn) = owners(&args, false, context).await?;
+    for (names, address) in owners {
+        if let Some((address, name)) = address.zip(args.name.or(fqdn.as_deref())) {
+            names.add(address, name).await?;
         }
     }
     Ok(())
@@ -170,19 +183,8 @@ pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
 
 pub(super) async fn dns_remove(args: DnsRemoveArgs, context: &Context) -> Outcome {
     let args = args.raw.parse()?;
-    if let Some(text) = args.container
-        && let Err(error) = container::resolve(text).await
-    {
-        need_root()?;
-        let Some(missing) = MissingContainer::find(context, text, &error).await? else {
-            return Err(container_error(text, error));
-        };
-        return missing.remove_names(context, &args.addresses, args.name).await;
-    }
-    if let Some(target) = target(&args, context).await? {
-        for address in target.addresses {
-            target.names.remove(Some(address), args.name).await?;
-        }
+    for (names, address) in owners(&args, true, context).await?.0 {
+        names.remove(address, args.name).await?;
     }
     Ok(())
 }

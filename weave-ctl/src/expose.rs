@@ -1,5 +1,6 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
+use weave_endpoints::Wanted;
 use weave_net::expose::OWNER;
 use weave_net::gateway::Use;
 use weave_net::{NetError, Netlink, expose as exposed_addresses};
@@ -49,7 +50,7 @@ pub(crate) struct HideArgs {
 }
 
 /// Parses the arguments, all of which must be addresses.
-fn addresses(args: &[String]) -> Result<Vec<address::AddressArg>, super::Failure> {
+fn addresses(args: &[String]) -> Result<Vec<Wanted>, super::Failure> {
     match address::leading(args)? {
         (addresses, []) => Ok(addresses),
         (_, rest @ [left, ..]) => Err(address::unexpected_arguments(
@@ -60,7 +61,7 @@ fn addresses(args: &[String]) -> Result<Vec<address::AddressArg>, super::Failure
 }
 
 fn owner(context: &Context) -> Owner {
-    Owner::new(context.env.client(), OWNER, false)
+    Owner::new(context.env.client(), OWNER)
 }
 
 pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
@@ -68,32 +69,52 @@ pub(super) async fn expose(args: ExposeArgs, context: &Context) -> Outcome {
     need_root()?;
     let options = args.without_masquerade.then_some(("skipNAT", "true"));
     let options = options.or(args.for_services.then_some(("use", Use::Service.name())));
-    let addrs = add(wanted, options.as_slice(), context).await?;
-    if let Some(name) = &args.name {
-        for cidr in &addrs {
-            Names::for_owner(context, OWNER).add(cidr.ip(), name).await?;
-        }
-    }
+    let addrs = add(&wanted, options.as_slice(), args.name.as_deref(), context).await?;
     out(&address::line(&addrs));
     Ok(())
 }
 
-/// Gives the bridge the wanted addresses, and returns them. `options` are those of `POST /expose`.
+/// Gives the bridge the wanted addresses with a name, and returns them. `options` are those of `POST /expose`. After a
+/// failure, everything is as before.
 pub(super) async fn add(
-    wanted: Vec<address::AddressArg>,
+    wanted: &[Wanted],
     options: &[(&str, &str)],
+    name: Option<&str>,
     context: &Context,
 ) -> Result<Vec<IpNetwork>, super::Failure> {
-    let nl = Netlink::current().await?;
-    let addrs = owner(context).take(wanted, &nl, &context.env.bridge).await?;
-    for cidr in &addrs {
-        context
-            .env
-            .client()
-            .call("POST", &format!("/expose/{cidr}"), options)
-            .await?;
+    if wanted.is_empty() {
+        return Ok(Vec::new());
     }
-    Ok(addrs)
+    let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
+    let exposed = client.report().await?.host_addresses;
+    let expose = async |addrs: Vec<IpNetwork>| {
+        let done = async {
+            for (cidr, name) in addrs.iter().filter_map(|cidr| Some((cidr, name?))) {
+                names.add(cidr.ip(), name).await?;
+            }
+            client.call("POST", &path(&addrs), options).await
+        };
+        let done = done.await;
+        // An address that was exposed before may have had the name.
+        let new = addrs
+            .iter()
+            .filter(|cidr| exposed.iter().all(|one| one.address != cidr.to_string()));
+        for cidr in new.filter(|_| done.is_err() && name.is_some()) {
+            super::names::warn(names.remove(Some(cidr.ip()), name).await);
+        }
+        done.map(|_| addrs)
+    };
+    owner(context).take(wanted, &context.env.bridge, expose).await
+}
+
+/// Returns the path of a request that changes all of these addresses, or none.
+fn path(addrs: &[IpNetwork]) -> String {
+    let mut texts = addrs.iter().map(ToString::to_string);
+    format!(
+        "/expose/{}?with={}",
+        texts.next().unwrap_or_default(),
+        Vec::from_iter(texts).join("+")
+    )
 }
 
 pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
@@ -103,11 +124,11 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
     let mut addrs: Vec<IpNetwork> = Vec::new();
     for address in wanted {
         match address {
-            address::AddressArg::Net(subnet) => {
+            Wanted::Any(subnet) => {
                 let owned = owner.lookup(subnet).await?;
                 addrs.extend(owned.into_iter().map(IpNetwork::from));
             }
-            address::AddressArg::Plain(cidr) => addrs.push(cidr),
+            Wanted::Exact(cidr) => addrs.push(cidr),
         }
     }
     // The report only improves a message.
@@ -152,25 +173,19 @@ pub(super) async fn remove(
         .find_link(&context.env.bridge)
         .await?
         .ok_or(NetError::NotAttached)?;
-    let exposed = exposed_addresses::addresses(&nl, &bridge).await?;
+    let mut exposed = exposed_addresses::addresses(&nl, &bridge).await?;
     let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
     let query = purpose
-        .map(|purpose| format!("?use={}", purpose.name()))
+        .map(|purpose| format!("&use={}", purpose.name()))
         .unwrap_or_default();
-    let mut kept = Vec::new();
+    // An address is removed with its prefix length on the bridge, whatever the argument says.
+    exposed.retain(|found| addrs.iter().any(|cidr| cidr.ip() == found.ip()));
+    if !exposed.is_empty() {
+        client.call("DELETE", &(path(&exposed) + &query), &[]).await?;
+    }
+    let (left, mut kept) = (exposed_addresses::addresses(&nl, &bridge).await?, Vec::new());
     for cidr in addrs {
-        // The address is removed with its prefix length on the bridge, whatever the argument says.
-        let is_same = |found: &&IpNetwork| found.ip() == cidr.ip();
-        for found in exposed.iter().filter(is_same) {
-            client
-                .call("DELETE", &format!("/expose/{found}{query}"), &[])
-                .await?;
-        }
-        if exposed_addresses::addresses(&nl, &bridge)
-            .await?
-            .iter()
-            .any(|found| is_same(&found))
-        {
+        if left.iter().any(|found| found.ip() == cidr.ip()) {
             kept.push(*cidr);
             continue;
         }

@@ -60,6 +60,12 @@ impl Failure {
     }
 }
 
+impl From<weave_endpoints::Error> for Failure {
+    fn from(error: weave_endpoints::Error) -> Self {
+        Self::new(1, error.to_string())
+    }
+}
+
 impl From<weave_net::NetError> for Failure {
     fn from(error: weave_net::NetError) -> Self {
         let text = error.to_string();

@@ -7,6 +7,7 @@ mod attach;
 mod bridges;
 pub mod client;
 mod cni;
+mod container;
 mod dns_add;
 mod dns_lookup;
 mod doctor;
@@ -19,7 +20,6 @@ mod generated;
 mod kube;
 pub mod launch;
 mod logs;
-mod missing_container;
 mod names;
 mod options;
 mod owner;
@@ -48,7 +48,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _};
 pub use env::Env;
 pub use failure::{Failure, Outcome};
-use weave_daemon::standby;
+use weave_docker::service::standby;
 pub(crate) use weave_types::paths::Paths;
 
 /// Commands that Weave Net 2.0 removed.

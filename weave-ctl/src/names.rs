@@ -2,10 +2,7 @@
 
 use std::net::IpAddr;
 
-use weave_docker::container::Resolved;
-
 use super::client::{Client, DISABLED, segment};
-use super::owner::check_alive;
 use super::{Context, Outcome, note};
 
 /// Exit status of a request that no daemon has accepted (cli.md 1.2).
@@ -19,17 +16,13 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Names of a container.
-    pub fn for_container(context: &Context, container: &Resolved) -> Self {
-        Self::new(context, &container.id, container.docker.is_some())
-    }
-
     /// Names of the owner with this ID. The daemon does not ask Docker whether that owner is alive.
     pub fn for_owner(context: &Context, id: &str) -> Self {
         Self::new(context, id, false)
     }
 
-    fn new(context: &Context, id: &str, in_docker: bool) -> Self {
+    /// Names of the owner with this ID. With `in_docker`, the daemon refuses new names once Docker says that it has ended.
+    pub fn new(context: &Context, id: &str, in_docker: bool) -> Self {
         Self {
             client: context.env.client(),
             path: format!("/name/{}", segment(id)),
@@ -40,7 +33,7 @@ impl Names {
     /// Adds a name. Does nothing if WeaveDNS is off (cli.md 4.8, 4.11).
     pub async fn add(&self, address: IpAddr, fqdn: &str) -> Outcome {
         let mut form = vec![("fqdn", fqdn)];
-        form.extend(check_alive(self.in_docker));
+        form.extend(self.in_docker.then_some(("check-alive", "true")));
         self.call("PUT", &format!("/{address}"), &form).await
     }
 

@@ -1,24 +1,12 @@
 //! Client of the address allocator: allocates, claims, lists and releases the addresses of one owner (cli.md 3.1).
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
 use serde::Deserialize;
+use weave_endpoints::Wanted;
 use weave_net::{Netlink, ipv6, overlap};
-use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
+use weave_types::address::{Cidr, IpNetwork, ipv4};
 
-use super::address::AddressArg;
 use super::client::{Client, DISABLED, segment};
 use super::{Failure, Outcome, note};
-
-/// Form field that makes the daemon check with Docker that the container is alive.
-pub(super) fn check_alive(in_docker: bool) -> &'static [(&'static str, &'static str)] {
-    if in_docker {
-        &[("check-alive", "true")]
-    } else {
-        &[]
-    }
-}
 
 /// Response of `GET /ip`: the owners of addresses on this host.
 #[derive(Default, Deserialize)]
@@ -46,86 +34,77 @@ impl Owners {
     }
 }
 
-/// Owner of addresses: a container, or `weave:expose`, which stands for this host.
+/// Prints a warning for each given address that overlaps a route of the host.
+pub(super) async fn warn_of_overlaps(wanted: &[Wanted], nl: &Netlink, bridge: &str) {
+    for wanted in wanted {
+        if let Wanted::Exact(address) = wanted
+            && let Err(overlap) = overlap::check_address(nl, *address, &[bridge]).await
+        {
+            note(&overlap.to_string());
+        }
+    }
+}
+
+/// Owner of addresses that are on no container's interface: `weave:expose`, which stands for this host, or a reservation.
 pub(super) struct Owner {
     client: Client,
     id: String,
     path: String,
-    form: Vec<(&'static str, &'static str)>,
-    /// Process ID of this command, if the addresses are about to be attached to an interface.
-    attaching: Option<String>,
-    /// Time limit of the wait for addresses.
-    limit: Option<Duration>,
 }
 
 impl Owner {
-    /// Creates an owner. With `in_docker`, the allocator asks Docker whether the container is alive.
-    pub fn new(client: Client, id: &str, in_docker: bool) -> Self {
+    pub fn new(client: Client, id: &str) -> Self {
         Self {
             client,
             id: id.to_owned(),
             path: format!("/ip/{}", segment(id)),
-            form: check_alive(in_docker).to_vec(),
-            attaching: None,
-            limit: None,
         }
     }
 
-    /// Makes the daemon release new addresses if this command dies before the container has them. The wait for them
-    /// ends after `limit`, unless that is zero.
-    pub fn attaching(self, limit: Duration) -> Self {
-        Self {
-            limit: Some(limit).filter(|limit| !limit.is_zero()),
-            attaching: Some(std::process::id().to_string()),
-            ..self
-        }
-    }
-
-    fn form(&self) -> Vec<(&str, &str)> {
-        let attaching = self.attaching.as_deref().map(|pid| ("attaching", pid));
-        self.form.iter().copied().chain(attaching).collect()
-    }
-
-    /// Allocates or claims the wanted addresses and returns them in the same order.
-    pub async fn take(
+    /// Allocates or claims the wanted addresses, and runs `then` with them, in the same order. If anything fails, those
+    /// that the owner did not have before are released.
+    pub async fn take<T>(
         &self,
-        wanted: Vec<AddressArg>,
-        nl: &Netlink,
+        wanted: &[Wanted],
         bridge: &str,
-    ) -> Result<Vec<IpNetwork>, Failure> {
-        let taken = self.take_silently(wanted, nl, bridge);
-        self.client.waiting_for_addresses(self.limit, taken).await
-    }
-
-    async fn take_silently(
-        &self,
-        wanted: Vec<AddressArg>,
-        nl: &Netlink,
-        bridge: &str,
-    ) -> Result<Vec<IpNetwork>, Failure> {
-        let range = ipv6::range(nl, bridge).await;
-        let mut addrs = Vec::new();
-        for address in wanted {
-            match address {
-                AddressArg::Net(subnet) => addrs.push(self.allocate(subnet).await?.into()),
-                AddressArg::Plain(address) => {
-                    if let Some(range) = range {
+        then: impl AsyncFnOnce(Vec<IpNetwork>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (nl, before) = (Netlink::current().await?, self.all().await?);
+        warn_of_overlaps(wanted, &nl, bridge).await;
+        let range = ipv6::range(&nl, bridge).await;
+        let take = async {
+            let mut addresses = Vec::new();
+            for wanted in wanted {
+                addresses.push(match *wanted {
+                    Wanted::Any(subnet) => self.allocate(subnet).await?.into(),
+                    Wanted::Exact(address) => {
                         range
-                            .check_given(address)
-                            .map_err(|e| Failure::new(1, e.to_string()))?;
+                            .map_or(Ok(()), |range| range.check_given(address))
+                            .map_err(weave_endpoints::Error::from)?;
+                        // The allocator manages only IPv4 addresses.
+                        for cidr in ipv4(&[address]) {
+                            self.claim(cidr).await?;
+                        }
+                        address
                     }
-                    if let Err(e) = overlap::check_address(nl, address, &[bridge]).await {
-                        note(&e.to_string());
-                    }
-                    // The allocator manages only IPv4 addresses.
-                    for cidr in ipv4(&[address]) {
-                        self.claim(cidr).await?;
-                    }
-                    addrs.push(address);
-                }
+                });
+            }
+            Ok(addresses)
+        };
+        let done = async { then(self.client.waiting_for_addresses(None, take).await?).await }.await;
+        if done.is_err() {
+            for new in self
+                .all()
+                .await
+                .unwrap_or_default()
+                .into_iter()
+                .filter(|cidr| !before.contains(cidr))
+            {
+                // The first error is reported.
+                let _ = self.free(new).await;
             }
         }
-        Ok(addrs)
+        done
     }
 
     fn subnet_path(&self, subnet: Option<Cidr>) -> String {
@@ -135,7 +114,7 @@ impl Owner {
     async fn allocate(&self, subnet: Option<Cidr>) -> Result<Cidr, Failure> {
         let body = self
             .client
-            .call("POST", &self.subnet_path(subnet), &self.form())
+            .call("POST", &self.subnet_path(subnet), &[])
             .await
             .map_err(|failure| {
                 if failure.code == DISABLED {
@@ -148,17 +127,16 @@ impl Owner {
             .map_err(|_| Failure::new(1, format!("no address was allocated: {body}")))
     }
 
-    /// Claims a given address. Without IPAM, or without a daemon, the address is used unchecked.
+    /// Claims a given address. Without IPAM the address is used unchecked.
     async fn claim(&self, cidr: Cidr) -> Outcome {
         match self
             .client
-            .request("PUT", &self.subnet_path(Some(cidr)), &self.form())
+            .request("PUT", &self.subnet_path(Some(cidr)), &[])
             .await
         {
             Ok(reply) if reply.status == 404 => Ok(()),
             // Success has status 204. Status 200 comes with the text "cancelled".
             Ok(reply) if reply.status == 200 => Err(Failure::new(1, reply.body)),
-            Err(_) => Ok(()),
             response => self.client.outcome(response).map(drop),
         }
     }
@@ -173,17 +151,15 @@ impl Owner {
         cidrs.map_err(|e| Failure::new(1, e.to_string()))
     }
 
-    /// Addresses of the owner in all subnets; `None` without an allocator or a daemon.
-    pub async fn all(&self) -> Option<BTreeSet<Address>> {
-        let reply = self.client.request("GET", "/ip", &[]).await.ok()?;
-        let owners: Owners = serde_json::from_str(&reply.body).ok()?;
-        Some(
-            owners
-                .addresses_of(&self.id)
-                .iter()
-                .map(|cidr| cidr.addr)
-                .collect(),
-        )
+    /// Addresses of the owner in all subnets; none without an allocator.
+    async fn all(&self) -> Result<Vec<Cidr>, Failure> {
+        let body = match self.client.call("GET", "/ip", &[]).await {
+            Err(failure) if failure.code == DISABLED => return Ok(Vec::new()),
+            response => response?,
+        };
+        Ok(serde_json::from_str::<Owners>(&body)
+            .unwrap_or_default()
+            .addresses_of(&self.id))
     }
 
     /// Releases an address. It is not an error if the address is not allocated.
@@ -213,7 +189,7 @@ mod tests {
     use super::*;
 
     fn owner(server: &super::super::tests::Control, id: &str) -> Owner {
-        Owner::new(server.client(), id, true)
+        Owner::new(server.client(), id)
     }
 
     #[tokio::test]
@@ -245,12 +221,12 @@ mod tests {
         assert_eq!(
             double.calls(),
             [
-                "allocate x1 None true",
-                "allocate x1 Some(Cidr { addr: 174260224, prefix_len: 24 }) true",
-                "claim x1 10.33.1.1/12 true false",
+                "allocate x1 None false",
+                "allocate x1 Some(Cidr { addr: 174260224, prefix_len: 24 }) false",
+                "claim x1 10.33.1.1/12 false false",
                 "free x1 10.33.1.1",
-                "claim x3 10.33.7.7/12 true false",
-                "allocate cancelled None true",
+                "claim x3 10.33.7.7/12 false false",
+                "allocate cancelled None false",
             ]
         );
     }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde::Deserialize;
-use weave_daemon::plugin::RESTART_SENTINEL;
+use weave_docker::service::RESTART_SENTINEL;
 use weave_net::{Netlink, overlap};
 use weave_types::address::Cidr;
 
@@ -103,7 +103,7 @@ async fn info() -> Option<Info> {
     let response = tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
     let why = match response {
         Ok(Ok(info)) => return Some(info),
-        Ok(Err(why)) => why,
+        Ok(Err(why)) => why.to_string(),
         Err(_) => "no answer".to_owned(),
     };
     note(&format!(

@@ -3,14 +3,12 @@
 use std::io::{self, IsTerminal as _, Read};
 use std::time::Duration;
 
-use weave_docker::container::Resolved;
-use weave_overlay::policy::pins;
 use weave_policy::request::{File, Reply, Request};
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
-use super::client::{DISABLED, RequestError};
-use super::{Context, Failure, Outcome, note, out, try_out};
+use super::client::DISABLED;
+use super::{Context, Failure, Outcome, container, note, out, try_out};
 
 /// Exit status of `check` for a denied connection.
 const DENIED: u8 = 2;
@@ -118,11 +116,11 @@ pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
         }
         Action::List => Request::List,
         Action::Show { container } => Request::Show {
-            container: known_name(container).await,
+            container: known_name(container, context).await,
         },
         Action::Check { from, to: (to, port) } => Request::Check {
-            from: known_name(from).await,
-            to: known_name(to).await,
+            from: known_name(from, context).await,
+            to: known_name(to, context).await,
             port,
         },
         Action::Watch => return watch(context).await,
@@ -145,25 +143,16 @@ pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
     }
 }
 
-/// Replaces a Docker ID, `pid:N` or the path of a namespace by the name under which policy knows the container.
-async fn known_name(text: String) -> String {
-    let is_local = text.starts_with("pid:")
-        || text.starts_with("netns:/")
-        || text.len() >= 6 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    match is_local {
-        true => weave_docker::container::resolve(&text)
-            .await
-            .map_or(text, |container| name(&container)),
-        false => text,
-    }
-}
-
-fn name(container: &Resolved) -> String {
-    container
-        .docker
-        .as_ref()
-        .map_or(&container.id, |docker| &docker.name)
-        .clone()
+/// Replaces an ID, `pid:N`, the path of a namespace or a Compose service by the name under which policy knows the
+/// container.
+async fn known_name(text: String, context: &Context) -> String {
+    let records = container::records(&text, context).await.unwrap_or_default();
+    // Its own name is left to the daemon, which also knows the containers of other hosts.
+    let labels = records
+        .iter()
+        .filter(|record| record.container.name != text)
+        .find_map(|record| record.container.labels.as_ref());
+    labels.map_or(text, |labels| labels.workload.to_string())
 }
 
 fn read(names: Vec<String>) -> Result<Vec<File>, Failure> {
@@ -244,63 +233,13 @@ pub(crate) struct LabelArgs {
 }
 
 impl LabelArgs {
-    fn are_given(&self) -> bool {
-        self.namespace.is_some() || !self.label.is_empty()
-    }
-
-    /// Returns the labels of a container; `None` if no option is given, so that it keeps its labels. Docker containers
-    /// always get Docker's labels, and the options are an error for them.
-    pub(super) fn for_container(&self, container: &Resolved) -> Result<Option<Labels>, Failure> {
+    /// Returns the labels; `None` if no option is given, so that the container keeps its labels.
+    pub(super) fn given(&self) -> Option<Labels> {
         let namespace = self
             .namespace
             .iter()
             .map(|name| (NAMESPACE_LABEL.to_owned(), name.clone()));
-        match &container.docker {
-            Some(_) if self.are_given() => Err(Failure::new(
-                1,
-                format!(
-                    "a Docker container gets its labels from Docker: use 'docker run --label KEY=VALUE --label {NAMESPACE_LABEL}=NAME'"
-                ),
-            )),
-            Some(docker) => Ok(Some(docker.labels.clone())),
-            None => Ok(self
-                .are_given()
-                .then(|| self.label.iter().cloned().chain(namespace).collect())),
-        }
-    }
-
-    /// Sends a container's name and labels to the daemon, and waits until the container's rules apply to its bridge
-    /// port.
-    pub(super) async fn admit(&self, context: &Context, container: &Resolved, port: String) -> Outcome {
-        let (client, labels) = (context.env.client(), self.for_container(container)?);
-        let response = client
-            .request_json(
-                "/policy",
-                &Request::Admit {
-                    port,
-                    name: name(container),
-                    labels,
-                    inherited: container
-                        .docker
-                        .iter()
-                        .flat_map(|docker| docker.inherited_labels())
-                        .collect(),
-                },
-            )
-            .await;
-        if !matches!(
-            response,
-            Err(RequestError::Connect { .. }) | Ok(super::client::Reply { status: 404, .. })
-        ) {
-            return parse_reply(&client.outcome(response)?).map(drop);
-        }
-        // Containers with given addresses can be attached without a daemon, which discovers them later.
-        if self.are_given() || pins::is_enabled(&context.env.paths.bpf_dir) {
-            return Err(Failure::new(
-                1,
-                "network policy needs the daemon to attach a container: run 'weave launch' first",
-            ));
-        }
-        Ok(())
+        Some(Labels::from_iter(self.label.iter().cloned().chain(namespace)))
+            .filter(|labels| !labels.is_empty())
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weave_docker::container;
+use weave_endpoints::command::Target;
+use weave_endpoints::{Record, Runtime};
 use weave_net::bandwidth::Limits;
 use weave_net::expose::OWNER as EXPOSE;
 use weave_net::identity::Identity;
@@ -13,12 +14,12 @@ use weave_types::address::IpNetwork;
 
 use super::client::NOT_RUNNING;
 use super::terminal::{Terminal, wording};
-use super::{Context, Failure, Outcome, need_root, note, out};
+use super::{Context, Failure, Outcome, container, need_root, note, out};
 
 /// Argument that stands for all containers.
 const ALL: &str = "weave:allids";
 /// Time limit for the names of containers.
-const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
+const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// List this host's containers with their addresses
 #[derive(Debug, clap::Args)]
@@ -50,7 +51,7 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
             limits: limits(&links, mac),
         })
     };
-    let mut rows = Vec::new();
+    let (mut rows, records) = (Vec::new(), records(context).await);
     let mut wanted = args.container;
     if wanted.is_empty() {
         wanted = [EXPOSE, ALL].map(str::to_owned).to_vec();
@@ -63,13 +64,27 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
         }
         if text == ALL {
             let all = attached::list_attached(&nl, name).await?;
-            rows.extend(all.iter().map(|c| row(&c.display, c.mac, c.addresses())));
+            for found in all {
+                // A runtime's namespace has a name that means nothing to its user.
+                let is_named = |record: &&Record| {
+                    record.runtime == Runtime::Cni && !record.container.id.starts_with(&record.container.name)
+                };
+                let named = records
+                    .get(&found.mac)
+                    .filter(is_named)
+                    .filter(|_| found.display.contains(':'));
+                rows.push(row(
+                    named.map_or(&found.display, |record| &record.container.name),
+                    found.mac,
+                    found.addresses(),
+                ));
+            }
             continue;
         }
-        let found = match container::resolve(text).await {
-            Ok(container) => Some((
-                attached::attached(&nl, name, &container.ns).await?,
-                container.display.clone(),
+        let found = match container::find(text, context).await? {
+            Ok(found) => Some((
+                attached::attached(&nl, name, &found.opened.ns).await?,
+                found.opened.display,
             )),
             Err(_) => None,
         };
@@ -83,7 +98,7 @@ pub(super) async fn ps(args: PsArgs, context: &Context) -> Outcome {
         }
     }
     match is_terminal {
-        true => out(&table(rows.into_iter().flatten(), &docker_names().await)),
+        true => out(&table(rows.into_iter().flatten(), &records)),
         false => out(&rows
             .iter()
             .map(|row| row.as_ref().map_or("\n".to_owned(), Row::line))
@@ -112,12 +127,16 @@ impl Row {
 }
 
 /// Formats the rows for people. The host is left out unless it has an address.
-fn table(rows: impl Iterator<Item = Row>, names: &BTreeMap<String, String>) -> String {
+fn table(rows: impl Iterator<Item = Row>, records: &BTreeMap<Mac, Record>) -> String {
     let cells = |row: Row| {
         let name = if row.id == EXPOSE {
             "(this host)"
         } else {
-            names.get(&row.id).unwrap_or(&row.id)
+            let named = records
+                .get(&row.mac)
+                .map(|record| &record.container)
+                .filter(|known| !known.id.starts_with(&known.name));
+            named.map_or(&row.id, |known| &known.name)
         };
         let addresses: Vec<String> = row.addresses.iter().map(ToString::to_string).collect();
         let limits = row.limits.map_or("-".to_owned(), |limits| limits.to_string());
@@ -131,28 +150,19 @@ fn table(rows: impl Iterator<Item = Row>, names: &BTreeMap<String, String>) -> S
     weave_types::table::render(["CONTAINER", "ADDRESSES", "MAC", "LIMIT"], rows)
 }
 
-/// Returns the names of Docker's containers by their short IDs; nothing if Docker does not answer at once.
-async fn docker_names() -> BTreeMap<String, String> {
-    #[derive(serde::Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Listed {
-        id: String,
-        names: Vec<String>,
-    }
-    let listed = weave_docker::get_from_default_host::<Vec<Listed>>("/containers/json");
-    let listed = tokio::time::timeout(DOCKER_TIMEOUT, listed)
-        .await
-        .ok()
-        .and_then(Result::ok);
-    let named = |one: Listed| {
-        // Names with a second slash are links from other containers.
-        let name = one
-            .names
-            .iter()
-            .find_map(|name| name.strip_prefix('/').filter(|name| !name.contains('/')))?;
-        Some((one.id.get(..12)?.to_owned(), name.to_owned()))
-    };
-    listed.into_iter().flatten().filter_map(named).collect()
+/// Returns the records of the interfaces by their MAC addresses; nothing if the daemon does not answer at once.
+async fn records(context: &Context) -> BTreeMap<Mac, Record> {
+    let client = context.env.client().without_waiting();
+    let all = tokio::time::timeout(
+        NAMES_TIMEOUT,
+        container::request::<Vec<Record>>(&client, "find", &Target::All),
+    )
+    .await;
+    all.into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|record| Some((record.interface.mac?, record)))
+        .collect()
 }
 
 /// Returns the bandwidth limits of the container interface with this Ethernet address, if it has any.

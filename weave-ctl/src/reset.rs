@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weave_daemon::lock::Lock;
-use weave_daemon::standby;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
+use weave_docker::service::standby;
 use weave_docker::wait_folders::WaitFolders;
 use weave_net::xfrm::Xfrm;
 use weave_net::{NetError, Netlink, bridge, firewall, gateway, interconnect};

@@ -2,15 +2,14 @@
 
 use std::net::Ipv4Addr;
 
-use weave_docker::container;
+use weave_endpoints::Wanted;
 use weave_net::expose::OWNER;
 use weave_net::gateway::Use;
 use weave_net::service::{Kind, Listen, Target};
-use weave_net::{Netlink, bridge, ps};
+use weave_net::{Netlink, bridge};
 use weave_report::Report;
-use weave_types::address::{Cidr, IpNetwork};
+use weave_types::address::{Cidr, IpNetwork, ipv4};
 
-use super::address::AddressArg;
 use super::client::segment;
 use super::names::Names;
 use super::{Context, Failure, Outcome, expose, need_root, note, out};
@@ -161,7 +160,13 @@ async fn change<'a>(
                 .call("POST", &format!("/expose/{}", one.address), &options)
                 .await?;
         }
-        let added = expose::add(missing_subnets(&targets, context).await?, &options, context).await?;
+        let added = expose::add(
+            &missing_subnets(&targets, context).await?,
+            &options,
+            None,
+            context,
+        )
+        .await?;
         form.extend(mapping.targets.iter().map(|target| ("target", target.as_str())));
         client.call(method, &path(&listen), &form).await.map(|_| added)
     };
@@ -188,36 +193,28 @@ async fn change<'a>(
 
 /// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
 /// subnet, or the default subnet if the host would otherwise have no address.
-async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<AddressArg>, Failure> {
+async fn missing_subnets(targets: &[Target], context: &Context) -> Result<Vec<Wanted>, Failure> {
     let (nl, name) = (Netlink::current().await?, &context.env.bridge);
     let (_, exposed) = bridge::exposed(&nl, name).await?;
     let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
     let mut missing = Vec::new();
     for target in targets {
-        let found = container::resolve(&target.host).await.ok();
-        let Some(found) = found.filter(|found| {
-            found
-                .docker
-                .as_ref()
-                .is_none_or(|docker| docker.has_name_or_id(&target.host))
-        }) else {
-            continue;
-        };
-        let interfaces = ps::attached(&nl, name, &found.ns).await?;
-        let subnets: Vec<Cidr> = interfaces
-            .iter()
-            .flat_map(|interface| &interface.cidrs)
-            .map(|cidr| cidr.network())
-            .collect();
+        let records = crate::container::records(&target.host, context).await?;
+        let subnets = Vec::from_iter(
+            records
+                .iter()
+                .flat_map(|record| Vec::from_iter(ipv4(&record.networks())))
+                .map(Cidr::network),
+        );
         if let Some(first) = subnets
             .first()
             .filter(|_| !subnets.iter().any(|subnet| present.contains(subnet)))
         {
             present.push(*first);
-            missing.push(AddressArg::Net(Some(*first)));
+            missing.push(Wanted::Any(Some(*first)));
         }
     }
-    missing.extend(present.is_empty().then_some(AddressArg::Net(None)));
+    missing.extend(present.is_empty().then_some(Wanted::Any(None)));
     Ok(missing)
 }
 

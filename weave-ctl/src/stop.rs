@@ -8,6 +8,7 @@ use nix::unistd::Pid;
 use tokio::time::Instant;
 use weave_daemon::exiting::is_exiting;
 use weave_daemon::lock::Lock;
+use weave_docker::DockerError;
 use weave_docker::plugin::network;
 use weave_docker::plugin::record::PluginRecord;
 use weave_doctor::{HostFacts, joining};
@@ -157,7 +158,7 @@ pub(super) async fn remove_network(context: &Context) {
     }
     let removing = network::remove(&record.docker, &record.driver);
     let removed = tokio::time::timeout(STOP_TIMEOUT, removing).await;
-    let attached = match removed.unwrap_or_else(|_| Err("no answer".to_owned())) {
+    let attached = match removed.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned()))) {
         Ok(attached) if attached.is_empty() => return,
         Ok(attached) => attached,
         Err(why) => {

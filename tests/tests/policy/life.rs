@@ -9,8 +9,6 @@ use socket2::{Domain, Socket, Type};
 use weave_tests::lab::{Host, Options, Plan};
 use weave_tests::policy::{self, App, apply, network_policy, only_between};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::proxied::World;
-use weave_tests::runtime::{self, Runtime};
 
 /// Checks that both ends of a connection were reset.
 fn check_reset(ends: [TcpStream; 2]) -> Result<()> {
@@ -179,8 +177,8 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
         check_enforced(&listener)?;
         let refused = host
             .weave(&["attach", "10.40.9.9/12", &host.container("late")?.id()])?
-            .fails_with(1)?;
-        ensure!(refused.contains("network policy needs the daemon"), "{refused}");
+            .fails_with(7)?;
+        ensure!(refused.contains("Have you launched it?"), "{refused}");
 
         // A new daemon, now without the fast path, enforces the policy and keeps existing connections.
         let peer = lab.host(1)?.address().to_string();
@@ -278,43 +276,4 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
             ensure!(!log.contains("had lost its interface"), "{log}");
             Ok(())
         });
-}
-
-#[test]
-fn labels_come_from_docker_and_from_cni() {
-    Plan::mesh(1).test("pol-docker", |lab| {
-        let host = lab.host(1)?;
-        // The engine's mount namespace, in which the daemon runs, sees only network namespaces created before it.
-        let pod = host.container("db")?;
-        let world = World::start(host)?;
-        world.launch(&[])?;
-
-        // `db` gets its label from the CNI configuration. It accepts only app=web from the namespace `shop`.
-        let runtime = Runtime::new(host)?;
-        let mut config = runtime::config("1.0.0");
-        config["args"] = json!({"cni": {"labels": [{"key": "app", "value": "db"}]}});
-        let db = runtime::address(&runtime.call("ADD", &pod, "eth0", &config)?.ok()?)?.to_string();
-        let peer = json!({"podSelector": {"matchLabels": {"app": "web"}}, "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}});
-        apply(host, &[network_policy("db", "db", json!({"ingress": [{"from": [peer]}]}))])?;
-
-        // Docker's labels count whether a container is attached by the proxy, the plugin or `weave attach`. Its
-        // namespace is the Compose project, unless `weave.namespace` overrides that.
-        let (web, project) = ("--label=app=web", "--label=com.docker.compose.project=shop");
-        let engine = &world.engine;
-        world.run_detached("proxied", &[web, project, "--label=password=very secret"])?;
-        world.run_detached("elsewhere", &[web, project, "--label=weave.namespace=other"])?;
-        engine.run_with("box", &["--name=plugin", "--network=weave", web, project])?;
-        engine.run_with("box", &["--name=attached", web, "--label=weave.namespace=shop"])?;
-        engine.attach("attached")?;
-        let ping = |name| engine.docker(&["exec", name, "ping", "-c", "1", "-W", "1", &db]);
-        for name in ["proxied", "plugin", "attached"] {
-            wait_for(name, LIMIT, || ping(name)?.ok().map(Some))?;
-        }
-        ensure!(!ping("elsewhere")?.success());
-
-        // `policy show` lists the label `app`, but must not reveal the value of the label `password`.
-        let shown = engine.weave(&["policy", "show", "shop/proxied"])?.ok()?;
-        ensure!(shown.contains("app=web") && !shown.contains("secret"), "{shown}");
-        Ok(())
-    });
 }

@@ -2,8 +2,6 @@
 //! its routes. The daemon implements these traits, and so does a test double.
 
 use crate::http::addresses::AddressCalls;
-use crate::http::attachments::AttachmentCalls;
-use crate::http::cni::CniCalls;
 use crate::http::expose::ExposeCalls;
 use crate::http::names::NameCalls;
 use crate::http::peers::PeerCalls;
@@ -42,8 +40,6 @@ pub trait Backend:
     + NameCalls
     + ExposeCalls
     + ServiceCalls
-    + AttachmentCalls
-    + CniCalls
     + PolicyCalls
     + StatusCalls
     + Clone

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 use weave_dns::entry::{Id, State};
 use weave_dns::names::Filter;
-use weave_docker::attachment::{AttachedAddress, Attachment};
 use weave_ipam::adopt::Adopted;
 use weave_mesh::crypto::Password;
 use weave_net::gateway::Use;
@@ -19,8 +18,6 @@ use weave_types::address::{Address, Cidr, IpNetwork};
 
 use super::backend::{Backend, BackendError};
 use super::http::addresses::{AddressCalls, OwnedList};
-use super::http::attachments::AttachmentCalls;
-use super::http::cni::CniCalls;
 use super::http::expose::ExposeCalls;
 use super::http::names::{DnsFacts, NameCalls};
 use super::http::peers::PeerCalls;
@@ -323,7 +320,8 @@ impl NameCalls for Double {
 }
 
 impl ExposeCalls for Double {
-    async fn expose(&self, cidr: IpNetwork, _: Use, masquerade: bool) -> Result<(), BackendError> {
+    async fn expose(&self, cidrs: Vec<IpNetwork>, _: Use, masquerade: bool) -> Result<(), BackendError> {
+        let cidr = cidrs[0];
         self.call(format!("expose {cidr} {masquerade}"));
         if cidr.prefix() == 32 {
             return Err(BackendError::Internal("the program nft is missing".to_owned()));
@@ -331,8 +329,8 @@ impl ExposeCalls for Double {
         Ok(())
     }
 
-    async fn hide(&self, cidr: IpNetwork, _: Option<Use>) -> Result<(), BackendError> {
-        self.call(format!("hide {cidr}"));
+    async fn hide(&self, cidrs: Vec<IpNetwork>, _: Option<Use>) -> Result<(), BackendError> {
+        self.call(format!("hide {}", cidrs[0]));
         Ok(())
     }
 }
@@ -341,39 +339,6 @@ impl ServiceCalls for Double {
     async fn change_service(&self, change: ServiceChange) -> Result<(), BackendError> {
         self.call(format!("service {change:?}"));
         Ok(())
-    }
-}
-
-impl AttachmentCalls for Double {
-    async fn attached(&self, id: String, attachment: Attachment) -> Result<(), BackendError> {
-        let addrs: Vec<String> = attachment.addresses.iter().map(AttachedAddress::text).collect();
-        let hosts = attachment.add_hosts.join(" ");
-        self.call(format!(
-            "attached {id} {} {} {} {} [{hosts}]",
-            addrs.join(" "),
-            attachment.multicast_route,
-            attachment.dns,
-            attachment.rewrite_hosts
-        ));
-        Ok(())
-    }
-
-    async fn detached(&self, id: String, addrs: Vec<IpAddr>) -> Result<(), BackendError> {
-        let addrs: Vec<String> = addrs.iter().map(IpAddr::to_string).collect();
-        self.call(format!("detached {id} {}", addrs.join(" ")));
-        Ok(())
-    }
-
-    async fn vanished(&self, name: String) -> Result<Option<String>, BackendError> {
-        Ok((name == "pid:4711").then(|| "netns-1".to_owned()))
-    }
-}
-
-impl CniCalls for Double {
-    async fn run_plugin(&self, call: Vec<u8>, _: Option<u32>) -> Result<String, String> {
-        let text = String::from_utf8(call).unwrap();
-        self.call(format!("plugin {text}"));
-        if text == "bad" { Err(text) } else { Ok(text) }
     }
 }
 

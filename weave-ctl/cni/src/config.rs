@@ -150,7 +150,7 @@ pub(crate) struct CniArgs {
     pub(crate) mac: Option<String>,
 }
 
-/// Attachment that a runtime still knows.
+/// InterfaceId that a runtime still knows.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ValidAttachment {
     #[serde(rename = "containerID")]

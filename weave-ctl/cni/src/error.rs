@@ -1,6 +1,8 @@
 //! Errors in the form of the CNI specification.
 
 use serde_json::json;
+use weave_endpoints::control::ControlError;
+use weave_net::NetError;
 
 use super::version::Version;
 
@@ -56,6 +58,40 @@ impl CniError {
         if !self.details.is_empty() {
             object["details"] = self.details.as_str().into();
         }
-        super::outcome::to_pretty_json(&object)
+        super::result::to_pretty_json(&object)
+    }
+}
+
+impl From<weave_endpoints::Error> for CniError {
+    fn from(error: weave_endpoints::Error) -> Self {
+        let code = if error.is_temporary() {
+            Code::TryAgain
+        } else {
+            Code::Other
+        };
+        Self::new(
+            code,
+            match error {
+                weave_endpoints::Error::NoAddress { reason, .. } => {
+                    format!("no address is available yet: {reason}")
+                }
+                weave_endpoints::Error::Address { source, .. } => {
+                    format!("unable to allocate IP address: {source}")
+                }
+                other => other.to_string(),
+            },
+        )
+    }
+}
+
+impl From<ControlError> for CniError {
+    fn from(error: ControlError) -> Self {
+        weave_endpoints::Error::from(error).into()
+    }
+}
+
+impl From<NetError> for CniError {
+    fn from(error: NetError) -> Self {
+        Self::new(Code::Other, error.to_string())
     }
 }

@@ -1,12 +1,13 @@
 //! Messages of container runtimes that attach containers through a plugin: CNI (containerd, podman 4, Nomad) and
-//! netavark (podman 5). Parses their requests and formats results and errors (control.md 5).
+//! netavark (podman 5). Parses their requests, has them executed, and formats results and errors (control.md 5).
 
-pub mod attachment;
-pub mod call;
-pub mod config;
-pub mod error;
-pub mod netavark;
-pub mod outcome;
-pub mod request;
-pub mod routes;
-pub mod version;
+mod call;
+mod config;
+mod error;
+pub mod execute;
+pub mod interface_id;
+mod netavark;
+mod request;
+mod result;
+mod routes;
+mod version;

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::attachment::Attachment;
 use super::call::Call;
 use super::config::{Config, Ipam};
 use super::error::{CniError, Code};
-use super::outcome::{Outcome, to_pretty_json};
+use super::interface_id::InterfaceId;
 use super::request::{ChosenAddress, Command, Request};
+use super::result::{AddResult, to_pretty_json};
 use super::version::Version;
 
 /// Version of the interface between netavark and its plugins.
@@ -28,6 +28,8 @@ pub enum NetavarkCall {
 #[derive(Deserialize)]
 struct Input {
     container_id: String,
+    #[serde(default)]
+    container_name: String,
     port_mappings: Option<Vec<Value>>,
     network: Network,
     network_options: NetworkOptions,
@@ -49,6 +51,7 @@ struct Subnet {
 #[derive(Deserialize)]
 struct NetworkOptions {
     interface_name: String,
+    aliases: Option<Vec<String>>,
     static_ips: Option<Vec<IpAddr>>,
     static_mac: Option<String>,
 }
@@ -94,7 +97,7 @@ fn create(input: &[u8]) -> Result<String, CniError> {
     }
     // Otherwise podman chooses the addresses, and the same ones on every host.
     network.insert("ipam_options".to_owned(), json!({"driver": "none"}));
-    // Podman's name server does not serve networks of plugins.
+    // Podman's name server does not serve networks of plugins; `setup` names WeaveDNS instead.
     network.insert("dns_enabled".to_owned(), false.into());
     Ok(to_pretty_json(&network.into()))
 }
@@ -119,7 +122,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     let addresses = input.network_options.static_ips.into_iter().flatten();
     Ok(Request {
         command,
-        attachment: Attachment {
+        attachment: InterfaceId {
             network: input.network.name,
             container: input.container_id,
             ifname: input.network_options.interface_name,
@@ -128,7 +131,8 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         only_address: false,
         addresses: addresses.map(chosen).collect(),
         mac: input.network_options.static_mac,
-        pod: Default::default(),
+        pod: [String::new(), input.container_name, String::new()],
+        aliases: input.network_options.aliases.unwrap_or_default(),
         version: Version::V1_1_0,
         config: Config {
             ipam: Some(ipam),
@@ -137,22 +141,25 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     })
 }
 
-/// Formats the result of `setup`.
+/// Formats the result of `setup`. `dns` is the address and the domain of WeaveDNS, for the container's `resolv.conf`.
 #[must_use]
-pub fn status_block(outcome: &Outcome) -> String {
+pub fn status_block(result: &AddResult, dns: Option<(IpAddr, &str)>) -> String {
     let mut interfaces = Map::new();
-    if let Some(interface) = &outcome.interface {
-        let subnet = |found: &super::outcome::Address| {
+    if let Some(interface) = &result.interface {
+        let subnet = |found: &super::result::Address| {
             json!({
                 "ipnet": found.address.to_string(),
                 "gateway": found.gateway.map(|gateway| gateway.to_string()),
             })
         };
-        let subnets: Vec<Value> = outcome.addresses.iter().map(subnet).collect();
+        let subnets: Vec<Value> = result.addresses.iter().map(subnet).collect();
         let status = json!({"mac_address": interface.mac, "subnets": subnets});
         interfaces.insert(interface.name.clone(), status);
     }
-    to_pretty_json(&json!({"dns_search_domains": [], "dns_server_ips": [], "interfaces": interfaces}))
+    let (servers, domains): (Vec<_>, Vec<_>) = dns.into_iter().unzip();
+    to_pretty_json(
+        &json!({"dns_search_domains": domains, "dns_server_ips": servers, "interfaces": interfaces}),
+    )
 }
 
 /// Formats an error. Netavark ignores the code; the plugin program reads it.

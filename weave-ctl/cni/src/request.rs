@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::attachment::Attachment;
 use super::call::Call;
 use super::config::Config;
 use super::error::{CniError, Code};
+use super::interface_id::InterfaceId;
 use super::version::Version;
 
 /// Annotation of a Kubernetes pod with its addresses.
@@ -33,8 +33,8 @@ pub struct ChosenAddress {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Request {
     pub command: Command,
-    /// Attachment to change; without container and interface for GC and STATUS.
-    pub attachment: Attachment,
+    /// InterfaceId to change; without container and interface for GC and STATUS.
+    pub attachment: InterfaceId,
     /// Path of the container's network namespace; may be empty for DEL.
     pub netns: String,
     /// Whether only an address is requested (`weave-ipam`).
@@ -43,8 +43,11 @@ pub struct Request {
     pub addresses: Vec<ChosenAddress>,
     /// Ethernet address chosen by the user.
     pub mac: Option<String>,
-    /// Namespace, name and UID of the pod; each is empty if the runtime does not give it.
+    /// Namespace, name and UID of the pod; each is empty if the runtime does not give it. podman gives its container's
+    /// name, and no UID.
     pub pod: [String; 3],
+    /// Further names of the container on this network.
+    pub aliases: Vec<String>,
     pub version: Version,
     pub config: Config,
 }
@@ -78,7 +81,7 @@ impl Request {
             let text = format!("invalid network name {network:?}: ':' and '/' are not allowed");
             return Err(CniError::new(Code::Config, text));
         }
-        let attachment = Attachment {
+        let attachment = InterfaceId {
             network,
             container: call.variable("CNI_CONTAINERID").to_owned(),
             ifname: call.variable("CNI_IFNAME").to_owned(),
@@ -101,6 +104,7 @@ impl Request {
             mac: chosen_mac(&config, args),
             pod: ["K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_UID"]
                 .map(|name| argument(args, name).unwrap_or_default().to_owned()),
+            aliases: Vec::new(),
             version,
             config,
         })

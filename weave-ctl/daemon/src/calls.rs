@@ -1,10 +1,9 @@
 //! Calls of the HTTP API. Each submodule implements the trait of the module with the same name in `weave_api::http`;
-//! the traits for CNI, policy, services and exposed addresses are implemented in the modules of those features.
+//! the traits for policy, services and exposed addresses are implemented in the modules of those features.
 //!
 //! This file delays the answers until the allocator has replied and all changes are on disk.
 
 mod addresses;
-mod attachments;
 mod names;
 mod peers;
 mod status;
@@ -13,7 +12,6 @@ use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 use weave_api::backend::BackendError;
-use weave_docker::attachment::Attachment;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::operations::{ClaimOptions, IpamError, Reply, RequestId};
 use weave_net::expose::Exposed;
@@ -131,12 +129,6 @@ impl Daemon {
     /// Saves the exported, imported and routed ports.
     pub(super) fn save_services(&mut self, services: &[Service], answer: Answer<()>) {
         let saved = self.storage.store.save_services(services);
-        send(answer, saved.map_err(|error| not_saved_error(&error)));
-    }
-
-    /// Saves how a container was attached; `None` removes the record.
-    pub(super) fn save_attachment(&mut self, id: &str, attachment: Option<&Attachment>, answer: Answer<()>) {
-        let saved = self.storage.store.save_attachment(id, attachment);
         send(answer, saved.map_err(|error| not_saved_error(&error)));
     }
 

@@ -16,7 +16,8 @@ use aya::maps::{MapData, RingBuf};
 use tokio::io::unix::{AsyncFd, AsyncFdReadyMutGuard};
 use tokio::sync::mpsc;
 use weave_dns::names::{self, Names};
-use weave_docker::events::ContainerEvent;
+use weave_endpoints::Endpoints;
+use weave_endpoints::control::Life;
 use weave_ipam::allocator::{Allocator, CHANNEL};
 use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
@@ -29,7 +30,6 @@ use weave_overlay::forwarding::Forwarding;
 use weave_policy::gossip::{self as policy, PolicyChannel};
 use weave_types::Now;
 
-use super::attachments::Attachments;
 use super::connections::Connections;
 use super::encryption::Encryption;
 use super::event::{Event, Events};
@@ -40,7 +40,7 @@ use super::neighbours::Neighbours;
 use super::overlays::Overlays;
 use super::periodic::Deadlines;
 use super::policy::PolicyState;
-use super::state::{Calls, Containers, Dns, ForwardingState, Host, LocalPeer, Storage, Transport};
+use super::state::{Calls, Dns, ForwardingState, Host, LocalPeer, Storage, Transport};
 use crate::options::LaunchOptions;
 use crate::store::Store;
 
@@ -103,7 +103,7 @@ pub(crate) struct Parts {
     pub(crate) store: Arc<Store>,
     pub(crate) overlays: Overlays,
     pub(crate) mtu: Mtu,
-    pub(crate) attachments: Attachments,
+    pub(crate) endpoints: Endpoints,
     pub(crate) known_addresses: Arc<KnownAddresses>,
     /// Number of consecutive starts after a crash.
     pub(crate) restarts: u32,
@@ -124,7 +124,7 @@ pub(crate) struct Daemon {
     pub(super) dns: Dns,
     pub(super) policy: PolicyState,
     pub(super) storage: Storage,
-    pub(super) containers: Containers,
+    pub(super) endpoints: Endpoints,
     pub(super) overlays: Overlays,
     pub(super) neighbours: Neighbours,
     /// Overlay MTU.
@@ -203,7 +203,7 @@ impl Daemon {
             outputs: VecDeque::new(),
             dns: parts.dns,
             storage: Storage::new(parts.store)?,
-            containers: Containers::new(parts.attachments),
+            endpoints: parts.endpoints,
             clock_base: parts.overlays.programs().map_or(0, Datapath::clock_s),
             overlays: parts.overlays,
             neighbours: Neighbours::default(),
@@ -248,7 +248,6 @@ impl Daemon {
         self.adopt_policy().await;
         self.remember_peers();
         self.find_attached();
-        self.find_vanished(true);
         self.update_dns_addresses().await;
         self.update_claim();
         let mut stop = std::pin::pin!(stop);
@@ -440,26 +439,27 @@ impl Daemon {
                 self.claim_attached(containers);
                 self.on_containers_found();
             }
-            Event::Container(event) => self.on_container(event),
             Event::Repaired(repairs) => self.host.repair_log.record(self.now(), &repairs),
-            Event::ReattachTried { host_end, settled } => self.host.lost.finish_attempt(&host_end, settled),
-            Event::Attaching(id, pid) => self.begin_attaching(id, pid),
-            Event::UnusedAddresses(unused) => self.release_unused(unused),
-            Event::VanishedChecked { ids, attached, alive } => self.release_vanished(&ids, &attached, &alive),
         }
     }
 
-    fn on_container(&mut self, event: ContainerEvent) {
+    /// Tells the allocator which addresses are still on interfaces, so that it does not reuse them: a process may keep
+    /// the namespace of an ended container.
+    pub(super) fn update_attached_addresses(&mut self) {
+        if let Some(ipam) = &mut self.channels.ipam {
+            ipam.set_attached_addresses(self.policy.ports.ipv4_addresses().collect());
+        }
+    }
+
+    pub(super) fn on_container(&mut self, event: Life) {
         self.update_container_names(&event);
-        self.policy.discover_soon();
-        self.containers.vanished.docker_has_reported |= matches!(event, ContainerEvent::Running { .. });
         self.update_attached_addresses();
         self.with_ipam(|ipam, out| match event {
-            ContainerEvent::Started(id) => ipam.container_started(&id),
-            ContainerEvent::Died(id) => ipam.container_died(out, &id),
-            ContainerEvent::Destroyed(id) => ipam.container_destroyed(&id),
-            ContainerEvent::Running { ids, first: true } => ipam.retain_containers(&ids),
-            ContainerEvent::Running { ids, first: false } => ipam.containers_died_except(out, &ids),
+            Life::Started(id) => ipam.container_started(&id),
+            Life::Died(id) => ipam.container_died(out, &id),
+            Life::Destroyed(id) => ipam.container_destroyed(&id),
+            Life::Running { ids, first: true } => ipam.retain_containers(&ids),
+            Life::Running { ids, first: false } => ipam.containers_died_except(out, &ids),
         });
     }
 

@@ -1,18 +1,16 @@
 //! Events of the daemon's loop, and the queue that carries them.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
 use weave_api::backend::BackendError;
-use weave_docker::events::ContainerEvent;
 use weave_mesh::ConnId;
 use weave_mesh::handshake::Features;
 use weave_mesh::message::Message;
 use weave_mesh::targets::ResolvedPeer;
 use weave_mesh::transport::{Connected, Reservation};
 use weave_overlay::sleeve::PathEvent;
-use weave_types::address::{Address, Cidr};
+use weave_types::address::Cidr;
 
 use super::core::Daemon;
 use super::repairs::Repairs;
@@ -72,30 +70,8 @@ pub(crate) enum Event {
     PeersSet,
     /// Containers that were already attached when the daemon started, with their addresses.
     ContainersFound(Vec<(String, Vec<Cidr>)>),
-    /// Docker has reported the state of its containers.
-    Container(ContainerEvent),
     /// A background task has restored host state that another program had changed.
     Repaired(Repairs),
-    /// A background task has tried to reattach a container.
-    ReattachTried {
-        /// Name of the interface on the host.
-        host_end: String,
-        /// Whether no further attempt is needed.
-        settled: bool,
-    },
-    /// A background task has checked containers that may have vanished.
-    VanishedChecked {
-        /// Containers that were checked.
-        ids: BTreeSet<String>,
-        /// Addresses of all container interfaces on this host.
-        attached: BTreeSet<Address>,
-        /// Containers without a named network namespace that still have a process.
-        alive: BTreeSet<String>,
-    },
-    /// The process with this PID is about to request addresses for this container.
-    Attaching(String, u32),
-    /// Addresses that an interrupted `weave attach` left allocated, by container.
-    UnusedAddresses(Vec<(String, Address)>),
 }
 
 /// Channel for the reply to a call.

@@ -36,12 +36,17 @@ pub(crate) struct Exposure {
 }
 
 impl ExposeCalls for Handle {
-    async fn expose(&self, cidr: IpNetwork, purpose: Use, masquerade: bool) -> Result<(), BackendError> {
-        let add = |list: &mut _| expose::add_use(list, cidr, purpose, masquerade);
+    async fn expose(
+        &self,
+        cidrs: Vec<IpNetwork>,
+        purpose: Use,
+        masquerade: bool,
+    ) -> Result<(), BackendError> {
+        let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
         // Other uses are asked for with each container or service, and cost nothing if they exist.
         if self
             .exposure
-            .change(cidr, add, purpose == Use::Expose, &self.events)
+            .change(&cidrs, add, purpose == Use::Expose, &self.events)
             .await?
         {
             self.enforce_policy_again().await?;
@@ -49,10 +54,10 @@ impl ExposeCalls for Handle {
         Ok(())
     }
 
-    async fn hide(&self, cidr: IpNetwork, purpose: Option<Use>) -> Result<(), BackendError> {
-        let remove = |list: &mut _| expose::remove_use(list, cidr, purpose);
+    async fn hide(&self, cidrs: Vec<IpNetwork>, purpose: Option<Use>) -> Result<(), BackendError> {
+        let remove = |list: &mut _, cidr| expose::remove_use(list, cidr, purpose);
         self.exposure
-            .change(cidr, remove, purpose.is_none(), &self.events)
+            .change(&cidrs, remove, purpose.is_none(), &self.events)
             .await
             .map(drop)
     }
@@ -187,28 +192,28 @@ impl Exposure {
         }
     }
 
-    /// Changes the entry of one address in the list, on the disk and in the kernel. `always`: also if the list stays as it
+    /// Changes the entries of addresses in the list, on the disk and in the kernel. `always`: also if the list stays as it
     /// is. Returns whether the list has changed.
     ///
     /// # Errors
     /// Fails if the kernel or the disk refuses the change, which is then undone.
     async fn change(
         &self,
-        cidr: IpNetwork,
-        edit: impl FnOnce(&mut Vec<Exposed>),
+        cidrs: &[IpNetwork],
+        edit: impl Fn(&mut Vec<Exposed>, IpNetwork),
         always: bool,
         events: &Events,
     ) -> Result<bool, BackendError> {
         let mut list = self.list.lock().await;
         let mut new = list.clone();
-        edit(&mut new);
+        cidrs.iter().for_each(|cidr| edit(&mut new, *cidr));
         if new == *list && !always {
             return Ok(false);
         }
         save(&new, events).await?;
-        if let Err(error) = self.install(cidr, &new).await {
+        if let Err(error) = self.install(cidrs, &new, false).await {
             // The first error is reported.
-            let _ = self.install(cidr, &list).await;
+            let _ = self.install(cidrs, &list, true).await;
             let _ = save(&list, events).await;
             return Err(error);
         }
@@ -216,22 +221,34 @@ impl Exposure {
         Ok(std::mem::replace(&mut *list, new) != *list)
     }
 
-    /// Installs the rules of a list, and adds or removes one address accordingly. The address never exists without its
+    /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
     /// rules.
-    async fn install(&self, cidr: IpNetwork, list: &[Exposed]) -> Result<(), BackendError> {
+    async fn install(
+        &self,
+        cidrs: &[IpNetwork],
+        list: &[Exposed],
+        is_undo: bool,
+    ) -> Result<(), BackendError> {
         let (nl, name) = (&self.nl, &self.bridges.weave);
-        if list.iter().all(|one| one.cidr != cidr) {
-            for address in ipv6::complete(self.ipv6, &[cidr]) {
-                expose::remove_address(nl, name, address)
-                    .await
-                    .map_err(internal)?;
-            }
-            return self.apply(list).await;
+        let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
+            .iter()
+            .partition(|cidr| list.iter().any(|one| one.cidr == **cidr));
+        for address in ipv6::complete(self.ipv6, &gone) {
+            expose::remove_address(nl, name, address)
+                .await
+                .map_err(internal)?;
         }
-        self.apply(list).await?;
+        let applied = self.apply(list).await;
+        if is_undo {
+            // The firewall may still fail, and then has the rules from before the change.
+            let protected = self.wanted_addresses(list).await;
+            wanted.retain(|cidr| protected.contains(cidr));
+        } else {
+            applied?;
+        }
         let bridge = nl.find_link(name).await;
         let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
-        for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &[cidr]) {
+        for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &wanted) {
             expose::add_address(nl, name, address).await.map_err(internal)?;
         }
         Ok(())

@@ -5,17 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use weave_api::backend::{Backend, BackendError};
 use weave_dns::server;
+use weave_docker::service::Status;
 use weave_ipam::operations::RequestId;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::attachments::Attachments;
 use super::calls::send;
-use super::cni::Cni;
 use super::core::Daemon;
 use super::event::{Answer, Call, CallPhase, Event, Events};
 use super::exposure::Exposure;
-use super::proxy::Addresses;
 use super::service::ServiceManager;
 use crate::options::LaunchOptions;
 use crate::store::Store;
@@ -38,13 +36,10 @@ pub(crate) struct Handle {
     pub(super) exposure: Exposure,
     /// Exported, imported and routed ports.
     pub(super) services: ServiceManager,
-    pub(super) attachments: Attachments,
-    /// State of the CNI and netavark plugin.
-    pub(super) cni: Arc<Cni>,
     pub(super) dns: Option<Arc<NameService>>,
-    /// Listen addresses of the Docker API proxy.
-    pub(super) proxy: Addresses,
-    store: Arc<Store>,
+    /// State of the Docker API proxy and of the plugins.
+    pub(super) docker_status: Status,
+    pub(super) store: Arc<Store>,
 }
 
 /// State that a [`Handle`] shares with other parts of the daemon.
@@ -52,8 +47,7 @@ pub(crate) struct Shared {
     pub(crate) events: Events,
     pub(crate) exposure: Exposure,
     pub(crate) services: ServiceManager,
-    pub(crate) attachments: Attachments,
-    pub(crate) cni: Cni,
+    pub(crate) docker_status: Status,
     /// Server of WeaveDNS; `None` if disabled.
     pub(crate) dns_server: Option<server::Handle>,
     pub(crate) store: Arc<Store>,
@@ -100,10 +94,8 @@ impl Handle {
             docker: (!options.docker_api.is_empty()).then(|| options.docker_api.as_str().into()),
             exposure: shared.exposure,
             services: shared.services,
-            attachments: shared.attachments,
-            cni: Arc::new(shared.cni),
             dns: dns.map(Arc::new),
-            proxy: Addresses::default(),
+            docker_status: shared.docker_status,
             store: shared.store,
         }
     }

@@ -45,18 +45,17 @@ impl Daemon {
             Change::Link {
                 index,
                 name,
-                alias,
-                bandwidth,
                 gone: true,
                 ..
             } => {
-                self.on_port_deleted(index);
-                self.policy.ports.remove(index, self.started.elapsed());
+                if is_port(&name) {
+                    self.endpoints.port_vanished(&name);
+                }
+                self.policy.ports.remove(index);
                 // The name is checked too, because a reconciliation that noticed the deletion first has already removed
                 // the port from `ports`.
                 if self.host.ports.remove(&index).is_some() || name.starts_with(HOST_END) {
                     self.update_claim();
-                    self.host.lost.add(name, alias.as_deref(), bandwidth);
                     self.reconcile_soon();
                 } else if self.is_ours(index, &name) {
                     self.reconcile_soon();
@@ -77,7 +76,6 @@ impl Daemon {
                 bandwidth,
                 ..
             } if is_port(&name) => {
-                self.containers.vanished.seen(index, &name, alias.as_deref());
                 if master.is_some() && master == self.host.bridge {
                     if let Entry::Vacant(new) = self.host.ports.entry(index) {
                         new.insert(name.starts_with(HOST_END));
@@ -193,13 +191,7 @@ impl Daemon {
     /// Attaches the BPF programs to existing container interfaces and forgets deleted ones.
     pub(super) fn scan_ports(&mut self, links: &[Link]) {
         let alive: BTreeSet<u32> = links.iter().map(|link| link.index).collect();
-        // Interfaces outside the bridge also belong to a container.
-        for link in links.iter().filter(|link| is_port(&link.name)) {
-            self.containers
-                .vanished
-                .seen(link.index, &link.name, link.alias.as_deref());
-        }
-        self.retain_ports(&alive);
+
         let present: BTreeMap<u32, &Link> = links
             .iter()
             .filter(|link| link.master.is_some() && link.master == self.host.bridge && is_port(&link.name))
@@ -219,7 +211,7 @@ impl Daemon {
                 .ports
                 .seen(link.index, &link.name, link.alias.as_deref(), link.peer_nsid);
         }
-        self.policy.ports.retain(&alive, self.started.elapsed());
+        self.policy.ports.retain(&alive);
         self.update_interfaces(present.values().copied());
         let Some(datapath) = self.datapath() else {
             return;

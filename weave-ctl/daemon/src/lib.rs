@@ -2,10 +2,7 @@
 #![cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
 
 mod admission;
-mod attacher;
-mod attachments;
 mod calls;
-mod cni;
 mod commit;
 mod connections;
 mod core;
@@ -13,6 +10,7 @@ mod data_loss;
 mod disk_failure;
 mod dns;
 mod encryption;
+mod endpoints;
 mod esp;
 mod event;
 pub mod exiting;
@@ -22,11 +20,8 @@ mod fast_path;
 mod firewall;
 mod forwarding;
 mod handle;
-pub mod helper_process;
 mod host;
 mod identity;
-mod inherited;
-mod interrupted;
 mod known_addresses;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
@@ -44,12 +39,8 @@ mod overlays;
 mod peer_names;
 mod pending_writes;
 mod periodic;
-pub mod plugin;
-mod plugin_backend;
 mod policy;
 mod port_rules;
-mod proxy;
-mod reattach;
 mod reconcile;
 mod repairs;
 mod report;
@@ -58,14 +49,12 @@ pub mod saved_password;
 mod saver;
 mod send_quota;
 mod service;
-pub mod standby;
 mod start;
 mod starting;
 mod state;
 pub mod store;
 mod traffic_rules;
 mod tunnels;
-mod vanished;
 
 pub use option_warnings::{absent_addresses, absent_resolv_conf};
 pub use start::{RETURNED, run};

@@ -9,9 +9,9 @@ use weave_api::http::status::Detail;
 use weave_dns::entry::{Id, State};
 use weave_dns::names::{CHANNEL, ChangedAnswers, Names};
 use weave_dns::zone::Answer;
-use weave_docker::events::ContainerEvent;
+use weave_endpoints::control::Life;
 use weave_mesh::channel::ChannelContext;
-use weave_net::{Netlink, ipv6, ps};
+use weave_net::{Netlink, ps};
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
@@ -46,25 +46,25 @@ impl Daemon {
     }
 
     /// Removes the names of containers that have exited.
-    pub(super) fn update_container_names(&mut self, event: &ContainerEvent) {
+    pub(super) fn update_container_names(&mut self, event: &Life) {
         match event {
-            ContainerEvent::Died(id) => {
+            Life::Died(id) => {
                 self.with_names(|names, out| names.remove_container(out, id));
                 self.forget_removed(|container| container == id);
             }
-            ContainerEvent::Running { ids, first: false } => {
+            Life::Running { ids, first: false } => {
                 self.with_names(|names, out| names.remove_stopped_containers(out, ids, is_docker_id));
                 self.forget_removed(|container| !ids.iter().any(|id| id == container));
             }
             // Only names from an earlier run are checked against the first list of running containers. Names that this
             // daemon has registered may be newer than the list.
-            ContainerEvent::Running { ids, first: true } => {
+            Life::Running { ids, first: true } => {
                 for id in self.take_ended_containers(ids) {
                     self.with_names(|names, out| names.remove_container(out, &id));
                 }
                 self.forget_removed(|container| !ids.iter().any(|id| id == container));
             }
-            ContainerEvent::Started(_) | ContainerEvent::Destroyed(_) => {}
+            Life::Started(_) | Life::Destroyed(_) => {}
         }
     }
 
@@ -209,28 +209,5 @@ pub(super) async fn watch_ipv6_addresses(handle: Handle, nl: Netlink, bridge: St
         }
         tokio::time::sleep(SHORTEST_PAUSE).await;
         let _ = tokio::time::timeout(FURTHER_PAUSE, zone.changed()).await;
-    }
-}
-
-/// Registers the names of attached Docker containers again, which may be missing after a restart of the daemon.
-pub(super) async fn repopulate(handle: Handle, nl: Netlink, bridge: String, docker: String) {
-    let attached = match ps::list_attached(&nl, &bridge).await {
-        Ok(attached) => attached,
-        Err(error) => {
-            tracing::warn!("cannot list attached containers to register their names: {error}");
-            return;
-        }
-    };
-    for container in attached.into_iter().filter(|c| is_docker_id(&c.id)) {
-        let Ok(found) = weave_docker::resolve_at(&docker, &container.id).await else {
-            continue;
-        };
-        let Some(name) = found.fqdn() else { continue };
-        for address in ipv6::without_implied(handle.ipv6, container.addresses()) {
-            let added = handle.add_name_again(&found.id, address.ip(), &name);
-            if let Err(error) = added.await {
-                tracing::warn!("cannot register {name}: {error}");
-            }
-        }
     }
 }

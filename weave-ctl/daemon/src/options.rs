@@ -1,14 +1,12 @@
 //! Validated launch options of the daemon.
 
 use std::net::{IpAddr, SocketAddrV4};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use regex::Regex;
 use weave_dns::server::PORT;
-use weave_docker::proxy::{HostnameRules, ListenAddress};
-use weave_docker::tls::TlsOptions;
+pub use weave_docker::options::{PluginOptions, ProxyOptions, Run};
 use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
 use weave_net::firewall::Traffic;
@@ -204,78 +202,4 @@ pub struct DnsOptions {
     pub resolv_conf: Option<PathBuf>,
     /// File given with `--resolv-conf` if it does not exist; the host's file is used instead.
     pub absent_resolv_conf: Option<PathBuf>,
-}
-
-/// Options of the Docker network plugins.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PluginOptions {
-    /// Whether the user has requested the plugin explicitly, in which case a failure to start it ends the daemon.
-    pub asked: bool,
-    /// Socket of the driver `weave`, or of the managed plugin.
-    pub socket: Option<PathBuf>,
-    /// Socket of the driver `weavemesh`.
-    pub mesh_socket: Option<PathBuf>,
-    /// `Some` if the daemon runs as a managed plugin of Docker (v2); the value is whether multicast is routed.
-    pub v2_multicast: Option<bool>,
-}
-
-/// Returns the name of a driver, derived from its socket.
-#[must_use]
-pub(crate) fn driver_name(socket: Option<&Path>) -> String {
-    let stem = socket.and_then(Path::file_stem);
-    stem.map(|stem| stem.to_string_lossy().into_owned())
-        .unwrap_or_default()
-}
-
-/// Activation of an optional part of the daemon.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Run {
-    #[default]
-    Off,
-    /// Enabled by default: started as soon as possible, errors are logged.
-    IfPossible,
-    /// Requested by the user: errors end the daemon.
-    Asked,
-}
-
-/// Options of the Docker API proxy.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProxyOptions {
-    pub run: Run,
-    /// Listen addresses, each with the text that the user gave.
-    pub places: Vec<(String, ListenAddress)>,
-    /// TLS options for TCP listeners.
-    pub tls: Option<TlsOptions>,
-    /// Value of `--hostname-from-label`; empty for none.
-    pub hostname_label: String,
-    /// Value of `--hostname-match`, a valid regular expression.
-    pub hostname_match: String,
-    /// Value of `--hostname-replacement`.
-    pub hostname_replacement: String,
-    /// Show the weave address in replies to `docker inspect`.
-    pub rewrite_inspect: bool,
-    /// Attach containers that do not request an address.
-    pub default_ipalloc: bool,
-    /// Write addresses into the containers' hosts files.
-    pub rewrite_hosts: bool,
-    /// Route multicast through the weave interface.
-    pub multicast_route: bool,
-    /// Register names and set nameservers.
-    pub dns: bool,
-    /// Messages to show to the user.
-    pub notes: Vec<String>,
-}
-
-impl ProxyOptions {
-    /// Returns the rules for host names of containers.
-    ///
-    /// # Errors
-    /// Fails if the expression does not compile; the command line has checked that.
-    pub(crate) fn hostname_rules(&self) -> Result<HostnameRules, regex::Error> {
-        Ok(HostnameRules {
-            label: self.hostname_label.clone(),
-            pattern: Regex::new(&self.hostname_match)?,
-            replacement: self.hostname_replacement.clone(),
-        })
-    }
 }

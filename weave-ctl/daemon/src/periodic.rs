@@ -66,7 +66,6 @@ impl Daemon {
             self.channels.ipam.as_ref().and_then(Allocator::next_deadline),
             self.forwarding.tables.next_deadline(),
             self.storage.failure.next_deadline(),
-            self.containers.vanished.next_deadline(),
             self.start_deadline(),
             self.failures.next_retry(),
         ]
@@ -81,7 +80,6 @@ impl Daemon {
         let now = self.now();
         self.resume_allocator();
         self.retry_save();
-        self.check_vanished();
         self.update_policy();
         for conn in self.transport.send_quota.stuck(now) {
             self.transport.connections.close(conn);
@@ -107,8 +105,6 @@ impl Daemon {
             self.with_names(|names, out| names.tick(out));
             self.update_claim();
             self.write_member_file();
-            self.find_vanished(false);
-            self.find_interrupted_attaches();
         }
         if self.deadlines.clock <= now {
             self.deadlines.clock = now + CLOCK_STEP;

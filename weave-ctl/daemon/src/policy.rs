@@ -1,8 +1,6 @@
 //! Network policy in the daemon's loop: collects changes from all sources, has them enforced in the background, and
 //! answers the requests that wait for that (control.md 6).
 
-mod admit;
-mod discover;
 pub(crate) mod folder;
 mod kernel;
 mod members;
@@ -16,28 +14,27 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
+use weave_endpoints::control::Labelling;
 use weave_mesh::channel::ChannelContext;
+use weave_net::link::Link;
 use weave_overlay::policy::pins;
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_policy::document::Document;
 use weave_policy::gossip::{CHANNEL, PolicyChannel, Receipts};
 use weave_policy::kubernetes::Cluster;
-use weave_policy::records::Records;
+use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::{LocalPort, World};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-pub(crate) use admit::{attach, check_unused};
-use discover::Discovery;
 pub(crate) use kernel::Enforced;
 use kernel::{Kernel, Outcome};
 use members::Members;
-pub(crate) use ports::Description;
 use ports::Ports;
 use waiting::Waiter;
 
 use super::core::{Daemon, GossipChannels, unix_now};
-use super::event::{CallPhase, Event};
+use super::event::{Answer, CallPhase, Event};
 use crate::options::LaunchOptions;
 use crate::store::{self, Store, StoreError};
 
@@ -58,6 +55,8 @@ const TICK: Duration = Duration::from_secs(1);
 const SWEEP: Duration = Duration::from_secs(3600);
 /// Maximum wait at the start for a neighbour's documents. Weave Net peers send none.
 const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum wait at the start for the labels of running containers.
+const LABELS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after a failure to enforce the policy.
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -66,7 +65,6 @@ pub(crate) struct PolicyState {
     pub(super) ports: Ports,
     cluster: Cluster,
     kernel: Kernel,
-    discovery: Discovery,
     members: Members,
     /// Number of documents of absent hosts that were removed for lack of room.
     dropped_documents: usize,
@@ -143,7 +141,6 @@ impl PolicyState {
             ports: Ports::restore(store.load_prefixed(PORT_PREFIX)?, options.policy.kubernetes),
             cluster: Cluster::restore(objects.values().filter(|_| options.policy.kubernetes)),
             kernel: Kernel::new(options),
-            discovery: Discovery::default(),
             members: Members::restore(store)?,
             dropped_documents: 0,
             folder: None,
@@ -216,17 +213,15 @@ impl Daemon {
         if self.policy.last_attempt.revision != self.policy.revision
             && !self.policy.is_enforcing
             && self.knows_documents(now)
-            && !self.awaits_discovery()
+            && !self.awaits_labels(now)
         {
             self.enforce();
         }
-        self.discover_containers(is_tick);
         self.answer_waiters(now);
     }
 
     fn tick_policy(&mut self, now: Now) {
         self.policy.next_tick = next_multiple(now, TICK);
-        self.policy.ports.expire(now);
         self.review_members();
         if self.policy.next_sweep <= now {
             self.policy.next_sweep = now + SWEEP;
@@ -249,10 +244,7 @@ impl Daemon {
 
     /// Takes the changes of ports, records and Kubernetes objects, and starts a new revision if there are any.
     fn collect_changes(&mut self) {
-        let labelled = self.policy.ports.take_labelled();
-        if !labelled.is_empty() {
-            tokio::spawn(discover::mark_labelled(self.host.nl.clone(), labelled));
-        }
+        self.find_pods();
         let ports = self.policy.ports.take_changes();
         // Other hosts may send records in this host's name: forged ones, or those of an earlier run.
         let is_contradicted = self.channels.policy.take_contradicted();
@@ -274,6 +266,63 @@ impl Daemon {
             self.policy.unsaved.insert(key, value);
             self.policy.touch();
         }
+    }
+
+    /// Applies source validation to a port, and answers when network policy applies to it, too, and other hosts know
+    /// its container.
+    pub(crate) fn admit_port(&mut self, port: &Link, labels: Labelling, answer: Answer<Vec<String>>) {
+        self.set_namespace(port.index, port.peer_nsid);
+        self.add_port(&port.name, port.index, port.alias.as_deref());
+        self.policy
+            .ports
+            .seen(port.index, &port.name, port.alias.as_deref(), port.peer_nsid);
+        self.describe_port(port.index, labels);
+        self.answer_when_enforced(Some(port.index), answer);
+    }
+
+    fn describe_port(&mut self, ifindex: u32, labels: Labelling) {
+        // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
+        // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
+        let addresses = self
+            .policy
+            .ports
+            .get(ifindex)
+            .map(ports::Port::addresses)
+            .unwrap_or_default();
+        let earlier = self
+            .channels
+            .policy
+            .records
+            .remote_endpoints()
+            .filter(|(host, other)| {
+                self.mesh.peer(*host).is_some()
+                    && other.addresses.iter().any(|address| addresses.contains(address))
+            });
+        let since = earlier
+            .map(|(_, other)| other.since.saturating_add(1))
+            .fold(unix_ms(), u64::max);
+        self.policy.ports.describe(ifindex, labels, since);
+    }
+
+    /// Gives ports that were attached without labels the pod that has their address.
+    fn find_pods(&mut self) {
+        for (ifindex, addresses) in self.policy.ports.awaiting_pods() {
+            if let Some(pod) = self.policy.cluster.endpoint_with(&addresses) {
+                self.describe_port(ifindex, Labelling::Known(Endpoint { addresses, ..pod }));
+            }
+        }
+    }
+
+    /// Returns whether the first rules wait for the labels of running containers, which they would otherwise block.
+    fn awaits_labels(&self, now: Now) -> bool {
+        let is_early = self
+            .policy
+            .known_from
+            .is_some_and(|from| now < from + LABELS_TIMEOUT);
+        is_early
+            && !self.policy.last_attempt.outcome.is_enabled
+            && self.has_policies()
+            && self.policy.ports.iter().any(|(_, port)| port.endpoint.is_none())
     }
 
     fn publish_containers(&mut self) {

@@ -64,7 +64,6 @@ impl Daemon {
                 .await;
         }
         self.host.repair_log.record(now, &repairs);
-        self.reattach_lost();
     }
 
     async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {

@@ -64,7 +64,7 @@ impl Daemon {
             dns: self.dns(detail),
             proxy: None,
             policy: None,
-            plugin: self.plugin(),
+            plugin: None,
             fast_datapath: Some(self.fast_datapath()),
             sleeve: Some(self.sleeve()),
             gossip: Some(self.gossip()),

@@ -18,6 +18,7 @@ use weave_api::backend::BackendError;
 use weave_api::http::peers::PeerCalls as _;
 use weave_api::launched::Launched;
 use weave_dns::server::Server;
+use weave_docker::service::write_restart_sentinel;
 use weave_net::gateway;
 use weave_net::link::Link;
 use weave_net::marks::Mark;
@@ -30,10 +31,9 @@ pub(super) use saved_state::STOPPED;
 use saved_state::{InitialPeers, SavedState};
 use services::{Context, Services};
 
-use super::attachments::Attachments;
-use super::cni::Cni;
 use super::core::{Daemon, ExitReason, Parts};
 use super::encryption::Encryption;
+use super::endpoints::Containers;
 use super::event::{Event, Events};
 use super::exposure::Exposure;
 use super::handle::{Handle, Shared};
@@ -45,7 +45,7 @@ use super::service::ServiceManager;
 use super::state::{Dns, Host};
 use super::traffic_rules::TrafficRules;
 use crate::options::LaunchOptions;
-use crate::plugin::write_restart_sentinel;
+
 use crate::store::{self, Store};
 
 /// Limit of open files for this process.
@@ -168,7 +168,6 @@ async fn start(
     let exposed = (&stored.exposed[..], bridge.as_ref());
     let host = restore_host(&options, nl, &store, resources.port_rules, exposed).await?;
     let (events, inbox) = resources.events;
-    let attachments = Attachments::restore(std::mem::take(&mut stored.attached), events.clone());
     let (service_manager, service_task) =
         ServiceManager::new(&options, &host, &events, std::mem::take(&mut stored.services));
     let dns_server = resources.dns.as_ref().map(Server::handle);
@@ -178,13 +177,19 @@ async fn start(
             events: events.clone(),
             exposure: host.exposure.clone(),
             services: service_manager,
-            attachments: attachments.clone(),
-            cni: Cni::new(&options, host.nl.clone()),
+            docker_status: resources.docker.status(),
             dns_server: dns_server.clone(),
             store: Arc::clone(&store),
         },
     );
 
+    let containers = Containers::new(
+        &options,
+        host.nl.clone(),
+        &handle,
+        stored.attached,
+        resources.docker,
+    );
     let known_addresses = Arc::new(KnownAddresses::default());
     let context = Context {
         options: &options,
@@ -195,13 +200,7 @@ async fn start(
         events: &events,
         handle: &handle,
     };
-    let mut services = Services::start(
-        &context,
-        resources.listeners,
-        resources.dns,
-        resources.plugin_sockets,
-        resources.proxy,
-    )?;
+    let mut services = Services::start(&context, resources.listeners, resources.dns, &containers);
     services.spawn(service_task);
     let daemon = Daemon::new(Parts {
         dns: Dns::new(local.name, resources.zone, dns_server, stored.names),
@@ -214,7 +213,7 @@ async fn start(
         store: Arc::clone(&store),
         overlays: resources.overlays,
         mtu: resources.mtu,
-        attachments,
+        endpoints: containers.endpoints.clone(),
         known_addresses,
         restarts: initial.restarts,
         events: events.clone(),
@@ -222,8 +221,8 @@ async fn start(
     let running = tokio::spawn(daemon.run(inbox, services.stopped()));
     match set_initial_peers(&initial, &handle, &events, &store).await {
         Ok(()) => {
-            services.serve_plugin(&handle).await?;
-            announce_ready(handle, &store);
+            services.serve_containers(containers).await?;
+            announce_ready(&handle, &store);
         }
         // The loop has ended by itself and returns the reason.
         Err(BackendError::Stopping) => {}
@@ -244,14 +243,13 @@ async fn mark_bridge(nl: &Netlink, bridge: &str, is_encrypted: bool) {
     }
 }
 
-/// Tells clients and systemd that the start is complete, and resumes work that waited for this.
-fn announce_ready(handle: Handle, store: &Store) {
+/// Tells clients and systemd that the start is complete.
+fn announce_ready(handle: &Handle, store: &Store) {
     store.set_strict(true);
     handle.ready.store(true, Ordering::Release);
     // Ignored unless systemd is listening.
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     write_restart_sentinel();
-    tokio::spawn(async move { handle.detach_pending().await });
 }
 
 /// Sets the initial peers, and waits until the daemon answers requests about addresses and names.
@@ -297,7 +295,7 @@ async fn run_until_stopped(
 /// Completes the addresses of the bridge that an earlier version has saved.
 fn fill_uses(stored: &mut store::Stored, store: &Store) -> anyhow::Result<()> {
     let owners = stored.ipam.iter().flat_map(|ipam| ipam.owned.values());
-    let pods = owners.filter(|owner| weave_cni::attachment::Attachment::from_owner(&owner.id).is_some());
+    let pods = owners.filter(|owner| weave_cni::interface_id::InterfaceId::from_owner(&owner.id).is_some());
     let pods = Vec::from_iter(pods.flat_map(|owner| &owner.cidrs).copied());
     for address in expose::fill_uses(&mut stored.exposed, !stored.services.is_empty(), &pods) {
         tracing::warn!(

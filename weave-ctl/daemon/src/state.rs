@@ -15,23 +15,19 @@ use weave_types::Now;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
-use super::attachments::Attachments;
 use super::calls::PendingCalls;
 use super::connections::{Connections, LocalFeatures};
 use super::disk_failure::DiskFailure;
 use super::exposure::Exposure;
-use super::interrupted::AttachAttempts;
 use super::known_addresses::KnownAddresses;
 use super::pending_writes::PendingWrites;
 use super::port_rules::PortRules;
-use super::reattach::LostInterfaces;
 use super::repairs::RepairLog;
 use super::saved_names::SavedNames;
 use super::saver::Saver;
 use super::send_quota::SendQuota;
 use super::starting::Starting;
 use super::traffic_rules::TrafficRules;
-use super::vanished::Vanished;
 use crate::store::{Identity, Store};
 
 /// This host as a peer of the mesh.
@@ -79,8 +75,6 @@ pub(crate) struct Host {
     pub(crate) has_netkit: Option<bool>,
     /// Container interfaces that are misconfigured, with the time at which that was first seen.
     pub(crate) misconfigured: BTreeMap<u32, Now>,
-    /// Container interfaces that another program has deleted.
-    pub(crate) lost: LostInterfaces,
     /// Addresses of this host, as last seen.
     pub(crate) addresses: BTreeSet<IpAddr>,
     /// Addresses of the bridge (`weave expose`).
@@ -108,31 +102,12 @@ impl Host {
             ports: BTreeMap::new(),
             has_netkit: None,
             misconfigured: BTreeMap::new(),
-            lost: LostInterfaces::default(),
             addresses: BTreeSet::new(),
             exposure,
             port_rules,
             traffic_rules,
             enforced: crate::policy::Enforced::default(),
             repair_log: RepairLog::new(Now::ZERO),
-        }
-    }
-}
-
-/// Containers whose attachment or end the daemon follows.
-pub(crate) struct Containers {
-    /// Record of attached Docker containers.
-    pub(crate) attachments: Attachments,
-    pub(crate) vanished: Vanished,
-    pub(crate) attaching: AttachAttempts,
-}
-
-impl Containers {
-    pub(crate) fn new(attachments: Attachments) -> Self {
-        Self {
-            attachments,
-            vanished: Vanished::default(),
-            attaching: AttachAttempts::default(),
         }
     }
 }

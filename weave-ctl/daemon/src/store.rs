@@ -21,7 +21,6 @@ use disk::{Content, Disk, Write};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weave_docker::attachment::Attachment;
 use weave_ipam::owned::OwnedRecord;
 use weave_ipam::paxos::Voter;
 use weave_ipam::persist::{Changes, Head, Persisted};
@@ -58,7 +57,7 @@ pub(crate) const KEY_REMEMBERED: &str = "remembered-peers";
 const NAME_PREFIX: &str = "name:";
 const KEY_EXPOSED: &str = "exposed";
 const KEY_SERVICES: &str = "services";
-/// Prefix of attached containers, followed by the container ID.
+/// Prefix of the records of interfaces, followed by their keys.
 const ATTACHED_PREFIX: &str = "attached:";
 const FLAG_PREFIX: &str = "flag:";
 
@@ -69,6 +68,12 @@ pub(crate) type Updates = BTreeMap<String, Option<Value>>;
 #[must_use]
 pub(crate) fn name_key(name: &str) -> String {
     format!("{NAME_PREFIX}{name}")
+}
+
+/// Returns the key of a record in [`Stored::attached`].
+#[must_use]
+pub(crate) fn attached_key(key: &str) -> String {
+    format!("{ATTACHED_PREFIX}{key}")
 }
 
 /// Open store. Only one process can open the file.
@@ -117,8 +122,8 @@ pub struct Stored {
     pub exposed: Vec<Exposed>,
     /// Exported, imported and routed ports.
     pub services: Vec<Service>,
-    /// Containers attached with `weave attach`, by ID.
-    pub attached: BTreeMap<String, Attachment>,
+    /// Records of the interfaces of containers, by their keys.
+    pub attached: BTreeMap<String, Value>,
     /// Small named values, such as the details of the last launch.
     pub flags: BTreeMap<String, String>,
 }
@@ -373,16 +378,6 @@ impl Store {
     /// Saves the exported, imported and routed ports.
     pub(crate) fn save_services(&self, services: &[Service]) -> Result<(), StoreError> {
         self.put(KEY_SERVICES, services)
-    }
-
-    /// Saves how a container was attached; `None` removes the record.
-    pub(crate) fn save_attachment(
-        &self,
-        id: &str,
-        attachment: Option<&Attachment>,
-    ) -> Result<(), StoreError> {
-        let value = attachment.map(|attachment| self.json(attachment)).transpose()?;
-        self.commit(vec![(format!("{ATTACHED_PREFIX}{id}"), value)])
     }
 
     /// Saves the identity of this host, delayed if the disk fails.

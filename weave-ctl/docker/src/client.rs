@@ -12,8 +12,9 @@ use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use weave_net::time_limit;
 
-use super::endpoint::Endpoint;
+use super::engine::Engine;
 use super::http::{ConnectionTask, TransportError, exchange, handshake, read_body};
 
 const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
@@ -21,7 +22,8 @@ const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 const OLDEST_VERSION: &str = "1.25";
 /// Maximum size of a response body, in bytes.
 pub(crate) const MAX_RESPONSE: usize = 64 << 20;
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit of each request.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Deserialize)]
 struct ErrorMessage {
@@ -36,41 +38,41 @@ pub(super) fn default_host() -> String {
 }
 
 /// Failed request to the Docker engine.
-#[derive(Debug)]
-pub(crate) enum Failure {
+#[derive(Debug, thiserror::Error)]
+pub enum DockerError {
     /// Status 404, with the engine's message.
+    #[error("{0}")]
     NotFound(String),
-    /// Another error status, with the engine's message.
+    /// Another error status, with the engine's message; or an answer that contradicts the request.
+    #[error("{0}")]
     Refused(String),
     /// No usable response.
+    #[error("{0}")]
     Unreachable(TransportError),
 }
 
-impl Failure {
-    /// Returns the engine's message or the transport error.
-    pub(super) fn reason(self) -> String {
-        match self {
-            Self::NotFound(reason) | Self::Refused(reason) => reason,
-            Self::Unreachable(error) => error.to_string(),
-        }
-    }
-}
-
-impl<E: Into<TransportError>> From<E> for Failure {
+impl<E: Into<TransportError>> From<E> for DockerError {
     fn from(error: E) -> Self {
         Self::Unreachable(error.into())
     }
 }
 
+/// Waits for a request within the time limit. `weave status` shows that the limit was reached.
+pub(crate) async fn in_time<T, E: From<TransportError>>(
+    request: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    time_limit::within(TIMEOUT, "Docker", request)
+        .await
+        .map_err(TransportError::from)?
+}
+
 /// Sends a GET request and parses the JSON response. `path` starts after the API version.
-pub(crate) async fn get<T: DeserializeOwned>(host: &str, path: &str) -> Result<T, Failure> {
+pub(crate) async fn get<T: DeserializeOwned>(host: &str, path: &str) -> Result<T, DockerError> {
     let exchange = async {
         let (response, _connection) = request(host, Method::GET, path, None).await?;
         Ok(parse(&read_body(response.into_body(), MAX_RESPONSE).await?)?)
     };
-    tokio::time::timeout(TIMEOUT, exchange)
-        .await
-        .map_err(TransportError::from)?
+    in_time(exchange).await
 }
 
 /// Sends a request with an optional JSON body, and discards the body of the response.
@@ -79,22 +81,19 @@ pub(crate) async fn send(
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,
-) -> Result<(), Failure> {
+) -> Result<(), DockerError> {
     let exchange = async {
         let (response, _connection) = request(host, method, path, body).await?;
         read_body(response.into_body(), MAX_RESPONSE).await?;
         Ok(())
     };
-    tokio::time::timeout(TIMEOUT, exchange)
-        .await
-        .map_err(TransportError::from)?
+    in_time(exchange).await
 }
 
 /// Sends a GET request whose response body does not end. Returns once the response has started; the body lasts as long
 /// as the connection task.
-pub(super) async fn follow(host: &str, path: &str) -> Result<(Incoming, ConnectionTask), Failure> {
-    let request = tokio::time::timeout(TIMEOUT, request(host, Method::GET, path, None)).await;
-    let (response, connection) = request.map_err(TransportError::from)??;
+pub(super) async fn follow(host: &str, path: &str) -> Result<(Incoming, ConnectionTask), DockerError> {
+    let (response, connection) = in_time(request(host, Method::GET, path, None)).await?;
     Ok((response.into_body(), connection))
 }
 
@@ -104,10 +103,10 @@ async fn request(
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,
-) -> Result<(Response<Incoming>, ConnectionTask), Failure> {
+) -> Result<(Response<Incoming>, ConnectionTask), DockerError> {
     let invalid = || TransportError::Connect("the address must begin with unix:// or tcp://".to_owned());
-    let endpoint = Endpoint::parse(host).ok_or_else(invalid)?;
-    let stream = endpoint.connect().await;
+    let engine = Engine::parse(host).ok_or_else(invalid)?;
+    let stream = engine.connect().await;
     let stream = stream.map_err(|e| TransportError::Connect(e.to_string()))?;
     let (mut sender, connection) = handshake(&Builder::new(), stream).await?;
     let ping = exchange(&mut sender, json_request(Method::GET, "/_ping", None)?).await?;
@@ -143,7 +142,7 @@ async fn read_version(ping: Response<Incoming>) -> Result<String, TransportError
 ///
 /// # Errors
 /// The engine's message, for every other status.
-pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Response<Incoming>, Failure> {
+pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Response<Incoming>, DockerError> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
@@ -152,8 +151,8 @@ pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Respons
     let message = serde_json::from_slice::<ErrorMessage>(&body);
     let message = message.map_or_else(|_| status.to_string(), |error| error.message);
     Err(match status {
-        StatusCode::NOT_FOUND => Failure::NotFound(message),
-        _ => Failure::Refused(message),
+        StatusCode::NOT_FOUND => DockerError::NotFound(message),
+        _ => DockerError::Refused(message),
     })
 }
 

@@ -1,70 +1,69 @@
-//! Finds the container that a user names on the command line (cli.md 4.8).
+//! Translates a Docker container into the record of its interface (cli.md 4.8).
 
-use std::ops::Deref;
-
+use weave_endpoints::{Error, Files, Record, Runtime};
 use weave_net::NetError;
-use weave_net::bandwidth::Limits;
 use weave_net::container::{self, Container};
 
-use crate::{DockerContainer, lookup};
+use crate::DockerContainer;
+pub use crate::lookup::resolve;
 
-/// Running container that can be attached.
-#[derive(Clone, Debug)]
-pub struct Resolved {
-    /// Names and network namespace.
-    pub container: Container,
-    /// Description by Docker, if Docker runs the container.
-    pub docker: Option<DockerContainer>,
-}
+/// Label with the name of a container's service in Compose.
+const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
-impl Resolved {
-    /// Returns the bandwidth limits that the user has `chosen`, or else those of the container's labels.
+impl DockerContainer {
+    /// Opens the network namespace. `text` is the user's name for the container.
     ///
     /// # Errors
-    /// A message for the user if a label is invalid.
-    pub fn bandwidth(&self, chosen: Option<Limits>) -> Result<Option<Limits>, String> {
-        match (chosen, &self.docker) {
-            (None, Some(docker)) => docker.bandwidth(),
-            _ => Ok(chosen),
-        }
+    /// Fails if the container does not run, or runs on another host.
+    pub fn open(&self, text: &str) -> Result<Container, NetError> {
+        let pid = self.pid.filter(|_| self.running);
+        container::from_engine(
+            text,
+            self.id.clone(),
+            pid.ok_or_else(|| NetError::NotRunning(text.to_owned()))?,
+        )
     }
-}
 
-impl Deref for Resolved {
-    type Target = Container;
-
-    fn deref(&self) -> &Container {
-        &self.container
+    /// Returns whether the container belongs to the Compose service `name`. A label of the image does not count, as an
+    /// image must not choose the name by which the operator's commands find a container.
+    #[must_use]
+    pub fn is_service(&self, name: &str) -> bool {
+        self.labels.get(COMPOSE_SERVICE).is_some_and(|own| own == name)
+            && !self.inherited_labels().contains(COMPOSE_SERVICE)
     }
-}
 
-/// Finds a running container by its Docker name or ID, or by `netns:NAME`, `netns:/path` or `pid:N`.
-///
-/// # Errors
-/// Fails if there is no such container, the container does not run, or Docker does not answer.
-pub async fn resolve(text: &str) -> Result<Resolved, NetError> {
-    match container::resolve(text) {
-        Some(found) => Ok(Resolved {
-            container: found?,
-            docker: None,
-        }),
-        None => from_docker(text, lookup::resolve(text).await?),
+    /// Returns the record for a first interface, without options and bandwidth limits. `opened` is the result of
+    /// [`Self::open`].
+    ///
+    /// # Errors
+    /// Fails if the labels are invalid, or the container has ended.
+    pub async fn record(&self, opened: &Container) -> Result<Record, Error> {
+        let mut record = Record::of_namespace(opened).await?;
+        let (container, inherited) = (&mut record.container, self.inherited_labels());
+        container.name.clone_from(&self.name);
+        container.aliases = Vec::from_iter(
+            self.labels
+                .get(COMPOSE_SERVICE)
+                .filter(|name| self.is_service(name))
+                .cloned(),
+        );
+        container.set_labels(self.labels.clone(), &inherited)?;
+        container.dns_names.extend(self.fqdn());
+        container.files = Files {
+            hosts: self.hosts_file.clone(),
+            resolv_conf: self.resolv_conf.clone(),
+            hostname: self
+                .hostname
+                .iter()
+                .filter_map(|name| name.split('.').next())
+                .collect(),
+            fqdn: self.fqdn(),
+            extra_hosts: self.extra_hosts.clone(),
+            nameservers: self.dns.clone(),
+        };
+        record.runtime = Runtime::Docker;
+        Ok(record)
     }
-}
-
-/// Adds the network namespace to a container that Docker has described. `text` is the user's name for the container.
-///
-/// # Errors
-/// Fails if the container does not run, or runs on another host.
-pub fn from_docker(text: &str, found: DockerContainer) -> Result<Resolved, NetError> {
-    let pid = match found.pid {
-        Some(pid) if found.running => pid,
-        _ => return Err(NetError::NotRunning(text.to_owned())),
-    };
-    Ok(Resolved {
-        container: container::from_engine(text, found.id.clone(), pid)?,
-        docker: Some(found),
-    })
 }
 
 #[cfg(test)]
@@ -80,7 +79,7 @@ mod tests {
             pid: Some(std::process::id()),
             ..DockerContainer::default()
         };
-        let text = |found| from_docker("web", found).unwrap_err().to_string();
+        let text = |found: DockerContainer| found.open("web").unwrap_err().to_string();
         let elsewhere = text(found.clone());
         assert!(
             elsewhere.starts_with("container web is not on this host"),

@@ -3,44 +3,40 @@
 //! Docker may be absent, start late or restart. Each connection therefore starts with a list of the running containers,
 //! so that no change between two connections is missed.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use http_body_util::BodyExt;
 use serde::Deserialize;
 use tokio::sync::Notify;
+use weave_endpoints::control::Life;
 
 use super::client::follow;
 use super::lookup::list_running_at;
 
-/// Path with the filter `{"type":["container"],"event":["start","die","destroy"]}`.
-const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C\
-                      %22event%22%3A%5B%22start%22%2C%22die%22%2C%22destroy%22%5D%7D";
+/// Path with the filter `{"type":["container","network"],"event":["start","die","destroy","rename","connect"]}`.
+const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%2C\
+                      %22event%22%3A%5B%22start%22%2C%22die%22%2C%22destroy%22%2C%22rename%22%2C%22connect%22%5D%7D";
+/// Drivers of Docker's own networks.
+const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
 /// Maximum size of an event, in bytes. Events carry the container's labels.
 const MAX_EVENT: usize = 4 << 20;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 
-/// Change of one or more containers. IDs have all 64 digits.
+/// Change of one or more containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerEvent {
-    /// The container was started.
-    Started(String),
-    /// The main process has ended.
-    Died(String),
-    /// The container was removed.
-    Destroyed(String),
-    /// A connection to Docker was made; exactly these containers run.
-    Running {
-        /// IDs of all running containers.
-        ids: Vec<String>,
-        /// True for the first connection since the start of this process.
-        first: bool,
-    },
+    /// Containers have started or ended.
+    Life(Life),
+    /// The container with this ID was renamed, or connected to the network of a plugin.
+    Changed(String),
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct EngineEvent {
+    r#type: String,
     action: String,
     actor: Actor,
 }
@@ -49,6 +45,8 @@ struct EngineEvent {
 struct Actor {
     #[serde(rename = "ID")]
     id: String,
+    #[serde(rename = "Attributes", default)]
+    attributes: BTreeMap<String, String>,
 }
 
 /// Follows the engine at `host` (`unix://…` or `tcp://…`) and never returns. `handle` may wait; events then queue in
@@ -96,14 +94,14 @@ async fn follow_once<F: Future<Output = ()>>(
     // Subscribe before listing, so that changes during the listing arrive as events.
     let (mut body, _connection) = match follow(host, EVENTS).await {
         Ok(followed) => followed,
-        Err(failure) => return (false, failure.reason()),
+        Err(failure) => return (false, failure.to_string()),
     };
     let ids = match list_running_at(host).await {
         Ok(ids) => ids,
         Err(error) => return (false, error.to_string()),
     };
     tracing::info!("watching {} running containers of Docker at {host}", ids.len());
-    handle(ContainerEvent::Running { ids, first }).await;
+    handle(ContainerEvent::Life(Life::Running { ids, first })).await;
     let mut buffer = Vec::new();
     loop {
         let data = match body.frame().await {
@@ -143,13 +141,18 @@ fn take_events(buffer: &mut Vec<u8>) -> Result<Vec<ContainerEvent>, serde_json::
 }
 
 fn convert(event: EngineEvent) -> Option<ContainerEvent> {
-    let kind = match event.action.as_str() {
-        "start" => ContainerEvent::Started,
-        "die" => ContainerEvent::Died,
-        "destroy" => ContainerEvent::Destroyed,
+    let Actor { id, mut attributes } = event.actor;
+    let is_built_in = attributes
+        .get("type")
+        .is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
+    Some(match (event.r#type.as_str(), event.action.as_str()) {
+        ("container", "start") => ContainerEvent::Life(Life::Started(id)),
+        ("container", "die") => ContainerEvent::Life(Life::Died(id)),
+        ("container", "destroy") => ContainerEvent::Life(Life::Destroyed(id)),
+        ("container", "rename") => ContainerEvent::Changed(id),
+        ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
         _ => return None,
-    };
-    Some(kind(event.actor.id))
+    })
 }
 
 #[cfg(test)]
@@ -177,9 +180,9 @@ mod tests {
             + &event_text("die", "a")
             + &event_text("destroy", "b");
         let expected = [
-            ContainerEvent::Started("a".to_owned()),
-            ContainerEvent::Died("a".to_owned()),
-            ContainerEvent::Destroyed("b".to_owned()),
+            ContainerEvent::Life(Life::Started("a".to_owned())),
+            ContainerEvent::Life(Life::Died("a".to_owned())),
+            ContainerEvent::Life(Life::Destroyed("b".to_owned())),
         ];
         for size in [1, 7, 100, text.len()] {
             let (mut buffer, mut got) = (Vec::new(), Vec::new());
@@ -223,9 +226,12 @@ mod tests {
             let ids = vec!["a".to_owned()];
             assert_eq!(
                 receiver.recv().await,
-                Some(ContainerEvent::Running { ids, first })
+                Some(ContainerEvent::Life(Life::Running { ids, first }))
             );
-            assert_eq!(receiver.recv().await, Some(ContainerEvent::Died("a".to_owned())));
+            assert_eq!(
+                receiver.recv().await,
+                Some(ContainerEvent::Life(Life::Died("a".to_owned())))
+            );
         }
         watching.abort();
         serving.abort();

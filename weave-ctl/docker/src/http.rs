@@ -28,7 +28,7 @@ pub enum TransportError {
     Json(#[from] serde_json::Error),
     /// No response within the timeout.
     #[error(transparent)]
-    Timeout(#[from] tokio::time::error::Elapsed),
+    Timeout(#[from] weave_net::time_limit::TimedOut),
 }
 
 /// Background task that drives a connection; dropping it closes the connection.

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
-use weave_net::bandwidth::Limits;
+use weave_net::bandwidth::{InvalidLimit, Limits};
 
 use crate::DockerContainer;
 use crate::proxy::rules::VARIABLE;
@@ -85,8 +85,8 @@ impl DockerContainer {
     /// image count only as far as they restrict the container.
     ///
     /// # Errors
-    /// A message for the user if a label is invalid.
-    pub fn bandwidth(&self) -> Result<Option<Limits>, String> {
+    /// If a label is invalid.
+    pub fn bandwidth(&self) -> Result<Option<Limits>, InvalidLimit> {
         let Some(rate) = self.labels.get(RATE) else {
             return Ok(None);
         };
@@ -98,9 +98,7 @@ impl DockerContainer {
         if inherited.contains(RATE) {
             return Ok(limits.ok().filter(|limits| limits.is_set()));
         }
-        limits
-            .map(Some)
-            .map_err(|why| format!("label {RATE} or {BURST}: {why}"))
+        limits.map(Some)
     }
 }
 

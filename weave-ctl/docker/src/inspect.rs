@@ -32,8 +32,6 @@ pub struct DockerContainer {
     pub(crate) image: Option<ImageConfig>,
     /// True while the main process runs.
     pub running: bool,
-    /// True between two runs, while Docker's restart policy is about to start the container again.
-    pub(crate) restarting: bool,
     /// Process ID of the main process while the container runs.
     pub pid: Option<u32>,
     /// Host name, possibly with a domain.
@@ -66,12 +64,7 @@ pub struct DockerContainer {
 pub(crate) struct NetworkEndpoint {
     #[serde(rename = "EndpointID")]
     pub(crate) id: String,
-    /// IPv4 address without prefix length; empty if there is none.
-    #[serde(rename = "IPAddress")]
-    pub(crate) ip_address: String,
-    /// IPv6 address without prefix length; empty if there is none.
-    #[serde(rename = "GlobalIPv6Address")]
-    pub(crate) global_ipv6_address: String,
+
     pub(crate) aliases: Option<Vec<String>>,
 }
 
@@ -218,7 +211,6 @@ impl From<InspectResponse> for DockerContainer {
             image_id: wire.image,
             image: None,
             running: wire.state.running && !wire.state.restarting,
-            restarting: wire.state.restarting,
             pid: u32::try_from(wire.state.pid).ok().filter(|pid| *pid != 0),
             hostname: text(wire.config.hostname),
             domain: text(wire.config.domainname),

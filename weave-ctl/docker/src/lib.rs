@@ -1,25 +1,23 @@
-//! Docker integration: API client, API proxy, network plugin, and attachment of containers (control.md 1.12, 4).
+//! Docker integration: API client, API proxy, network plugin, and the translation of its containers into interfaces (control.md 1.12, 4).
 
-pub mod attach_tracker;
-pub mod attachment;
 mod client;
 pub mod container;
-pub mod endpoint;
-pub mod events;
-pub mod hosts;
+pub mod engine;
+mod events;
 pub mod http;
 mod image;
 mod inspect;
 mod lookup;
+pub mod options;
 pub mod plugin;
-pub mod process;
+mod process;
 pub mod proxy;
-pub mod resolver;
+pub mod service;
 pub mod tls;
+mod tracker;
 pub mod wait_folders;
+mod watcher;
 
+pub use client::DockerError;
 pub use inspect::DockerContainer;
-pub use lookup::{
-    ContainerState, container_state, find_at, get_from_default_host, has_ended, kill, list_all_at, resolve,
-    resolve_at,
-};
+pub use lookup::{get_from_default_host, has_ended};

@@ -4,7 +4,7 @@ use hyper::Method;
 use serde::Deserialize;
 use weave_net::NetError;
 
-use super::client::{self, Failure, default_host};
+use super::client::{self, DockerError, default_host};
 use super::image::ImageResponse;
 use super::inspect::DockerContainer;
 
@@ -36,9 +36,8 @@ pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
-pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -> Result<T, String> {
-    let result = client::get(&default_host(), path).await;
-    result.map_err(Failure::reason)
+pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -> Result<T, DockerError> {
+    client::get(&default_host(), path).await
 }
 
 /// True if the engine at `host` says that the container does not exist or does not run; false if the engine does not
@@ -55,8 +54,8 @@ pub async fn container_state(host: &str, id: &str) -> ContainerState {
     match inspect_alone(host, id).await {
         Ok(found) if found.running => ContainerState::Running(found.pid.unwrap_or_default()),
         Ok(_) => ContainerState::Stopped,
-        Err(Failure::NotFound(_)) => ContainerState::Missing,
-        Err(Failure::Refused(_) | Failure::Unreachable(_)) => ContainerState::Unknown,
+        Err(DockerError::NotFound(_)) => ContainerState::Missing,
+        Err(DockerError::Refused(_) | DockerError::Unreachable(_)) => ContainerState::Unknown,
     }
 }
 
@@ -70,12 +69,12 @@ pub async fn kill(host: &str, id: &str) -> Result<(), NetError> {
 
 /// Inspects a container and its image. An image that the engine does not describe, for example a deleted one, stays
 /// unknown.
-pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, Failure> {
+pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
     let mut container = inspect_alone(host, name_or_id).await?;
     if container.may_inherit() {
         match client::get::<ImageResponse>(host, &format!("/images/{}/json", container.image_id)).await {
             Ok(image) => container.image = Some(image.config.unwrap_or_default()),
-            Err(Failure::NotFound(why) | Failure::Refused(why)) => {
+            Err(DockerError::NotFound(why) | DockerError::Refused(why)) => {
                 tracing::warn!(
                     "the labels of container {name_or_id} grant nothing, because its image cannot be inspected: {why}"
                 );
@@ -87,16 +86,16 @@ pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContai
 }
 
 /// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
-async fn inspect_alone(host: &str, name_or_id: &str) -> Result<DockerContainer, Failure> {
+async fn inspect_alone(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
     if name_or_id.bytes().all(|b| b == b'.') || !name_or_id.bytes().all(plain) {
-        return Err(Failure::NotFound("no such container".to_owned()));
+        return Err(DockerError::NotFound("no such container".to_owned()));
     }
     client::get(host, &format!("/containers/{name_or_id}/json")).await
 }
 
 /// Inspects a container at the engine `host`.
-pub async fn resolve_at(host: &str, name_or_id: &str) -> Result<DockerContainer, NetError> {
+async fn resolve_at(host: &str, name_or_id: &str) -> Result<DockerContainer, NetError> {
     let found = inspect(host, name_or_id).await;
     found.map_err(|failure| inspect_error(host, name_or_id, failure))
 }
@@ -105,18 +104,18 @@ pub async fn resolve_at(host: &str, name_or_id: &str) -> Result<DockerContainer,
 pub async fn find_at(host: &str, name_or_id: &str) -> Result<Option<DockerContainer>, NetError> {
     match inspect(host, name_or_id).await {
         Ok(found) => Ok(Some(found)),
-        Err(Failure::NotFound(_)) => Ok(None),
+        Err(DockerError::NotFound(_)) => Ok(None),
         Err(failure) => Err(inspect_error(host, name_or_id, failure)),
     }
 }
 
-fn inspect_error(host: &str, name_or_id: &str, failure: Failure) -> NetError {
+fn inspect_error(host: &str, name_or_id: &str, failure: DockerError) -> NetError {
     match failure {
-        Failure::NotFound(reason) | Failure::Refused(reason) => NetError::Inspect {
+        DockerError::NotFound(reason) | DockerError::Refused(reason) => NetError::Inspect {
             name: name_or_id.to_owned(),
             reason,
         },
-        Failure::Unreachable(error) => unreachable(host, error.to_string()),
+        DockerError::Unreachable(error) => unreachable(host, error.to_string()),
     }
 }
 
@@ -132,7 +131,7 @@ pub async fn list_all_at(host: &str) -> Result<Vec<String>, NetError> {
 
 async fn list(host: &str, path: &str) -> Result<Vec<String>, NetError> {
     let response = client::get(host, path).await;
-    let all: Vec<ContainerSummary> = response.map_err(|failure| unreachable(host, failure.reason()))?;
+    let all: Vec<ContainerSummary> = response.map_err(|failure| unreachable(host, failure.to_string()))?;
     Ok(all.into_iter().map(|c| c.id).collect())
 }
 

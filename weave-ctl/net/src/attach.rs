@@ -1,171 +1,116 @@
 //! Attaches a container to the bridge with a pair of interfaces (control.md 4.5).
 
-use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::LinkAttribute;
-use netlink_packet_route::route::{RouteProtocol, RouteScope};
-use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{LinkBridgePort, LinkUnspec};
+use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
 
 use super::bandwidth::{self, Limits};
 use super::bridge::{self, HOST_END};
-use super::container::Container;
 use super::identity::Identity;
-use super::link::{Link, check_name, ignore_errno};
-use super::netlink::RequestKind;
+use super::link::{Link, check_name};
 use super::routes::{self, Route};
 use super::{Mac, NetError, Netlink, Netns, arp, ipv6, multicast, pair, underlay};
 
 /// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain that name.
 const GUEST_END: &str = "vethwepg";
-/// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for the outer headers,
-/// rounded down to a multiple of 64.
-pub(super) const GUEST_GSO_MAX: u32 = 65_408;
-const MULTICAST: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 0);
 /// Maximum time to wait until a new interface carries traffic.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Parameters of [`attach`].
-#[derive(Clone, Debug)]
-pub struct AttachRequest {
-    /// Network namespace of the container.
-    pub ns: Netns,
-    /// Identifier of at most seven characters that makes the interface names unique on this host.
-    pub id7: String,
-    /// Name of the interface in the container: `ethwe` unless CNI requests another one.
-    pub ifname: String,
-    /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses that the interface
-    /// already has are kept.
-    pub addrs: Vec<IpNetwork>,
-    /// MTU of the container end, in bytes; 0 for the MTU of the bridge.
-    pub mtu: u32,
-    /// Name of the weave bridge.
-    pub bridge: String,
-    /// Whether to route 224.0.0.0/4 through the interface.
-    pub multicast_route: bool,
-    /// Whether the bridge may send frames of the container back to it.
-    pub hairpin: bool,
-    /// Bandwidth limits; `None` keeps those of an existing interface.
-    pub bandwidth: Option<Limits>,
-    /// Additional settings of an interface that CNI requests; `None` for other containers.
-    pub pod: Option<PodInterface>,
-}
+/// Default name of the interface in containers.
+const INTERFACE: &str = "ethwe";
 
-/// Interface that CNI requests. It must not exist yet.
-#[derive(Clone, Debug, Default)]
-pub struct PodInterface {
+/// Settings of a container's interface that are fixed when it is created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Interface {
+    /// Name in the container.
+    pub name: String,
     /// Ethernet address of the container end; `None` for a random one.
     pub mac: Option<Mac>,
+    /// MTU of the container end, in bytes; 0 for the MTU of the bridge.
+    pub mtu: u32,
+    /// Whether the bridge may send frames of the container back to it.
+    pub hairpin: bool,
+    /// Whether to accept multicast only from the subnets of the addresses. Installing the filter is the slowest step of
+    /// attaching.
+    pub multicast_filter: bool,
     /// Routes through the interface.
     pub routes: Vec<Route>,
-    /// Whether to accept multicast only from the subnets of the addresses, as in all other containers. Installing the
-    /// filter is the slowest step of attaching.
-    pub multicast_filter: bool,
 }
 
-/// Default name of the interface in containers.
-pub(crate) const INTERFACE: &str = "ethwe";
-
-impl AttachRequest {
-    /// Creates a request with the default interface name and the MTU of the bridge.
-    #[must_use]
-    pub fn new(
-        container: &Container,
-        addrs: impl IntoIterator<Item = impl Into<IpNetwork>>,
-        bridge: &str,
-        multicast_route: bool,
-    ) -> Self {
+impl Default for Interface {
+    fn default() -> Self {
         Self {
-            ns: container.ns.clone(),
-            id7: container.id7.clone(),
-            ifname: INTERFACE.to_owned(),
-            addrs: addrs.into_iter().map(Into::into).collect(),
+            name: INTERFACE.to_owned(),
+            mac: None,
             mtu: 0,
-            bridge: bridge.to_owned(),
-            multicast_route,
             hairpin: true,
-            bandwidth: None,
-            pod: None,
+            multicast_filter: true,
+            routes: Vec::new(),
         }
     }
 }
 
-/// Result of [`attach`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attached {
-    /// Ethernet address of the container end.
-    pub mac: Mac,
-    /// Whether this call created the interface.
-    pub(crate) created: bool,
-    /// Addresses added by this call.
-    pub(crate) added: Vec<IpNetwork>,
-}
-
-/// Attaches a container without an admission check.
-#[cfg(test)]
-pub(crate) async fn attach(nl: &Netlink, request: &AttachRequest) -> Result<Attached, NetError> {
-    attach_admitted(nl, request, |_| std::future::ready(Ok(()))).await
+/// Parameters of [`attach`].
+#[derive(Clone, Debug)]
+pub struct AttachRequest<'a> {
+    /// Network namespace of the container.
+    pub ns: &'a Netns,
+    /// Name of the host end.
+    pub port: &'a str,
+    /// Container end.
+    pub interface: Interface,
+    /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses that the interface
+    /// already has are kept.
+    pub addrs: Vec<IpNetwork>,
+    /// Name of the weave bridge.
+    pub bridge: &'a str,
+    /// Whether to route 224.0.0.0/4 through the interface.
+    pub multicast_route: bool,
+    /// Bandwidth limits.
+    pub limits: Limits,
 }
 
 /// Attaches a container to the bridge. Idempotent. `admit` gets the container's port before the container can use its
-/// new addresses, and may refuse it with a reason.
+/// new addresses, and may refuse it.
 ///
 /// # Errors
 /// If the bridge is missing or the kernel refuses a change. A pair created by this call is removed again.
-pub async fn attach_admitted<F: Future<Output = Result<(), String>>>(
+pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
-    request: &AttachRequest,
+    request: &AttachRequest<'_>,
     admit: impl FnOnce(Link) -> F,
-) -> Result<Attached, NetError> {
-    check_name(&request.ifname)?;
-    if request.ns.id() == nl.ns().id() {
-        return Err(NetError::HostNamespace);
-    }
-    let bridge = nl
-        .find_link(&request.bridge)
-        .await?
-        .ok_or_else(|| NetError::NoBridge(request.bridge.clone()))?;
-    bridge::check_kind(&bridge)?;
-    // The command and the daemon may attach the same container at the same time.
-    let _lock = request.ns.lock().await;
-    let guest = Netlink::open(&request.ns).await?;
-    let host_end = format!("{HOST_END}{}", request.id7);
-    let found = match &request.pod {
-        // The kernel refuses to create an interface whose name is in use.
-        Some(_) => None,
-        None => Pair::find(nl, &guest, request, &host_end).await?,
-    };
+) -> Result<(), E> {
+    check_name(&request.interface.name)?;
+    let bridge = bridge::find(nl, request.bridge).await?;
+    let guest = Netlink::open(request.ns).await?;
+    let found = Pair::find(nl, &guest, request.port).await?;
     let created = found.is_none();
     if created {
-        create_pair(nl, request, &bridge, &host_end).await?;
+        create_pair(nl, request, &bridge).await?;
     }
     let configured = async {
         let pair = match found {
             Some(pair) => pair,
             None => Pair {
-                host: nl.link(&host_end).await?,
-                guest: guest.link(&request.ifname).await?,
+                host: nl.link(request.port).await?,
+                guest: guest.link(&request.interface.name).await?,
             },
         };
-        let range = ipv6::range_of(&bridge).filter(|_| ipv6::is_mtu_sufficient(request.mtu));
+        let range = ipv6::range_of(&bridge).filter(|_| ipv6::is_mtu_sufficient(request.interface.mtu));
         let addrs = ipv6::complete(range, &request.addrs);
         configure(nl, &guest, request, &addrs, &pair, created, admit).await
     };
     let result = configured.await;
     if result.is_err()
         && created
-        && let Ok(link) = nl.link(&host_end).await
+        && let Ok(link) = nl.link(request.port).await
     {
-        // The alias is cleared first: the daemon restores a deleted interface if its alias still lists addresses.
-        let no_alias = LinkUnspec::new_with_index(link.index)
-            .down()
-            .append_extra_attribute(LinkAttribute::IfAlias(String::new()));
         // The first error is reported; an error of the cleanup is ignored.
-        let _ = nl.change_link("remove its alias", no_alias.build()).await;
         let _ = nl.delete(&link).await;
     }
     result
@@ -180,68 +125,48 @@ struct Pair {
 impl Pair {
     /// Finds the existing pair of a container through the host end, because a container may rename its own end or give
     /// that name to another interface.
-    async fn find(
-        nl: &Netlink,
-        guest: &Netlink,
-        request: &AttachRequest,
-        host_end: &str,
-    ) -> Result<Option<Self>, NetError> {
-        let Some(nsid) = nl.nsid_of(guest.ns()).await? else {
+    async fn find(nl: &Netlink, guest: &Netlink, port: &str) -> Result<Option<Self>, NetError> {
+        let Some(host) = nl.find_link(port).await? else {
             return Ok(None);
         };
-        let is_connected = |host: &Link| host.peer_nsid == Some(nsid) && host.name.starts_with(HOST_END);
-        let mut found = nl.find_link(host_end).await?.filter(is_connected);
-        if found.is_none()
-            // Attached under another name of the container, for example `pid:` instead of `netns:`.
-            && let Some(named) = guest.find_link(&request.ifname).await?
-            && let Some(index) = named.peer
-        {
-            let host = nl.link_by_index(index).await?;
-            found = host.filter(|host| is_connected(host) && host.peer == Some(named.index));
-        }
-        let Some((host, index)) = found.and_then(|host| host.peer.map(|index| (host, index))) else {
+        let nsid = nl.nsid_of(guest.ns()).await?;
+        let Some(index) = host.peer.filter(|_| nsid.is_some() && host.peer_nsid == nsid) else {
             return Ok(None);
         };
-        let guest = guest.link_by_index(index).await?;
-        Ok(guest.map(|guest| Self { host, guest }))
+        Ok(guest
+            .link_by_index(index)
+            .await?
+            .map(|guest| Self { host, guest }))
     }
 }
 
 /// Creates the pair. The container end is created in the container's namespace under its final name, so that a crash
 /// leaves no partial state.
-async fn create_pair(
-    nl: &Netlink,
-    request: &AttachRequest,
-    bridge: &Link,
-    host_end: &str,
-) -> Result<(), NetError> {
-    check_name(host_end)?;
-    let mtu = if request.mtu == 0 { bridge.mtu } else { request.mtu };
-    let mut guest = LinkUnspec::new_with_name(&request.ifname)
-        .mtu(mtu)
+async fn create_pair(nl: &Netlink, request: &AttachRequest<'_>, bridge: &Link) -> Result<(), NetError> {
+    let (port, Interface { name, mac, mtu, .. }) = (request.port, &request.interface);
+    let guest = LinkUnspec::new_with_name(name)
+        .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
-    if let Some(mac) = request.pod.as_ref().and_then(|pod| pod.mac) {
-        guest = guest.address(mac.to_vec());
-    }
-    pair::create(nl, bridge, host_end, guest)
-        .await
-        .map_err(|e| NetError::VethPair {
-            host: host_end.to_owned(),
-            guest: format!("{GUEST_END}{}", request.id7),
-            source: Box::new(e),
-        })
+    pair::create(
+        nl,
+        bridge,
+        (port, &port.replace(HOST_END, GUEST_END)),
+        guest,
+        *mac,
+    )
+    .await
 }
 
 /// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether the pair is new.
-async fn configure<F: Future<Output = Result<(), String>>>(
+async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
     guest: &Netlink,
-    request: &AttachRequest,
+    request: &AttachRequest<'_>,
     addrs: &[IpNetwork],
     Pair { host, guest: link }: &Pair,
     created: bool,
     admit: impl FnOnce(Link) -> F,
-) -> Result<Attached, NetError> {
+) -> Result<(), E> {
     if created {
         // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
         let path = |(name, value)| (format!("net/ipv6/conf/{}/{name}", host.name), value);
@@ -253,19 +178,15 @@ async fn configure<F: Future<Output = Result<(), String>>>(
             settings.push(ipv6::enable_setting(&link.name));
         }
         guest.ns().sysctl(settings).await?;
-        let gso = LinkUnspec::new_with_index(link.index)
-            .append_extra_attribute(LinkAttribute::GsoMaxSize(GUEST_GSO_MAX))
+        pair::limit_packet_size(guest, link).await?;
+
+        let hairpin = LinkBridgePort::new(host.index)
+            .hairpin(request.interface.hairpin)
             .build();
-        guest
-            .change_link(&format!("limit the packet size of {}", link.name), gso)
-            .await?;
-        let hairpin = LinkBridgePort::new(host.index).hairpin(request.hairpin).build();
         nl.change_link(&format!("set hairpin mode of {}", host.name), hairpin)
             .await?;
     }
-    if let Some(limits) = request.bandwidth {
-        bandwidth::set(nl, host, limits).await?;
-    }
+    bandwidth::set(nl, host, request.limits).await?;
     let known = host.alias.as_deref().and_then(Identity::from_alias);
     let mut current = match created {
         true => Vec::new(),
@@ -294,10 +215,8 @@ async fn configure<F: Future<Output = Result<(), String>>>(
         alias,
         ..host.clone()
     })
-    .await
-    .map_err(NetError::NotAdmitted)?;
-    let filters_multicast = request.pod.as_ref().is_none_or(|pod| pod.multicast_filter);
-    if filters_multicast && (created || !added.is_empty()) {
+    .await?;
+    if request.interface.multicast_filter && (created || !added.is_empty()) {
         multicast::accept_only_from(guest.ns(), &link.name, &current).await;
     }
     if created {
@@ -318,11 +237,18 @@ async fn configure<F: Future<Output = Result<(), String>>>(
         let addresses = added.iter().map(IpNetwork::ip).collect();
         arp::announce(guest.ns(), link, addresses).await?;
     }
-    if let Some(pod) = &request.pod {
-        for route in &pod.routes {
+    if created {
+        // A route cannot be added to an interface without an address of its family.
+        let has_family = |route: &&Route| {
+            added
+                .iter()
+                .any(|own| own.is_ipv4() == route.destination.0.is_ipv4())
+        };
+        let all = Vec::from_iter(request.interface.routes.iter().filter(has_family).copied());
+        for route in &all {
             routes::add(guest, link, *route).await?;
         }
-        routes::add_by_source(guest, link, &added, &pod.routes).await?;
+        routes::add_by_source(guest, link, &added, &all).await?;
         // The kernel activates IPv6 addresses in the background, and drops packets to them until then.
         for address in added.iter().filter(|address| address.is_ipv6()) {
             wait_until(|| async { Ok(underlay::is_local(guest, address.ip()).await) }).await?;
@@ -330,13 +256,9 @@ async fn configure<F: Future<Output = Result<(), String>>>(
     }
     if request.multicast_route {
         // Added last, because programs that wait for the network wait for this route.
-        add_multicast_route(guest, link).await?;
+        routes::add(guest, link, Route::MULTICAST).await?;
     }
-    Ok(Attached {
-        mac: link.mac.unwrap_or_default(),
-        created,
-        added,
-    })
+    Ok(())
 }
 
 /// Waits until the kernel has completed a change of a new interface, or for [`PORT_TIMEOUT`].
@@ -355,22 +277,6 @@ async fn wait_until<F: Future<Output = Result<bool, NetError>>>(
     tokio::time::timeout(PORT_TIMEOUT, waiting)
         .await
         .unwrap_or(Ok(()))
-}
-
-async fn add_multicast_route(guest: &Netlink, link: &Link) -> Result<(), NetError> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(MULTICAST, 4)
-        .output_interface(link.index)
-        .scope(RouteScope::Link)
-        .protocol(RouteProtocol::Boot)
-        .build();
-    let action = format!("add the multicast route through {}", link.name);
-    ignore_errno(
-        guest
-            .request(&action, RequestKind::Create, Message::NewRoute(route))
-            .await,
-        libc::EEXIST,
-    )
 }
 
 #[cfg(test)]

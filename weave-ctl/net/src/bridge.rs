@@ -7,7 +7,7 @@ use weave_types::ipv6_range::Ipv6Range;
 
 use super::link::{Link, check_name};
 use super::openvswitch::devices;
-use super::{Mac, NetError, Netlink, bandwidth, endpoint, ipv6};
+use super::{Mac, NetError, Netlink, bandwidth, ipv6, plugin_pair};
 
 /// Name of the TAP device of sleeve (the userspace overlay), a port of the bridge. The prefix makes `weave reset` of
 /// Weave Net remove the device.
@@ -32,7 +32,7 @@ pub(crate) const MIN_PORT_MTU: u32 = MAX_MTU - VXLAN_OVERHEAD;
 /// Returns whether a device name is that of the host end of a container interface.
 #[must_use]
 pub fn is_port(name: &str) -> bool {
-    name.starts_with(HOST_END) || name.starts_with(endpoint::HOST_END)
+    name.starts_with(HOST_END) || name.starts_with(plugin_pair::HOST_END)
 }
 
 /// Configuration of the bridge.
@@ -345,6 +345,18 @@ pub async fn exposed(nl: &Netlink, bridge: &str) -> Result<(Mac, Vec<weave_types
     let link = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let addresses = nl.addresses(link.index).await?;
     Ok((link.mac.unwrap_or_default(), addresses))
+}
+
+/// Returns the bridge to which containers are attached.
+///
+/// # Errors
+/// If it is missing, or another kind of device has its name.
+pub(crate) async fn find(nl: &Netlink, name: &str) -> Result<Link, NetError> {
+    let bridge = nl
+        .find_link(name)
+        .await?
+        .ok_or_else(|| NetError::NoBridge(name.to_owned()))?;
+    check_kind(&bridge).map(|()| bridge)
 }
 
 #[cfg(test)]

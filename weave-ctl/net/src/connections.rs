@@ -40,7 +40,7 @@ pub struct Connection {
 /// Returns the network namespaces that have a name or a process, by their ID in the namespace of `nl`.
 pub async fn namespaces_by_id(nl: &Netlink) -> Result<BTreeMap<i32, Netns>, NetError> {
     Ok(namespaces::by_nsid(nl)
-        .await?
+        .await
         .into_iter()
         .map(|(id, found)| (id, found.ns))
         .collect())

@@ -1,12 +1,12 @@
 //! Resolves a container argument such as `netns:NAME` or `pid:N` to a network namespace (cli.md 4.8).
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
 use super::bridge::HOST_END;
-use super::{NetError, Netns, namespaces, ps};
+use super::netns::NAME_DIRS;
+use super::{NetError, Netns, namespaces};
 
 /// Container, or any other network namespace, that can be attached.
 #[derive(Clone, Debug)]
@@ -16,12 +16,26 @@ pub struct Container {
     pub id: String,
     /// Name in the output of `weave ps`: the given Docker name or ID, truncated to 12 characters; other forms as given.
     pub display: String,
-    /// Identifier of at most seven characters for the interface names on the host.
-    pub(crate) id7: String,
+    /// File that names the network namespace.
+    pub path: String,
     /// Network namespace of the container.
     pub ns: Netns,
     /// Process ID of the main process, if known.
     pub pid: Option<u32>,
+}
+
+impl Container {
+    /// Returns the name for the host end of a new interface. It ends with the process ID, as in Weave Net, or with seven
+    /// digits that are constant during the lifetime of the namespace.
+    #[must_use]
+    pub fn port(&self) -> String {
+        let digest = Sha256::digest(format!("{}:{}", self.ns.id().dev, self.ns.id().ino));
+        let hex = || digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+        format!(
+            "{HOST_END}{:.7}",
+            self.pid.map_or_else(hex, |pid| pid.to_string())
+        )
+    }
 }
 
 /// Resolves `netns:NAME`, `netns:/path` or `pid:N`. Returns `None` for any other text, which may be a name known to a
@@ -45,7 +59,7 @@ pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, Net
     })?;
     let container = Container {
         display: display.chars().take(12).collect(),
-        id7: id7_of_pid(pid),
+        path: path_of_pid(pid),
         ns,
         pid: Some(pid),
         id,
@@ -69,7 +83,7 @@ fn from_netns(text: &str, name: &str) -> Result<Container, NetError> {
     Ok(Container {
         id: netns_id_text(name),
         display: text.to_owned(),
-        id7: id7_of_netns(&ns),
+        path: Path::new(NAME_DIRS[0]).join(name).display().to_string(),
         ns,
         pid: None,
     })
@@ -81,7 +95,7 @@ fn from_netns(text: &str, name: &str) -> Result<Container, NetError> {
 pub fn netns_id_text(name: &str) -> String {
     let dir_and_name = Path::new(name).parent().zip(Path::new(name).file_name());
     let short = dir_and_name
-        .filter(|(dir, _)| super::netns::NAME_DIRS.iter().any(|n| Path::new(n) == *dir))
+        .filter(|(dir, _)| NAME_DIRS.iter().any(|n| Path::new(n) == *dir))
         .and_then(|(_, file)| file.to_str());
     format!("netns:{}", short.unwrap_or(name))
 }
@@ -90,65 +104,25 @@ fn from_pid(text: &str, pid: &str) -> Result<Container, NetError> {
     let missing = || NetError::NoProcess(pid.to_owned());
     let number: u32 = pid.parse().map_err(|_| missing())?;
     let ns = Netns::of_pid(number).map_err(|_| missing())?;
-    let id = name_of(&ns).unwrap_or_else(|| ps::anonymous_id(ns.id()));
+    // A named namespace has one owner in IPAM, whether it is given with `pid:` or with `netns:`.
+    let id = namespaces::name_of(ns.id()).map_or_else(|| anonymous_id(&ns), |name| format!("netns:{name}"));
     Ok(Container {
         id,
         display: text.to_owned(),
-        id7: id7_of_pid(number),
+        path: path_of_pid(number),
         ns,
         pid: Some(number),
     })
 }
 
-/// Finds the running container whose interface has the given host end. Reads all of `/proc`, so the call may block.
+/// Returns the identifier in IPAM of a namespace without a container runtime and without a name.
 #[must_use]
-pub fn from_host_end(name: &str) -> Option<Container> {
-    let id7 = name.strip_prefix(HOST_END)?;
-    let named = namespaces::names().filter_map(|name| from_netns(&format!("netns:{name}"), &name).ok());
-    if let Some(found) = named.into_iter().find(|container| container.id7 == id7) {
-        return Some(found);
-    }
-    let pid: u32 = id7.parse().ok()?;
-    let found = from_pid(&format!("pid:{pid}"), &pid.to_string()).ok()?;
-    Some(match namespaces::runtime_id(&pid.to_string()) {
-        Some(id) => Container {
-            display: id.chars().take(12).collect(),
-            id,
-            ..found
-        },
-        None => found,
-    })
+pub fn anonymous_id(ns: &Netns) -> String {
+    format!("netns-{}", ns.id().ino)
 }
 
-/// Returns those of the given IDs that are namespaces without a name (`netns-INODE`) and contain a process.
-pub async fn with_processes(ids: &BTreeSet<String>) -> BTreeSet<String> {
-    let nameless = ids.iter().filter(|id| id.starts_with("netns-"));
-    let wanted: BTreeSet<String> = nameless.cloned().collect();
-    if wanted.is_empty() {
-        return wanted;
-    }
-    let all = tokio::task::spawn_blocking(namespaces::with_processes)
-        .await
-        .unwrap_or_default();
-    let ids: BTreeSet<String> = all.into_iter().map(ps::anonymous_id).collect();
-    wanted.intersection(&ids).cloned().collect()
-}
-
-/// Returns the identifier of a named namespace, so that `pid:` and `netns:` give the same owner in IPAM.
-fn name_of(ns: &Netns) -> Option<String> {
-    namespaces::name_of(ns.id()).map(|name| format!("netns:{name}"))
-}
-
-fn id7_of_pid(pid: u32) -> String {
-    pid.to_string().chars().take(7).collect()
-}
-
-/// Returns seven hex digits that are constant during the lifetime of the namespace.
-fn id7_of_netns(ns: &Netns) -> String {
-    let id = ns.id();
-    let digest = Sha256::digest(format!("{}:{}", id.dev, id.ino));
-    let hex: String = digest.iter().take(4).map(|b| format!("{b:02x}")).collect();
-    hex.chars().take(7).collect()
+pub(super) fn path_of_pid(pid: u32) -> String {
+    format!("/proc/{pid}/ns/net")
 }
 
 #[cfg(test)]
@@ -166,16 +140,16 @@ mod tests {
         assert_eq!(by_pid.ns.id(), ns.id());
         assert_eq!(by_pid.id, format!("netns-{}", ns.id().ino));
         assert_eq!(
-            (by_pid.display, by_pid.id7),
-            (format!("pid:{pid}"), pid.to_string())
+            (by_pid.port(), by_pid.display),
+            (format!("vethwepl{pid}"), format!("pid:{pid}"))
         );
 
         let text = format!("netns:/proc/{pid}/ns/net");
         let by_path = resolve(&text).unwrap().unwrap();
         assert_eq!(by_path.ns.id(), ns.id());
-        assert_eq!((by_path.id, by_path.display), (text.clone(), text.clone()));
-        assert_eq!(by_path.id7.len(), 7);
-        assert_eq!(by_path.id7, resolve(&text).unwrap().unwrap().id7);
+        assert_eq!((&by_path.id, &by_path.display), (&text, &text));
+        assert_eq!(by_path.port().len(), 15);
+        assert_eq!(by_path.port(), resolve(&text).unwrap().unwrap().port());
     }
 
     #[test]

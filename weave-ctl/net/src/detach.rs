@@ -1,182 +1,148 @@
-//! Detaches a container from the bridge (control.md 4.5).
+//! Removes addresses and interfaces from containers (control.md 4.5).
 //!
-//! The host ends of the container's interfaces and their aliases ([`Identity`]) determine its addresses. The container
-//! ends are not trusted: a container may rename them, move them to another namespace or change their addresses.
+//! Both work through the host end. The container end is not trusted: a container may rename it, move it to another
+//! namespace or change its addresses.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::time::Duration;
 
-use weave_types::address::{Address, IpNetwork};
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::LinkUnspec;
+use tokio::sync::Mutex;
 
-use super::bridge::HOST_END;
-use super::container::Container;
+use weave_types::address::IpNetwork;
+
 use super::identity::Identity;
-use super::link::Link;
-use super::{NetError, Netlink, Netns, ipv6, multicast};
+use super::link::{Link, ignore_errno};
+use super::netlink::RequestKind;
+use super::{NetError, Netlink, Netns, multicast};
 
-/// Parameters of [`detach`].
-#[derive(Clone, Debug)]
-pub struct DetachRequest {
-    /// Network namespace of the container.
-    pub(crate) ns: Netns,
-    /// Identifier used for attaching; see [`super::attach::AttachRequest::id7`].
-    pub(crate) id7: String,
-    /// Addresses to remove. The IPv6 addresses derived from them ([`ipv6`]) are removed too.
-    pub(crate) addrs: Vec<IpNetwork>,
-    /// Addresses that IPAM has allocated to the container; `None` if IPAM is disabled or unavailable.
-    pub(crate) owned: Option<BTreeSet<Address>>,
-}
+/// Interface group of interfaces that are about to be deleted.
+const GROUP: u32 = 0x7765_6176;
+/// Interval at which a deletion is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-impl DetachRequest {
-    /// Creates a request that removes these addresses from the container.
-    #[must_use]
-    pub fn new(
-        container: &Container,
-        addrs: impl IntoIterator<Item = impl Into<IpNetwork>>,
-        owned: Option<BTreeSet<Address>>,
-    ) -> Self {
-        Self {
-            ns: container.ns.clone(),
-            id7: container.id7.clone(),
-            addrs: addrs.into_iter().map(Into::into).collect(),
-            owned,
-        }
-    }
-
-    /// Returns whether the request removes this address.
-    fn removes(&self, addr: IpAddr) -> bool {
-        self.addrs.iter().any(|requested| requested.ip() == addr)
-    }
-
-    fn is_owned(&self, addr: IpAddr) -> bool {
-        let owned = self.owned.as_ref();
-        matches!(addr, IpAddr::V4(addr) if owned.is_some_and(|owned| owned.contains(&addr.into())))
-    }
-
-    /// Returns whether `port` is the host end of an interface of this container. `nsid`: ID of the container's
-    /// namespace.
-    fn applies_to(&self, port: &Link, identity: Option<&Identity>, nsid: Option<i32>) -> bool {
-        if !port.is_pair() || !port.name.starts_with(HOST_END) {
-            return false;
-        }
-        if nsid.is_some() && port.peer_nsid == nsid {
-            return true;
-        }
-        // The container may have moved its end to another namespace, so the port is recognised by the addresses in its
-        // alias. The name alone is not sufficient: the port may belong to an earlier process with the same process ID.
-        let stored = identity.and_then(|identity| identity.addrs.as_ref());
-        let named = port.name.strip_prefix(HOST_END) == Some(&self.id7);
-        stored
-            .into_iter()
-            .flatten()
-            .any(|addr| self.is_owned(*addr) || named && self.removes(*addr))
-    }
-}
-
-/// Result of [`detach`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Detached {
-    /// Requested addresses that the container had.
-    pub(crate) removed: Vec<IpNetwork>,
-    /// Whether the container still has an interface with other addresses.
-    pub is_attached: bool,
-}
-
-/// Removes addresses from a container, and each interface together with its last address. Addresses that the container
-/// does not have are ignored.
+/// Removes the addresses `gone` from the interface behind `port`, which may from then on use those of `identity` only.
+/// `ns` is the container's namespace, if it is known.
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the container has no interface of weave. If the kernel refuses a change, the container
-/// may still have the addresses.
-pub async fn detach(nl: &Netlink, request: &DetachRequest) -> Result<Detached, NetError> {
-    let _lock = request.ns.lock().await;
-    let nsid = nl.nsid_of(&request.ns).await?;
-    let links = nl.links().await?;
-    let range = links.iter().find_map(ipv6::range_of);
-    let request = &DetachRequest {
-        addrs: ipv6::complete(range, &request.addrs),
-        ..request.clone()
-    };
-    let mut detached: Option<Detached> = None;
-    for port in links {
-        let identity = port.alias.as_deref().and_then(Identity::from_alias);
-        if request.applies_to(&port, identity.as_ref(), nsid) {
-            let detached = detached.get_or_insert_default();
-            let is_in_container = nsid.is_some() && port.peer_nsid == nsid;
-            detach_interface(nl, request, &port, is_in_container, identity, detached).await?;
-        }
-    }
-    detached.ok_or(NetError::NotAttached)
-}
-
-/// Removes the requested addresses from one interface. `is_in_container`: whether the container end is still in the
-/// container's namespace.
-async fn detach_interface(
+/// If the kernel refuses. The container may then still have the addresses.
+pub async fn remove_addresses(
     nl: &Netlink,
-    request: &DetachRequest,
     port: &Link,
-    is_in_container: bool,
-    identity: Option<Identity>,
-    detached: &mut Detached,
+    ns: Option<&Netns>,
+    identity: &Identity,
+    gone: &[IpNetwork],
 ) -> Result<(), NetError> {
-    let (inside, present) = other_end(nl, port).await?;
-    let stored = identity.as_ref().and_then(|identity| identity.addrs.clone());
-    let current: Vec<IpAddr> = match stored {
-        Some(stored) => stored,
-        // Attached by Weave Net, or allowed to use any address.
-        None => {
-            let current = present.iter().map(IpNetwork::ip);
-            let given = current.filter(|addr| request.owned.is_none() || request.is_owned(*addr));
-            given.collect()
-        }
-    };
-    let removed = request.addrs.iter().copied();
-    let removed: Vec<IpNetwork> = removed.filter(|addr| current.contains(&addr.ip())).collect();
-    let remaining_addrs: Vec<IpAddr> = current
-        .into_iter()
-        .filter(|addr| !request.removes(*addr))
-        .collect();
-    let is_last = remaining_addrs.is_empty();
-    detached.is_attached |= !is_last;
-    if removed.is_empty() && !is_last {
-        return Ok(());
-    }
-    detached.removed.extend(removed);
-    let mac = identity.map(|identity| identity.mac);
-    let mac = mac
-        .or(inside.as_ref().and_then(|link| link.mac))
-        .unwrap_or_default();
-    // The alias is written first: from then on the overlay drops packets from the removed addresses. An alias without
-    // addresses also marks the interface as deleted by weave, not by another program.
-    Identity::new(mac, remaining_addrs).write(nl, port.index).await?;
-    if is_last {
-        nl.delete(port).await?;
-    }
+    identity.write(nl, port.index).await?;
+    let Some(ns) = ns else { return Ok(()) };
+    let guest = Netlink::open(ns).await?;
     // An interface that was moved to another namespace cannot be changed from here.
-    let Some(inside) = inside.filter(|_| is_in_container) else {
+    let inside = guest.link_by_index(port.peer.unwrap_or_default()).await?;
+    let Some(inside) = inside.filter(|inside| inside.peer == Some(port.index)) else {
         return Ok(());
     };
-    if is_last {
-        multicast::clear(&request.ns, &inside.name).await;
-        return Ok(());
+    let present = guest.all_addresses_in(None, inside.index).await?.into_iter();
+    let (removed, mut kept): (Vec<_>, Vec<_>) =
+        present.partition(|own| gone.iter().any(|one| one.ip() == own.ip()));
+    for address in removed {
+        guest.remove_address(&inside, address).await?;
     }
-    let guest = Netlink::open(&request.ns).await?;
-    let (requested, remaining): (Vec<IpNetwork>, Vec<IpNetwork>) =
-        present.into_iter().partition(|addr| request.removes(addr.ip()));
-    for addr in requested {
-        guest.remove_address(&inside, addr).await?;
-    }
-    multicast::accept_only_from(&request.ns, &inside.name, &remaining).await;
+    kept.retain(|address| identity.allows(address.ip()));
+    multicast::accept_only_from(ns, &inside.name, &kept).await;
     Ok(())
 }
 
-/// Returns the container end in whatever namespace it is, and its addresses.
-async fn other_end(nl: &Netlink, port: &Link) -> Result<(Option<Link>, Vec<IpNetwork>), NetError> {
-    let Some((nsid, peer)) = port.peer_nsid.zip(port.peer) else {
-        return Ok((None, Vec::new()));
-    };
-    match nl.link_in(nsid, peer).await? {
-        Some(link) => Ok((Some(link), nl.all_addresses_in(Some(nsid), peer).await?)),
-        None => Ok((None, Vec::new())),
+/// Deletes interfaces. Each deletion waits for RCU grace periods, so those requested at the same time are deleted
+/// together: they get an interface group, which is then deleted.
+#[derive(Debug)]
+pub struct Deleter {
+    nl: Netlink,
+    /// Held during a deletion.
+    deletion_lock: Mutex<()>,
+}
+
+impl Deleter {
+    /// Deletes interfaces in the namespace of `nl`.
+    #[must_use]
+    pub fn new(nl: Netlink) -> Self {
+        Self {
+            nl,
+            deletion_lock: Mutex::default(),
+        }
+    }
+
+    /// Deletes the interface with this host end.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn delete(&self, host: &Link) -> Result<(), NetError> {
+        let mark = LinkUnspec::new_with_index(host.index)
+            .append_extra_attribute(LinkAttribute::Group(GROUP))
+            .build();
+        let action = format!("delete {}", host.name);
+        ignore_errno(self.nl.change_link(&action, mark).await, libc::ENODEV)?;
+        let _guard = self.deletion_lock.lock().await;
+        if self.nl.link_by_index(host.index).await?.is_none() {
+            // Deleted together with others.
+            return Ok(());
+        }
+        let mut group = LinkMessage::default();
+        group.attributes.push(LinkAttribute::Group(GROUP));
+        // The kernel removes the interfaces at once, but answers only when it has freed their memory, about 20 ms later
+        // (`rcu_barrier`). The request therefore gets its own thread and socket, and this function returns as soon as
+        // the interface is gone.
+        let deletion = self.nl.ns().run_future(async move || {
+            let nl = Netlink::current().await?;
+            nl.request(&action, RequestKind::Change, Message::DelLink(group))
+                .await
+        });
+        let removal = async {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if self.nl.link_by_index(host.index).await?.is_none() {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::select! {
+            deleted = deletion => ignore_errno(deleted?, libc::ENODEV),
+            removed = removal => removed,
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+    use crate::testing::{ip, new_host};
+
+    #[tokio::test]
+    async fn interfaces_are_deleted_together() {
+        let Some(nl) = new_host().await else { return };
+        for n in 0..20 {
+            ip(
+                nl.ns(),
+                &format!("link add vethwepla{n} type veth peer name inside{n}"),
+            )
+            .await;
+        }
+        let deleter = Deleter::new(nl.clone());
+        let ports = nl.links().await.unwrap().into_iter();
+        let ports = Vec::from_iter(ports.filter(|link| link.name.starts_with("vethwepl")).skip(1));
+        let deleted = join_all(ports.iter().map(|port| deleter.delete(port))).await;
+        assert!(deleted.iter().all(Result::is_ok), "{deleted:?}");
+        let left: Vec<String> = nl
+            .links()
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|link| link.name)
+            .collect();
+        assert_eq!(left.len(), 3, "{left:?}");
+        deleter.delete(&ports[0]).await.unwrap();
     }
 }

@@ -53,15 +53,6 @@ pub fn complete(range: Option<Ipv6Range>, given: &[IpNetwork]) -> Vec<IpNetwork>
     range.map_or_else(|| given.to_vec(), |range| range.complete(given))
 }
 
-/// Returns the addresses that no IPv4 address implies: the opposite of [`complete`].
-pub fn without_implied(
-    range: Option<Ipv6Range>,
-    addresses: Vec<IpNetwork>,
-) -> impl Iterator<Item = IpNetwork> {
-    let addresses = addresses.into_iter();
-    addresses.filter(move |address| !is_implied(range, address.ip()))
-}
-
 /// Returns whether an IPv4 address of the range implies this address.
 pub(crate) fn is_implied(range: Option<Ipv6Range>, address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if range.is_some_and(|range| range.implied_by(address).is_some()))

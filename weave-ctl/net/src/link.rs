@@ -177,7 +177,7 @@ impl Link {
 
     /// Returns whether the device is one end of a veth or netkit pair.
     #[must_use]
-    pub(crate) fn is_pair(&self) -> bool {
+    pub fn is_pair(&self) -> bool {
         self.is(&InfoKind::Veth) || self.is(&InfoKind::Netkit)
     }
 
@@ -189,7 +189,7 @@ impl Link {
 }
 
 /// Returns an error for names that are invalid for the kernel or in a path below `/proc/sys`.
-pub(crate) fn check_name(name: &str) -> Result<(), NetError> {
+pub fn check_name(name: &str) -> Result<(), NetError> {
     let fits = (1..=15).contains(&name.len())
         && name
             .bytes()

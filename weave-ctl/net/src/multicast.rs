@@ -33,7 +33,7 @@ pub(super) async fn update(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
 }
 
 /// Removes the filter of an interface.
-pub(super) async fn clear(ns: &Netns, ifname: &str) {
+pub async fn clear(ns: &Netns, ifname: &str) {
     if let Some(table) = table(ifname) {
         apply(ns, ifname, deletion(&table)).await;
     }

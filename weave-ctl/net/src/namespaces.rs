@@ -1,11 +1,12 @@
 //! Finds the network namespaces of this host and their containers through `/proc` and `/run/netns`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::container::{Container, anonymous_id, path_of_pid};
 use super::netns::{NAME_DIRS, NetnsId};
-use super::{NetError, Netlink, Netns};
+use super::{Netlink, Netns};
 
 /// Network namespace with the information that identifies its container.
 #[derive(Debug)]
@@ -17,6 +18,31 @@ pub(super) struct Namespace {
     pub(crate) pid: Option<u32>,
     /// Full ID of the Docker or CRI container, 64 hex digits, from the cgroup of one of the processes.
     pub(crate) runtime_id: Option<String>,
+}
+
+impl Namespace {
+    /// Returns the container in this namespace.
+    pub(super) fn container(&self) -> Option<Container> {
+        let (id, display, path) = match (&self.name, self.pid) {
+            (Some(name), _) => (
+                format!("netns:{name}"),
+                format!("netns:{name}"),
+                format!("{}/{name}", NAME_DIRS[0]),
+            ),
+            (None, pid) => (anonymous_id(&self.ns), format!("pid:{}", pid?), path_of_pid(pid?)),
+        };
+        let (id, display) = self
+            .runtime_id
+            .as_ref()
+            .map_or((id, display), |id| (id.clone(), format!("{id:.12}")));
+        Some(Container {
+            id,
+            display,
+            ns: self.ns.clone(),
+            path,
+            pid: self.pid,
+        })
+    }
 }
 
 /// Returns all namespaces that have a name or a process.
@@ -48,19 +74,6 @@ pub(super) fn namespaces() -> Vec<Namespace> {
         }
     }
     found.into_values().collect()
-}
-
-/// Returns all namespaces that have a process.
-pub(super) fn with_processes() -> BTreeSet<NetnsId> {
-    let files = pids()
-        .into_iter()
-        .flat_map(|pid| fs::metadata(format!("/proc/{pid}/ns/net")));
-    files.map(|file| NetnsId::of(&file)).collect()
-}
-
-/// Returns all names from `ip netns add`.
-pub(super) fn names() -> impl Iterator<Item = String> {
-    named().map(|(name, _)| name)
 }
 
 /// Returns name and file of all named namespaces.
@@ -95,7 +108,7 @@ fn pids() -> Vec<u32> {
     pids
 }
 
-pub(super) fn runtime_id(pid: &str) -> Option<String> {
+fn runtime_id(pid: &str) -> Option<String> {
     id_in_cgroup(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
 }
 
@@ -115,20 +128,23 @@ fn id_in_cgroup(text: &str) -> Option<String> {
     })
 }
 
-/// Returns the namespaces by the ID that the namespace of `nl` has assigned to them. Namespaces without an ID are
+/// Returns the containers of all namespaces that have a name or a process. Reads all of `/proc`.
+pub async fn all() -> Vec<Container> {
+    let all = tokio::task::spawn_blocking(namespaces).await.unwrap_or_default();
+    all.iter().filter_map(Namespace::container).collect()
+}
+
+/// Returns the containers by the ID that the namespace of `nl` has assigned to their namespaces. Those without an ID are
 /// omitted.
-pub(super) async fn by_nsid(nl: &Netlink) -> Result<HashMap<i32, Namespace>, NetError> {
-    let all = tokio::task::spawn_blocking(namespaces)
-        .await
-        .map_err(|e| NetError::kernel("list network namespaces", std::io::Error::other(e)))?;
+pub async fn by_nsid(nl: &Netlink) -> HashMap<i32, Container> {
     let mut known = HashMap::new();
-    for found in all {
+    for found in all().await {
         // The namespace may have been deleted in the meantime.
         if let Ok(Some(nsid)) = nl.nsid_of(&found.ns).await {
             known.insert(nsid, found);
         }
     }
-    Ok(known)
+    known
 }
 
 #[cfg(test)]

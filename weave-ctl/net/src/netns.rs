@@ -5,12 +5,12 @@ use std::future::Future;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
-use nix::fcntl::{Flock, FlockArg, OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sched::{CloneFlags, setns};
 use tokio::sync::oneshot;
 
@@ -25,12 +25,11 @@ pub struct NetnsId {
     /// Device number of the kernel's namespace file system.
     pub(crate) dev: u64,
     /// Inode number, as in `net:[4026531840]`.
-    pub(crate) ino: u64,
+    pub ino: u64,
 }
 
-/// Maximum time to wait for the lock of a namespace.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Socket option that reads [`Netns::cookie`].
+const SO_NETNS_COOKIE: i32 = 71;
 
 /// Handle of a network namespace, which exists at least as long as the handle.
 #[derive(Clone, Debug)]
@@ -185,23 +184,19 @@ impl Netns {
         .map_err(|e: io::Error| NetError::kernel("start a runtime in a network namespace", e))
     }
 
-    /// Acquires an advisory lock on the namespace against other weave processes and tasks. Dropping the returned value
-    /// releases the lock. Returns `None` after a timeout or an error, and the caller proceeds without the lock, because
-    /// a process in the container can hold the lock as well.
-    pub(crate) async fn lock(&self) -> Option<Flock<File>> {
-        // The lock belongs to the open file description, so each caller needs its own.
-        let mut file = File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd())).ok()?;
-        let trying = async {
-            loop {
-                match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-                    Ok(lock) => return Some(lock),
-                    Err((again, nix::errno::Errno::EWOULDBLOCK)) => file = again,
-                    Err(_) => return None,
-                }
-                tokio::time::sleep(LOCK_POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(LOCK_TIMEOUT, trying).await.unwrap_or(None)
+    /// Returns a number that no other namespace has had since the boot, unlike the inode number; 0 before Linux 5.14.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered.
+    pub async fn cookie(&self) -> Result<u64, NetError> {
+        let socket = self.run(UnixDatagram::unbound).await?;
+        let socket =
+            socket.map_err(|error| NetError::kernel("open a socket in a network namespace", error))?;
+        let (mut cookie, mut length) = (0_u64, 8);
+        let (fd, value) = (socket.as_raw_fd(), (&raw mut cookie).cast());
+        // SAFETY: the descriptor is open, and `length` is the size of `cookie`. A failure leaves both unchanged.
+        unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, SO_NETNS_COOKIE, value, &raw mut length) };
+        Ok(cookie)
     }
 
     /// Writes kernel settings, given as paths below `/proc/sys/`. Missing files are ignored: IPv6 may be disabled, and
@@ -249,18 +244,6 @@ mod tests {
         assert_eq!(future, ns.id());
         assert_ne!(inside, before);
         assert_eq!(Netns::current().unwrap().id(), before);
-    }
-
-    #[tokio::test]
-    async fn lock_is_exclusive() {
-        let Some(ns) = new_netns() else { return };
-        let first = ns.lock().await.unwrap();
-        let other = Netns::open(Path::new(&format!("/proc/self/fd/{}", ns.file.as_raw_fd()))).unwrap();
-        let second = tokio::spawn(async move { other.lock().await.is_some() });
-        tokio::task::yield_now().await;
-        assert!(!second.is_finished());
-        drop(first);
-        assert!(second.await.unwrap(), "the second caller got the lock");
     }
 
     #[test]

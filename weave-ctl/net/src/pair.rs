@@ -10,9 +10,12 @@ use netlink_packet_route::link::{
 use rtnetlink::{LinkMessageBuilder, LinkNetkit, LinkUnspec};
 
 use super::bridge::{MAX_MTU, is_port};
-use super::link::Link;
-use super::{NetError, Netlink};
+use super::link::{Link, check_name};
+use super::{Mac, NetError, Netlink};
 
+/// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for the outer headers,
+/// rounded down to a multiple of 64.
+pub(crate) const GUEST_GSO_MAX: u32 = 65_408;
 /// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as names must be unique.
 const ALT_NAME_PREFIX: &str = "weave-with-netkit-ports-";
 
@@ -59,13 +62,18 @@ pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
 
 /// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and has the maximum MTU:
 /// packets too big for the overlay must reach the BPF program, which replies with ICMP, instead of being dropped within
-/// the pair.
+/// the pair. `names` are those of the host end and, for error messages, of the container end.
 pub(crate) async fn create(
     nl: &Netlink,
     bridge: &Link,
-    host_end: &str,
-    guest: LinkMessageBuilder<LinkUnspec>,
+    (host_end, guest_end): (&str, &str),
+    mut guest: LinkMessageBuilder<LinkUnspec>,
+    mac: Option<Mac>,
 ) -> Result<(), NetError> {
+    check_name(host_end)?;
+    if let Some(mac) = mac {
+        guest = guest.address(mac.to_vec());
+    }
     let guest = with_one_queue(guest);
     let (kind, data) = if bridge.uses_netkit {
         // The host end is the primary device: only through it can programs be attached or detached.
@@ -79,7 +87,12 @@ pub(crate) async fn create(
         .mtu(MAX_MTU)
         .controller(bridge.index)
         .set_info_data(data);
-    nl.create_link("create it", with_one_queue(host)).await
+    let created = nl.create_link("create it", with_one_queue(host)).await;
+    created.map_err(|error| NetError::VethPair {
+        host: host_end.to_owned(),
+        guest: guest_end.to_owned(),
+        source: Box::new(error),
+    })
 }
 
 /// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and waits for an RCU
@@ -88,4 +101,15 @@ fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
     end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
         .append_extra_attribute(LinkAttribute::NumRxQueues(1))
         .build()
+}
+
+/// Limits the size of the packets that the container end of a new pair sends.
+pub(crate) async fn limit_packet_size(nl: &Netlink, guest: &Link) -> Result<(), NetError> {
+    let change = LinkUnspec::new_with_index(guest.index)
+        .append_extra_attribute(LinkAttribute::GsoMaxSize(GUEST_GSO_MAX));
+    nl.change_link(
+        &format!("limit the packet size of {}", guest.name),
+        change.build(),
+    )
+    .await
 }

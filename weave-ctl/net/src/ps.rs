@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
-use weave_types::address::{Address, Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
+use weave_types::address::{Cidr, IpNetwork, Ipv6Network, ipv4, ipv6};
 
 use super::identity::Identity;
 use super::link::Link;
-use super::netns::NetnsId;
 use super::range_change::RangeChange;
 use super::{Mac, NetError, Netlink, Netns, bridge, ipv6, namespaces};
 
@@ -47,8 +46,7 @@ pub struct AttachedContainer {
     pub display: String,
     /// ID of the container's network namespace in that of the host.
     pub netns_id: i32,
-    /// Name of the interface in the container.
-    pub ifname: String,
+
     /// Ethernet address.
     pub mac: Mac,
     /// IPv4 addresses.
@@ -93,19 +91,16 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
     if ports.is_empty() {
         return Ok(Vec::new());
     }
-    let known = namespaces::by_nsid(nl).await?;
+    let known = namespaces::by_nsid(nl).await;
     let mut all = Vec::new();
     for (nsid, peer, stored) in ports {
         let Some(owner) = known.get(&nsid) else { continue };
-        let Some((id, display)) = id_and_display(owner) else {
-            continue;
-        };
+
         if let Some(interface) = interface(nl, nsid, peer, stored.as_ref()).await? {
             all.push(AttachedContainer {
-                id,
-                display,
+                id: owner.id.clone(),
+                display: owner.display.clone(),
                 netns_id: nsid,
-                ifname: interface.ifname,
                 mac: interface.mac,
                 cidrs: interface.cidrs,
                 ipv6: interface.ipv6,
@@ -113,23 +108,6 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
         }
     }
     Ok(all)
-}
-
-/// Returns the current and the assigned IPv4 addresses of all containers with a weave interface, including interfaces
-/// that are no longer ports of the bridge.
-pub async fn container_addresses(nl: &Netlink) -> Result<BTreeSet<Address>, NetError> {
-    let mut addresses = BTreeSet::new();
-    let ports = nl.links().await?.into_iter();
-    for port in ports.filter(|link| link.is_pair() && bridge::is_port(&link.name)) {
-        let identity = port.alias.as_deref().and_then(Identity::from_alias);
-        addresses.extend(identity.iter().flat_map(Identity::ipv4));
-        if let Some((nsid, peer)) = port.peer_nsid.zip(port.peer)
-            && let Some(found) = interface(nl, nsid, peer, identity.as_ref()).await?
-        {
-            addresses.extend(found.cidrs.iter().map(|cidr| cidr.addr));
-        }
-    }
-    Ok(addresses)
 }
 
 /// Returns the IPv6 addresses that the bridge and the interfaces of its containers have now.
@@ -154,7 +132,7 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     if ports.is_empty() {
         return Ok(0);
     }
-    let known = namespaces::by_nsid(nl).await?;
+    let known = namespaces::by_nsid(nl).await;
     let (mut old_mtus, mut errors) = (Vec::new(), Vec::new());
     for (nsid, peer, _) in ports {
         // A namespace without a process and a name sends no packets.
@@ -194,8 +172,22 @@ async fn guest_ports(nl: &Netlink, bridge: &str) -> Result<Vec<(i32, u32, Option
     Ok(ports.into_iter().filter_map(other_end).collect())
 }
 
+/// Returns the container interface behind a port; `None` if it is in no container.
+pub async fn behind(nl: &Netlink, port: &Link) -> Result<Option<AttachedInterface>, NetError> {
+    let Some((nsid, peer)) = port.peer_nsid.zip(port.peer) else {
+        return Ok(None);
+    };
+    interface(
+        nl,
+        nsid,
+        peer,
+        port.alias.as_deref().and_then(Identity::from_alias).as_ref(),
+    )
+    .await
+}
+
 /// Returns a container interface, without addresses that the container has added itself.
-pub(super) async fn interface(
+async fn interface(
     nl: &Netlink,
     nsid: i32,
     index: u32,
@@ -218,19 +210,4 @@ pub(super) async fn interface(
         cidrs: ipv4(&ours).collect(),
         ipv6: ipv6(&ours).collect(),
     }))
-}
-
-/// Returns the identifier in IPAM of a namespace without a container runtime and without a name.
-pub(super) fn anonymous_id(id: NetnsId) -> String {
-    format!("netns-{}", id.ino)
-}
-
-/// Returns the identifier in IPAM and the display name of the container in a namespace.
-fn id_and_display(found: &namespaces::Namespace) -> Option<(String, String)> {
-    match (&found.runtime_id, &found.name, found.pid) {
-        (Some(id), _, _) => Some((id.clone(), id.get(..12)?.to_owned())),
-        (None, Some(name), _) => Some((format!("netns:{name}"), format!("netns:{name}"))),
-        (None, None, Some(pid)) => Some((anonymous_id(found.ns.id()), format!("pid:{pid}"))),
-        (None, None, None) => None,
-    }
 }

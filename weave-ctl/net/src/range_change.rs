@@ -35,7 +35,7 @@ impl RangeChange {
                 errors.extend(nl.remove_address(&bridge, address).await.err());
             }
         }
-        let known = namespaces::by_nsid(nl).await?;
+        let known = namespaces::by_nsid(nl).await;
         for port in nl.links().await? {
             let Some(container) = port.peer_nsid.and_then(|nsid| known.get(&nsid)) else {
                 continue;
@@ -48,7 +48,6 @@ impl RangeChange {
     }
 
     async fn apply_to(self, nl: &Netlink, port: &Link, ns: &Netns) -> Result<(), NetError> {
-        let _lock = ns.lock().await;
         let guest = Netlink::open(ns).await?;
         let Some(link) = guest.link_by_index(port.peer.unwrap_or_default()).await? else {
             return Ok(());

@@ -20,7 +20,7 @@ const EMBEDDED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 
 /// Result of [`add`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum Addition {
     /// The file contains WeaveDNS.
     Added,
     /// The file is unchanged: it contains Docker's embedded DNS server, which is needed for names on Docker's networks.
@@ -31,14 +31,14 @@ pub enum Outcome {
 ///
 /// # Errors
 /// If the file is not a regular file, or cannot be read or written.
-pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<Outcome> {
+pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<Addition> {
     let text = container_file::read(path)?;
     let before = without_weave_dns(&text);
     if nameservers(&before).any(|server| server == EMBEDDED) {
-        return Ok(Outcome::Embedded);
+        return Ok(Addition::Embedded);
     }
     change(path, &text, &with_weave_dns(&before, server, domain))?;
-    Ok(Outcome::Added)
+    Ok(Addition::Added)
 }
 
 /// Restores the original contents of the file. Idempotent.
@@ -122,7 +122,7 @@ mod tests {
         std::fs::write(&path, old).unwrap();
         // Twice with different domains, as after a restart of the daemon with other options.
         for domain in ["other.", "weave.local."] {
-            assert_eq!(add(&path, SERVER, domain).unwrap(), Outcome::Added);
+            assert_eq!(add(&path, SERVER, domain).unwrap(), Addition::Added);
         }
         let new = std::fs::read_to_string(&path).unwrap();
         let effective: Vec<&str> = new.lines().filter(|l| !l.starts_with('#')).collect();
@@ -162,7 +162,7 @@ mod tests {
         let [path, link] = ["resolv.conf", "link"].map(|name| dir.path().join(name));
         let embedded = "nameserver 127.0.0.11\noptions ndots:0\n";
         std::fs::write(&path, embedded).unwrap();
-        assert_eq!(add(&path, SERVER, "weave.local.").unwrap(), Outcome::Embedded);
+        assert_eq!(add(&path, SERVER, "weave.local.").unwrap(), Addition::Embedded);
         std::os::unix::fs::symlink(&path, &link).unwrap();
         assert!(add(&link, SERVER, "weave.local.").is_err());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), embedded);

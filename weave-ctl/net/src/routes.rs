@@ -1,11 +1,12 @@
 //! Adds and checks routes in a container, including source-based routing for interfaces that share a subnet.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteProtocol, RouteScope};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::RouteMessageBuilder;
+use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
 
 use super::link::Link;
@@ -17,12 +18,20 @@ const FIRST_TABLE: u32 = 0x7765_0000;
 const RULE_PRIORITY: u32 = 0x7765;
 
 /// Route through an interface of weave.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// Destination network and its prefix length.
     pub destination: (IpAddr, u8),
     /// Next hop; `None` if the destination is directly reachable.
     pub gateway: Option<IpAddr>,
+}
+
+impl Route {
+    /// Route of all IPv4 multicast.
+    pub const MULTICAST: Self = Self {
+        destination: (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
+        gateway: None,
+    };
 }
 
 /// Adds a route through an interface. An existing route is not an error.
@@ -69,28 +78,39 @@ pub(crate) async fn add_by_source(
     Ok(())
 }
 
-/// Returns the first of the destinations that no routing table of a namespace contains.
+/// Returns the routes of all tables of a namespace, direct ones first. With `interface`, only those that were added
+/// through the interface with this index.
 ///
 /// # Errors
 /// If the kernel refuses.
-pub async fn first_missing(ns: &Netns, destinations: &[IpNetwork]) -> Result<Option<IpNetwork>, NetError> {
-    let nl = Netlink::open(ns).await?;
-    for wanted in destinations {
-        let destination = RouteAttribute::Destination(wanted.network().into());
-        let leads_there = |route: &RouteMessage| {
-            route.header.destination_prefix_length == wanted.prefix()
-                && (wanted.prefix() == 0 || route.attributes.contains(&destination))
-        };
-        if !nl
-            .routes(wanted.ip(), RouteHeader::RT_TABLE_UNSPEC)
-            .await?
-            .iter()
-            .any(leads_there)
-        {
-            return Ok(Some(*wanted));
+pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetError> {
+    let (nl, mut routes) = (Netlink::open(ns).await?, Vec::new());
+    for default in [IpAddr::V4(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
+        for found in nl.routes(default, RouteHeader::RT_TABLE_UNSPEC).await? {
+            let mut route = Route {
+                destination: (default, found.header.destination_prefix_length),
+                gateway: None,
+            };
+            for attribute in &found.attributes {
+                match attribute {
+                    RouteAttribute::Destination(RouteAddress::Inet(ip)) => route.destination.0 = (*ip).into(),
+                    RouteAttribute::Destination(RouteAddress::Inet6(ip)) => {
+                        route.destination.0 = (*ip).into()
+                    }
+                    RouteAttribute::Gateway(RouteAddress::Inet(ip)) => route.gateway = Some((*ip).into()),
+                    RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => route.gateway = Some((*ip).into()),
+                    _ => {}
+                }
+            }
+            let is_added = |index| {
+                found.header.protocol != RouteProtocol::Kernel
+                    && found.attributes.contains(&RouteAttribute::Oif(index))
+            };
+            routes.extend(interface.is_none_or(is_added).then_some(route));
         }
     }
-    Ok(None)
+    routes.sort_by_key(|route| route.gateway.is_some());
+    Ok(routes)
 }
 
 async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Result<(), NetError> {

@@ -1,10 +1,8 @@
-//! Requests of `weave policy` and `weave attach` to the daemon: the JSON bodies of `POST /policy` (control.md 6.5).
-
-use std::collections::BTreeSet;
+//! Requests of `weave policy` to the daemon: the JSON bodies of `POST /policy` (control.md 6.5).
 
 use serde::{Deserialize, Serialize};
 
-use crate::workload::{Labels, Port};
+use crate::workload::Port;
 
 /// File with documents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,16 +36,6 @@ pub enum Request {
     /// Asks for the denials since the reply with this cursor; without one, only for a cursor.
     Watch {
         cursor: Option<u64>,
-    },
-    /// Describes the container behind the bridge port `port`, and waits until its rules are enforced. Without labels, a
-    /// container keeps those that it has.
-    Admit {
-        port: String,
-        name: String,
-        labels: Option<Labels>,
-        /// Keys of the labels that may come from the container's image.
-        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-        inherited: BTreeSet<String>,
     },
 }
 

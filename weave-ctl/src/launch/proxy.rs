@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use regex::Regex;
 use weave_daemon::options::{ProxyOptions, Run};
-use weave_docker::endpoint::Endpoint;
+use weave_docker::engine::Engine;
 use weave_docker::proxy::ListenAddress;
 use weave_docker::tls::{self, TlsOptions};
 use weave_types::paths::absolute;
@@ -156,7 +156,7 @@ pub(super) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
             ))
         })?;
     }
-    let Some(Endpoint::Tcp(address)) = Endpoint::parse(docker_api).filter(|_| !docker_api.is_empty()) else {
+    let Some(Engine::Tcp(address)) = Engine::parse(docker_api).filter(|_| !docker_api.is_empty()) else {
         return Ok(());
     };
     tls::check_client(&address).map_err(|error| {

@@ -3,14 +3,15 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 
-use weave_net::{Netlink, bandwidth, ps, restore_guard};
+use weave_endpoints::command::{Attach, Changed};
+use weave_endpoints::{Record, Wanted};
+use weave_net::restore_guard;
 
 use super::podman::{self, podman};
 use super::{Archive, CRIU_OPTIONS, Manifest, READY};
-use crate::address::AddressArg;
 use crate::names::Names;
 use crate::owner::Owner;
-use crate::{Context, Failure, Outcome, note, out};
+use crate::{Context, Failure, Outcome, container, note, out};
 
 /// Reads a container from standard input.
 pub(super) async fn receive(context: &Context) -> Outcome {
@@ -83,47 +84,51 @@ pub(super) async fn restore(
     prepare: impl Future<Output = Outcome>,
     context: &Context,
 ) -> Outcome {
-    let nl = Netlink::current().await?;
-    let reservation = Owner::new(context.env.client(), &restore_guard::owner(&manifest.id), false)
-        .attaching(std::time::Duration::ZERO);
-    let restored = async {
-        let wanted = manifest
+    let reservation = Owner::new(context.env.client(), &restore_guard::owner(&manifest.id));
+    let wanted = Vec::from_iter(
+        manifest
             .addresses
             .iter()
-            .map(|cidr| AddressArg::Plain((*cidr).into()));
-        reservation
-            .take(wanted.collect(), &nl, &context.env.bridge)
-            .await?;
+            .map(|cidr| Wanted::Exact((*cidr).into())),
+    );
+    let restore = async |_| {
         prepare.await?;
         podman(&[&["container", "restore"][..], &CRIU_OPTIONS, source].concat()).await?;
-        let (_, container) = podman::inspect(&manifest.id).await?;
-        restore_guard::unblock(&container.ns).await?;
-        Ok::<_, Failure>(container)
+        let (_, running) = podman::inspect(&manifest.id, context).await?;
+        restore_guard::unblock(&running.opened.ns).await?;
+        Ok(running)
     };
-    let container = match restored.await {
-        Ok(container) => container,
-        Err(failure) => {
-            for cidr in &manifest.addresses {
-                // The daemon also releases the reservation when this process ends.
-                let _ = reservation.free(*cidr).await;
-            }
-            return Err(failure);
-        }
-    };
+    let running = reservation.take(&wanted, &context.env.bridge, restore).await?;
     // The container already serves its clients. Later errors must not fail the move, because the source would then
     // restore the outdated checkpoint.
-    for (_, address, name) in &manifest.names {
-        crate::names::warn(
-            Names::for_container(context, &container)
-                .add(*address, name)
-                .await,
-        );
+    if let Err(failure) = complete(manifest, &running, context).await {
+        note(&format!(
+            "WARNING: the container has lost its names or its bandwidth limit: {}",
+            failure.text
+        ));
     }
-    for port in ps::host_ends(&nl, &container.ns).await.unwrap_or_default() {
-        if let Err(error) = bandwidth::set(&nl, &port, manifest.bandwidth).await {
-            note(&format!(
-                "WARNING: the container has lost its bandwidth limit: {error}"
-            ));
+    Ok(())
+}
+
+/// Gives a restored container its bandwidth limits and its names.
+async fn complete(manifest: &Manifest, running: &container::Running, context: &Context) -> Outcome {
+    let (client, mut record) = (context.env.client(), running.record().await?);
+    record.options.bandwidth = Some(manifest.bandwidth);
+    let _: Changed = container::request(
+        &client,
+        "attach",
+        &Attach {
+            record,
+            wanted: Vec::new(),
+            labels: None,
+        },
+    )
+    .await?;
+    for record in container::request::<Vec<Record>>(&client, "find", &running.target().await?).await? {
+        for (_, address, name) in &manifest.names {
+            Names::for_owner(context, &record.owner)
+                .add(*address, name)
+                .await?;
         }
     }
     Ok(())

@@ -26,13 +26,12 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
+use weave_endpoints::{Record, Runtime};
 use weave_net::bandwidth::Limits;
-use weave_net::{Netlink, ps};
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, ipv4};
 
 use self::podman::podman;
 use crate::names::Names;
-use crate::owner::Owners;
 use crate::{Context, Failure, Outcome, address, need_root, note, out};
 
 /// Line with which the destination accepts a container.
@@ -112,7 +111,7 @@ pub(super) async fn relocate(args: MoveArgs, context: &Context) -> Outcome {
     )
     .await;
     // If only the export has failed, the container is stopped and must be restored.
-    if saved.is_err() && podman::inspect(&manifest.id).await.is_ok() {
+    if saved.is_err() && podman::inspect(&manifest.id, context).await.is_ok() {
         return saved.map(drop);
     }
     for (owner, address, name) in &manifest.names {
@@ -159,7 +158,7 @@ async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
     };
     let client = context.env.client();
     let report = client.report().await?;
-    let (found, container) = podman::inspect(name)
+    let (found, container) = podman::inspect(name, context)
         .await
         .map_err(|failure| refuse(&failure.text))?;
     if found.host_config.auto_remove {
@@ -168,17 +167,19 @@ async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
             format!("{name} was started with --rm, and would be lost if the move failed"),
         ));
     }
-    let owners: Owners = serde_json::from_str(&client.call("GET", "/ip", &[]).await?).unwrap_or_default();
-    // The CNI plugin's addresses have owners of the form `cni:NETWORK:CONTAINER:INTERFACE`.
-    let owner_ids = owners.ids().filter(|id| id.contains(&format!(":{}:", found.id)));
-    let addresses: Vec<Cidr> = owner_ids.flat_map(|id| owners.addresses_of(id)).collect();
-    let nl = Netlink::current().await?;
-    let ports = ps::host_ends(&nl, &container.ns).await?;
-    let ([port], false) = (&ports[..], addresses.is_empty()) else {
+    let records: Vec<Record> = crate::container::request(&client, "find", &container.target().await?).await?;
+    let [
+        record @ Record {
+            runtime: Runtime::Cni,
+            ..
+        },
+    ] = &records[..]
+    else {
         return Err(refuse(&format!(
             "{name} must have exactly one weave interface, created by podman"
         )));
     };
+    let addresses = Vec::from_iter(ipv4(&record.networks()));
     let entries = report.dns.into_iter().flat_map(|dns| dns.entries);
     let names = entries
         .filter(|entry| entry.tombstone == 0 && entry.origin == report.router.name)
@@ -196,7 +197,7 @@ async fn describe(name: &str, context: &Context) -> Result<Manifest, Failure> {
         image_name: found.image_name,
         networks: found.network_settings.networks.into_keys().collect(),
         addresses,
-        bandwidth: port.bandwidth,
+        bandwidth: record.limits(),
     })
 }
 
@@ -253,10 +254,14 @@ async fn transfer(mut session: Child, archive: &Archive) -> io::Result<()> {
 struct Archive(String);
 
 impl Archive {
-    /// Creates the file. From now on this process ignores SIGINT and SIGHUP, because an interrupted move would leave
-    /// the container stopped.
+    /// Creates the file. From now on this process ignores SIGINT, SIGHUP and SIGTERM, because an interrupted move would
+    /// leave the container stopped.
     fn create(context: &Context) -> Result<Self, Failure> {
-        for kind in [SignalKind::interrupt(), SignalKind::hangup()] {
+        for kind in [
+            SignalKind::interrupt(),
+            SignalKind::hangup(),
+            SignalKind::terminate(),
+        ] {
             // The handler stays when the stream is dropped.
             drop(signal(kind));
         }

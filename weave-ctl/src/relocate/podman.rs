@@ -6,9 +6,9 @@ use std::process::Stdio;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tokio::process::Command;
-use weave_docker::container::{self, Resolved};
 
-use crate::{Failure, Outcome};
+use crate::container::{self, Running};
+use crate::{Context, Failure, Outcome};
 
 /// Container as podman describes it.
 #[derive(Deserialize)]
@@ -44,14 +44,14 @@ pub(super) struct NetworkSettings {
 }
 
 /// Returns a running container with its network namespace.
-pub(super) async fn inspect(name: &str) -> Result<(PodmanContainer, Resolved), Failure> {
+pub(super) async fn inspect(name: &str, context: &Context) -> Result<(PodmanContainer, Running), Failure> {
     let text = podman(&["container", "inspect", "--", name]).await?;
     let [found]: [PodmanContainer; 1] = serde_json::from_str(&text)
         .map_err(|e| Failure::new(1, format!("cannot read podman's description of {name}: {e}")))?;
     if found.state.pid == 0 {
         return Err(Failure::new(1, format!("container {name} is not running")));
     }
-    let resolved = container::resolve(&format!("pid:{}", found.state.pid)).await?;
+    let resolved = container::find(&format!("pid:{}", found.state.pid), context).await??;
     Ok((found, resolved))
 }
 

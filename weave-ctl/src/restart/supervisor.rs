@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use weave_daemon::helper_process::HelperProcess;
+use weave_docker::service::helper_process::HelperProcess;
 use weave_types::calendar::log_time;
 
 use crate::launch::RUNNING;

@@ -25,11 +25,6 @@ pub trait AddressCalls {
     fn ipam_enabled(&self) -> bool;
     /// `GET /ipinfo/defaultsubnet`: returns the default subnet.
     fn default_subnet(&self) -> Option<Cidr>;
-    /// Announces that a process is about to allocate addresses for a container. If the process dies before the
-    /// container has them, the addresses are released.
-    fn attaching(&self, _id: &str, _pid: u32) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
-    }
     /// `POST /ip/{id}[/{subnet}]`: allocates an address in `subnet`, or else in the default subnet, and waits until one
     /// is available. `check_alive` marks the owner as a container, whose addresses are released when it ends.
     fn allocate(&self, id: String, subnet: Option<Cidr>, check_alive: bool) -> impl Call<Cidr>;
@@ -71,19 +66,11 @@ pub(super) fn routes<B: Backend>() -> Router<B> {
         .route("/ipinfo/tracker", get(|| async { reply::text("\n") }))
 }
 
-/// Announces the attaching process that `weave attach` names in the parameter `attaching`.
-async fn announce_attaching<B: Backend>(backend: &B, id: &str, params: &Params) {
-    if let Some(pid) = params.first("attaching").and_then(|pid| pid.parse().ok()) {
-        backend.attaching(id, pid).await;
-    }
-}
-
 async fn allocate<B: Backend>(
     State(backend): State<B>,
     Path(id): Path<String>,
     params: Params,
 ) -> RouteResult {
-    announce_attaching(&backend, &id, &params).await;
     let cidr = backend.allocate(id, None, params.is_true("check-alive")).await?;
     Ok(reply::text(cidr.to_string()))
 }
@@ -94,7 +81,6 @@ async fn allocate_in<B: Backend>(
     params: Params,
 ) -> RouteResult {
     let subnet = subnet(&ip, &len)?;
-    announce_attaching(&backend, &id, &params).await;
     let cidr = backend
         .allocate(id, Some(subnet), params.is_true("check-alive"))
         .await?;
@@ -108,7 +94,6 @@ async fn claim<B: Backend>(
 ) -> RouteResult {
     let cidr: Cidr = format!("{ip}/{len}").parse().map_err(bad_request)?;
     let (check_alive, lenient) = (params.is_true("check-alive"), params.is_true("noErrorOnUnknown"));
-    announce_attaching(&backend, &id, &params).await;
     backend
         .claim(id, cidr, check_alive, lenient)
         .await

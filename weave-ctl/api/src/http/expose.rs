@@ -15,10 +15,10 @@ use crate::backend::{Backend, BackendError, Call};
 pub trait ExposeCalls {
     /// `POST /expose/{cidr}`: adds an address to the bridge, or a use to the address. The route puts `unable to expose: `
     /// before the text of an `Internal`.
-    fn expose(&self, cidr: IpNetwork, purpose: Use, masquerade: bool) -> impl Call<()>;
+    fn expose(&self, cidrs: Vec<IpNetwork>, purpose: Use, masquerade: bool) -> impl Call<()>;
     /// `DELETE /expose/{ip}/{len}`: removes a use of an address, as [`weave_net::expose::remove_use`] does; a missing
     /// address is not an error.
-    fn hide(&self, cidr: IpNetwork, purpose: Option<Use>) -> impl Call<()>;
+    fn hide(&self, cidrs: Vec<IpNetwork>, purpose: Option<Use>) -> impl Call<()>;
 }
 
 pub(super) fn routes<B: Backend>() -> Router<B> {
@@ -30,7 +30,7 @@ async fn expose<B: Backend>(
     Path((ip, len)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
-    let cidr = address(&ip, &len)?;
+    let cidrs = addresses(&ip, &len, &params)?;
     // Validate the option before anything is exposed.
     let skip_nat = match params.first("skipNAT") {
         None | Some("") => false,
@@ -41,7 +41,7 @@ async fn expose<B: Backend>(
         })?,
     };
     let exposed = backend
-        .expose(cidr, purpose(&params)?.unwrap_or(Use::Expose), !skip_nat)
+        .expose(cidrs, purpose(&params)?.unwrap_or(Use::Expose), !skip_nat)
         .await;
     exposed.map_err(|error| match error {
         BackendError::Internal(why) => BackendError::Internal(format!("unable to expose: {why}")),
@@ -55,7 +55,9 @@ async fn hide<B: Backend>(
     Path((ip, len)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
-    backend.hide(address(&ip, &len)?, purpose(&params)?).await?;
+    backend
+        .hide(addresses(&ip, &len, &params)?, purpose(&params)?)
+        .await?;
     Ok(reply::no_content())
 }
 
@@ -70,8 +72,16 @@ fn purpose(params: &Params) -> Result<Option<Use>, BackendError> {
     params.first("use").map(parse).transpose()
 }
 
-fn address(ip: &str, len: &str) -> Result<IpNetwork, BackendError> {
-    let parsed = address::parse(&format!("{ip}/{len}"));
+/// Reads the address in the path, and those of the parameter `with`, which are changed together with it or not at all.
+fn addresses(ip: &str, len: &str, params: &Params) -> Result<Vec<IpNetwork>, BackendError> {
+    let all = std::iter::once(format!("{ip}/{len}")).chain(
+        params
+            .first("with")
+            .unwrap_or_default()
+            .split_whitespace()
+            .map(str::to_owned),
+    );
+    let parsed: Result<_, _> = all.map(|text| address::parse(&text)).collect();
     parsed.map_err(|e| BackendError::BadRequest(format!("unable to parse ip addr: {e}")))
 }
 

@@ -1,9 +1,8 @@
 //! HTTP listeners for control, status and metrics, over TCP or Unix sockets (control.md 3.1).
 
 pub mod addresses;
-pub mod attachments;
 mod caller;
-pub mod cni;
+pub mod endpoints;
 pub mod expose;
 mod guard;
 pub mod names;

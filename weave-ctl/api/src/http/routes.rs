@@ -9,7 +9,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 
-use super::{addresses, attachments, cni, expose, names, peers, policy, reply, services, status};
+use super::{addresses, expose, names, peers, policy, reply, services, status};
 use crate::backend::{Backend, BackendError};
 
 /// Maximum size of a request body, in bytes.
@@ -24,9 +24,7 @@ pub fn control_router<B: Backend>(backend: B) -> Router {
         .route("/proxyaddrs", get(status::proxy_addresses::<B>))
         .merge(expose::routes())
         .merge(services::routes())
-        .merge(attachments::routes())
-        .merge(policy::routes())
-        .merge(cni::routes());
+        .merge(policy::routes());
     if backend.ipam_enabled() {
         router = router.merge(addresses::routes());
     }

@@ -3,27 +3,20 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use crate::event::CallPhase;
 use weave_api::backend::BackendError;
 use weave_api::http::addresses::{AddressCalls, OwnedList};
-use weave_api::http::status::Detail;
 use weave_dns::names::Filter;
 use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::{ClaimOptions, Reply, RequestId};
-use weave_report::waiting::Wait;
 use weave_types::address::{Address, Cidr};
 
 use super::{UnsavedAddress, refused};
 use crate::core::Daemon;
-use crate::event::{Answer, Event};
+use crate::event::Answer;
 use crate::handle::Handle;
 
 /// Interval between checks that a container which waits for an address is still running.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Time for which `docker run` waits for another host to connect, and for an address to become free.
-const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
-const WAIT_FOR_ADDRESS: Duration = Duration::from_secs(60);
 
 impl AddressCalls for Handle {
     fn ipam_enabled(&self) -> bool {
@@ -32,10 +25,6 @@ impl AddressCalls for Handle {
 
     fn default_subnet(&self) -> Option<Cidr> {
         self.default_subnet
-    }
-
-    async fn attaching(&self, id: &str, pid: u32) {
-        self.events.send(Event::Attaching(id.to_owned(), pid)).await;
     }
 
     async fn allocate(
@@ -62,17 +51,7 @@ impl AddressCalls for Handle {
         check_alive: bool,
         no_error_on_unknown: bool,
     ) -> Result<(), BackendError> {
-        let owner = id.clone();
-        let options = ClaimOptions {
-            is_container: check_alive,
-            no_error_on_unknown,
-        };
-        let response = self.ask_cancellable(move |daemon, request, answer| {
-            daemon.calls.pending.reply(request, answer, done);
-            daemon.containers.vanished.cancel_release(&owner);
-            daemon.containers.attaching.on_request(&owner);
-            daemon.with_ipam(|ipam, out| ipam.claim(out, request, &owner, cidr, options));
-        });
+        let response = self.claim_for(id.clone(), cidr, check_alive, no_error_on_unknown);
         self.while_container_runs(&id, check_alive, response).await
     }
 
@@ -136,39 +115,39 @@ impl AddressCalls for Handle {
 }
 
 impl Handle {
-    /// Returns the reason why a request for an address waits.
-    pub(crate) async fn address_wait(&self) -> Wait {
-        let report = self.ask_at(CallPhase::AtOnce, |daemon, answer| {
-            super::send(answer, Ok(daemon.report(Detail::All)))
-        });
-        report.await.unwrap_or_default().address_wait()
+    /// Claims an address without asking Docker about its owner.
+    pub(crate) async fn claim_for(
+        &self,
+        owner: String,
+        cidr: Cidr,
+        is_container: bool,
+        no_error_on_unknown: bool,
+    ) -> Result<(), BackendError> {
+        let options = ClaimOptions {
+            is_container,
+            no_error_on_unknown,
+        };
+        self.ask_cancellable(move |daemon, request, answer| {
+            daemon.calls.pending.reply(request, answer, done);
+            daemon.with_ipam(|ipam, out| ipam.claim(out, request, &owner, cidr, options));
+        })
+        .await
     }
 
-    /// Waits for a request of Docker for an address. Docker shows nothing while it waits, so a request that only another
-    /// host could end fails early.
-    ///
-    /// # Errors
-    /// The error of the request, or the reason why it has waited too long.
-    pub(crate) async fn within_patience_of_docker<T>(
-        &self,
-        request: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        let mut request = std::pin::pin!(request);
-        let mut waited = Duration::ZERO;
-        loop {
-            if let Ok(answer) = tokio::time::timeout(WAIT_FOR_PEER, &mut request).await {
-                return answer;
-            }
-            waited += WAIT_FOR_PEER;
-            let wait = self.address_wait().await;
-            if wait.needs_peer || waited >= WAIT_FOR_ADDRESS {
-                return Err(format!(
-                    "no address after {} s: {}",
-                    waited.as_secs(),
-                    wait.reason
-                ));
-            }
-        }
+    /// Releases one address of an owner, or all. Succeeds if there is none.
+    pub(crate) async fn release(&self, owner: String, only: Option<Address>) -> Result<(), BackendError> {
+        self.ask(move |daemon, answer| {
+            let mut addrs = Vec::from_iter(daemon.addresses_of(&owner).iter().map(|cidr| cidr.addr));
+            addrs.retain(|addr| only.is_none_or(|only| only == *addr));
+            let freed =
+                daemon.with_ipam(|ipam, _| addrs.iter().try_for_each(|addr| ipam.free(&owner, *addr)));
+            daemon.remove_names_at(&owner, &addrs);
+            daemon
+                .calls
+                .pending
+                .answer(answer, freed.unwrap_or(Ok(())).map_err(refused));
+        })
+        .await
     }
 
     /// Allocates an address, and returns without waiting until it is saved.
@@ -176,10 +155,11 @@ impl Handle {
         &self,
         owner: String,
         subnet: Cidr,
+        is_container: bool,
     ) -> Result<UnsavedAddress, BackendError> {
         self.ask_cancellable(move |daemon, request, answer| {
             daemon.calls.pending.reply_early(request, answer);
-            daemon.request_address(request, &owner, Some(subnet), false);
+            daemon.request_address(request, &owner, Some(subnet), is_container);
         })
         .await
     }
@@ -205,12 +185,21 @@ impl Handle {
 
 impl Daemon {
     fn request_address(&mut self, request: RequestId, id: &str, subnet: Option<Cidr>, is_container: bool) {
-        self.containers.vanished.cancel_release(id);
-        self.containers.attaching.on_request(id);
         self.with_ipam(|ipam, out| {
             let subnet = subnet.unwrap_or(ipam.default_subnet());
             ipam.allocate(out, request, id, subnet, is_container);
         });
+    }
+
+    /// Returns the addresses of an owner in all subnets, including those that it has lost to another host.
+    pub(crate) fn addresses_of(&self, id: &str) -> Vec<Cidr> {
+        let range = self.options.ipam.as_ref().map(|ipam| ipam.range);
+        let all = self
+            .channels
+            .ipam
+            .as_ref()
+            .map(|ipam| [ipam.addresses_of(id), &ipam.lookup_lost(id, range)].concat());
+        all.unwrap_or_default()
     }
 
     /// Answers with the addresses of all owners.

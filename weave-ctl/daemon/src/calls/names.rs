@@ -26,7 +26,7 @@ impl NameCalls for Handle {
         name: String,
         check_alive: bool,
     ) -> Result<(), BackendError> {
-        self.register(&id, addr, &name, false).await?;
+        self.register(id.clone(), addr, name.clone(), false).await?;
         self.remove_name_if_exited(&id, addr, &name, check_alive).await
     }
 
@@ -54,14 +54,13 @@ impl NameCalls for Handle {
 
 impl Handle {
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
-    async fn register(
+    pub(crate) async fn register(
         &self,
-        id: &str,
+        id: String,
         addr: IpAddr,
-        name: &str,
+        name: String,
         unless_removed: bool,
     ) -> Result<(), BackendError> {
-        let (id, name) = (id.to_owned(), name.to_owned());
         self.ask(move |daemon, answer| {
             let added = check_disk(&daemon.storage.store).and_then(|()| {
                 match unless_removed && daemon.is_removed(&id, addr, &name) {
@@ -75,17 +74,6 @@ impl Handle {
             }
         })
         .await
-    }
-
-    /// Registers the name of a running container, unless the user has removed that name.
-    pub(crate) async fn add_name_again(
-        &self,
-        id: &str,
-        addr: IpAddr,
-        name: &str,
-    ) -> Result<(), BackendError> {
-        self.register(id, addr, name, true).await?;
-        self.remove_name_if_exited(id, addr, name, true).await
     }
 
     /// Removes a name just registered if its container has exited, as the exit may have been reported before the

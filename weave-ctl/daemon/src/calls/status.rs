@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use weave_api::backend::BackendError;
 use weave_api::http::status::{Detail, StatusCalls};
-use weave_report::{Proxy, Report};
+use weave_report::Report;
 
 use super::send;
 use crate::event::CallPhase;
@@ -15,10 +15,10 @@ impl StatusCalls for Handle {
         let response = self.ask_at(CallPhase::AtOnce, move |daemon, answer| {
             send(answer, Ok(daemon.report(detail)))
         });
-        let proxy = self.proxy_addresses().map(|addresses| Proxy { addresses });
         let policy = self.policy_report().await?;
-        response.await.map(|report| Report {
-            proxy,
+        let mut report = response.await?;
+        self.docker_status.fill(&mut report);
+        Ok(Report {
             policy,
             services: self.services.status(),
             ..report
@@ -26,7 +26,7 @@ impl StatusCalls for Handle {
     }
 
     fn proxy_addresses(&self) -> Option<Vec<String>> {
-        self.proxy.get()
+        self.docker_status.proxy_addresses()
     }
 
     fn ready(&self) -> bool {

@@ -2,33 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
 use serde_json::{Value, json};
+use weave_endpoints::control::Labelling;
 use weave_net::Mac;
 use weave_net::identity::Identity;
 use weave_overlay::fastdp::datapath;
 use weave_overlay::policy::FilteredPort;
 use weave_policy::records::Endpoint;
-use weave_types::Now;
-
-/// Time for which the labels of a deleted port are kept, in case its container is attached again.
-const LABEL_RETENTION: Duration = Duration::from_secs(300);
-/// Maximum number of deleted ports whose labels are kept.
-const MAX_DELETED_PORTS: usize = 256;
-
-/// Knowledge about the container behind a port that is being attached.
-#[derive(Clone)]
-pub(crate) enum Description {
-    /// Replaces the labels that the port has.
-    Known(Endpoint),
-    /// Applies only if the port has no labels yet.
-    Default(Endpoint),
-    /// The port replaces a deleted one with the same name.
-    AsBefore,
-    /// Docker does not tell its network plugin which container it attaches. The port is blocked until discovery.
-    Unknown,
-}
+use weave_types::address::Address;
 
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Port {
@@ -37,6 +19,8 @@ pub(super) struct Port {
     identity: Option<Identity>,
     /// Container. Its addresses are used only if the port's alias does not list them.
     pub(super) endpoint: Option<Endpoint>,
+    /// Reason why `endpoint` is missing.
+    pub(super) why_unknown: Option<&'static str>,
 }
 
 impl Port {
@@ -48,19 +32,6 @@ impl Port {
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let found = self.endpoint.as_ref().map(|endpoint| &endpoint.addresses);
         self.listed_addresses().or(found).cloned().unwrap_or_default()
-    }
-
-    /// Returns whether the labels or the addresses have to be looked for.
-    pub(super) fn is_incomplete(&self) -> bool {
-        self.endpoint
-            .as_ref()
-            .is_none_or(|endpoint| endpoint.addresses.is_empty() && self.listed_addresses().is_none())
-    }
-
-    /// Returns whether the container has labels. A namespace is given as a label, too.
-    fn has_labels(&self) -> bool {
-        let endpoint = self.endpoint.as_ref();
-        endpoint.is_some_and(|endpoint| !endpoint.workload.labels.is_empty())
     }
 
     fn mac(&self) -> Option<Mac> {
@@ -76,10 +47,9 @@ pub(crate) struct Ports {
     by_index: BTreeMap<u32, Port>,
     /// Labels from the disk whose ports have not been seen yet, by name.
     restored: BTreeMap<String, Saved>,
-    /// Labels of deleted ports with the time of deletion, by name.
-    deleted: BTreeMap<String, (Endpoint, Now)>,
     changes: BTreeMap<String, Option<Value>>,
-    labelled: Vec<u32>,
+    /// Addresses by which the pods of ports without labels are found.
+    pod_at: BTreeMap<u32, Vec<IpAddr>>,
 }
 
 impl Ports {
@@ -122,51 +92,36 @@ impl Ports {
                 .as_ref()
                 .map(|endpoint| json!([ifindex, port.mac(), endpoint]));
             self.changes.insert(port.name.clone(), saved);
-            if port.has_labels() && !self.get(ifindex).is_some_and(Port::has_labels) {
-                self.labelled.push(ifindex);
-            }
+
             self.by_index.insert(ifindex, port);
         }
     }
 
-    /// Returns a warning if a new description lacks labels that the port has, as that may take it out of policies.
-    pub(super) fn lost_labels(&self, ifindex: u32, description: &Description) -> Option<String> {
-        let Description::Known(new) = description else {
-            return None;
-        };
-        let old = self.get(ifindex)?.endpoint.as_ref()?.workload.labels.iter();
-        let lost = old.filter(|(key, _)| !new.workload.labels.contains_key(*key));
-        let lost: Vec<String> = lost.map(|(key, value)| format!("{key}={value}")).collect();
-        (!lost.is_empty()).then(|| {
-            format!(
-                "the container no longer has {}: --namespace and --label replace all earlier ones",
-                lost.join(", ")
-            )
-        })
-    }
-
     /// Sets the container of a port. `since` is the time from which it holds its addresses, in Unix milliseconds; a
     /// port that already has a container keeps its earlier time.
-    pub(super) fn describe(&mut self, ifindex: u32, description: Description, since: u64) {
+    pub(super) fn describe(&mut self, ifindex: u32, labels: Labelling, since: u64) {
         let Some(mut port) = self.get(ifindex).cloned() else {
             return;
         };
         let since = port.endpoint.as_ref().map_or(since, |known| known.since);
-        let endpoint = match (description, port.endpoint.take()) {
-            (Description::Known(new), _) | (Description::Default(new), None) => Some(new),
-            (Description::Default(new), Some(known)) => Some(Endpoint {
-                addresses: new.addresses,
-                ..known
-            }),
-            (Description::AsBefore, None) => self.deleted.remove(&port.name).map(|(endpoint, _)| endpoint),
-            (_, known) => known,
-        };
-        port.endpoint = endpoint.map(|endpoint| Endpoint { since, ..endpoint });
+        match labels {
+            Labelling::Known(endpoint) => {
+                self.pod_at.remove(&ifindex);
+                port.endpoint = Some(Endpoint { since, ..endpoint });
+            }
+            Labelling::PodAt(addresses) if port.endpoint.is_none() => {
+                self.pod_at.insert(ifindex, addresses);
+                port.why_unknown = Some("no pod has its address");
+            }
+            Labelling::PodAt(_) => {}
+            Labelling::Unknown(why) => port.why_unknown = Some(why),
+        }
         self.set(ifindex, port);
     }
 
-    pub(crate) fn remove(&mut self, ifindex: u32, now: Now) {
-        let Some(Port { name, endpoint, .. }) = self.by_index.remove(&ifindex) else {
+    pub(crate) fn remove(&mut self, ifindex: u32) {
+        self.pod_at.remove(&ifindex);
+        let Some(Port { name, .. }) = self.by_index.remove(&ifindex) else {
             return;
         };
         self.changes.insert(name.clone(), None);
@@ -175,33 +130,21 @@ impl Ports {
         if let Some((index, port)) = successor {
             self.set(index, port);
         }
-        self.deleted
-            .extend(endpoint.map(|endpoint| (name, (endpoint, now))));
     }
 
     /// Removes all ports except those in `alive`, each of which must have been passed to [`Self::seen`].
-    pub(crate) fn retain(&mut self, alive: &BTreeSet<u32>, now: Now) {
+    pub(crate) fn retain(&mut self, alive: &BTreeSet<u32>) {
         let gone: Vec<u32> = self
             .by_index
             .keys()
             .filter(|index| !alive.contains(index))
             .copied()
             .collect();
-        gone.into_iter().for_each(|ifindex| self.remove(ifindex, now));
+        gone.into_iter().for_each(|ifindex| self.remove(ifindex));
         let stale = self
             .restored
             .extract_if(.., |_, (index, ..)| !alive.contains(index));
         self.changes.extend(stale.map(|(name, _)| (name, None)));
-    }
-
-    pub(super) fn expire(&mut self, now: Now) {
-        // Where containers come and go quickly, only the latest are kept.
-        let kept = if self.deleted.len() > MAX_DELETED_PORTS {
-            LABEL_RETENTION / 30
-        } else {
-            LABEL_RETENTION
-        };
-        self.deleted.retain(|_, (_, at)| now < *at + kept);
     }
 
     /// Returns the names of the ports that have changed, each with the value to save.
@@ -209,9 +152,25 @@ impl Ports {
         std::mem::take(&mut self.changes)
     }
 
-    /// Returns the ports that have got labels or a namespace since the last call.
-    pub(super) fn take_labelled(&mut self) -> Vec<u32> {
-        std::mem::take(&mut self.labelled)
+    /// Returns the ports whose pods are not known yet, with their addresses.
+    pub(super) fn awaiting_pods(&self) -> BTreeMap<u32, Vec<IpAddr>> {
+        self.pod_at.clone()
+    }
+
+    /// Returns the container of a port.
+    pub(crate) fn labels(&self, ifindex: u32) -> Option<Endpoint> {
+        self.get(ifindex)?.endpoint.clone()
+    }
+
+    /// Returns the IPv4 addresses of all ports.
+    pub(crate) fn ipv4_addresses(&self) -> impl Iterator<Item = Address> {
+        self.by_index
+            .values()
+            .flat_map(Port::addresses)
+            .filter_map(|address| match address {
+                IpAddr::V4(address) => Some(address.into()),
+                IpAddr::V6(_) => None,
+            })
     }
 
     pub(super) fn get(&self, ifindex: u32) -> Option<&Port> {

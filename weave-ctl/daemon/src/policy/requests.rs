@@ -6,16 +6,13 @@ use std::time::Duration;
 use tokio::task::block_in_place;
 use weave_api::backend::BackendError::{self, BadRequest};
 use weave_api::http::policy::PolicyCalls;
-use weave_net::bridge::is_port;
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::kubernetes::{Change, Kind, Update};
 use weave_policy::records::{Published, Records};
 use weave_policy::request::{File, Reply, Request};
-use weave_policy::workload::Labels;
 use weave_policy::{explain, yaml};
 
-use super::admit::admit;
-use super::{DOCUMENTS_LOST, Description, unix_ms};
+use super::{DOCUMENTS_LOST, unix_ms};
 use crate::calls::send;
 use crate::core::Daemon;
 use crate::event::CallPhase;
@@ -53,19 +50,13 @@ impl PolicyCalls for Handle {
                 })
             }
             Request::Watch { cursor } => Ok(kernel().await?.denials_since(cursor).await),
-            Request::Admit {
-                port,
-                name,
-                labels,
-                inherited,
-            } => self.admit_attached(&port, &name, labels, &inherited).await,
         }
     }
 }
 
 impl Handle {
     /// Runs a function in the event loop.
-    pub(super) async fn with_daemon<T: Send + 'static>(
+    pub(crate) async fn with_daemon<T: Send + 'static>(
         &self,
         act: impl FnOnce(&mut Daemon) -> T + Send + 'static,
     ) -> Result<T, BackendError> {
@@ -211,44 +202,6 @@ impl Handle {
             warnings: trouble.into_iter().chain(report.problems).collect(),
             ..text.into()
         })
-    }
-
-    /// Admits a container of `weave attach`.
-    async fn admit_attached(
-        &self,
-        port: &str,
-        name: &str,
-        labels: Option<Labels>,
-        inherited: &std::collections::BTreeSet<String>,
-    ) -> Result<Reply, BackendError> {
-        let has_labels = labels.as_ref().is_some_and(|labels| !labels.is_empty());
-        let description = Description::of_container(name, labels, inherited).map_err(BadRequest)?;
-        let mut warnings = self.admit_port(port, description).await?;
-        if has_labels {
-            // Labels from the command line cannot be discovered again.
-            warnings.extend(self.save_policy().await);
-        }
-        Ok(Reply {
-            warnings,
-            ..Reply::default()
-        })
-    }
-
-    /// Calls [`admit`] for the port with this name.
-    pub(crate) async fn admit_port(
-        &self,
-        port: &str,
-        description: Description,
-    ) -> Result<Vec<String>, BackendError> {
-        if !is_port(port) {
-            return Err(BadRequest(format!("{port:?} is not the port of a container")));
-        }
-        let nl = self.with_daemon(|daemon| daemon.host.nl.clone()).await?;
-        let link = nl
-            .link(port)
-            .await
-            .map_err(|error| BadRequest(error.to_string()))?;
-        admit(&self.events, link, description).await
     }
 
     /// Applies a watch event from the Kubernetes API server.

@@ -52,8 +52,8 @@ impl Daemon {
                 .ports
                 .iter()
                 .filter(|(_, port)| port.endpoint.is_none())
-                .filter_map(|(ifindex, port)| {
-                    let why = policy.discovery.failures.get(&ifindex)?;
+                .filter_map(|(_, port)| {
+                    let why = port.why_unknown?;
                     Some(format!(
                         "traffic of the container on interface {} is denied, because its labels are unknown: {why}",
                         port.name

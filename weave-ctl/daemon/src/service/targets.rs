@@ -100,8 +100,6 @@ pub(super) struct Resolver {
     nl: Netlink,
     events: Events,
     bridge: String,
-    /// Docker's API endpoint; empty if disabled.
-    docker: String,
     /// Domain of WeaveDNS in lower case, without the final dot; `None` if disabled.
     domain: Option<String>,
 }
@@ -113,7 +111,6 @@ impl Resolver {
             nl,
             events,
             bridge: options.bridge.clone(),
-            docker: options.docker_api.clone(),
             domain: options
                 .dns
                 .as_ref()
@@ -225,7 +222,6 @@ impl Resolver {
                     .map_err(|e| e.to_string())?;
                 Ok(Ok(found.map(|address| address.ip().to_canonical()).collect()))
             }
-            Err(NetError::NoDocker { .. }) => Err(unknown),
             _ => Ok(Err(unknown)),
         }
     }
@@ -233,13 +229,12 @@ impl Resolver {
     async fn lookup_container(&self, name: &str) -> Result<Vec<IpAddr>, NetError> {
         let found = match container::resolve(name) {
             Some(found) => found?,
-            None if self.docker.is_empty() => return Ok(Vec::new()),
             None => {
-                let found = weave_docker::resolve_at(&self.docker, name).await?;
-                if !found.has_name_or_id(name) {
-                    return Ok(Vec::new());
-                }
-                weave_docker::container::from_docker(name, found)?.container
+                let name = name.to_owned();
+                let asked = self.events.ask(CallPhase::Started, move |daemon, reply| {
+                    send(reply, Ok(daemon.endpoints.addresses_of(&name)))
+                });
+                return Ok(asked.await.unwrap_or_default());
             }
         };
         let interfaces = ps::attached(&self.nl, &self.bridge, &found.ns).await?;

@@ -19,7 +19,7 @@ use crate::mtu::Mtu;
 use crate::options::{LaunchOptions, Mtu as MtuOption};
 use crate::overlays::Overlays;
 use crate::port_rules::PortRules;
-use crate::{dns, inherited, plugin, proxy};
+use crate::{dns, endpoints};
 
 /// Listening sockets of the mesh and the HTTP APIs.
 pub(super) struct Listeners {
@@ -31,8 +31,7 @@ pub(super) struct Listeners {
 /// Results of the first steps, which leave nothing on the host to undo except firewall rules.
 struct Preflight {
     listeners: Listeners,
-    plugin_sockets: inherited::Sockets,
-    proxy: Option<proxy::Prepared>,
+    docker: weave_docker::service::Prepared,
     mtu: Mtu,
 }
 
@@ -40,13 +39,12 @@ struct Preflight {
 pub(super) struct Resources {
     pub(super) port_rules: PortRules,
     pub(super) listeners: Listeners,
-    pub(super) proxy: Option<proxy::Prepared>,
+    pub(super) docker: weave_docker::service::Prepared,
     pub(super) mtu: Mtu,
     pub(super) events: (Events, mpsc::Receiver<Event>),
     pub(super) overlays: Overlays,
     pub(super) zone: SharedZone,
     pub(super) dns: Option<Server>,
-    pub(super) plugin_sockets: plugin::Sockets,
 }
 
 impl Resources {
@@ -80,7 +78,7 @@ impl Resources {
     }
 
     async fn create(
-        options: &mut LaunchOptions,
+        options: &LaunchOptions,
         nl: &Netlink,
         local: (PeerName, ShortId),
         port_rules: PortRules,
@@ -91,17 +89,16 @@ impl Resources {
         let zone = SharedZone::default();
         let dns = dns::start(options, nl, zone.clone()).await?;
         // This is the last step that can fail, because it ends the standby process, which has answered Docker so far.
-        let plugin_sockets = plugin::listen(options, &mut preflight.plugin_sockets)?;
+        preflight.docker.listen()?;
         Ok(Self {
             port_rules,
             listeners: preflight.listeners,
-            proxy: preflight.proxy,
+            docker: preflight.docker,
             mtu: preflight.mtu,
             events,
             overlays,
             zone,
             dns,
-            plugin_sockets,
         })
     }
 }
@@ -109,18 +106,14 @@ impl Resources {
 impl Preflight {
     async fn new(options: &LaunchOptions, nl: &Netlink, is_encrypted: bool) -> anyhow::Result<Self> {
         let listeners = listen(options).await?;
-        let mut inherited = inherited::Sockets::passed()?;
-        let plugin_sockets = plugin::take_inherited(options, &mut inherited);
-        plugin::check(options).await?;
-        let proxy = proxy::prepare(options, inherited.rest()).await?;
+        let docker = weave_docker::service::Prepared::new(endpoints::docker_settings(options)).await?;
         let mtu = match options.mtu {
             MtuOption::Bytes(bytes) => Mtu::fixed(bytes.into()),
             MtuOption::Auto => Mtu::auto(nl, &options.bridge, is_encrypted).await?,
         };
         Ok(Self {
             listeners,
-            plugin_sockets,
-            proxy,
+            docker,
             mtu,
         })
     }

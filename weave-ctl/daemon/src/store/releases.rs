@@ -64,11 +64,12 @@ fn a_data_directory_from_3_0_0_alpha_1_loads() {
         .unwrap()
         .load()
         .unwrap();
-    let attached = stored
-        .attached
-        .values()
-        .flat_map(|attachment| &attachment.addresses);
-    let attached: Vec<String> = attached.map(|address| address.cidr.to_string()).collect();
+    let attached = Vec::from_iter(
+        stored
+            .attached
+            .values()
+            .map(|record| &record["addresses"][0]["cidr"]),
+    );
     assert_eq!(attached, ["10.32.0.1/12"]);
     assert_eq!(stored.remembered.len(), 1, "{:?}", stored.remembered);
     assert!(!Networks::load(dir.path().join(options::FILE_NAME)).is_empty());

@@ -4,7 +4,6 @@ use std::os::unix::fs::PermissionsExt;
 
 use redb::Database;
 use serde_json::json;
-use weave_docker::attachment::AttachedAddress;
 use weave_mesh::address_book::AddressBook;
 use weave_types::address::{Cidr, Range};
 
@@ -74,14 +73,7 @@ fn fill(store: &Store) -> Stored {
         false,
     )];
     store.save_exposed(&exposed).unwrap();
-    let attachment = Attachment {
-        addresses: vec![AttachedAddress::parse("net:10.32.0.9/12").unwrap()],
-        dns: true,
-        ..Attachment::default()
-    };
-    store.save_attachment("c1", Some(&attachment)).unwrap();
-    store.save_attachment("c2", Some(&attachment)).unwrap();
-    store.save_attachment("c2", None).unwrap();
+    let attachment = json!({"dns": true});
     let mut address_book = AddressBook::default();
     address_book.record_connection(name(9), "h9", "10.0.0.9:6783".parse().unwrap(), false, 1);
     let remembered = address_book.take_changed().unwrap();
@@ -89,6 +81,7 @@ fn fill(store: &Store) -> Stored {
         (KEY_REMEMBERED.to_owned(), Some(json!(remembered))),
         (name_key("a b"), Some(json!(true))),
         (name_key("c"), None),
+        (attached_key("c1"), Some(attachment.clone())),
     ];
     store.save_updates(&Updates::from(updates));
     Stored {

@@ -2,25 +2,28 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Map, Value};
-use weave_net::{Mac, Netlink, endpoint, mac_text};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use weave_net::time_limit::within;
+use weave_net::{Mac, mac_text, plugin_pair};
 use weave_types::address::{IpNetwork, ipv4, network};
 
+use super::Refusal;
+use super::backend::Backend;
 use super::container_dns::ContainerDns;
-use super::ipam::AddressBackend;
-use super::messages::{CreateEndpointResponse, Interface, InterfaceName, JoinResponse, Request, StaticRoute};
 use super::network;
 use super::options::{self, Networks};
+use super::server::Request;
+use crate::DockerError;
 
 /// Time limit for Docker to describe a network that was created before this daemon started. Docker waits for the
 /// response meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Network driver, as registered at Docker.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Driver {
     /// Name of the driver's socket, without `.sock`.
     pub name: String,
@@ -31,7 +34,7 @@ pub struct Driver {
 }
 
 /// Scope of a driver's networks, as Docker defines it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Scope {
     /// Network exists on all hosts of a cluster store or swarm.
     Global,
@@ -69,23 +72,10 @@ fn has_cluster_store(root: &Path) -> bool {
             .any(|process| is_docker(&process) && has(process.join("cmdline")))
 }
 
-/// Network plugin for all drivers. Clones share their state.
-pub struct Plugin<B>(Arc<Context<B>>);
-
-impl<B> Clone for Plugin<B> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-/// Dependencies and state of the plugin.
-pub struct Context<B> {
-    /// Allocator of addresses and registry of names.
+/// Network plugin for all drivers.
+pub struct Plugin<B> {
+    /// Source of addresses and interfaces.
     pub backend: B,
-    /// Netlink socket in the host's network namespace.
-    pub nl: Netlink,
-    /// Name of the weave bridge.
-    pub bridge: String,
     /// Address of the Docker engine; empty if there is none.
     pub docker: String,
     /// Names of all weave drivers.
@@ -99,153 +89,77 @@ pub struct Context<B> {
     pub container_dns: ContainerDns,
 }
 
-impl<A: AddressBackend> Plugin<A> {
-    /// Creates a plugin that does not serve requests yet.
-    #[must_use]
-    pub fn new(inner: Context<A>) -> Self {
-        Self(Arc::new(inner))
-    }
-
-    /// Returns the networks with their options.
-    #[must_use]
-    pub fn networks(&self) -> &Networks {
-        &self.0.networks
-    }
-
-    pub(super) fn inner(&self) -> &Context<A> {
-        &self.0
-    }
-
+impl<B: Backend> Plugin<B> {
     /// Handles `CreateNetwork`.
-    ///
-    /// # Errors
-    /// Fails if an option is invalid.
-    pub(crate) fn create_network(
-        &self,
-        id: &str,
-        options: Option<&Map<String, Value>>,
-    ) -> Result<(), String> {
+    pub(super) fn create_network(&self, request: &Request) -> Result<(), Refusal> {
         // Docker sends this request for each network on each node to a managed plugin.
-        let multicast = match self.0.v2_multicast {
+        let multicast = match self.v2_multicast {
             Some(multicast) => multicast,
-            None => options::multicast_of_request(options).map_err(|e| e.to_string())?,
+            None => options::multicast_of_request(request.options.as_ref())?,
         };
-        self.0.networks.add(id, multicast);
+        self.networks.add(&request.network_id, multicast);
         Ok(())
     }
 
-    /// Handles `DeleteNetwork`.
-    pub(crate) fn delete_network(&self, id: &str) {
-        self.0.networks.remove(id);
-    }
-
-    /// Handles `CreateEndpoint`.
-    ///
-    /// # Errors
-    /// Fails if the request is invalid, the interface cannot be created, or network policy cannot be applied to it.
-    pub(crate) async fn create_endpoint(&self, request: &Request) -> Result<CreateEndpointResponse, String> {
-        let Some(interface) = &request.interface else {
-            return Err("Not supported: creating an interface from within CreateEndpoint".to_owned());
-        };
+    /// Handles `CreateEndpoint`. The answer has the addresses that Docker has not chosen itself; it refuses others.
+    pub(super) async fn create_endpoint(&self, request: &Request) -> Result<Value, Refusal> {
+        let interface = request.interface.as_ref().ok_or(Refusal::NoInterface)?;
         let given = match interface.mac_address.as_str() {
             "" => None,
-            text => Some(parse_mac(text).ok_or_else(|| format!("invalid MAC address: {text}"))?),
+            text => Some(parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?),
         };
         let given_addrs = [&interface.address, &interface.address_ipv6];
         let addrs: Vec<IpNetwork> = given_addrs.into_iter().filter_map(|text| network(text)).collect();
-        // The response offers the IPv6 address that the IPv4 address implies, for Docker to set in the container.
-        // Docker refuses the offer if it has chosen an IPv6 address itself.
-        let range = self.0.backend.ipv6_range();
-        let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
-        let implied = implied.filter(|_| interface.address_ipv6.is_empty());
-        let Context { nl, bridge, .. } = &*self.0;
-        let created = endpoint::create(nl, bridge, &request.endpoint_id, given, &addrs).await;
-        let mac = created.map_err(|e| e.to_string())?;
-        if let Err(why) = self
-            .0
+        let range = self
             .backend
-            .admit(&endpoint::names(&request.endpoint_id).0)
-            .await
-        {
-            self.delete_endpoint(&request.endpoint_id).await;
-            return Err(why);
-        }
-        Ok(CreateEndpointResponse {
-            err: "",
-            interface: Interface {
-                // Docker refuses a MAC address in the response if the request had one.
-                mac_address: given.map_or_else(|| mac_text(mac), |_| String::new()),
-                address_ipv6: implied.map(|address| address.to_string()).unwrap_or_default(),
-                ..Interface::default()
-            },
-        })
+            .ipv6_range()
+            .filter(|_| interface.address_ipv6.is_empty());
+        let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
+        let implied = implied.map(|address| address.to_string()).unwrap_or_default();
+        let port = plugin_pair::port(&request.endpoint_id);
+        let mac = self.backend.create_port(port, given, &addrs).await?;
+        let mac = given.map_or_else(|| mac_text(mac), |_| String::new());
+        Ok(json!({"Err": "", "Interface": {"Address": "", "AddressIPv6": implied, "MacAddress": mac}}))
     }
 
     /// Handles `DeleteEndpoint`.
-    pub(crate) async fn delete_endpoint(&self, id: &str) {
-        self.0.container_dns.leave(id);
-        match endpoint::delete(&self.0.nl, id).await {
-            Ok(true) => {}
-            Ok(false) => tracing::warn!("the interface of Docker endpoint {id} was already removed"),
-            Err(error) => tracing::warn!("cannot remove the interface of Docker endpoint {id}: {error}"),
+    pub(super) async fn delete_endpoint(&self, id: &str) {
+        if let Err(error) = self.backend.delete_port(&plugin_pair::port(id)).await {
+            tracing::warn!("cannot remove the interface of Docker endpoint {id}: {error}");
         }
+        // The watcher serves an endpoint only while that has a record, so this comes last.
+        self.container_dns.leave(id);
     }
 
-    /// Handles `Join`.
-    ///
-    /// # Errors
-    /// Fails if the network is unknown and Docker does not describe it.
-    pub(crate) async fn join(&self, request: &Request) -> Result<JoinResponse, String> {
-        let routes = self.multicast(&request.network_id).await?.then(|| {
-            vec![StaticRoute {
-                destination: "224.0.0.0/4",
-                route_type: 1,
-                next_hop: "",
-            }]
-        });
-        self.0
-            .container_dns
+    /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default route.
+    pub(super) async fn join(&self, request: &Request) -> Result<Value, Refusal> {
+        // Type 1: directly connected, without a gateway.
+        let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
+        let routes = self.multicast(&request.network_id).await?.then_some(routes);
+        self.container_dns
             .join(&request.endpoint_id, &request.sandbox_key);
-        let (_, src_name) = endpoint::names(&request.endpoint_id);
-        Ok(JoinResponse {
-            err: "",
-            interface_name: InterfaceName {
-                src_name,
-                dst_name: "",
-                dst_prefix: endpoint::GUEST_PREFIX,
-            },
-            gateway: "",
-            gateway_ipv6: "",
-            static_routes: routes,
-            disable_gateway_service: false,
-        })
+        let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
+        Ok(json!({
+            "Err": "",
+            "InterfaceName": {"SrcName": name, "DstName": "", "DstPrefix": plugin_pair::GUEST_PREFIX},
+            "Gateway": "",
+            "GatewayIPv6": "",
+            "StaticRoutes": routes,
+            "DisableGatewayService": false,
+        }))
     }
 
-    /// Handles `Leave`.
-    pub(crate) fn leave(&self, endpoint: &str) {
-        self.0.container_dns.leave(endpoint);
-    }
-
-    async fn multicast(&self, network: &str) -> Result<bool, String> {
-        let Context {
-            networks,
-            docker,
-            drivers,
-            v2_multicast,
-            ..
-        } = &*self.0;
-        if let Some(known) = v2_multicast.or_else(|| networks.multicast(network)) {
+    /// Returns whether a network has a multicast route. Docker is asked about an unknown one.
+    async fn multicast(&self, network: &str) -> Result<bool, DockerError> {
+        if let Some(known) = self.v2_multicast.or_else(|| self.networks.multicast(network)) {
             return Ok(known);
         }
-        let failed = |why: &str| format!("unable to find network info: {why}");
-        if docker.is_empty() {
-            return Err(failed("Docker cannot be asked"));
+        if self.docker.is_empty() {
+            return Err(DockerError::Refused("Docker cannot be asked".to_owned()));
         }
-        let weave_drivers: Vec<&str> = drivers.iter().map(String::as_str).collect();
-        let result = tokio::time::timeout(TIMEOUT, network::multicast(docker, network, &weave_drivers)).await;
-        let response = result.map_err(|_| failed("Docker does not answer"))?;
-        let multicast = response.map_err(|why| failed(&why))?;
-        networks.add(network, multicast);
+        let asked = network::multicast(&self.docker, network, &self.drivers);
+        let multicast = within(TIMEOUT, "Docker", asked).await??;
+        self.networks.add(network, multicast);
         Ok(multicast)
     }
 }

@@ -1,175 +1,140 @@
 //! IPAM driver: address pools of Docker networks, backed by the weave allocator (control.md 4.9).
+//!
+//! The allocator knows only IPv4 addresses. In an IPv6 pool (`docker network create --ipv6`), an allocated IPv4 address
+//! stands for the IPv6 address at the same offset, so that no two hosts use the same one.
 
-use std::net::Ipv4Addr;
-use std::str::FromStr;
+use std::fmt;
+use std::net::IpAddr;
 
-use weave_types::address::{Address, Cidr};
+use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::ipv6_pool::Ipv6Pool;
-use super::messages::{PoolData, Request, RequestAddressResponse, RequestPoolResponse};
+use super::Refusal;
+use super::backend::Backend;
+use super::server::Request;
 
-/// ID of the only pool before Weave Net 1.2.
-const OLD_POOL: &str = "weavepool";
-
-/// Address allocator for Docker networks. Its errors are texts that Docker shows to the user.
-pub trait AddressBackend: Clone + Send + Sync + 'static {
-    /// True in the standby process, which answers Docker while the daemon does not run. That process neither allocates
-    /// addresses nor creates interfaces.
-    const STANDBY: bool = false;
-    /// Returns the subnet of networks that do not name one, or `None` if address allocation is off.
-    fn default_subnet(&self) -> Option<Cidr>;
-    /// Returns the range of the IPv6 addresses that the allocated addresses imply; `None` for IPv4 only.
-    fn ipv6_range(&self) -> Option<Ipv6Range> {
-        None
-    }
-    /// Waits until network policy applies to a new port (the host end of a container's interface), or refuses the port.
-    fn admit(&self, _port: &str) -> impl Future<Output = Result<(), String>> + Send {
-        std::future::ready(Ok(()))
-    }
-    /// Claims a specific address.
-    fn claim(&self, cidr: Cidr) -> impl Future<Output = Result<(), String>> + Send;
-    /// Allocates an address of a range.
-    fn allocate(&self, range: Cidr) -> impl Future<Output = Result<Cidr, String>> + Send;
-    /// Releases an address.
-    fn release(&self, addr: Address) -> impl Future<Output = Result<(), String>> + Send;
+/// Addresses of a Docker network. Its text is the ID by which Docker refers to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pool {
+    /// Subnet, and the range within it to allocate from.
+    V4(Cidr, Cidr),
+    V6(Ipv6Range),
 }
 
-/// Subnet of a network, and the range within it to allocate from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pool {
-    subnet: Cidr,
-    range: Cidr,
+impl fmt::Display for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::V4(subnet, range) => write!(f, "weave-{subnet}-{range}"),
+            Self::V6(range) => write!(f, "weave6-{}-{}", range.range(), range.prefix()),
+        }
+    }
 }
 
 impl Pool {
-    /// Reads the pool of a `RequestPool` request. `default` is the subnet if the request names none.
-    ///
-    /// # Errors
-    /// Fails if the subnet or the range is invalid.
-    pub(crate) fn from_request(request: &Request, default: Cidr) -> Result<Self, String> {
+    /// Reads the pool of `RequestPool`. The defaults stand in for a subnet that the request does not name.
+    pub(super) fn from_request(
+        request: &Request,
+        default: Cidr,
+        default6: Option<Ipv6Range>,
+    ) -> Result<Self, Refusal> {
         let parse = |text: &str, default| match text {
             "" => Ok(default),
-            text => Cidr::parse_subnet(text).map_err(|e| e.to_string()),
+            text => Cidr::parse_subnet(text),
         };
-        let subnet = parse(&request.pool, default)?;
-        let range = parse(&request.sub_pool, subnet)?;
-        Ok(Self { subnet, range })
-    }
-
-    /// Parses the result of [`Pool::id`].
-    ///
-    /// # Errors
-    /// Fails if the ID is invalid.
-    pub(crate) fn from_id(id: &str, default: Cidr) -> Result<Self, String> {
-        if id == OLD_POOL {
-            return Ok(Self {
-                subnet: default,
-                range: default,
-            });
-        }
-        let parts = id.strip_prefix("weave-").and_then(|rest| rest.split_once('-'));
-        let parsed = parts.and_then(|(subnet, range)| {
-            Some(Self {
-                subnet: subnet.parse().ok()?,
-                range: range.parse().ok()?,
-            })
-        });
-        parsed.ok_or_else(|| format!("Unrecognized pool ID: {id}"))
-    }
-
-    /// Returns the ID by which Docker refers to the pool.
-    #[must_use]
-    pub(crate) fn id(&self) -> String {
-        format!("weave-{}-{}", self.subnet, self.range)
-    }
-
-    /// Returns the response to `RequestPool`.
-    #[must_use]
-    pub(crate) fn response(&self) -> RequestPoolResponse {
-        RequestPoolResponse {
-            error: "",
-            pool_id: self.id(),
-            pool: self.subnet.to_string(),
-            data: PoolData {
-                gateway: self.subnet.to_string(),
-            },
+        match (request.v6, request.pool.as_str()) {
+            (false, pool) => {
+                let subnet = parse(pool, default)?;
+                Ok(Self::V4(subnet, parse(&request.sub_pool, subnet)?))
+            }
+            (true, _) if !request.sub_pool.is_empty() => Err(Refusal::Ipv6Range),
+            (true, "") => default6.map(Self::V6).ok_or(Refusal::NoIpv6Subnet),
+            (true, pool) => Ok(Self::V6(Ipv6Range::new(
+                default6.map_or(default, |all| all.range()),
+                pool,
+            )?)),
         }
     }
-}
 
-/// Handles `RequestAddress`.
-///
-/// # Errors
-/// Fails if the range has no free address, or the requested address is in use.
-pub(crate) async fn request<A: AddressBackend>(
-    backend: &A,
-    request: &Request,
-) -> Result<RequestAddressResponse, String> {
-    if let Some(pool) = Ipv6Pool::from_id(&request.pool_id) {
-        return pool.request(backend, address(&request.address)?).await;
+    /// Parses the ID of a pool.
+    pub(super) fn from_id(id: &str, default: Cidr) -> Result<Self, Refusal> {
+        let parse = || match Vec::from_iter(id.split('-'))[..] {
+            // The only pool before Weave Net 1.2.
+            ["weavepool"] => Some(Self::V4(default, default)),
+            ["weave", subnet, range] => Some(Self::V4(subnet.parse().ok()?, range.parse().ok()?)),
+            ["weave6", range, prefix] => Ipv6Range::new(range.parse().ok()?, prefix).ok().map(Self::V6),
+            _ => None,
+        };
+        parse().ok_or_else(|| Refusal::Pool(id.to_owned()))
     }
-    let pool = Pool::from_id(&request.pool_id, default_subnet(backend)?)?;
-    let wanted: Option<Ipv4Addr> = address(&request.address)?;
-    let prefix_len = pool.subnet.prefix_len;
-    let taken = match wanted {
-        Some(addr) => {
-            let cidr = Cidr {
-                addr: addr.into(),
-                prefix_len,
-            };
-            backend.claim(cidr).await?;
-            cidr
+
+    /// Returns the subnet. Docker gets it in place of a gateway, so that it allocates no address for one.
+    pub(super) fn subnet(self) -> IpNetwork {
+        match self {
+            Self::V4(subnet, _) => subnet.into(),
+            Self::V6(range) => IpNetwork::V6(range.prefix()),
         }
-        None => Cidr {
-            prefix_len,
-            ..backend.allocate(pool.range).await?
-        },
-    };
-    Ok(RequestAddressResponse {
-        error: "",
-        address: taken.to_string(),
-        data: None,
-    })
-}
-
-/// Handles `ReleaseAddress`.
-///
-/// # Errors
-/// Fails if the address was not allocated.
-pub(crate) async fn release<A: AddressBackend>(backend: &A, request: &Request) -> Result<(), String> {
-    if let Some(pool) = Ipv6Pool::from_id(&request.pool_id) {
-        return pool.release(backend, address(&request.address)?).await;
     }
-    let pool = Pool::from_id(&request.pool_id, default_subnet(backend)?)?;
-    let released: Option<Ipv4Addr> = address(&request.address)?;
-    // Docker was given the subnet's own address as a gateway. That address was never allocated.
-    let placeholder = Ipv4Addr::from(pool.subnet.addr);
-    match released {
-        Some(addr) if addr != placeholder => backend.release(addr.into()).await,
-        _ => Ok(()),
-    }
-}
 
-/// Returns the default subnet.
-///
-/// # Errors
-/// Fails if address allocation is off.
-pub(crate) fn default_subnet<A: AddressBackend>(backend: &A) -> Result<Cidr, String> {
-    let subnet = backend.default_subnet();
-    subnet.ok_or_else(|| "IP address allocation is disabled".to_owned())
+    /// Returns the allocator's address for an address of the pool; `None` if it has none.
+    fn to_allocator(self, ip: IpAddr) -> Option<Address> {
+        match (self, ip) {
+            (Self::V4(..), IpAddr::V4(ip)) => Some(ip.into()),
+            (Self::V6(range), IpAddr::V6(ip)) => range.implied_by(ip),
+            _ => None,
+        }
+    }
+
+    /// Returns the address of the pool for which an address of the allocator stands.
+    fn to_docker(self, addr: Address) -> Option<IpNetwork> {
+        match self {
+            Self::V4(subnet, _) => Some(Cidr { addr, ..subnet }.into()),
+            Self::V6(range) => range
+                .implied(Cidr {
+                    addr,
+                    ..range.range()
+                })
+                .map(IpNetwork::V6),
+        }
+    }
+
+    /// Handles `RequestAddress`: claims the address `wanted`, or allocates one if that is empty.
+    pub(super) async fn take(self, backend: &impl Backend, wanted: &str) -> Result<IpNetwork, Refusal> {
+        let (subnet, range) = match self {
+            Self::V4(subnet, range) => (subnet, range),
+            Self::V6(range) => (range.range(), range.range()),
+        };
+        let addr = match parse_address(wanted)? {
+            Some(ip) => {
+                let last = self.to_docker(subnet.range().end - 1).unwrap_or(self.subnet());
+                let addr = self.to_allocator(ip).ok_or(Refusal::Beyond(ip, last.ip()))?;
+                backend.claim(Cidr { addr, ..subnet }).await.map(|()| addr)?
+            }
+            None => backend.allocate(range).await?.addr,
+        };
+        self.to_docker(addr)
+            .ok_or_else(|| Refusal::Pool(self.to_string()))
+    }
+
+    /// Handles `ReleaseAddress`. The subnet's own address stands for the gateway, and was never allocated.
+    pub(super) async fn release(self, backend: &impl Backend, address: &str) -> Result<(), Refusal> {
+        let released = parse_address(address)?.filter(|ip| *ip != self.subnet().ip());
+        match released.and_then(|ip| self.to_allocator(ip)) {
+            Some(addr) => backend.release(addr).await,
+            None => Ok(()),
+        }
+    }
 }
 
 /// Parses an address, to which Docker may append a prefix length.
-fn address<T: FromStr>(text: &str) -> Result<Option<T>, String> {
-    let bare = text.split('/').next().unwrap_or_default();
-    match bare {
-        "" => Ok(None),
-        bare => bare
-            .parse()
-            .map(Some)
-            .map_err(|_| format!("invalid IP address: {text}")),
-    }
+fn parse_address(text: &str) -> Result<Option<IpAddr>, Refusal> {
+    let parsed = text
+        .split('/')
+        .next()
+        .filter(|bare| !bare.is_empty())
+        .map(str::parse);
+    parsed
+        .transpose()
+        .map_err(|_| Refusal::Address("IP", text.to_owned()))
 }
 
 #[cfg(test)]
@@ -177,40 +142,72 @@ fn address<T: FromStr>(text: &str) -> Result<Option<T>, String> {
 mod tests {
     use super::*;
 
-    fn cidr(text: &str) -> Cidr {
-        text.parse().unwrap()
+    fn default() -> Cidr {
+        "10.32.0.0/12".parse().unwrap()
     }
 
-    fn pool(pool: &str, sub_pool: &str) -> Result<String, String> {
+    fn pool(pool: &str, sub_pool: &str, v6: bool, has_default6: bool) -> Result<String, String> {
         let request = Request {
             pool: pool.to_owned(),
             sub_pool: sub_pool.to_owned(),
+            v6,
             ..Request::default()
         };
-        Pool::from_request(&request, cidr("10.32.0.0/12")).map(|pool| pool.id())
+        let default6 = has_default6.then(|| Ipv6Range::new(default(), "fd77::/64").unwrap());
+        let pool = Pool::from_request(&request, default(), default6);
+        pool.map(|pool| pool.to_string())
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn pools_survive_the_way_through_their_id() {
-        for (given, sub, id) in [
-            ("", "", "weave-10.32.0.0/12-10.32.0.0/12"),
-            ("10.40.0.0/24", "", "weave-10.40.0.0/24-10.40.0.0/24"),
+        for (given, sub, v6, id) in [
+            ("", "", false, "weave-10.32.0.0/12-10.32.0.0/12"),
+            ("10.40.0.0/24", "", false, "weave-10.40.0.0/24-10.40.0.0/24"),
             (
                 "10.40.0.0/24",
                 "10.40.0.128/25",
+                false,
                 "weave-10.40.0.0/24-10.40.0.128/25",
             ),
+            ("", "", true, "weave6-10.32.0.0/12-fd77::/64"),
+            ("fd00:2::/64", "", true, "weave6-10.32.0.0/12-fd00:2::/64"),
         ] {
-            assert_eq!(pool(given, sub).as_deref(), Ok(id));
-            assert_eq!(Pool::from_id(id, cidr("10.0.0.0/8")).unwrap().id(), id);
+            assert_eq!(pool(given, sub, v6, true).unwrap(), id);
+            assert_eq!(
+                Pool::from_id(id, "10.0.0.0/8".parse().unwrap())
+                    .unwrap()
+                    .to_string(),
+                id
+            );
         }
-        assert!(pool("10.40.0.1/24", "").is_err());
-        assert!(pool("fd00::/64", "").is_err());
-        let old = Pool::from_id("weavepool", cidr("10.32.0.0/12")).unwrap();
-        assert_eq!(old.range, cidr("10.32.0.0/12"));
-        for bad in ["", "weave-", "weave-10.0.0.0/8", "weave-x-10.0.0.0/8", "other"] {
-            let error = Pool::from_id(bad, cidr("10.32.0.0/12")).unwrap_err();
-            assert_eq!(error, format!("Unrecognized pool ID: {bad}"));
+        assert_eq!(
+            Pool::from_id("weavepool", default()).unwrap(),
+            Pool::V4(default(), default())
+        );
+    }
+
+    #[test]
+    fn invalid_pools_are_refused() {
+        assert!(pool("10.40.0.1/24", "", false, false).is_err());
+        assert!(pool("fd00::/64", "", false, false).is_err());
+        assert!(pool("fd00:2::/64", "", true, false).is_ok());
+        assert!(pool("", "", true, false).unwrap_err().contains("--subnet"));
+        assert!(
+            pool("fd00:2::/120", "", true, true)
+                .unwrap_err()
+                .contains("too small")
+        );
+        for bad in [
+            "",
+            "weave-",
+            "weave-10.0.0.0/8",
+            "weave-x-10.0.0.0/8",
+            "weave6-x-fd77::/64",
+            "other",
+        ] {
+            let error = Pool::from_id(bad, default()).unwrap_err();
+            assert_eq!(error.to_string(), format!("Unrecognized pool ID: {bad}"));
         }
     }
 }

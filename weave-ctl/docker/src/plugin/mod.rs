@@ -1,18 +1,69 @@
 //! Docker network plugins (control.md 4.9, 4.10): libnetwork's remote driver protocol, JSON over HTTP on Unix sockets.
 //!
-//! [`server`] decodes requests and encodes responses; [`driver`] implements the network driver, [`ipam`] the IPAM
-//! driver. [`containers`] sets up containers that have started, with [`container_dns`] for their DNS queries.
-//! [`network`] manages the Docker network `weave`. [`options`] and [`record`] are state files. [`standby`] answers
+//! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam` the IPAM
+//! driver. `container_dns` answers the DNS queries of containers.
+//! [`network`] manages the Docker network `weave`. [`options`] and [`record`] are state files. `standby` answers
 //! Docker while the daemon does not run.
 
-pub mod container_dns;
-pub mod containers;
-pub mod driver;
-pub mod ipam;
-mod ipv6_pool;
-pub(crate) mod messages;
+pub(crate) mod backend;
+pub(crate) mod container_dns;
+pub(crate) mod driver;
+pub(crate) mod ipam;
 pub mod network;
 pub mod options;
 pub mod record;
-pub mod server;
-pub mod standby;
+pub(crate) mod server;
+pub(crate) mod standby;
+
+use std::net::IpAddr;
+
+use weave_endpoints::control::ControlError;
+use weave_types::address::CidrError;
+use weave_types::ipv6_range::PrefixError;
+
+/// Reason why a request of Docker is refused. Docker shows the text to the user.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("weave is not running on this host; start it with 'weave launch'")]
+    NotRunning,
+    #[error("IP address allocation is disabled")]
+    NoAllocation,
+    #[error("Not supported: creating an interface from within CreateEndpoint")]
+    NoInterface,
+    #[error("weave allocates IPv6 addresses of the whole subnet: omit --ip-range for IPv6")]
+    Ipv6Range,
+    #[error("name the IPv6 subnet with --subnet: weave was launched without --ipalloc-range6")]
+    NoIpv6Subnet,
+    #[error("Unrecognized pool ID: {0}")]
+    Pool(String),
+    /// Kind of address, and its text.
+    #[error("invalid {0} address: {1}")]
+    Address(&'static str, String),
+    #[error("{0} cannot be allocated: the last address of the subnet that can is {1}")]
+    Beyond(IpAddr, IpAddr),
+    #[error("unable to find network info: {0}")]
+    Network(#[from] crate::DockerError),
+    /// Refusal of the allocator, worded as by Weave Net's plugin, which calls its daemon over HTTP.
+    #[error("400 Bad Request: {0}\n")]
+    Allocator(weave_endpoints::Error),
+    #[error("Unable to decode JSON payload: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Subnet(#[from] CidrError),
+    #[error(transparent)]
+    Prefix(#[from] PrefixError),
+    #[error(transparent)]
+    Option(#[from] options::InvalidOption),
+    #[error(transparent)]
+    Interface(weave_endpoints::Error),
+}
+
+impl From<weave_endpoints::Error> for Refusal {
+    fn from(error: weave_endpoints::Error) -> Self {
+        use weave_endpoints::Error::{Claim, Control};
+        match error {
+            Claim(ControlError::Refused(_)) | Control(ControlError::Refused(_)) => Self::Allocator(error),
+            other => Self::Interface(other),
+        }
+    }
+}

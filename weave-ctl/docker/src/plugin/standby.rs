@@ -5,23 +5,20 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
+use weave_endpoints::Error;
+use weave_net::{NetError, Netlink};
 use weave_types::address::{Address, Cidr};
 
-use super::ipam::AddressBackend;
+use super::Refusal;
+use super::backend::Backend;
 
 /// File in the data directory with addresses that Docker has released, one per line.
 pub(crate) const RELEASED: &str = "weave-released";
-/// Error text for Docker.
-pub(crate) const NOT_RUNNING: &str = "weave is not running on this host; start it with 'weave launch'";
 
 /// Address backend that records released addresses and refuses allocations.
 #[derive(Clone, Debug)]
-pub struct StandbyBackend(Arc<Inner>);
-
-#[derive(Debug)]
-struct Inner {
+pub struct StandbyBackend {
     subnet: Option<Cidr>,
     released: PathBuf,
 }
@@ -30,40 +27,34 @@ impl StandbyBackend {
     /// Creates the backend. `subnet` is the default subnet, or `None` if address allocation is off.
     #[must_use]
     pub fn new(subnet: Option<Cidr>, data_dir: &Path) -> Self {
-        Self(Arc::new(Inner {
+        Self {
             subnet,
             released: data_dir.join(RELEASED),
-        }))
+        }
     }
 }
 
-fn refuse<T>() -> Result<T, String> {
-    Err(NOT_RUNNING.to_owned())
-}
-
-impl AddressBackend for StandbyBackend {
+impl Backend for StandbyBackend {
     const STANDBY: bool = true;
 
     fn default_subnet(&self) -> Option<Cidr> {
-        self.0.subnet
-    }
-
-    async fn claim(&self, _: Cidr) -> Result<(), String> {
-        refuse()
-    }
-
-    async fn allocate(&self, _: Cidr) -> Result<Cidr, String> {
-        refuse()
+        self.subnet
     }
 
     /// Records the address in a file, so that the next daemon can release it.
-    async fn release(&self, addr: Address) -> Result<(), String> {
-        let file = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&self.0.released);
+    async fn release(&self, addr: Address) -> Result<(), Refusal> {
+        let file = OpenOptions::new().create(true).append(true).open(&self.released);
         let written = file.and_then(|mut file| writeln!(file, "{}", Ipv4Addr::from(addr)));
-        written.map_err(|e| format!("cannot write {}: {e}", self.0.released.display()))
+        let failed = |error| NetError::kernel(format!("write {}", self.released.display()), error);
+        Ok(written.map_err(failed).map_err(Error::from)?)
+    }
+
+    async fn delete_port(&self, port: &str) -> Result<(), Error> {
+        let nl = Netlink::current().await?;
+        match nl.find_link(port).await? {
+            Some(link) => Ok(nl.delete(&link).await?),
+            None => Ok(()),
+        }
     }
 }
 
@@ -97,6 +88,6 @@ mod tests {
         assert_eq!(take_released(dir.path()), [addr("10.32.0.1"), addr("10.32.0.2")]);
         assert!(take_released(dir.path()).is_empty());
         let refused = backend.allocate("10.32.0.0/12".parse().unwrap()).await;
-        assert_eq!(refused.unwrap_err(), NOT_RUNNING);
+        assert!(matches!(refused, Err(Refusal::NotRunning)));
     }
 }

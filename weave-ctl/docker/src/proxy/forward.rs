@@ -81,9 +81,8 @@ impl Proxy {
         }
         match after {
             AfterResponse::WaitForAttachment(expected) if response.status().is_success() => {
-                let attached = async { expected.wait_for_attachment().await.map_err(Failure::Other) };
                 tokio::select! {
-                    attached = attached => attached?,
+                    attached = expected.wait_for_attachment() => attached?,
                     // The client has disconnected.
                     () = &mut forward_eof, if !ended => ended = true,
                 }

@@ -14,9 +14,9 @@ use super::object::Object;
 use super::route::{Route, parameter};
 use super::upstream::has_content_type;
 use super::{Failure, Proxy, Settings, exec, start};
-use crate::attach_tracker::PendingStart;
 use crate::client::MAX_RESPONSE;
 use crate::http::read_body;
+use crate::tracker::PendingStart;
 
 /// Maximum size of a request body that the proxy changes, in bytes.
 const REQUEST_LIMIT: usize = 16 << 20;

@@ -12,7 +12,7 @@ use weave_types::stream::Stream;
 use weave_types::unix_socket::{self, Access};
 
 use super::listen_address::ListenAddress;
-use crate::endpoint::Endpoint;
+use crate::engine::Engine;
 
 /// Mode of the socket if Docker's own socket is not there to copy the mode from.
 const SOCKET_MODE: u32 = 0o660;
@@ -127,7 +127,7 @@ impl ProxyListeners {
         addresses: &[(String, ListenAddress)],
         inherited: Vec<InheritedSocket>,
         run_dir: &Path,
-        docker: &Endpoint,
+        docker: &Engine,
     ) -> Result<Self, ListenError> {
         let mut listening = Self::default();
         let mut inherited = inherited;
@@ -230,10 +230,10 @@ impl ProxyListeners {
 }
 
 /// Owner and mode of Docker's own socket, so that the same users may use the proxy.
-fn access_like(docker: &Endpoint) -> Access {
+fn access_like(docker: &Engine) -> Access {
     let found = match docker {
-        Endpoint::Unix(path) => fs::metadata(path).ok(),
-        Endpoint::Tcp(_) => None,
+        Engine::Unix(path) => fs::metadata(path).ok(),
+        Engine::Tcp(_) => None,
     };
     Access {
         user: Some(found.as_ref().map_or(0, MetadataExt::uid)),
@@ -256,8 +256,8 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     unix_socket::remove_stale(path)
 }
 
-fn link(path: &Path, socket: &Path, access: Access, docker: &Endpoint) -> io::Result<CreatedFile> {
-    if matches!(docker, Endpoint::Unix(docker) if same_file(docker, path)) {
+fn link(path: &Path, socket: &Path, access: Access, docker: &Engine) -> io::Result<CreatedFile> {
+    if matches!(docker, Engine::Unix(docker) if same_file(docker, path)) {
         return Err(io::Error::new(
             io::ErrorKind::AddrInUse,
             "Docker itself listens there",
@@ -295,7 +295,7 @@ mod tests {
         let docker = dir.path().join("docker.sock");
         let _docker = UnixListener::bind(&docker).unwrap();
         fs::set_permissions(&docker, Permissions::from_mode(0o640)).unwrap();
-        let endpoint = Endpoint::Unix(docker.clone());
+        let engine = Engine::Unix(docker.clone());
         let (link, socket) = (dir.path().join("other.sock"), run.join("weave.sock"));
         fs::write(&link, "").unwrap();
         let requested = parse_all(&[
@@ -303,7 +303,7 @@ mod tests {
             socket.to_str().unwrap(),
             &format!("unix://{}", link.display()),
         ]);
-        let error = ProxyListeners::bind(&requested, Vec::new(), &run, &endpoint)
+        let error = ProxyListeners::bind(&requested, Vec::new(), &run, &engine)
             .await
             .unwrap_err()
             .to_string();
@@ -319,7 +319,7 @@ mod tests {
         // Left over by a killed daemon.
         std::os::unix::fs::symlink("/nowhere", &link).unwrap();
         drop(UnixListener::bind(&socket).unwrap());
-        let listening = ProxyListeners::bind(&requested, Vec::new(), &run, &endpoint)
+        let listening = ProxyListeners::bind(&requested, Vec::new(), &run, &engine)
             .await
             .unwrap();
         assert_eq!(listening.listeners.len(), 2);
@@ -338,7 +338,7 @@ mod tests {
             ("fd://", "no such socket was passed to us"),
             ("tcp://192.0.2.1:1", ""),
         ] {
-            let error = ProxyListeners::bind(&parse_all(&[address]), Vec::new(), &run, &endpoint)
+            let error = ProxyListeners::bind(&parse_all(&[address]), Vec::new(), &run, &engine)
                 .await
                 .unwrap_err();
             let expected = format!("Cannot listen on {address}: {text}");
@@ -350,10 +350,10 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_replaced_the_socket_stays() {
         let dir = tempfile::tempdir().unwrap();
-        let endpoint = Endpoint::Unix(dir.path().join("none"));
+        let engine = Engine::Unix(dir.path().join("none"));
         let socket = dir.path().join("weave.sock");
         let requested = parse_all(&[socket.to_str().unwrap()]);
-        let listening = ProxyListeners::bind(&requested, Vec::new(), dir.path(), &endpoint)
+        let listening = ProxyListeners::bind(&requested, Vec::new(), dir.path(), &engine)
             .await
             .unwrap();
         let moved = dir.path().join("moved.sock");
@@ -382,13 +382,13 @@ mod tests {
             ]
         };
         let (a, b) = (format!("unix://{}", path.display()), format!("tcp://{address}"));
-        let endpoint = Endpoint::Tcp(String::new());
+        let engine = Engine::Tcp(String::new());
         for (address, addresses) in [
             ("fd://", vec![a.clone(), b.clone()]),
             ("fd://docker", vec![a]),
             ("fd://4", vec![b]),
         ] {
-            let listening = ProxyListeners::bind(&parse_all(&[address]), passed(), dir.path(), &endpoint)
+            let listening = ProxyListeners::bind(&parse_all(&[address]), passed(), dir.path(), &engine)
                 .await
                 .unwrap();
             assert_eq!(listening.addresses, addresses, "{address}");

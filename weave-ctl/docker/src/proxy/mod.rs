@@ -34,9 +34,9 @@ pub use inspect::ContainerAddress;
 pub use listen::{InheritedSocket, ListenError, ProxyListeners};
 pub use listen_address::{InvalidListenAddress, ListenAddress};
 
-use super::attach_tracker::AttachTracker;
-use super::endpoint::Endpoint;
+use super::engine::Engine;
 use super::http::TransportError;
+use super::tracker::Tracker;
 use super::wait_folders::WaitFolders;
 
 /// Settings for the changes to containers.
@@ -76,13 +76,13 @@ pub(crate) type Nameserver = Box<dyn Fn() -> BoxFuture<'static, Option<IpAddr>> 
 /// Proxy for the Docker API.
 pub struct Proxy {
     /// Address of the Docker engine.
-    pub docker: Endpoint,
+    pub docker: Engine,
     /// Settings for the changes to containers, without the address of WeaveDNS.
     pub settings: Settings,
     /// Source of the address of WeaveDNS.
     pub nameserver: Nameserver,
     /// Attachments that clients wait for.
-    pub tracker: AttachTracker,
+    pub(crate) tracker: Tracker,
     /// Source of addresses for `rewrite_inspect`.
     pub find_address: FindAddress,
 }

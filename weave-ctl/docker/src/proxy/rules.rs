@@ -1,6 +1,7 @@
 //! Decides from `WEAVE_CIDR` whether a container is attached, and with which addresses (control.md 4.3, cli.md 3.2).
 
-use weave_types::address::{self, Cidr, CidrError, IpNetwork};
+use weave_endpoints::Wanted;
+use weave_types::address::{self, Cidr, CidrError};
 
 /// Environment variable with the requested addresses.
 pub(crate) const VARIABLE: &str = "WEAVE_CIDR=";
@@ -12,15 +13,6 @@ const DEFAULT: &str = "net:default";
 /// Words of `WEAVE_CIDR`, in order; at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WeaveCidr(Vec<String>);
-
-/// Request for one address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AddressRequest {
-    /// This address.
-    Exact(IpNetwork),
-    /// Any address of this subnet, or of the default subnet.
-    FromSubnet(Option<Cidr>),
-}
 
 /// Invalid word of `WEAVE_CIDR`, or failure to get the address that the word requests.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +44,7 @@ impl WeaveCidr {
     ///
     /// # Errors
     /// The first invalid word.
-    pub fn requests(&self) -> Result<Vec<(&str, AddressRequest)>, WeaveCidrError> {
+    pub fn requests(&self) -> Result<Vec<(&str, Wanted)>, WeaveCidrError> {
         self.0
             .iter()
             .map(|word| match parse_word(word) {
@@ -99,13 +91,11 @@ pub fn wants_dns(env: &[String]) -> bool {
 }
 
 /// Parses a word of `WEAVE_CIDR`. Clears the host bits of a subnet.
-fn parse_word(word: &str) -> Result<AddressRequest, CidrError> {
+fn parse_word(word: &str) -> Result<Wanted, CidrError> {
     match word.strip_prefix("net:") {
-        _ if word == DEFAULT => Ok(AddressRequest::FromSubnet(None)),
-        Some(subnet) => Ok(AddressRequest::FromSubnet(Some(
-            subnet.parse::<Cidr>()?.network(),
-        ))),
-        None => Ok(AddressRequest::Exact(address::parse(
+        _ if word == DEFAULT => Ok(Wanted::Any(None)),
+        Some(subnet) => Ok(Wanted::Any(Some(subnet.parse::<Cidr>()?.network()))),
+        None => Ok(Wanted::Exact(address::parse(
             word.strip_prefix("ip:").unwrap_or(word),
         )?)),
     }
@@ -178,24 +168,12 @@ mod tests {
         assert_eq!(
             several.requests().unwrap(),
             [
-                ("net:default", AddressRequest::FromSubnet(None)),
-                (
-                    "net:10.2.2.0/24",
-                    AddressRequest::FromSubnet(Some(cidr("10.2.2.0/24")))
-                ),
-                (
-                    "ip:10.3.9.1/24",
-                    AddressRequest::Exact(cidr("10.3.9.1/24").into())
-                ),
-                ("10.4.0.1/8", AddressRequest::Exact(cidr("10.4.0.1/8").into())),
-                (
-                    "fd00:1::3/64",
-                    AddressRequest::Exact("fd00:1::3/64".parse().unwrap())
-                ),
-                (
-                    "net:10.2.3.7/24",
-                    AddressRequest::FromSubnet(Some(cidr("10.2.3.0/24")))
-                ),
+                ("net:default", Wanted::Any(None)),
+                ("net:10.2.2.0/24", Wanted::Any(Some(cidr("10.2.2.0/24")))),
+                ("ip:10.3.9.1/24", Wanted::Exact(cidr("10.3.9.1/24").into())),
+                ("10.4.0.1/8", Wanted::Exact(cidr("10.4.0.1/8").into())),
+                ("fd00:1::3/64", Wanted::Exact("fd00:1::3/64".parse().unwrap())),
+                ("net:10.2.3.7/24", Wanted::Any(Some(cidr("10.2.3.0/24")))),
             ]
         );
         for (text, error) in [

@@ -39,7 +39,7 @@ struct Fixture {
     _folder: tempfile::TempDir,
     engine: UnixListener,
     socket: std::path::PathBuf,
-    tracker: AttachTracker,
+    tracker: Tracker,
     stop: Option<oneshot::Sender<()>>,
     serving: JoinHandle<()>,
 }
@@ -47,7 +47,7 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let docker = Endpoint::Unix(folder.path().join("docker.sock"));
+        let docker = Engine::Unix(folder.path().join("docker.sock"));
         let engine = UnixListener::bind(folder.path().join("docker.sock")).unwrap();
         let socket = folder.path().join("weave.sock");
         let place = socket.to_str().unwrap().to_owned();
@@ -55,7 +55,7 @@ impl Fixture {
         let listening = ProxyListeners::bind(&places, Vec::new(), folder.path(), &docker)
             .await
             .unwrap();
-        let tracker = AttachTracker::default();
+        let tracker = Tracker::default();
         let seen = || ContainerAddress {
             mac: "02:00:00:00:00:01".to_owned(),
             address: "10.32.0.1".to_owned(),
@@ -439,7 +439,7 @@ const WAITING: &str = r#"{"Id":"abc","Config":{"Entrypoint":["/w/w","e"],"Hostna
 #[tokio::test]
 async fn response_to_a_start_waits_for_the_attachment() {
     let fixture = Fixture::new().await;
-    for (outcome, status) in [
+    for (result, status) in [
         (Ok(()), "204 No Content"),
         (Err("for \"x\": no".to_owned()), "500 Internal Server Error"),
     ] {
@@ -460,17 +460,14 @@ async fn response_to_a_start_waits_for_the_attachment() {
         let mut byte = [0];
         let mut answered = Box::pin(client.read(&mut byte));
         // The daemon attaches the container after Docker's event.
-        while fixture.tracker.started_with_clients() != ["abc"] {
-            assert!(futures_util::poll!(answered.as_mut()).is_pending());
-            tokio::task::yield_now().await;
-        }
+        fixture.tracker.ask("abc", true);
+        let turn = fixture.tracker.next().await;
+        assert!(futures_util::poll!(answered.as_mut()).is_pending());
         drop(answered);
-        assert!(fixture.tracker.begin("abc").is_some());
-        let taken = fixture.tracker.take_clients("abc");
-        fixture.tracker.end("abc", taken, &outcome);
+        turn.finish(result.clone().err());
         let head = read_head(&mut client).await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{head}");
-        if let Err(text) = outcome {
+        if let Err(text) = result {
             expect(&mut client, &format!("{text}\n")).await;
         }
     }

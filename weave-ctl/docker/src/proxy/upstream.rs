@@ -11,7 +11,7 @@ use super::Failure;
 use super::create::Image;
 use super::shared::SharedStream;
 use crate::client::{self, MAX_RESPONSE, check_status};
-use crate::endpoint::Endpoint;
+use crate::engine::Engine;
 use crate::http::{ConnectionTask, exchange, handshake, read_body};
 use crate::inspect::DockerContainer;
 
@@ -30,7 +30,7 @@ struct InspectedImage {
     config: Option<Image>,
 }
 
-impl Endpoint {
+impl Engine {
     /// Opens a connection for one request, which keeps the letter case of header names.
     pub(super) async fn open<B>(&self) -> Result<Upstream<B>, Failure>
     where
@@ -49,6 +49,10 @@ impl Endpoint {
 
     /// Sends a GET request in the engine's newest API version. Returns `None` for status 404.
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+        client::in_time(self.get_without_limit(path)).await
+    }
+
+    async fn get_without_limit<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
         let mut upstream = self.open::<Full<Bytes>>().await?;
         let request = Request::get(path).header(HOST, HeaderValue::from_static("docker"));
         let request = request
@@ -59,22 +63,9 @@ impl Endpoint {
             Ok(response) => Ok(Some(client::parse(
                 &read_body(response.into_body(), MAX_RESPONSE).await?,
             )?)),
-            Err(client::Failure::NotFound(_)) => Ok(None),
-            Err(client::Failure::Refused(message)) => Err(Failure::Other(message)),
-            Err(client::Failure::Unreachable(error)) => Err(error.into()),
-        }
-    }
-
-    /// Checks that a Docker engine answers.
-    ///
-    /// # Errors
-    /// The reason why not.
-    pub async fn check(&self) -> Result<(), String> {
-        match self.get::<serde_json::Value>("/version").await {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) => Err("that is not Docker".to_owned()),
-            Err(Failure::Connect(why)) => Err(why),
-            Err(failure) => Err(failure.to_string()),
+            Err(client::DockerError::NotFound(_)) => Ok(None),
+            Err(client::DockerError::Refused(message)) => Err(Failure::Other(message)),
+            Err(client::DockerError::Unreachable(error)) => Err(error.into()),
         }
     }
 

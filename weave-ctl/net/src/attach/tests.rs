@@ -12,7 +12,7 @@ use weave_types::address::Cidr;
 use super::*;
 use crate::bridge::{BridgeConfig, ensure};
 use crate::container::resolve;
-use crate::detach::{DetachRequest, detach};
+use crate::detach::remove_addresses;
 use crate::ps;
 use crate::range_change::RangeChange;
 use crate::testing::{Sleeper, ip, ip_link, new_host, new_netns, sysctl, with_own_run};
@@ -39,47 +39,54 @@ fn addresses(texts: &[&str]) -> Vec<IpNetwork> {
     texts.iter().map(|t| t.parse().unwrap()).collect()
 }
 
-fn request(ns: &Netns, id7: &str, addrs: &[&str]) -> AttachRequest {
+fn request<'a>(ns: &'a Netns, port: &'a str, addrs: &[&str]) -> AttachRequest<'a> {
     AttachRequest {
-        ns: ns.clone(),
-        id7: id7.to_owned(),
-        ifname: "ethwe".to_owned(),
+        ns,
+        port,
+        interface: Interface::default(),
         addrs: addresses(addrs),
-        mtu: 0,
-        bridge: "weave".to_owned(),
+        bridge: "weave",
         multicast_route: true,
-        hairpin: true,
-        bandwidth: None,
-        pod: None,
+        limits: Limits::default(),
     }
 }
 
-fn detach_request(ns: &Netns, id7: &str, addrs: &[IpNetwork]) -> DetachRequest {
-    DetachRequest {
-        ns: ns.clone(),
-        id7: id7.to_owned(),
-        addrs: addrs.to_vec(),
-        owned: None,
-    }
+/// Attaches without an admission check, and returns the MAC address in the port's alias.
+async fn attach(nl: &Netlink, request: &AttachRequest<'_>) -> Result<Mac, NetError> {
+    super::attach(nl, request, |_| std::future::ready(Ok::<_, NetError>(()))).await?;
+    Ok(Identity::from_alias(&nl.link(request.port).await?.alias.unwrap())
+        .unwrap()
+        .mac)
+}
+
+/// Removes addresses from the interface behind `vethwepl1`.
+async fn detach(nl: &Netlink, ns: &Netns, gone: &[&str]) {
+    let (port, gone) = (nl.link("vethwepl1").await.unwrap(), addresses(gone));
+    let mut identity = Identity::from_alias(port.alias.as_ref().unwrap()).unwrap();
+    identity
+        .addrs
+        .as_mut()
+        .unwrap()
+        .retain(|own| gone.iter().all(|one| one.ip() != *own));
+    remove_addresses(nl, &port, Some(ns), &identity, &gone)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn an_attached_container_is_configured_as_specified() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
-    let request = request(&ns, "1234567", &["10.32.0.1/12", "10.2.1.5/24"]);
+    let request = request(&ns, "vethwepl1234567", &["10.32.0.1/12", "10.2.1.5/24"]);
     let first = attach(&nl, &request).await.unwrap();
-    assert!(first.created);
-    assert_eq!(first.added, request.addrs);
     let again = attach(&nl, &request).await.unwrap();
-    assert_eq!((again.created, again.mac), (false, first.mac));
-    assert!(again.added.is_empty());
+    assert_eq!(again, first);
 
     let inside = ip_link(&ns, "ethwe").await;
     assert_eq!(inside["mtu"], MTU);
-    assert_eq!(inside["gso_max_size"], GUEST_GSO_MAX);
+    assert_eq!(inside["gso_max_size"], pair::GUEST_GSO_MAX);
     assert!(inside["flags"].as_array().unwrap().contains(&"UP".into()));
-    assert_eq!(inside["address"], crate::mac_text(first.mac));
+    assert_eq!(inside["address"], crate::mac_text(first));
     let addresses = ip(&ns, "addr show ethwe").await;
     assert!(addresses.contains("10.32.0.1/12") && addresses.contains("10.2.1.5/24"));
     let route = ip(&ns, "route show 224.0.0.0/4").await;
@@ -107,11 +114,14 @@ async fn options_are_applied() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
     let custom = AttachRequest {
-        ifname: "eth0".to_owned(),
-        mtu: 1400,
+        interface: Interface {
+            name: "eth0".to_owned(),
+            mtu: 1400,
+            hairpin: false,
+            ..Interface::default()
+        },
         multicast_route: false,
-        hairpin: false,
-        ..request(&ns, "1", &[])
+        ..request(&ns, "vethwepl1", &[])
     };
     attach(&nl, &custom).await.unwrap();
     assert_eq!(ip_link(&ns, "eth0").await["mtu"], 1400);
@@ -126,8 +136,12 @@ async fn two_containers_communicate() {
     let (Some(one), Some(two)) = (new_netns(), new_netns()) else {
         return;
     };
-    attach(&nl, &request(&one, "1", &["10.32.0.1/12"])).await.unwrap();
-    attach(&nl, &request(&two, "2", &["10.32.0.2/12"])).await.unwrap();
+    attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
+        .await
+        .unwrap();
+    attach(&nl, &request(&two, "vethwepl2", &["10.32.0.2/12"]))
+        .await
+        .unwrap();
     let address = SocketAddrV4::new(Ipv4Addr::new(10, 32, 0, 1), 80);
     let listener = one
         .run(move || TcpListener::bind(address).unwrap())
@@ -163,8 +177,10 @@ async fn a_new_address_is_announced() {
         })
         .await
         .unwrap();
-    let done = attach(&nl, &request(&ns, "7", &["10.32.0.9/12"])).await.unwrap();
-    let expected = arp::gratuitous(done.mac, Ipv4Addr::new(10, 32, 0, 9));
+    let done = attach(&nl, &request(&ns, "vethwepl7", &["10.32.0.9/12"]))
+        .await
+        .unwrap();
+    let expected = arp::gratuitous(done, Ipv4Addr::new(10, 32, 0, 9));
     let received = tokio::task::spawn_blocking(move || {
         let mut frame = [0; 64];
         while let Ok(length) = (&socket).read(&mut frame) {
@@ -182,39 +198,34 @@ async fn a_failed_attachment_leaves_no_interface() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
     // The kernel refuses a multicast address on an interface.
-    let error = attach(&nl, &request(&ns, "5", &["224.0.0.9/24"]))
+    let error = attach(&nl, &request(&ns, "vethwepl5", &["224.0.0.9/24"]))
         .await
         .unwrap_err();
     assert!(error.to_string().contains("add 224.0.0.9/24 to ethwe"), "{error}");
     assert!(nl.find_link("vethwepl5").await.unwrap().is_none());
     let guest = Netlink::open(&ns).await.unwrap();
     assert!(guest.find_link("ethwe").await.unwrap().is_none());
-    attach(&nl, &request(&ns, "5", &["10.32.0.1/12"])).await.unwrap();
+    attach(&nl, &request(&ns, "vethwepl5", &["10.32.0.1/12"]))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn errors_name_the_cause() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
-    let text = |request: AttachRequest| {
-        let nl = nl.clone();
-        async move { attach(&nl, &request).await.unwrap_err().to_string() }
-    };
-    assert_eq!(
-        text(request(nl.ns(), "1", &[])).await,
-        "Container is running in the host network namespace, and therefore cannot be\n\
-         connected to weave - perhaps the container was started with --net=host"
-    );
+    let text = async |request: AttachRequest<'_>| attach(&nl, &request).await.unwrap_err().to_string();
+
     let no_bridge = AttachRequest {
-        bridge: "none".to_owned(),
-        ..request(&ns, "1", &[])
+        bridge: "none",
+        ..request(&ns, "vethwepl1", &[])
     };
     assert_eq!(
         text(no_bridge).await,
         "bridge \"none\" not present; did you launch weave?"
     );
     ip(nl.ns(), "link add vethwepl1 type veth peer name x").await;
-    let taken = text(request(&ns, "1", &[])).await;
+    let taken = text(request(&ns, "vethwepl1", &[])).await;
     assert!(
         taken.starts_with("could not create veth pair vethwepl1-vethwepg1: "),
         "{taken}"
@@ -226,33 +237,20 @@ async fn errors_name_the_cause() {
 }
 
 #[tokio::test]
-async fn detaching_removes_addresses_and_then_the_interface() {
+async fn detaching_keeps_the_other_addresses_of_a_subnet() {
     let Some(nl) = host().await else { return };
     let Some(ns) = new_netns() else { return };
     let held = ["10.2.1.1/24", "10.2.1.2/24", "10.32.0.1/12"];
-    attach(&nl, &request(&ns, "1", &held)).await.unwrap();
+    attach(&nl, &request(&ns, "vethwepl1", &held)).await.unwrap();
     let shown = || async {
         let all = ps::attached(&nl, "weave", &ns).await.unwrap();
         all.into_iter().map(|i| i.cidrs).collect::<Vec<_>>()
     };
-    let gone = addresses(&["10.2.1.1/24", "10.9.9.9/24"]);
-    let done = detach(&nl, &detach_request(&ns, "1", &gone)).await.unwrap();
-    assert_eq!(
-        (done.removed, done.is_attached),
-        (addresses(&["10.2.1.1/24"]), true)
-    );
+    detach(&nl, &ns, &["10.2.1.1/24", "10.9.9.9/24"]).await;
     let mut left = shown().await;
     left.iter_mut().for_each(|l| l.sort_unstable());
     // By default the kernel removes the other addresses of a subnet together with the first one.
     assert_eq!(left, [cidrs(&["10.2.1.2/24", "10.32.0.1/12"])]);
-    let done = detach(&nl, &detach_request(&ns, "1", &addresses(&held)))
-        .await
-        .unwrap();
-    assert!(!done.is_attached);
-    assert!(shown().await.is_empty());
-    assert!(nl.find_link("vethwepl1").await.unwrap().is_none());
-    let error = detach(&nl, &detach_request(&ns, "1", &[])).await.unwrap_err();
-    assert_eq!(error.to_string(), "Link not found");
 }
 
 #[tokio::test]
@@ -262,9 +260,13 @@ async fn containers_are_listed_and_get_a_new_mtu() {
         return;
     };
     let (first, second) = (Sleeper::in_ns(&one).await, Sleeper::in_ns(&two).await);
-    let attached = attach(&nl, &request(&one, "1", &["10.32.0.1/12"])).await.unwrap();
+    let attached = attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
+        .await
+        .unwrap();
     assert!(ps::attached(&nl, "weave", &two).await.unwrap().is_empty());
-    attach(&nl, &request(&two, "2", &["10.32.0.2/12"])).await.unwrap();
+    attach(&nl, &request(&two, "vethwepl2", &["10.32.0.2/12"]))
+        .await
+        .unwrap();
     // An interface whose host end is not a port of the bridge is ignored.
     ip(
         nl.ns(),
@@ -281,10 +283,7 @@ async fn containers_are_listed_and_get_a_new_mtu() {
     );
     let known = resolve(&displays[0]).unwrap().unwrap();
     assert_eq!(listed[0].id, known.id);
-    assert_eq!(
-        (listed[0].ifname.as_str(), listed[0].mac),
-        ("ethwe", attached.mac)
-    );
+    assert_eq!(listed[0].mac, attached);
     assert_eq!(listed[0].cidrs, cidrs(&["10.32.0.1/12"]));
 
     assert_eq!(ps::set_guest_mtu(&nl, "weave", 1300).await.unwrap(), 2);
@@ -314,66 +313,20 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
             );
             assert_eq!(same.display, text);
         }
-        let web_request = request(&web.ns, &web.id7, &["10.32.0.3/12"]);
+        let port = web.port();
+        let web_request = request(&web.ns, &port, &["10.32.0.3/12"]);
         let attached = attach(&nl, &web_request).await.unwrap();
         let listed = ps::list_attached(&nl, "weave").await.unwrap();
         let expected = ps::AttachedContainer {
             netns_id: nl.nsid_of(&web.ns).await.unwrap().unwrap(),
             id: "netns:web".to_owned(),
             display: "netns:web".to_owned(),
-            ifname: "ethwe".to_owned(),
-            mac: attached.mac,
+            mac: attached,
             cidrs: cidrs(&["10.32.0.3/12"]),
             ipv6: Vec::new(),
         };
         assert_eq!(listed, [expected]);
     });
-}
-
-/// `detach` removes the host end regardless of changes to the container end.
-#[tokio::test]
-async fn detaching_works_after_the_container_changed_its_interface() {
-    let Some(nl) = host().await else { return };
-    let Some(elsewhere) = new_netns() else { return };
-    let holder = Sleeper::in_ns(&elsewhere).await;
-    let moved = format!("link set ethwe netns {}", holder.pid());
-    for (number, commands) in [
-        vec![
-            "link set ethwe down",
-            "link set ethwe name evil0",
-            "link set evil0 up",
-        ],
-        vec![
-            "link set ethwe name evil0",
-            "link add ethwe type veth peer name evil1",
-            "addr add 10.32.0.1/12 dev ethwe",
-        ],
-        vec!["addr flush dev ethwe", "addr add 10.32.0.77/12 dev ethwe"],
-        vec![moved.as_str()],
-        vec![
-            moved.as_str(),
-            "link add ethwe type veth peer name x",
-            "addr add 10.32.0.1/12 dev ethwe",
-        ],
-    ]
-    .iter()
-    .enumerate()
-    {
-        let ns = new_netns().unwrap();
-        let id7 = number.to_string();
-        attach(&nl, &request(&ns, &id7, &["10.32.0.1/12"])).await.unwrap();
-        for command in commands {
-            ip(&ns, command).await;
-        }
-        let done = detach(&nl, &detach_request(&ns, &id7, &addresses(&["10.32.0.1/12"]))).await;
-        assert_eq!(
-            done.unwrap().removed,
-            addresses(&["10.32.0.1/12"]),
-            "{commands:?}"
-        );
-        let host_end = nl.find_link(&format!("vethwepl{id7}")).await.unwrap();
-        assert_eq!(host_end, None, "{commands:?}");
-    }
 }
 
 /// The alias of the host end contains exactly the assigned addresses: removed addresses are deleted from the alias, and
@@ -386,15 +339,16 @@ async fn the_alias_contains_the_assigned_addresses() {
         let alias = nl.link("vethwepl1").await.unwrap().alias.unwrap();
         Identity::from_alias(&alias).unwrap()
     };
-    let attached = attach(&nl, &request(&ns, "1", &["10.32.0.1/12", "10.2.1.1/24"]))
+    let attached = attach(&nl, &request(&ns, "vethwepl1", &["10.32.0.1/12", "10.2.1.1/24"]))
         .await
         .unwrap();
     ip(&ns, "link set ethwe name evil0").await;
     ip(&ns, "link set evil0 address 02:00:00:00:00:99").await;
     ip(&ns, "addr add 10.32.0.77/12 dev evil0").await;
-    let again = attach(&nl, &request(&ns, "1", &["10.2.2.1/24"])).await.unwrap();
-    assert!(!again.created);
-    let identity = |texts: &[&str]| Identity::new(attached.mac, addresses(texts).iter().map(IpNetwork::ip));
+    attach(&nl, &request(&ns, "vethwepl1", &["10.2.2.1/24"]))
+        .await
+        .unwrap();
+    let identity = |texts: &[&str]| Identity::new(attached, addresses(texts).iter().map(IpNetwork::ip));
     assert_eq!(
         stored().await,
         identity(&["10.32.0.1/12", "10.2.1.1/24", "10.2.2.1/24"])
@@ -406,13 +360,7 @@ async fn the_alias_contains_the_assigned_addresses() {
     );
 
     ip(&ns, "addr del 10.2.1.1/24 dev evil0").await;
-    let done = detach(
-        &nl,
-        &detach_request(&ns, "1", &addresses(&["10.2.1.1/24", "10.2.2.1/24"])),
-    )
-    .await
-    .unwrap();
-    assert!(done.is_attached);
+    detach(&nl, &ns, &["10.2.1.1/24", "10.2.2.1/24"]).await;
     assert_eq!(stored().await, identity(&["10.32.0.1/12"]));
     assert!(!ip(&ns, "addr show evil0").await.contains("10.2.2.1"));
 }
@@ -436,7 +384,7 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
     };
     let given = ["10.32.0.1/12", "10.32.1.1/24", "10.2.1.1/24", "fd00:1::5/64"];
     for _ in 0..2 {
-        attach(&nl, &request(&ns, "1", &given)).await.unwrap();
+        attach(&nl, &request(&ns, "vethwepl1", &given)).await.unwrap();
         let ipv6 = ["fd00:1::5/64", "fd77::1/64", "fd77::101/120"];
         assert_eq!(shown().await, addresses(&[&given[..3], &ipv6[..]].concat()));
     }
@@ -454,20 +402,13 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
     ipv6::store_range(&nl, &nl.link("weave").await.unwrap(), new)
         .await
         .unwrap();
-    detach(
-        &nl,
-        &detach_request(&ns, "1", &addresses(&["10.32.0.1/12", "10.2.1.1/24"])),
-    )
-    .await
-    .unwrap();
+    detach(&nl, &ns, &["10.32.0.1/12", "fd78::1/64", "10.2.1.1/24"]).await;
     let mut left = shown().await;
     left.sort_unstable();
     assert_eq!(
         left,
         addresses(&["10.32.1.1/24", "fd00:1::5/64", "fd78::101/120"])
     );
-    let rest = addresses(&["fd00:1::5/64", "10.32.1.1/24"]);
-    let done = detach(&nl, &detach_request(&ns, "1", &rest)).await.unwrap();
-    assert!(!done.is_attached && shown().await.is_empty());
+
     drop(holder);
 }

@@ -24,6 +24,23 @@ const BURST_MS: u64 = 100;
 /// Rate that removes a limit.
 const NONE: &str = "none";
 
+/// Rate or burst that cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidLimit {
+    /// The text is no rate.
+    #[error("invalid rate {0:?}: expected a number with kbit, mbit or gbit, such as 100mbit, or {NONE}")]
+    Rate(String),
+    /// The text is no size.
+    #[error("invalid burst {0:?}: expected a number with b, kb or mb, such as 1mb")]
+    Burst(String),
+    /// The rate is too low or too high.
+    #[error("the rate must be between {} and {}", format(MIN_RATE, &BIT_UNITS), format(MAX_RATE, &BIT_UNITS))]
+    RateOutOfRange,
+    /// The burst is too large.
+    #[error("the burst must be at most {}", format(MAX_BURST, &BYTE_UNITS))]
+    BurstOutOfRange,
+}
+
 /// Limit of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limit {
@@ -38,19 +55,15 @@ impl Limit {
     ///
     /// # Errors
     /// A message for the user if a value is out of range.
-    pub fn new(rate: u64, burst: u64) -> Result<Self, String> {
+    pub fn new(rate: u64, burst: u64) -> Result<Self, InvalidLimit> {
         if rate == 0 {
             return Ok(Self::default());
         }
         if !(MIN_RATE..=MAX_RATE).contains(&rate) {
-            let [min, max] = [MIN_RATE, MAX_RATE].map(|rate| format(rate, &BIT_UNITS));
-            return Err(format!("the rate must be between {min} and {max}"));
+            return Err(InvalidLimit::RateOutOfRange);
         }
         if burst > MAX_BURST {
-            return Err(format!(
-                "the burst must be at most {}",
-                format(MAX_BURST, &BYTE_UNITS)
-            ));
+            return Err(InvalidLimit::BurstOutOfRange);
         }
         Ok(Self { rate, burst })
     }
@@ -85,20 +98,14 @@ impl Limits {
     ///
     /// # Errors
     /// A message for the user with the expected notation.
-    pub fn parse(rate: &str, burst: Option<&str>) -> Result<Self, String> {
+    pub fn parse(rate: &str, burst: Option<&str>) -> Result<Self, InvalidLimit> {
         if rate == NONE {
             return Ok(Self::default());
         }
         // "mbps" is refused on purpose: tc reads it as megabytes, and most people as megabits.
-        let rate = parse(rate, &BIT_UNITS).ok_or_else(|| {
-            format!(
-                "invalid rate {rate:?}: expected a number with kbit, mbit or gbit, such as 100mbit, or {NONE}"
-            )
-        })?;
+        let rate = parse(rate, &BIT_UNITS).ok_or_else(|| InvalidLimit::Rate(rate.to_owned()))?;
         let burst = burst.map_or(Ok(0), |text| {
-            parse(text, &BYTE_UNITS).ok_or_else(|| {
-                format!("invalid burst {text:?}: expected a number with b, kb or mb, such as 1mb")
-            })
+            parse(text, &BYTE_UNITS).ok_or_else(|| InvalidLimit::Burst(text.to_owned()))
         })?;
         let limit = Limit::new(rate, burst)?;
         Ok(Self {

@@ -12,7 +12,7 @@
 mod limits;
 mod tc;
 
-pub use limits::{Limit, Limits};
+pub use limits::{InvalidLimit, Limit, Limits};
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, Prop};
 use rtnetlink::LinkUnspec;

@@ -35,7 +35,7 @@ pub async fn ensure(
     server: SocketAddr,
     protocol: Protocol,
 ) -> Result<bool, NetError> {
-    let mut known = namespaces::by_nsid(nl).await?;
+    let mut known = namespaces::by_nsid(nl).await;
     let Some((owner, index)) = port.peer_nsid.and_then(|nsid| known.remove(&nsid)).zip(port.peer) else {
         return Ok(false);
     };
@@ -116,7 +116,7 @@ fn rule(family: AddressFamily) -> RuleMessage {
 
 /// Removes the rules from all attached containers. The routes are unused then, and vanish with the interface.
 pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
-    let known = namespaces::by_nsid(nl).await?;
+    let known = namespaces::by_nsid(nl).await;
     for port in nl
         .links()
         .await?

@@ -1,0 +1,335 @@
+//! The command ADD (control.md 5.4).
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::time::Duration;
+
+use weave_endpoints::{Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted};
+use weave_net::bandwidth::{Limit, Limits};
+use weave_net::gateway::Use;
+use weave_net::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard};
+use weave_policy::records::Endpoint;
+use weave_policy::workload::check_name;
+use weave_types::address::{Cidr, IpNetwork, ipv4};
+
+use super::{Cni, other_error};
+use crate::config::{Ipam, Route};
+use crate::error::{CniError, Code};
+use crate::request::{ChosenAddress, Request};
+use crate::result::{AddResult, Address, Interface};
+use crate::routes;
+use crate::version::Version;
+
+/// Time limit for the allocation of an address, which waits until the address range is divided.
+const PATIENCE: Option<Duration> = Some(Duration::from_secs(20));
+/// Prefix length of an IPv6 address that the runtime requests without one.
+const IPV6_PREFIX: u8 = 64;
+/// Port of name servers; `resolv.conf` cannot name another one.
+const DNS_PORT: u16 = 53;
+
+fn invalid(text: String) -> CniError {
+    CniError::new(Code::Config, text)
+}
+
+impl Cni {
+    /// Allocates addresses for a container and attaches it.
+    pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
+        let (settings, ipam) = (self.endpoints.settings(), request.config.ipam.as_ref());
+        let disabled = || {
+            CniError::new(
+                Code::Other,
+                "address allocation is disabled (launch --ipalloc-range=\"\")",
+            )
+        };
+        let default = settings.default_subnet.ok_or_else(disabled)?;
+        let subnet = ipam
+            .and_then(|ipam| ipam.subnet.as_deref())
+            .filter(|text| !text.is_empty());
+        let subnet = subnet
+            .map_or(Ok(default), Cidr::parse_subnet)
+            .map_err(|error| invalid(format!("ipam.subnet: {error}")))?;
+        let chosen = request
+            .addresses
+            .iter()
+            .map(|chosen| self.with_prefix(*chosen, subnet));
+        let chosen: Vec<IpNetwork> = chosen.collect::<Result<_, _>>()?;
+        let range = settings
+            .ipv6
+            .filter(|_| ipv6::is_mtu_sufficient(request.config.mtu.unwrap_or(0)));
+        let slot = self.endpoints.lock(&request.attachment.to_string()).await;
+        let mut gateways = Vec::from_iter(ipam.and_then(|ipam| ipam.gateway));
+        if request.only_address {
+            let addresses = self.take_addresses(slot, request, chosen, subnet).await?;
+            return Ok(result(
+                request,
+                &ipv6::complete(range, &addresses),
+                &gateways,
+                None,
+            ));
+        }
+        if slot.port().await?.is_some() {
+            let (container, ifname) = (&request.attachment.container, &request.attachment.ifname);
+            return Err(other_error(format!(
+                "container {container} already has the interface {ifname}"
+            )));
+        }
+        let ns = self.open_namespace(root, &request.netns)?;
+        let record = self.describe(request, &ns).await?;
+        // The bridge gets its address before the container does, so that the gateway is the same on every start.
+        if routes::needs_gateway(ipam) {
+            gateways = self.bridge_addresses(subnet).await?;
+        }
+        let mut wanted = Vec::from_iter(chosen.into_iter().map(Wanted::Exact));
+        match wanted.is_empty() {
+            true => wanted.push(Wanted::Any(Some(subnet))),
+            false => self.receive_moved(&request.attachment.container, &ns).await?,
+        }
+        let (ipam, through) = (ipam.cloned(), gateways.clone());
+        let plan = move |addresses: &[IpNetwork]| {
+            let routes = plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through).into_iter();
+            let for_kernel = |route: Route| weave_net::routes::Route {
+                destination: (route.dst.network(), route.dst.prefix()),
+                gateway: route.gw,
+            };
+            routes.map(for_kernel).collect()
+        };
+        let attaching = slot.attach(weave_endpoints::Request {
+            wanted,
+            ns: Some(ns),
+            routes: Some(Box::new(plan)),
+            patience: PATIENCE,
+            ..record.into()
+        });
+        let record = attaching.await?.log();
+        let interface = Interface {
+            host_end: record.port.clone(),
+            name: record.interface.name.clone(),
+            mac: mac_text(record.interface.mac.unwrap_or_default()),
+            netns: request.netns.clone(),
+        };
+        Ok(result(
+            request,
+            &ipv6::complete(range, &record.networks()),
+            &gateways,
+            Some(interface),
+        ))
+    }
+
+    /// Translates a request into the record of its interface. Outside Kubernetes, the labels are those in the network's
+    /// configuration.
+    async fn describe(&self, request: &Request, ns: &Netns) -> Result<Record, CniError> {
+        let (settings, config) = (self.endpoints.settings(), &request.config);
+        let (id, [namespace, name, uid]) = (&request.attachment.container, &request.pod);
+        let [ingress, egress] = config
+            .bandwidth()
+            .map(|(rate, burst)| Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}"))));
+        let mac = request
+            .mac
+            .as_deref()
+            .map(|text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}"))));
+        let mut container = Container {
+            id: id.clone(),
+            name: if name.is_empty() {
+                format!("{id:.12}")
+            } else {
+                name.clone()
+            },
+            // podman adds the short ID to the aliases; users did not ask for that name.
+            aliases: request
+                .aliases
+                .iter()
+                .filter(|alias| alias.len() != 12 || !id.starts_with(*alias))
+                .cloned()
+                .collect(),
+            namespace: Some(Namespace::of(ns, &request.netns).await?),
+            limits: Some(Limits {
+                ingress: ingress?,
+                egress: egress?,
+            }),
+            ..Container::default()
+        };
+        if settings.is_kubernetes && !namespace.is_empty() && !name.is_empty() {
+            check_name(namespace)
+                .and(check_name(name))
+                .map_err(Error::Labels)?;
+            container.labels = Some(Endpoint::of_pod(namespace, name, uid));
+        } else {
+            container.set_labels(config.labels(), &BTreeSet::new())?;
+        }
+        let is_podman = uid.is_empty() && (namespace.is_empty() || namespace == name);
+        if !name.is_empty() && !is_podman {
+            container.name = format!("{namespace}/{name}");
+        } else if let Some(domain) = settings.domain.as_ref().filter(|_| !name.is_empty()) {
+            container.dns_names = container
+                .aliases
+                .iter()
+                .chain([name])
+                .map(|name| format!("{name}.{domain}"))
+                .collect();
+        }
+        Ok(Record {
+            owner: request.attachment.to_string(),
+            runtime: Runtime::Cni,
+            port: request.attachment.port(),
+            container,
+            interface: attach::Interface {
+                name: request.attachment.ifname.clone(),
+                mac: mac.transpose()?,
+                mtu: config.mtu.unwrap_or(0),
+                hairpin: config.hairpin_mode.unwrap_or(true),
+                // Containers without a subnet of their own share the default subnet and need no filter.
+                multicast_filter: config.ipam.as_ref().is_some_and(|ipam| ipam.subnet.is_some()),
+                routes: Vec::new(),
+            },
+            addresses: Vec::new(),
+            options: Options {
+                dns: true,
+                ..Options::default()
+            },
+        })
+    }
+
+    /// Gets the addresses for an interface that another plugin makes.
+    async fn take_addresses(
+        &self,
+        slot: Slot,
+        request: &Request,
+        chosen: Vec<IpNetwork>,
+        subnet: Cidr,
+    ) -> Result<Vec<IpNetwork>, Error> {
+        let (control, owner) = (self.endpoints.control(), request.attachment.to_string());
+        let take = async {
+            if chosen.is_empty() {
+                let allocated = control.allocate(&owner, subnet, false).await?;
+                return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
+            }
+            for cidr in Vec::from_iter(ipv4(&chosen)) {
+                control.claim(&owner, cidr, false).await?;
+            }
+            Ok(chosen)
+        };
+        let taken = self.endpoints.within(PATIENCE, take).await;
+        if taken.is_err() {
+            slot.detach(None).await?;
+        }
+        taken
+    }
+
+    /// Frees the addresses that `weave move` has reserved for a container, so that the runtime can claim them, and
+    /// drops the incoming TCP and UDP packets of the container while it is restored. Does nothing for other containers.
+    async fn receive_moved(&self, container: &str, ns: &Netns) -> Result<(), CniError> {
+        let (control, reservation) = (self.endpoints.control(), restore_guard::owner(container));
+        if !control.lookup(&reservation).await?.is_empty() {
+            restore_guard::block(ns).await?;
+            control.release(&reservation, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the prefix length to a chosen address. An IPv6 address that is derived from an IPv4 address is replaced by
+    /// that IPv4 address.
+    fn with_prefix(&self, chosen: ChosenAddress, subnet: Cidr) -> Result<IpNetwork, CniError> {
+        let (ip, prefix) = match chosen.ip {
+            IpAddr::V6(ip) => match self
+                .endpoints
+                .settings()
+                .ipv6
+                .and_then(|range| range.implied_by(ip))
+            {
+                Some(addr) => (Ipv4Addr::from(addr).into(), subnet.prefix_len),
+                None => (ip.into(), chosen.prefix.unwrap_or(IPV6_PREFIX)),
+            },
+            ip => (ip, chosen.prefix.unwrap_or(subnet.prefix_len)),
+        };
+        IpNetwork::new(ip, prefix).map_err(|error| invalid(error.to_string()))
+    }
+
+    /// Returns an address of the bridge, preferably in the subnet of a container, and the IPv6 address that it implies.
+    /// Allocates an address if the bridge has none, and makes it a gateway.
+    async fn bridge_addresses(&self, subnet: Cidr) -> Result<Vec<IpAddr>, Error> {
+        let (control, _exposing) = (self.endpoints.control(), self.exposing.lock().await);
+        let inside =
+            ipv4(&control.host_addresses(Use::Service)).find(|cidr| subnet.range().contains(cidr.addr));
+        let cidr = match inside.or(ipv4(&control.host_addresses(Use::Gateway)).next()) {
+            Some(found) => found,
+            None => {
+                let allocated = self
+                    .endpoints
+                    .within(PATIENCE, control.allocate(expose::OWNER, subnet, false))
+                    .await?;
+                allocated.saved.await.map(|()| allocated.cidr)?
+            }
+        };
+        control.add_gateway(cidr).await?;
+        Ok(ipv6::complete(self.endpoints.settings().ipv6, &[cidr.into()])
+            .iter()
+            .map(IpNetwork::ip)
+            .collect())
+    }
+
+    /// Returns the address at which a new container reaches WeaveDNS, and the domain. Unless the user has chosen an
+    /// address, WeaveDNS answers at the gateway.
+    pub(super) fn nameserver(&self, result: &AddResult) -> Option<(IpAddr, &str)> {
+        let settings = self.endpoints.settings();
+        let server = self
+            .endpoints
+            .control()
+            .dns_address()
+            .filter(|server| server.port() == DNS_PORT)?;
+        let address = match settings.is_dns_address_chosen && !server.ip().is_unspecified() {
+            true => Some(IpAddr::V4(*server.ip())).filter(|address| !address.is_loopback()),
+            false => result.addresses.first()?.gateway,
+        };
+        address.zip(
+            settings
+                .domain
+                .as_deref()
+                .map(|domain| domain.trim_end_matches('.')),
+        )
+    }
+}
+
+/// Returns the gateway of the same family as an address.
+fn gateway_of(gateways: &[IpAddr], address: IpNetwork) -> Option<IpAddr> {
+    gateways
+        .iter()
+        .copied()
+        .find(|gateway| gateway.is_ipv4() == address.is_ipv4())
+}
+
+/// Returns the routes of both families.
+fn plan_routes(ipam: Option<&Ipam>, addresses: &[IpNetwork], gateways: &[IpAddr]) -> Vec<Route> {
+    let first = |is_ipv4| addresses.iter().find(|address| address.is_ipv4() == is_ipv4);
+    let families = [first(true), first(false)].into_iter().flatten();
+    families
+        .flat_map(|first| routes::plan(ipam, *first, gateway_of(gateways, *first)))
+        .collect()
+}
+
+fn result(
+    request: &Request,
+    addresses: &[IpNetwork],
+    gateways: &[IpAddr],
+    interface: Option<Interface>,
+) -> AddResult {
+    let (config, ipam) = (&request.config, request.config.ipam.as_ref());
+    // Weave Net did not report the default route that it added itself.
+    let shows_routes = ipam.is_some_and(|ipam| ipam.routes.is_some())
+        || interface.is_some() && request.version > Version::V0_3_0;
+    let with_gateway = |address: &IpNetwork| Address {
+        address: *address,
+        gateway: gateway_of(gateways, *address),
+    };
+    AddResult {
+        addresses: addresses.iter().map(with_gateway).collect(),
+        routes: plan_routes(ipam, if shows_routes { addresses } else { &[] }, gateways),
+        previous: config
+            .prev_result
+            .clone()
+            .filter(|_| !request.only_address)
+            .unwrap_or_default(),
+        interface,
+        dns: config.dns.clone().unwrap_or_default(),
+    }
+}

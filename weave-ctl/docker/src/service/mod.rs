@@ -1,0 +1,231 @@
+//! Start and stop of all that the daemon does for Docker: the watcher of its containers, the API proxy, and the network
+//! plugins with their standby process.
+
+pub mod helper_process;
+mod inherited;
+mod plugin;
+mod proxy;
+pub mod standby;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use inherited::is_awaited;
+pub use plugin::{RESTART_SENTINEL, write_restart_sentinel};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use weave_endpoints::Endpoints;
+use weave_report::Report;
+use weave_types::paths::Paths;
+
+use crate::DockerError;
+use crate::options::{PluginOptions, ProxyOptions, driver_name};
+use crate::plugin::container_dns::ContainerDns;
+use crate::watcher::Watcher;
+
+/// Time limit for the first reply of Docker.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Launch options that concern Docker.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Address of the Docker engine; empty if Docker is not used.
+    pub api: String,
+    /// Network plugins; `None` if they are disabled.
+    pub plugin: Option<PluginOptions>,
+    /// API proxy, and options for the containers that it attaches.
+    pub proxy: ProxyOptions,
+    /// Name of Docker's bridge.
+    pub bridge: String,
+    /// Whether a supervisor restarts the daemon.
+    pub managed: bool,
+    /// Whether a standby process answers the plugins' calls while the daemon is not running.
+    pub standby: bool,
+    /// Directories for state and run-time files.
+    pub paths: Paths,
+}
+
+/// Services that have passed all checks, but do not run yet.
+pub struct Prepared {
+    settings: Settings,
+    proxy: Option<proxy::Prepared>,
+    inherited: inherited::Sockets,
+    sockets: plugin::Sockets,
+    status: Status,
+}
+
+/// State of the services, for the report. Clones share it.
+#[derive(Clone, Default)]
+pub struct Status {
+    /// Listen addresses of the proxy; `None` while it is not running.
+    proxy: watch::Sender<Option<Vec<String>>>,
+    plugin: watch::Sender<Option<weave_report::Plugin>>,
+}
+
+/// Running services.
+pub struct Running {
+    stop: watch::Sender<bool>,
+    watcher: Option<JoinHandle<()>>,
+    proxy: Option<JoinHandle<()>>,
+    plugin: Option<plugin::Running>,
+}
+
+/// Checks that Docker answers within a time limit. A slow start of Docker is no trouble that `weave status` should show.
+async fn check_docker(api: &str, limit: Duration) -> Result<(), DockerError> {
+    let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
+    answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
+}
+
+/// Completes when the services have to stop.
+fn stopped(stop: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + use<> {
+    let mut stop = stop.subscribe();
+    async move { drop(stop.wait_for(|stop| *stop).await) }
+}
+
+impl Prepared {
+    /// Checks the options, and opens the proxy's listeners. Leaves nothing on the host to undo.
+    ///
+    /// # Errors
+    /// If a service that the user has asked for cannot run.
+    pub async fn new(settings: Settings) -> anyhow::Result<Self> {
+        let mut passed = inherited::Sockets::passed()?;
+        let paths = settings
+            .plugin
+            .iter()
+            .flat_map(|plugin| [plugin.socket.as_deref(), plugin.mesh_socket.as_deref()]);
+        let inherited = passed.split_off(&Vec::from_iter(paths.flatten()));
+        plugin::check(&settings).await?;
+        Ok(Self {
+            proxy: proxy::prepare(&settings, passed.rest()).await?,
+            sockets: plugin::Sockets::default(),
+            status: Status::default(),
+            settings,
+            inherited,
+        })
+    }
+
+    /// Ends the standby process of an earlier daemon, and opens the plugins' sockets. If that fails, plugins that the
+    /// user has not asked for are disabled.
+    ///
+    /// # Errors
+    /// If a socket that the user has asked for cannot be opened.
+    pub fn listen(&mut self) -> anyhow::Result<()> {
+        let Some(options) = &self.settings.plugin else {
+            return Ok(());
+        };
+        standby::end(&self.settings.paths.run_dir);
+        match plugin::bind(options, &mut self.inherited) {
+            Err(error) if !options.asked => {
+                tracing::warn!("the Docker plugin is disabled: {error:#}");
+                self.settings.plugin = None;
+            }
+            bound => self.sockets = bound?,
+        }
+        Ok(())
+    }
+
+    /// Returns the state for the report.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.status.clone()
+    }
+
+    /// Starts the services, and waits for a limited time until Docker has the network `weave`.
+    ///
+    /// # Errors
+    /// If a socket cannot be used.
+    pub async fn start(
+        self,
+        endpoints: Endpoints,
+        dns: Option<weave_dns::server::Handle>,
+    ) -> anyhow::Result<Running> {
+        let (settings, stop) = (&self.settings, watch::Sender::default());
+        // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.
+        let legacy = settings
+            .plugin
+            .as_ref()
+            .filter(|plugin| plugin.v2_multicast.is_none());
+        let container_dns = ContainerDns::new(dns.filter(|_| legacy.is_some()));
+        let watcher = (!settings.api.is_empty()).then(|| {
+            let driver = driver_name(legacy.and_then(|plugin| plugin.mesh_socket.as_deref()));
+            Arc::new(Watcher::new(
+                endpoints.clone(),
+                settings.api.clone(),
+                settings.proxy.clone(),
+                container_dns.clone(),
+                driver,
+            ))
+        });
+        let proxy = self.proxy.zip(watcher.as_ref()).map(|(proxy, watcher)| {
+            proxy.start(
+                settings,
+                endpoints.clone(),
+                watcher.tracker.clone(),
+                self.status.proxy.clone(),
+                stopped(&stop),
+            )
+        });
+        let proxy = proxy.transpose()?;
+        let mut running = Running {
+            watcher: watcher.clone().map(|watcher| tokio::spawn(watcher.run())),
+            proxy,
+            plugin: None,
+            stop,
+        };
+        if let Some(options) = &settings.plugin {
+            self.status
+                .plugin
+                .send_replace(Some(plugin::report(options, endpoints.settings())));
+            running.plugin = Some(
+                plugin::start(
+                    settings,
+                    options,
+                    self.sockets,
+                    endpoints,
+                    container_dns,
+                    &running.stop,
+                )
+                .await?,
+            );
+        }
+        if let Some(watcher) = watcher.filter(|_| legacy.is_some()) {
+            plugin::wait_for_network(watcher).await;
+        }
+        Ok(running)
+    }
+}
+
+impl Status {
+    /// Returns the listen addresses of the proxy; `None` while it is not running.
+    #[must_use]
+    pub fn proxy_addresses(&self) -> Option<Vec<String>> {
+        self.proxy.borrow().clone()
+    }
+
+    /// Fills in the sections of the proxy and of the plugins.
+    pub fn fill(&self, report: &mut Report) {
+        report.proxy = self
+            .proxy_addresses()
+            .map(|addresses| weave_report::Proxy { addresses });
+        report.plugin.clone_from(&self.plugin.borrow());
+    }
+}
+
+impl Running {
+    /// Stops accepting requests, so that new ones wait for the next daemon.
+    pub fn begin_stop(&self) {
+        self.stop.send_replace(true);
+        self.watcher.iter().for_each(JoinHandle::abort);
+    }
+
+    /// Waits until all services have stopped.
+    pub async fn stop(self) {
+        self.begin_stop();
+        if let Some(proxy) = self.proxy {
+            let _ = proxy.await;
+        }
+        if let Some(plugin) = self.plugin {
+            plugin.stop().await;
+        }
+    }
+}

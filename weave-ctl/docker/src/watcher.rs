@@ -1,0 +1,388 @@
+//! Follows Docker's events, and keeps the interfaces of its containers up to date (control.md 4.3, 4.7, 4.9): those of
+//! the network plugin, those for which a container waits in `/w/w`, and those that `weave attach` has asked for.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Semaphore};
+use weave_endpoints::control::{ControlError, Life};
+use weave_endpoints::{Endpoints, Error, Options, Record, Request, Runtime, Slot, Wanted};
+use weave_net::container::Container;
+use weave_net::{NetError, plugin_pair};
+
+use crate::events::{self, ContainerEvent};
+use crate::inspect::{DockerContainer, NetworkEndpoint};
+use crate::lookup::{self, ContainerState};
+use crate::options::ProxyOptions;
+use crate::plugin::container_dns::ContainerDns;
+use crate::plugin::network;
+use crate::process;
+use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
+use crate::tracker::{Tracker, Turn};
+
+/// Maximum number of containers that are inspected at the same time.
+const MAX_CONCURRENT: usize = 16;
+/// Time for which `docker run` waits for an address to become free.
+pub(crate) const PATIENCE: Option<Duration> = Some(Duration::from_secs(60));
+/// Time that a turn may go on after a further event: it may wait for an address for a container that has ended.
+const OVERTIME: Duration = Duration::from_secs(1);
+/// First and longest delay before containers are tried again.
+const FIRST_DELAY: Duration = Duration::from_secs(2);
+const MAX_DELAY: Duration = Duration::from_secs(60);
+
+/// Watcher of one Docker engine.
+pub(crate) struct Watcher {
+    endpoints: Endpoints,
+    /// Address of the engine.
+    docker: String,
+    proxy: ProxyOptions,
+    pub(crate) tracker: Tracker,
+    container_dns: ContainerDns,
+    /// Driver of the Docker network `weave`; empty if that is not to be created. Locked during the creation.
+    driver: Mutex<String>,
+    permits: Semaphore,
+    /// Containers to try again.
+    failed: Mutex<BTreeSet<String>>,
+}
+
+/// Reason why a container's interfaces are not up to date.
+#[derive(Debug, thiserror::Error)]
+enum Trouble {
+    #[error(transparent)]
+    Interface(#[from] Error),
+    #[error(transparent)]
+    Word(#[from] WeaveCidrError),
+}
+
+impl Watcher {
+    pub(crate) fn new(
+        endpoints: Endpoints,
+        docker: String,
+        proxy: ProxyOptions,
+        container_dns: ContainerDns,
+        driver: String,
+    ) -> Self {
+        Self {
+            endpoints,
+            docker,
+            proxy,
+            tracker: Tracker::default(),
+            container_dns,
+            driver: Mutex::new(driver),
+            permits: Semaphore::new(MAX_CONCURRENT),
+            failed: Mutex::default(),
+        }
+    }
+
+    /// Follows the engine. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let turns = async {
+            loop {
+                tokio::spawn(self.clone().take_turn(self.tracker.next().await));
+            }
+        };
+        let retries = async {
+            let mut delay = FIRST_DELAY;
+            loop {
+                tokio::time::sleep(delay).await;
+                let failed = std::mem::take(&mut *self.failed.lock().await);
+                failed.iter().for_each(|id| self.tracker.ask(id, false));
+                delay = if failed.is_empty() {
+                    FIRST_DELAY
+                } else {
+                    (delay * 3 / 2).min(MAX_DELAY)
+                };
+            }
+        };
+        let events = events::watch(&self.docker, &self.tracker.events_needed, |event| {
+            self.clone().on_event(event)
+        });
+        tokio::join!(events, turns, retries);
+    }
+
+    async fn on_event(self: Arc<Self>, event: ContainerEvent) {
+        let life = match event {
+            ContainerEvent::Changed(id) => return self.tracker.ask(&id, false),
+            ContainerEvent::Life(life) => life,
+        };
+        // The allocator is told first, so that it treats a started container as alive. Only a stopping daemon refuses.
+        let _ = self.endpoints.control().tell(life.clone()).await;
+        match life {
+            Life::Started(id) => self.tracker.ask(&id, true),
+            Life::Died(id) => self.tracker.ask_if_busy(&id),
+            Life::Destroyed(id) => {
+                self.tracker.ask_if_busy(&id);
+                tokio::spawn(async move { self.endpoints.lock(&id).await.forget().await });
+            }
+            Life::Running { ids, .. } => {
+                ids.iter().for_each(|id| self.tracker.ask(id, false));
+                tokio::spawn(async move {
+                    self.ensure_network().await;
+                    match lookup::list_all_at(&self.docker).await {
+                        Ok(all) => self.endpoints.docker_has(&all).await,
+                        Err(error) => tracing::info!("cannot list the containers: {error}"),
+                    }
+                });
+            }
+        }
+    }
+
+    /// Creates the Docker network `weave` if the engine answers. That is tried again at each connection to it.
+    pub(crate) async fn ensure_network(&self) {
+        let driver = self.driver.lock().await;
+        if let Some(subnet) = self
+            .endpoints
+            .settings()
+            .default_subnet
+            .filter(|_| !driver.is_empty())
+            && network::check(&self.docker).await.is_ok()
+            && let Err(error) = network::ensure(&self.docker, &driver, subnet).await
+        {
+            tracing::warn!("cannot create the Docker network \"{}\": {error}", network::NAME);
+        }
+    }
+
+    async fn take_turn(self: Arc<Self>, turn: Turn) {
+        let (id, mut waiting) = (&turn.id, None);
+        let overtime = async {
+            turn.outdated().await;
+            tokio::time::sleep(OVERTIME).await;
+        };
+        let trouble = tokio::select! {
+            updated = self.update(&turn, &mut waiting) => updated.err(),
+            () = overtime => return,
+        };
+        let Some(trouble) = trouble else {
+            return turn.finish(None);
+        };
+        let is_interrupted =
+            matches!(&trouble, Trouble::Interface(error) if error.is_stopping() || error.is_cancelled());
+        match (lookup::container_state(&self.docker, id).await, waiting) {
+            // The container has ended, which explains the failure.
+            (ContainerState::Stopped | ContainerState::Missing, _) => return turn.finish(None),
+            (ContainerState::Running(pid), Some(waiting)) if pid != waiting => return turn.finish(None),
+            (ContainerState::Running(pid), Some(_)) if turn.is_start && !is_interrupted => {
+                tracing::warn!("cannot attach container {id}: {trouble}");
+                self.kill(id, pid, turn.has_clients).await;
+            }
+            // The end of its previous run was reported late, and has cancelled the request.
+            (ContainerState::Running(_), _) if matches!(&trouble, Trouble::Interface(error) if error.is_cancelled()) =>
+            {
+                return;
+            }
+            _ => {
+                tracing::warn!("cannot attach container {id}, trying again later: {trouble}");
+                self.failed.lock().await.insert(id.clone());
+            }
+        }
+        turn.finish(Some(trouble.to_string()));
+    }
+
+    /// Kills a container that waits for an interface in vain. If a client is waiting for the result, Docker must not
+    /// restart the container automatically; otherwise it may.
+    async fn kill(&self, id: &str, pid: u32, has_clients: bool) {
+        let killed = if has_clients {
+            lookup::kill(&self.docker, id).await
+        } else {
+            // `kill_if` opens the process before it asks Docker, so it never kills another process that reuses the PID.
+            let is_same =
+                || async { lookup::container_state(&self.docker, id).await == ContainerState::Running(pid) };
+            process::kill_if(pid, is_same)
+                .await
+                .map_err(|e| NetError::kernel("kill the container's first process", e))
+        };
+        if let Err(error) = killed {
+            tracing::warn!("cannot kill container {id}: {error}");
+        }
+    }
+
+    /// Brings the interfaces of a container up to date. Sets `waiting` to its main process if that waits in `/w/w`.
+    async fn update(&self, turn: &Turn, waiting: &mut Option<u32>) -> Result<(), Trouble> {
+        let (id, control) = (&turn.id, self.endpoints.control());
+        let permit = self.permits.acquire().await;
+        let found = lookup::find_at(&self.docker, id).await.map_err(Error::from)?;
+        drop(permit);
+        // An earlier turn may have added addresses and names after the container's end was reported.
+        let life = match &found {
+            Some(found) if found.running => vec![Life::Started(id.clone())],
+            Some(_) => vec![Life::Died(id.clone())],
+            None => vec![Life::Died(id.clone()), Life::Destroyed(id.clone())],
+        };
+        for life in life {
+            control.tell(life).await.map_err(Error::from)?;
+        }
+        let Some(found) = found.filter(|found| found.running) else {
+            return Ok(());
+        };
+        let opened = match found.open(id) {
+            Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
+                tracing::debug!("{error}");
+                return Ok(());
+            }
+            opened => opened.map_err(Error::from)?,
+        };
+        let requested = found
+            .waits_for_weave()
+            .then(|| found.requested_addresses(self.proxy.default_ipalloc));
+        let requested = requested.and_then(|requested| {
+            requested
+                .inspect_err(|why| tracing::info!("Not attaching container {id} because {why}"))
+                .ok()
+        });
+        *waiting = found.pid.filter(|_| requested.is_some());
+        let own = self.update_own(turn, &found, &opened, requested).await;
+        for endpoint in &found.endpoints {
+            let slot = self.endpoints.lock(&plugin_pair::port(&endpoint.id)).await;
+            if slot.record().is_some() {
+                self.container_dns.serve(&endpoint.id, opened.ns.clone());
+                self.describe(slot, &found, &opened, endpoint).await?;
+            }
+        }
+        own
+    }
+
+    /// Attaches a container that asks for the addresses `requested`, or that was attached before.
+    async fn update_own(
+        &self,
+        turn: &Turn,
+        found: &DockerContainer,
+        opened: &Container,
+        requested: Option<WeaveCidr>,
+    ) -> Result<(), Trouble> {
+        let slot = self.endpoints.lock(&found.id).await;
+        let has_port = slot.port().await.map_err(Error::from)?.is_some();
+        let earlier = slot
+            .record()
+            .filter(|earlier| earlier.runtime == Runtime::Docker || has_port && requested.is_none());
+        if requested.is_none() && earlier.is_none() {
+            return Ok(());
+        }
+        let mut record = found.record(opened).await?;
+        match earlier {
+            Some(earlier) => record.options = earlier.options,
+            None => record.runtime = Runtime::Proxy,
+        }
+        if record.options.bandwidth.is_none() {
+            record.container.limits = found.bandwidth().map_err(Error::from)?;
+        }
+        let words = requested
+            .as_ref()
+            .map(WeaveCidr::requests)
+            .transpose()?
+            .unwrap_or_default();
+        let for_word = |position: usize, error: Error| match words.get(position) {
+            Some((word, _)) if !error.is_stopping() && !error.is_cancelled() => {
+                Trouble::Word(WeaveCidrError {
+                    word: (*word).to_owned(),
+                    reason: error.to_string(),
+                })
+            }
+            _ => error.into(),
+        };
+        for (position, (_, wanted)) in words.iter().enumerate() {
+            if let Wanted::Exact(address) = wanted
+                && found.inherits_addresses()
+            {
+                self.endpoints
+                    .check_unused(&found.id, address.ip())
+                    .await
+                    .map_err(|error| for_word(position, error))?;
+            }
+        }
+        if requested.is_some() {
+            record.options.multicast_route |= self.proxy.multicast_route;
+            record.options.rewrite_hosts |= self.proxy.rewrite_hosts;
+            record.options.dns |= self.proxy.dns && found.wants_dns();
+        }
+        let request = Request {
+            wanted: words.iter().map(|(_, wanted)| *wanted).collect(),
+            patience: PATIENCE.filter(|_| turn.has_clients),
+            ..record.into()
+        };
+        match slot.attach(request).await {
+            Err(Error::Address { position, source }) => Err(for_word(position, *source)),
+            attached => Ok(attached.map(|attached| drop(attached.log()))?),
+        }
+    }
+
+    /// Completes the record of an interface of the plugin, which Docker has not told whose it is.
+    async fn describe(
+        &self,
+        slot: Slot,
+        found: &DockerContainer,
+        opened: &Container,
+        endpoint: &NetworkEndpoint,
+    ) -> Result<(), Error> {
+        let mut record = Record {
+            runtime: Runtime::Plugin,
+            options: Options {
+                dns: true,
+                ..Options::default()
+            },
+            ..found.record(opened).await?
+        };
+        // Docker has started the container, so an invalid limit cannot refuse it any more.
+        let limits = found.bandwidth().inspect_err(|error| {
+            tracing::warn!("cannot limit the bandwidth of container {}: {error}", found.name)
+        });
+        record.container.limits = limits.unwrap_or_default();
+        if let Some(domain) = &self.endpoints.settings().domain {
+            record.container.dns_names.extend(names(found, endpoint, domain));
+        }
+        match slot.attach(record.into()).await {
+            // Docker has taken the interface back, and is about to remove it.
+            Err(Error::Net(NetError::NotAttached) | Error::Control(ControlError::Stopping)) => Ok(()),
+            attached => attached.map(|attached| drop(attached.log())),
+        }
+    }
+}
+
+/// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.
+fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) -> BTreeSet<String> {
+    let suffix = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
+    let qualify = |name: &String| match name.trim_end_matches('.').to_ascii_lowercase().ends_with(&suffix) {
+        true => name.clone(),
+        false => format!("{name}.{domain}"),
+    };
+    let hostname = container.hostname.iter().filter(|_| container.fqdn().is_none());
+    // Docker makes the short ID the host name and an alias; users did not ask for that name.
+    let is_chosen = |name: &&String| !name.is_empty() && container.id.get(..12) != Some(name);
+    let all = endpoint
+        .aliases
+        .iter()
+        .flatten()
+        .chain(hostname)
+        .chain([&container.name]);
+    all.filter(is_chosen).map(qualify).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Docker 26 no longer lists the host name among the aliases.
+    #[test]
+    fn names_come_from_name_hostname_and_aliases() {
+        let id = "db23456789abcdef".repeat(4);
+        let container: DockerContainer = serde_json::from_value(json!({
+            "Id": id, "Name": "/web", "Config": {"Hostname": "front", "Domainname": ""},
+            "NetworkSettings": {"Networks": {"gone": null, "weave": {
+                "Aliases": ["db", "a.sub.Weave.local", "db.example.com", &id[..12]], "EndpointID": "e"}}}}))
+        .unwrap();
+        let expected = [
+            "a.sub.Weave.local",
+            "db.example.com.weave.local.",
+            "db.weave.local.",
+            "front.weave.local.",
+            "web.weave.local.",
+        ];
+        assert_eq!(
+            Vec::from_iter(names(&container, &container.endpoints[0], "weave.local.")),
+            expected
+        );
+    }
+}

@@ -1,0 +1,216 @@
+//! Records for interfaces that have none: those of Weave Net, of the version before, or of a daemon whose data are lost.
+//!
+//! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
+
+use std::collections::HashMap;
+
+use futures_util::future::join_all;
+use weave_net::bridge::is_port;
+use weave_net::identity::Identity;
+use weave_net::link::Link;
+use weave_net::marks::Mark;
+use weave_net::routes::{self, Route};
+use weave_net::{NetError, Netns, container, namespaces, plugin_pair, ps};
+use weave_types::address::{Cidr, IpNetwork, ipv4};
+
+use crate::record::is_runtime_id;
+use crate::{Assigned, Endpoints, Error, Record, Runtime, State};
+
+impl Endpoints {
+    /// Gives each port a record, and tells network policy the labels that it lacks.
+    pub(crate) async fn adopt(&self) -> Result<(), Error> {
+        let (state, owners) = (&self.0, self.control().owners().await?);
+        let mut ports = state.nl.links().await?;
+        ports.retain(|link| link.is_pair() && is_port(&link.name));
+        let known = state.select(|_| true);
+        let record_of = |port: &Link| known.iter().find(|record| record.has(port));
+        let containers = match ports.iter().all(|port| record_of(port).is_some()) {
+            true => HashMap::new(),
+            false => namespaces::by_nsid(&state.nl).await,
+        };
+        let adopted = ports.iter().map(|port| async {
+            let record = match record_of(port) {
+                Some(record) => Some(record.clone()),
+                None => {
+                    state
+                        .identify(
+                            port,
+                            port.peer_nsid.and_then(|nsid| containers.get(&nsid)),
+                            &owners,
+                        )
+                        .await?
+                }
+            };
+            self.adopt_record(record.ok_or(NetError::NotAttached)?, port)
+                .await
+        });
+        for (port, adopted) in ports.iter().zip(join_all(adopted).await) {
+            if let Err(error) = adopted {
+                tracing::info!("{} belongs to no known container: {error}", port.name);
+            }
+        }
+        // Docker has removed these through the standby process, so they must not be restored.
+        let is_removed = |record: &&Record| {
+            record.runtime == Runtime::Plugin && !ports.iter().any(|port| record.has(port))
+        };
+        let slots = known
+            .iter()
+            .filter(is_removed)
+            .filter_map(|record| self.try_lock(record.key()));
+        join_all(Vec::from_iter(slots.map(|slot| slot.detach(None)))).await;
+        Ok(())
+    }
+
+    async fn adopt_record(&self, mut record: Record, port: &Link) -> Result<(), Error> {
+        let (settings, in_force) = (self.settings(), self.control().labels(port.index).await?);
+        let container = &mut record.container;
+        if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
+            // A pod that was attached while policies were ignored has been taken for a container without labels.
+            container
+                .labels
+                .take_if(|labels| labels.pod.is_none() && labels.workload.labels.is_empty());
+        }
+        let awaits_docker = match record.runtime {
+            Runtime::Unknown => settings.follows_docker && is_runtime_id(&container.id),
+            runtime => runtime == Runtime::Plugin || runtime.follows_docker(),
+        };
+        match (&container.labels, &in_force) {
+            (None, Some(labels)) => {
+                container.name = labels
+                    .pod
+                    .as_ref()
+                    .map_or(labels.workload.name.clone(), |_| labels.workload.to_string());
+                container.labels = Some(labels.clone());
+            }
+            (None, None)
+                if !awaits_docker && !settings.is_kubernetes && !port.marks.contains(&Mark::Labelled) =>
+            {
+                container.set_no_labels();
+            }
+            _ => {}
+        }
+        let slot = self.slot(record.key(), self.lock_of(record.key()).lock_owned().await);
+        // The disk gets the record later if it fails now.
+        let _ = slot.store(Some(record.clone())).await;
+        if in_force.is_none() {
+            // The first rules wait for the labels of all ports, so the answer is not awaited.
+            let (state, port) = (self.0.clone(), port.clone());
+            tokio::spawn(async move { state.admit(&record, port).await });
+        }
+        Ok(())
+    }
+
+    /// Handles the list of all of Docker's containers, running or not: forgets those that were removed, and ends the
+    /// wait of other runtimes' containers for Docker's labels.
+    pub async fn docker_has(&self, ids: &[String]) {
+        let is_absent = |record: &Record| {
+            !record.runtime.owns_interface() && is_runtime_id(&record.owner) && !ids.contains(&record.owner)
+        };
+        for found in self.records(is_absent).await {
+            let slot = self.lock(found.key()).await;
+            // A container with an interface may be newer than the list.
+            match (slot.record(), slot.port().await) {
+                (Some(record), Ok(None)) if record.runtime.follows_docker() => slot.forget().await,
+                (Some(mut record), Ok(Some(port)))
+                    if record.container.labels.is_none()
+                        && !port.marks.contains(&Mark::Labelled)
+                        && !self.settings().is_kubernetes =>
+                {
+                    record.container.set_no_labels();
+                    if let Err(error) = slot.attach(record.into()).await {
+                        tracing::warn!(
+                            "cannot tell network policy about {}: {error}",
+                            found.container.name
+                        );
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+impl State {
+    /// Makes the record of a port; `None` if neither its container nor an owner of its addresses is known.
+    async fn identify(
+        &self,
+        port: &Link,
+        found: Option<&container::Container>,
+        owners: &[(String, Vec<Cidr>)],
+    ) -> Result<Option<Record>, NetError> {
+        let mut record = match found {
+            Some(found) => Record::of_namespace(found).await?,
+            None => Record::default(),
+        };
+        self.read_interface(&mut record, port, found.map(|found| &found.ns))
+            .await?;
+        record.container.limits = Some(port.bandwidth);
+        record.options.dns = true;
+        if port.name.starts_with(plugin_pair::HOST_END) {
+            record.runtime = Runtime::Plugin;
+            return Ok(Some(record));
+        }
+        record.runtime = Runtime::Unknown;
+        let own = Vec::from_iter(ipv4(&record.networks()).map(|cidr| cidr.addr));
+        if let Some((owner, owned)) = owners
+            .iter()
+            .find(|(_, owned)| owned.iter().any(|cidr| own.contains(&cidr.addr)))
+        {
+            record.owner.clone_from(owner);
+            for address in &mut record.addresses {
+                address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
+            }
+        }
+        if let ["cni", _, id, _] = record.owner.split(':').collect::<Vec<_>>()[..] {
+            (record.runtime, record.container.id) = (Runtime::Cni, id.to_owned());
+        }
+        // The version before has saved the options of `weave attach`.
+        if let Some(saved) = self
+            .select(|saved| saved.key() == record.owner && saved.runtime == Runtime::Docker)
+            .pop()
+        {
+            for address in &mut record.addresses {
+                address.allocated &= !saved
+                    .addresses
+                    .iter()
+                    .any(|one| one.cidr == address.cidr && !one.allocated);
+            }
+            (record.runtime, record.options) = (saved.runtime, saved.options);
+        }
+        Ok(Some(record).filter(|record| !record.owner.is_empty()))
+    }
+
+    /// Reads the container end of a port and its addresses from the kernel into a record.
+    pub(crate) async fn read_interface(
+        &self,
+        record: &mut Record,
+        port: &Link,
+        ns: Option<&Netns>,
+    ) -> Result<(), NetError> {
+        let (inside, interface) = (ps::behind(&self.nl, port).await?, &mut record.interface);
+        let identity = port.alias.as_deref().and_then(Identity::from_alias);
+        record.port.clone_from(&port.name);
+        interface.mac = identity
+            .map(|identity| identity.mac)
+            .or(inside.as_ref().map(|inside| inside.mac));
+        interface.hairpin = port.port.is_none_or(|port| port.hairpin);
+        let Some(inside) = inside else { return Ok(()) };
+        let implied = self.complete(&Vec::from_iter(inside.cidrs.iter().copied().map(IpNetwork::from)));
+        let given = inside
+            .addresses()
+            .into_iter()
+            .filter(|cidr| cidr.is_ipv4() || !implied.contains(cidr));
+        record.addresses = given
+            .map(|cidr| Assigned {
+                cidr,
+                allocated: false,
+            })
+            .collect();
+        interface.name = inside.ifname;
+        if let Some(ns) = ns {
+            interface.routes = routes::list(ns, port.peer).await?;
+            record.options.multicast_route = interface.routes.contains(&Route::MULTICAST);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,277 @@
+//! Requests of `weave attach`, `weave detach` and other commands that name a container (cli.md 4.8, 4.9).
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weave_net::{NetError, ps};
+use weave_policy::workload::Labels;
+use weave_types::address::IpNetwork;
+
+use crate::record::is_runtime_id;
+use crate::{Endpoints, Error, Options, Record, Request, Runtime, Wanted};
+
+/// Container that a user has named.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Target {
+    /// The command has found it running; this would be the record of its first interface.
+    Running(Box<Record>),
+    /// Only this name is known.
+    Named(String),
+    /// All containers.
+    All,
+}
+
+/// Request of `weave attach`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Attach {
+    /// Record of the container's first interface, with the options of the command.
+    pub record: Record,
+    /// Addresses that the user has given.
+    pub wanted: Vec<Wanted>,
+    /// Labels that the user has given.
+    pub labels: Option<Labels>,
+}
+
+/// Request of `weave detach`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Detach {
+    /// Container. One that does not run loses all its addresses.
+    pub target: Target,
+    /// Addresses that the user has given.
+    pub wanted: Vec<Wanted>,
+}
+
+/// Answer to [`Attach`] and [`Detach`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Changed {
+    /// Addresses that were asked for, or removed.
+    pub addresses: Vec<IpNetwork>,
+    /// Warnings for the user.
+    pub notes: Vec<String>,
+}
+
+impl Endpoints {
+    /// Returns the records of a container's interfaces.
+    ///
+    /// # Errors
+    /// If a name stands for several containers.
+    pub async fn find(&self, target: &Target) -> Result<Vec<Record>, Error> {
+        let name = match target {
+            Target::All => return Ok(self.records(|_| true).await),
+            Target::Running(running) => return self.find_running(running).await,
+            Target::Named(name) => name,
+        };
+        let mut found = self.records(|record| record.container.is_called(name)).await;
+        // A container's own name counts for more than another one's alias, and a running container for more than one
+        // that has ended.
+        let preferences: [&dyn Fn(&Record) -> bool; 2] =
+            [&|record| record.container.name == *name, &|record| {
+                record
+                    .container
+                    .namespace
+                    .as_ref()
+                    .is_some_and(crate::Namespace::may_exist)
+            }];
+        for is_preferred in preferences {
+            if found.iter().any(is_preferred) {
+                found.retain(is_preferred);
+            }
+        }
+        let containers = BTreeSet::from_iter(found.iter().map(|record| &record.container.name));
+        match containers.len() {
+            0 | 1 => Ok(found),
+            _ => Err(Error::Ambiguous(
+                name.clone(),
+                containers.into_iter().cloned().collect(),
+            )),
+        }
+    }
+
+    async fn find_running(&self, running: &Record) -> Result<Vec<Record>, Error> {
+        // Docker does not tell its plugin the namespace, so the kernel is asked.
+        let is_unplaced =
+            |record: &Record| record.runtime == Runtime::Plugin && record.container.namespace.is_none();
+        let ports = match running.container.namespace.clone() {
+            Some(mut namespace) if !self.records(is_unplaced).await.is_empty() => {
+                ps::host_ends(&self.0.nl, &namespace.locate().await?).await?
+            }
+            _ => Vec::new(),
+        };
+        let is_inside = |record: &Record| {
+            record.container.shares_namespace(&running.container) || ports.iter().any(|port| record.has(port))
+        };
+        Ok(self
+            .records(|record| is_inside(record) || record.key() == running.owner)
+            .await)
+    }
+
+    /// Executes `weave attach`. Limits and labels apply to all interfaces of the container. One that its runtime has
+    /// attached gets a further interface only if the user gives addresses.
+    ///
+    /// # Errors
+    /// If the request is invalid, or a step fails. Nothing is changed then.
+    pub async fn attach(
+        &self,
+        Attach {
+            mut record,
+            mut wanted,
+            labels,
+        }: Attach,
+    ) -> Result<Changed, Error> {
+        let mut present = self.find_running(&record).await?;
+        present.retain(|other| {
+            other.container.shares_namespace(&record.container) || other.key() != record.owner
+        });
+        let name = record.container.name.clone();
+        if record.options.rewrite_hosts && record.container.files.hosts.is_none() {
+            return Err(Error::NoHostsFile(name));
+        }
+        let has_runtime_labels = |one: &Record| {
+            let is_pod = one
+                .container
+                .labels
+                .as_ref()
+                .is_some_and(|labels| labels.pod.is_some());
+            is_pod || one.runtime.follows_docker() || one.runtime == Runtime::Plugin
+        };
+        if labels.is_some() && present.iter().chain([&record]).any(has_runtime_labels) {
+            return Err(Error::LabelledByRuntime(name));
+        }
+        // A further interface must not escape the container's rules and limits.
+        if let Some(other) = present.iter().find(|other| other.runtime.owns_interface()) {
+            record.container.labels = record.container.labels.or(other.container.labels.clone());
+            record.container.limits = record.container.limits.or(Some(other.limits()));
+        }
+        let mut requests = Vec::new();
+        if !wanted.is_empty() || !present.iter().any(|other| other.runtime.owns_interface()) {
+            wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
+            // The container may have been attached under another name, such as `pid:N`.
+            let own = match present
+                .extract_if(.., |other| !other.runtime.owns_interface())
+                .next()
+            {
+                Some(own) if own.owner != record.owner => Record {
+                    options: record.options.clone(),
+                    ..own
+                },
+                _ => record.clone(),
+            };
+            requests.push(Request { wanted, ..own.into() });
+        }
+        for mut other in present {
+            if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
+                (other.owner, other.container) = (record.owner.clone(), record.container.clone());
+            }
+            other.options = Options {
+                bandwidth: record.options.bandwidth,
+                ..other.options
+            };
+            requests.push(other.into());
+        }
+        for request in &mut requests {
+            request.is_explicit = true;
+            if let Some(labels) = &labels {
+                request
+                    .record
+                    .container
+                    .set_labels(labels.clone(), &BTreeSet::new())?;
+            }
+        }
+        self.attach_all(requests).await
+    }
+
+    /// Executes requests for several interfaces, of which only the first may want addresses. That one comes last, so
+    /// that a failure leaves only limits and labels to be set back.
+    async fn attach_all(&self, requests: Vec<Request>) -> Result<Changed, Error> {
+        let (mut changed, mut done) = (Changed::default(), Vec::<Record>::new());
+        for request in requests.into_iter().rev() {
+            let slot = self.lock(request.record.key()).await;
+            let before = slot.record();
+            let attached = match slot.attach(request).await {
+                Ok(attached) => attached,
+                Err(error) => {
+                    for mut before in done {
+                        before.options.bandwidth = Some(before.limits());
+                        // The first error is reported.
+                        let _ = self.lock(before.key()).await.attach(before.into()).await;
+                    }
+                    return Err(error);
+                }
+            };
+            done.extend(before);
+            changed.notes.extend(attached.notes);
+            match attached.addresses.is_empty() {
+                true => changed.addresses.extend(attached.record.networks()),
+                false => changed.addresses = attached.addresses,
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Executes `weave detach`.
+    ///
+    /// # Errors
+    /// If the container has no interface that the command may change, or the addresses cannot be released.
+    pub async fn detach(&self, Detach { target, mut wanted }: Detach) -> Result<Changed, Error> {
+        let (control, records) = (self.control(), self.find(&target).await?);
+        let own = records.iter().find(|record| !record.runtime.owns_interface());
+        if let (None, Some(other)) = (own, records.first()) {
+            return Err(Error::OwnedByRuntime(other.container.name.clone()));
+        }
+        let owner = match (own, &target) {
+            (Some(own), _) => own.owner.clone(),
+            (None, Target::Running(running)) => running.owner.clone(),
+            (None, Target::Named(name)) => {
+                let mut owners = control.owners().await?.into_iter().map(|(owner, _)| owner);
+                let is_meant =
+                    |owner: &String| name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name);
+                match name.starts_with("netns:") {
+                    true => name.clone(),
+                    false => owners.find(is_meant).unwrap_or_default(),
+                }
+            }
+            (None, Target::All) => return Ok(Changed::default()),
+        };
+        let (slot, owned) = (self.lock(&owner).await, control.lookup(&owner).await?);
+        if !owned.is_empty() {
+            // The container would be disconnected, but keep its addresses.
+            control.check_disk().map_err(Error::CannotSave)?;
+        }
+        if !matches!(target, Target::Running(_)) {
+            let addresses = own.map_or_else(
+                || owned.into_iter().map(IpNetwork::from).collect(),
+                Record::networks,
+            );
+            return Ok(Changed {
+                addresses,
+                notes: slot.detach(None).await?,
+            });
+        }
+        wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
+        let mut addresses = Vec::new();
+        for wanted in wanted {
+            match wanted {
+                Wanted::Exact(address)
+                    if own.is_none() && owned.iter().all(|cidr| cidr.ip() != address.ip()) =>
+                {
+                    return Err(NetError::NotAttached.into());
+                }
+                Wanted::Exact(address) => addresses.push(address),
+                Wanted::Any(subnet) => {
+                    let range = subnet
+                        .unwrap_or(self.settings().default_subnet.ok_or(Error::NoAllocation)?)
+                        .range();
+                    addresses.extend(
+                        owned
+                            .iter()
+                            .filter(|cidr| range.contains(cidr.addr))
+                            .map(|cidr| IpNetwork::from(*cidr)),
+                    );
+                }
+            }
+        }
+        let notes = slot.detach(Some(addresses.clone())).await?;
+        Ok(Changed { addresses, notes })
+    }
+}

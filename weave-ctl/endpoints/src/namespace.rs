@@ -1,0 +1,82 @@
+//! Saved reference to a network namespace.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use weave_net::container::Container;
+use weave_net::{NetError, Netns, namespaces};
+
+use crate::Error;
+
+/// Root directory of the host, for a daemon that runs in a container.
+pub(crate) const HOST_ROOT: &str = "/proc/1/root";
+
+/// Network namespace of a container. Paths, process IDs and inode numbers are all used again, so none of them alone
+/// shows that a namespace is the one that was attached.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Namespace {
+    /// File that names the namespace.
+    pub path: String,
+    inode: u64,
+    cookie: u64,
+    /// ID of the boot during which the namespace was made.
+    boot: String,
+}
+
+impl Namespace {
+    /// Describes the namespace that was opened at `path`.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered.
+    pub async fn of(ns: &Netns, path: &str) -> Result<Self, NetError> {
+        Ok(Self {
+            path: path.to_owned(),
+            inode: ns.id().ino,
+            cookie: ns.cookie().await?,
+            boot: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+        })
+    }
+
+    /// Returns whether both are the same namespace, under whatever path.
+    #[must_use]
+    pub fn is(&self, other: &Self) -> bool {
+        (self.inode, self.cookie, &self.boot) == (other.inode, other.cookie, &other.boot)
+    }
+
+    /// Opens the namespace; `None` if its path leads to another one, or to none.
+    pub async fn open(&self) -> Option<Netns> {
+        let ns = self.at_path()?;
+        Self::of(&ns, &self.path).await.ok()?.is(self).then_some(ns)
+    }
+
+    /// Returns whether the path still leads to a namespace with the same inode number.
+    pub(crate) fn may_exist(&self) -> bool {
+        self.at_path().is_some()
+    }
+
+    /// Takes the path of the container that has this namespace. Returns whether there is one.
+    pub(crate) fn find_among(&mut self, all: &[Container]) -> bool {
+        let found = all.iter().find(|found| found.ns.id().ino == self.inode);
+        found.inspect(|found| self.path.clone_from(&found.path)).is_some()
+    }
+
+    fn at_path(&self) -> Option<Netns> {
+        let is_same = |ns: &Netns| ns.id().ino == self.inode;
+        let own = Netns::open(Path::new(&self.path)).ok().filter(is_same);
+        own.or_else(|| {
+            Netns::open_below(Path::new(HOST_ROOT), &self.path)
+                .ok()
+                .filter(is_same)
+        })
+    }
+
+    /// Opens the namespace, and corrects a path that is valid only in the mount or PID namespace of a command.
+    pub(crate) async fn locate(&mut self) -> Result<Netns, Error> {
+        if !self.may_exist() {
+            self.find_among(&namespaces::all().await);
+        }
+        self.open()
+            .await
+            .ok_or_else(|| Error::NoNamespace(self.path.clone()))
+    }
+}

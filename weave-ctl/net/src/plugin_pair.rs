@@ -1,0 +1,117 @@
+//! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces; Docker moves one end
+//! into the container, renames it to `ethwe0`, `ethwe1`, … and sets its address.
+
+use rtnetlink::LinkUnspec;
+use weave_types::address::IpNetwork;
+use weave_types::ipv6_range::Ipv6Range;
+
+use super::identity::Identity;
+use super::link::Link;
+use super::{Mac, NetError, Netlink, Netns, arp, bridge, ipv6, pair};
+
+/// Name prefix of the host ends.
+pub const HOST_END: &str = "vethwl";
+/// Name prefix of the container ends before Docker renames them.
+const GUEST_END: &str = "vethwg";
+/// Name prefix of the interfaces in containers; Docker appends a number.
+pub const GUEST_PREFIX: &str = "ethwe";
+/// Number of characters of Docker's endpoint ID in interface names.
+const ID_LENGTH: usize = 9;
+
+/// Returns the name of the host end for the ID of a Docker endpoint.
+#[must_use]
+pub fn port(endpoint: &str) -> String {
+    format!("{HOST_END}{endpoint:.ID_LENGTH$}")
+}
+
+/// Returns the name that the container end has until Docker renames it.
+#[must_use]
+pub fn guest_end(port: &str) -> String {
+    port.replacen(HOST_END, GUEST_END, 1)
+}
+
+/// Creates a pair and adds the host end `port` to the bridge. `addrs`: addresses that Docker will set; the container may
+/// use only these and the IPv6 addresses that they imply.
+///
+/// # Errors
+/// If the bridge is missing, the names are in use, or the kernel refuses. The pair is then removed again.
+pub async fn create(
+    nl: &Netlink,
+    bridge: &str,
+    port: &str,
+    mac: Mac,
+    addrs: &[IpNetwork],
+) -> Result<(), NetError> {
+    let (bridge, guest_end) = (bridge::find(nl, bridge).await?, guest_end(port));
+    let guest = LinkUnspec::new_with_name(&guest_end).mtu(bridge.mtu);
+    pair::create(nl, &bridge, (port, &guest_end), guest, Some(mac)).await?;
+    let (host, addrs) = (
+        nl.link(port).await?,
+        ipv6::complete(ipv6::range_of(&bridge), addrs),
+    );
+    let prepare = async {
+        nl.ns()
+            .sysctl(vec![(format!("net/ipv6/conf/{port}/accept_ra"), "0")])
+            .await?;
+        pair::limit_packet_size(nl, &nl.link(&guest_end).await?).await?;
+        Identity::new(mac, addrs.iter().map(IpNetwork::ip))
+            .write(nl, host.index)
+            .await?;
+        nl.set_up(&host).await
+    };
+    let prepared = prepare.await;
+    if prepared.is_err() {
+        // The first error is reported; an error of the cleanup is ignored.
+        let _ = nl.delete(&host).await;
+    }
+    prepared
+}
+
+/// Adds the IPv6 addresses that the container end of `port` lacks after Docker has set it up, announces all addresses,
+/// and sets short timeouts for neighbours (control.md 4.5, step 5). `range` determines the IPv6 addresses.
+///
+/// # Errors
+/// If the container has ended, or the kernel refuses.
+pub async fn set_up(ns: &Netns, port: &Link, range: Option<Ipv6Range>) -> Result<(), NetError> {
+    let guest = Netlink::open(ns).await?;
+    let link = guest.link_by_index(port.peer.unwrap_or_default()).await?;
+    let link = link
+        .filter(|link| link.peer == Some(port.index))
+        .ok_or(NetError::NotAttached)?;
+    bridge::apply_sysctls(&guest, &link.name).await?;
+    let addresses = ipv6::add_implied(&guest, &link, range).await?;
+    arp::announce(ns, &link, addresses.iter().map(IpNetwork::ip).collect()).await
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::testing::{ip, new_host};
+
+    const MAC: Mac = [2, 0, 0, 0, 0, 7];
+
+    #[tokio::test]
+    async fn a_pair_is_created_once() {
+        let Some(nl) = new_host().await else { return };
+        let port = port("0123456789abcdef");
+        let error = create(&nl, "weave", &port, MAC, &[]).await.unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "bridge \"weave\" not present; did you launch weave?"
+        );
+
+        ip(nl.ns(), "link add weave mtu 1376 type bridge").await;
+        ip(nl.ns(), "link set weave mtu 1376 up").await;
+        let bridge = nl.link("weave").await.unwrap();
+        create(&nl, "weave", &port, MAC, &[]).await.unwrap();
+        assert!(create(&nl, "weave", &port, MAC, &[]).await.is_err(), "twice");
+        let host = nl.link("vethwl012345678").await.unwrap();
+        let guest = nl.link("vethwg012345678").await.unwrap();
+        assert_eq!(
+            (host.master, host.mtu, host.up),
+            (Some(bridge.index), bridge::MAX_MTU, true)
+        );
+        assert_eq!((guest.mac, guest.mtu, guest.up), (Some(MAC), 1376, false));
+    }
+}
