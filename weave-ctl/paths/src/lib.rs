@@ -2,8 +2,21 @@
 //! keys, and the forwarding tables that follow from them. No I/O.
 
 pub mod esp;
+mod events;
+pub mod feature;
 pub mod forwarding;
 pub mod heartbeat;
 pub mod heartbeat_timing;
+pub mod mtu;
+mod neighbour;
+mod paths;
 pub mod sleeve;
 pub mod switch;
+mod tables;
+
+pub use events::{
+    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, SendError, SleeveCommand, TunnelEvent,
+    UnderlayRoute,
+};
+pub use neighbour::PathStatus;
+pub use paths::{Config, NewConnection, Paths};

@@ -110,7 +110,7 @@ fn parse(text: &str) -> Option<PeerName> {
 }
 
 /// Number of a peer inside a VXLAN VNI: 12 bits, zero is valid (wire.md 1.4).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ShortId(u16);
 
 impl ShortId {

@@ -1,0 +1,150 @@
+//! Address allocation: the allocator, and the requests that wait for it.
+
+use std::collections::BTreeMap;
+
+use weave_ipam::allocator::{Allocator, Changes, Persisted};
+use weave_ipam::operations::{self as ipam, ClaimOptions, IpamError};
+use weave_mesh::channel::ChannelContext;
+use weave_types::address::{Cidr, Range};
+
+use crate::request::Answer;
+use crate::{ContainerLife, Reply, RequestError, RequestId, is_docker_id};
+
+/// Request ID for claims without a client.
+const NO_CLIENT: RequestId = 0;
+
+/// Advice for a host that has lost its data, until it has received an address ring.
+pub const DATA_LOST: &str = "The data of this host are lost. It waits for the address ring of its cluster instead of \
+                             creating a new one: connect it to a peer with 'weave connect'. If this is the only host, \
+                             run 'weave reset' and launch again";
+
+/// Allocator of this host.
+pub(crate) struct Addresses {
+    allocator: Allocator,
+    /// Requests that wait for the allocator, each with whether its address is told before it is saved.
+    waiting: BTreeMap<RequestId, bool>,
+    /// Parts of the range that this host owned when it was last asked.
+    own_ranges: Vec<Cidr>,
+}
+
+impl Addresses {
+    pub(crate) fn new(allocator: Allocator) -> Self {
+        Self {
+            allocator,
+            waiting: BTreeMap::new(),
+            own_ranges: Vec::new(),
+        }
+    }
+
+    pub(crate) fn allocator(&self) -> &Allocator {
+        &self.allocator
+    }
+
+    pub(crate) fn allocator_mut(&mut self) -> &mut Allocator {
+        &mut self.allocator
+    }
+
+    /// Returns the allocator for a request whose answer [`Self::take_answers`] returns.
+    pub(crate) fn ask(&mut self, request: RequestId, early: bool) -> &mut Allocator {
+        self.waiting.insert(request, early);
+        &mut self.allocator
+    }
+
+    pub(crate) fn cancel(&mut self, request: RequestId) {
+        if self.waiting.remove(&request).is_some() {
+            self.allocator.cancel(request);
+        }
+    }
+
+    /// Claims the addresses of containers that were already attached, unless they are recorded.
+    pub(crate) fn claim_attached(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        containers: &[(String, Vec<Cidr>)],
+    ) {
+        let has_address = |id: &str, addr| {
+            let mut all = containers.iter().filter(|(other, _)| other == id);
+            all.any(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr))
+        };
+        for (id, cidr) in containers
+            .iter()
+            .flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (id, *cidr)))
+        {
+            // An address that is recorded for another owner normally belongs to the same container under another ID,
+            // given by Weave Net 2 or an API client. It is a real conflict only if both are attached with this address.
+            let owner = self.allocator.owner_of(cidr.addr);
+            if let Some(owner) = owner.filter(|owner| owner.id != *id && !has_address(&owner.id, cidr.addr)) {
+                tracing::debug!("{cidr} of {id} is already recorded for owner {}", owner.id);
+                continue;
+            }
+            let options = ClaimOptions {
+                // Otherwise recovered addresses would never be released (control.md 1.12).
+                is_container: is_docker_id(id),
+                no_error_on_unknown: true,
+            };
+            self.allocator.claim(out, NO_CLIENT, id, cidr, options);
+        }
+    }
+
+    pub(crate) fn on_container(&mut self, out: &mut dyn ChannelContext, life: &ContainerLife) {
+        match life {
+            ContainerLife::Started(id) => self.allocator.container_started(id),
+            ContainerLife::Died(id) => self.allocator.container_died(out, id),
+            ContainerLife::Destroyed(id) => self.allocator.container_destroyed(id),
+            ContainerLife::Running { ids, first: true } => self.allocator.retain_containers(ids),
+            ContainerLife::Running { ids, first: false } => self.allocator.containers_died_except(out, ids),
+        }
+    }
+
+    /// Returns the new answers of the allocator, each with whether it may be sent before its changes are saved.
+    pub(crate) fn take_answers(&mut self) -> Vec<(Answer, bool)> {
+        let mut answers = Vec::new();
+        for (request, reply) in self.allocator.take_replies() {
+            let is_early = match (self.waiting.remove(&request), &reply) {
+                (Some(early), reply) => early && matches!(reply, ipam::Reply::Allocated(_)),
+                // Both errors are expected. `InUse`: the Docker plugin has allocated the address for this container.
+                // `NotSaved`: the claim is repeated when the disk works again.
+                (None, ipam::Reply::Failed(IpamError::InUse(_) | IpamError::NotSaved)) => continue,
+                (None, ipam::Reply::Failed(error)) if request == NO_CLIENT => {
+                    tracing::warn!("cannot claim the address of an attached container: {error}");
+                    continue;
+                }
+                (None, _) => continue,
+            };
+            let result = match reply {
+                ipam::Reply::Allocated(cidr) => Ok(cidr.into()),
+                ipam::Reply::Done => Ok(Reply::Done(())),
+                ipam::Reply::Removed(count) => Ok(Reply::Removed(Some(count))),
+                ipam::Reply::Adopted(adopted) => Ok(adopted.into()),
+                ipam::Reply::Cancelled => Err(RequestError::Cancelled),
+                ipam::Reply::Failed(error) => Err(error.into()),
+            };
+            answers.push(((request, result), is_early));
+        }
+        answers
+    }
+
+    /// Returns the changes to save.
+    pub(crate) fn take_changes(&mut self) -> Option<Changes> {
+        self.allocator.take_changes()
+    }
+
+    /// Returns the parts of the range that this host owns, if they have changed since the last call.
+    pub(crate) fn take_own_ranges(&mut self) -> Option<Vec<Cidr>> {
+        let ranges: Vec<Cidr> = self
+            .allocator
+            .our_ranges()
+            .into_iter()
+            .flat_map(Range::cidrs)
+            .collect();
+        (std::mem::replace(&mut self.own_ranges, ranges) != self.own_ranges).then(|| self.own_ranges.clone())
+    }
+
+    /// Returns to the state on the disk, as after a crash. This is safe because nobody has seen the newer state. Returns
+    /// the requests that were waiting.
+    pub(crate) fn roll_back(&mut self, on_disk: Option<Persisted>) -> Vec<RequestId> {
+        self.allocator.take_replies();
+        self.allocator.undo(on_disk);
+        std::mem::take(&mut self.waiting).into_keys().collect()
+    }
+}

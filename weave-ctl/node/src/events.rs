@@ -1,0 +1,143 @@
+//! Inputs and outputs of a [`Node`](crate::Node).
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+
+use weave_mesh::ConnId;
+use weave_mesh::core::{self as mesh, CompletedHandshake};
+use weave_mesh::crypto::SessionKey;
+use weave_mesh::handshake::Features;
+use weave_mesh::passwords::{Passwords, Proofs};
+use weave_paths::{PathCommand, PathInput};
+use weave_types::Now;
+use weave_types::address::Cidr;
+
+use crate::names::ZoneUpdate;
+use crate::policy::{PolicyInput, PolicyOutput};
+use crate::{Reply, Request, RequestError, RequestId, Save, SaveFailure};
+
+/// Current time on both clocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Time {
+    /// Monotonic time, from any origin.
+    pub now: Now,
+    /// Wall clock, in Unix milliseconds. It may jump.
+    pub unix_ms: u64,
+}
+
+impl Time {
+    /// Returns the wall clock in Unix seconds.
+    pub(crate) fn unix_s(self) -> i64 {
+        (self.unix_ms / 1000).cast_signed()
+    }
+}
+
+/// Event that a node handles.
+pub enum Input {
+    /// A TCP connection has completed its handshake.
+    Connected(Box<Handshake>),
+    /// Event for the mesh: a received message, the end of a connection, a failed dial, the result of a lookup.
+    Mesh(mesh::Input),
+    /// One message of [`ConnectionCommand::Send`] has been written.
+    Sent(ConnId),
+    Path(PathInput),
+    Policy(PolicyInput),
+    /// All addresses of this host.
+    HostAddresses(BTreeSet<IpAddr>),
+    /// Answer to [`Output::FindAttached`]: owners of attached interfaces, with their addresses.
+    Attached(Vec<(String, Vec<Cidr>)>),
+    /// IPv6 addresses that the containers of this host have.
+    ContainerIpv6(BTreeSet<Ipv6Addr>),
+    Container(ContainerLife),
+    /// Reason why nothing can be saved; `None` when the disk works again. It precedes the result of the save that has
+    /// noticed the change.
+    Disk(Option<String>),
+    /// Result of the oldest unanswered [`Output::Save`].
+    Saved(Result<(), SaveFailure>),
+    /// Request of a client, which [`Output::Answer`] answers unless it is cancelled. IDs are unique and not zero.
+    Request(RequestId, Request),
+    /// The client of a request has gone.
+    Cancel(RequestId),
+    /// The daemon ends. The node saves everything, and then handles only [`Input::Saved`]. With `will_restart`, open
+    /// requests get no answer, so that their clients repeat them.
+    Stop {
+        will_restart: bool,
+    },
+}
+
+/// TCP connection whose handshake has succeeded.
+pub struct Handshake {
+    pub mesh: CompletedHandshake,
+    /// Address of this host in the connection.
+    pub local: IpAddr,
+    /// Session key; `None` without a password.
+    pub session: Option<SessionKey>,
+    /// Password proofs; `None` without a password.
+    pub proofs: Option<Proofs>,
+    /// Whether the remote address is in one of this host's trusted subnets.
+    pub is_trusted: bool,
+}
+
+/// News from the container runtime, with container IDs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ContainerLife {
+    Started(String),
+    Died(String),
+    Destroyed(String),
+    /// Complete list of running containers. `first`: it is the first since the daemon has started.
+    Running {
+        ids: Vec<String>,
+        first: bool,
+    },
+}
+
+/// Action that a node asks for.
+pub enum Output {
+    Connection(ConnectionCommand),
+    Path(PathCommand),
+    Policy(PolicyOutput),
+    /// Changes what the DNS server answers.
+    Zone(ZoneUpdate),
+    /// Writes to the disk. Saves are carried out in order, and each is answered by [`Input::Saved`].
+    Save(Save),
+    Answer(RequestId, Result<Reply, RequestError>),
+    /// Looks for attached containers, whose addresses may be missing from the saved state.
+    FindAttached,
+    /// The parts of the address range that this host owns have changed.
+    OwnRanges(Vec<Cidr>),
+    /// This host has taken another peer name. The node has to be stopped, and a new one created from the saved state.
+    Renamed,
+}
+
+/// Command about TCP control connections.
+pub enum ConnectionCommand {
+    /// Dials a target. `names` are the configured peers at this address, as the user wrote them.
+    Dial {
+        target: SocketAddr,
+        names: Vec<String>,
+    },
+    /// Looks up the host name of a configured peer.
+    Resolve(String),
+    /// Starts to read from and write to a connection that the mesh has accepted.
+    Start(ConnId),
+    /// Sends an encoded message, which [`Input::Sent`] confirms. The node limits the number of unconfirmed ones.
+    Send(ConnId, Vec<u8>),
+    /// Sends a last message on a connection that has not been started.
+    SendAndClose(ConnId, Vec<u8>),
+    /// An overlay of the connection works, which raises the memory limit for the messages of its peer.
+    Proven(ConnId),
+    Close(ConnId),
+    /// Replaces what future handshakes announce and accept.
+    Greeting(Box<Greeting>),
+    /// Addresses of peers, for which handshake slots are reserved.
+    KnownPeers(Vec<IpAddr>),
+}
+
+/// This host's part of a handshake.
+#[derive(Debug, Clone)]
+pub struct Greeting {
+    /// Features to announce. `conn_id` and `trusted` have to be set for each connection.
+    pub features: Features,
+    /// Accepted passwords; `None` without encryption.
+    pub passwords: Option<Passwords>,
+}

@@ -1,0 +1,125 @@
+//! TCP connections, as far as the mesh does not know them: their addresses and keys, and their flow control.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_mesh::ConnId;
+use weave_mesh::crypto::SessionKey;
+use weave_types::Now;
+
+use crate::send_quota::SendQuota;
+
+/// Number of messages being written to a connection at which further gossip stays in the mesh, which merges it.
+const WINDOW: usize = 3;
+/// Maximum number of messages to a proven peer that wait for the disk while others overtake them.
+const MAX_HELD: usize = 64;
+
+/// One connection.
+struct Link {
+    local: IpAddr,
+    remote: SocketAddr,
+    /// Key of the overlays, until they are started; `None` if they are not encrypted.
+    key: Option<SessionKey>,
+    /// Whether frames have flowed over an overlay of the connection.
+    is_proven: bool,
+    /// Number of messages that are being written.
+    unsent: usize,
+    /// Number of messages that wait for the disk.
+    held: usize,
+}
+
+/// All connections whose handshake has succeeded.
+#[derive(Default)]
+pub(crate) struct Links {
+    by_conn: BTreeMap<ConnId, Link>,
+    /// Connections that may have something to send and room for it.
+    writable: BTreeSet<ConnId>,
+    quota: SendQuota,
+}
+
+impl Links {
+    pub(crate) fn add(&mut self, conn: ConnId, local: IpAddr, remote: SocketAddr, key: Option<SessionKey>) {
+        self.by_conn.insert(
+            conn,
+            Link {
+                local,
+                remote,
+                key,
+                is_proven: false,
+                unsent: 0,
+                held: 0,
+            },
+        );
+    }
+
+    /// Returns local address, remote address and key, for the overlays of a connection.
+    pub(crate) fn start(&mut self, conn: ConnId) -> Option<(IpAddr, SocketAddr, Option<SessionKey>)> {
+        let link = self.by_conn.get_mut(&conn)?;
+        Some((link.local, link.remote, link.key.take()))
+    }
+
+    /// Forgets a connection. Returns whether it was known.
+    pub(crate) fn remove(&mut self, conn: ConnId) -> bool {
+        self.quota.remove(conn);
+        self.by_conn.remove(&conn).is_some()
+    }
+
+    pub(crate) fn mark_proven(&mut self, conn: ConnId) {
+        self.by_conn.entry(conn).and_modify(|link| link.is_proven = true);
+    }
+
+    /// Notes that the mesh has something to send.
+    pub(crate) fn mark_ready(&mut self, conn: ConnId) {
+        self.writable.insert(conn);
+    }
+
+    /// Returns the connections to ask the mesh about.
+    pub(crate) fn take_writable(&mut self) -> BTreeSet<ConnId> {
+        self.writable.append(&mut self.quota.take_waiting());
+        std::mem::take(&mut self.writable)
+    }
+
+    /// Returns whether another message may be taken from the mesh. If not, the connection becomes writable again later.
+    pub(crate) fn has_room(&mut self, conn: ConnId) -> bool {
+        self.by_conn.get(&conn).is_some_and(|link| match link.is_proven {
+            true => link.unsent < WINDOW && link.held < MAX_HELD,
+            false => link.unsent + link.held < WINDOW && self.quota.has_room(conn),
+        })
+    }
+
+    /// Counts a message that has been taken from the mesh, and may have to wait for the disk.
+    pub(crate) fn hold(&mut self, now: Now, conn: ConnId, size: usize) {
+        if let Some(link) = self.by_conn.get_mut(&conn) {
+            link.held += 1;
+            if !link.is_proven {
+                self.quota.add(now, conn, size);
+            }
+        }
+    }
+
+    /// Counts a held message as being written. Returns `false` if the connection has ended.
+    pub(crate) fn release(&mut self, conn: ConnId) -> bool {
+        let link = self.by_conn.get_mut(&conn);
+        link.map(|link| (link.held, link.unsent) = (link.held.saturating_sub(1), link.unsent + 1))
+            .is_some()
+    }
+
+    /// Counts a released message as written or discarded.
+    pub(crate) fn sent(&mut self, now: Now, conn: ConnId) {
+        self.by_conn
+            .entry(conn)
+            .and_modify(|link| link.unsent = link.unsent.saturating_sub(1));
+        self.quota.sent(now, conn);
+        self.writable.insert(conn);
+    }
+
+    /// Returns the connections that keep others from sending, because their peers do not read.
+    pub(crate) fn stuck(&self, now: Now) -> Vec<ConnId> {
+        self.quota.stuck(now)
+    }
+
+    /// Returns the local address of each connection.
+    pub(crate) fn local_addresses(&self) -> impl Iterator<Item = (ConnId, IpAddr)> {
+        self.by_conn.iter().map(|(conn, link)| (*conn, link.local))
+    }
+}

@@ -1,0 +1,737 @@
+//! Composition of the parts: where each input goes, and the order in which changes leave the node.
+
+mod commit;
+mod requests;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use weave_ipam::allocator::{self, Allocator, Changes};
+use weave_ipam::mode::InitMode;
+use weave_mesh::channel::FEATURE_IMPLEMENTATION;
+use weave_mesh::core::{self as mesh, Mesh};
+use weave_mesh::handshake::Features;
+use weave_mesh::message::Message;
+use weave_mesh::name_claim::{Claim, Stake};
+use weave_mesh::passwords::Passwords;
+use weave_mesh::{ConnId, reconcile};
+use weave_paths::heartbeat_timing::next_multiple;
+use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
+use weave_types::Now;
+use weave_types::address::Cidr;
+use weave_types::ipv6_range::Ipv6Range;
+use weave_types::socket_address::is_link_local;
+
+use crate::addresses::Addresses;
+use crate::links::Links;
+use crate::names::{self, NameTable};
+use crate::parts::{Gossip, Parts};
+use crate::passwords::{Keyring, REVOKED};
+use crate::policy::{self, Policy, PolicyInput};
+use crate::saving::{Held, Saving, TargetChange, Then};
+use crate::{
+    ConnectionCommand, Greeting, Handshake, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity,
+    Request, RequestId, Save, Saved, Targets, Time,
+};
+
+/// Interval of the periodic tasks (control.md 1.10).
+const TICK: Duration = Duration::from_secs(5);
+/// Maximum time for which requests wait for the first connection attempts. They wait because a peer with the same name
+/// may force this host to restart under another name.
+const MAX_CONNECT_TIME: Duration = Duration::from_secs(2);
+
+/// Minimum interval between writes of the addresses of peers: many appear when a cluster starts.
+const SAVE_PEERS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Settings of a node.
+#[derive(Debug, Clone)]
+pub struct Config {
+    pub nickname: String,
+    /// Whether the user has chosen the peer name, which is then kept in a conflict.
+    pub is_name_given: bool,
+    /// Whether peers that other peers report are dialled.
+    pub discovery: bool,
+    /// Maximum number of connections; 0 for no limit.
+    pub conn_limit: usize,
+    /// Peers to dial at the start.
+    pub targets: Targets,
+    /// Accepted passwords; `None` without encryption.
+    pub passwords: Option<Passwords>,
+    /// Address allocation; `None` if disabled.
+    pub addresses: Option<AddressConfig>,
+    /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
+    pub ipv6: Option<Ipv6Range>,
+    /// Domain of WeaveDNS with its final dot; `None` if disabled.
+    pub domain: Option<String>,
+    pub policy: policy::Config,
+    pub paths: weave_paths::Config,
+    /// Seed of all random numbers. None of them is a secret.
+    pub seed: u64,
+}
+
+/// Settings of address allocation.
+#[derive(Debug, Clone)]
+pub struct AddressConfig {
+    /// Address range of the whole network.
+    pub range: Cidr,
+    /// Subnet for containers that request no other.
+    pub default_subnet: Cidr,
+    /// Method by which the first address ring is created.
+    pub init: InitMode,
+    /// Time after which a majority of peers reclaims the addresses of an unreachable peer; `None` for never.
+    pub reclaim_after: Option<Duration>,
+}
+
+/// Stage in the life of a node.
+enum Stage {
+    /// With incomplete state the node might allocate addresses that are in use, so it delays requests.
+    Starting {
+        /// End of the wait for the first connection attempts.
+        connect_until: Now,
+        knows_attached: bool,
+        delayed: Vec<(RequestId, Request)>,
+    },
+    Running,
+    /// Another name has been saved.
+    Renamed,
+    Stopped,
+}
+
+/// Control plane of one host.
+pub struct Node {
+    config: Config,
+    identity: PeerIdentity,
+    /// Claim to the name as announced last; `None` before the first [`Greeting`].
+    claim: Option<Claim>,
+    rng: SmallRng,
+    stage: Stage,
+    gossip: Gossip,
+    paths: Paths,
+    links: Links,
+    keyring: Keyring,
+    saving: Saving,
+    /// Output that waits for changes of the allocator which are not being saved yet.
+    held: Held,
+    /// Whether [`Save::Membership`] is in progress or has succeeded.
+    is_member_saved: bool,
+    next_tick: Now,
+    /// Earliest time at which the addresses of peers are saved again.
+    save_peers_at: Now,
+    out: Vec<Output>,
+}
+
+impl Node {
+    /// Creates a node from its settings and the saved state.
+    ///
+    /// # Errors
+    /// Fails if a saved value has the wrong form.
+    pub fn new(time: Time, mut config: Config, mut saved: Saved) -> Result<Self, InvalidValue> {
+        let mut rng = SmallRng::seed_from_u64(config.seed);
+        let identity = PeerIdentity::for_name(
+            Some(saved.identity.clone()),
+            config.paths.name,
+            time.unix_ms / 1000,
+            &mut rng,
+        );
+        let (name, uid) = (identity.name, rng.random_range(1..=u64::MAX));
+        let settings = mesh::Config {
+            name,
+            nickname: config.nickname.clone(),
+            uid,
+            short_id: identity.short_id().unwrap_or_default(),
+            port: config.paths.port,
+            conn_limit: config.conn_limit,
+            discovery: config.discovery,
+            seed: rng.random(),
+        };
+        let mut mesh = Mesh::new(settings, time.now);
+        mesh.restore_known_peers(saved.prefixed(KNOWN_PEERS_KEY)?.remove("").unwrap_or_default());
+        let mut saving = Saving::default();
+        if let Some(earlier) = saved
+            .addresses
+            .take_if(|earlier| identity.renamed.is_some() && earlier.peer != name)
+        {
+            let renamed = saved.addresses.insert(earlier.renamed(name));
+            saving.start(
+                Save::LearntAddresses(Changes::all(renamed.clone())),
+                Then::Nothing,
+            );
+        }
+        let addresses = config.addresses.as_ref().map(|addresses| {
+            let settings = allocator::Config {
+                name,
+                nickname: config.nickname.clone(),
+                uid,
+                allocation_range: addresses.range,
+                default_subnet: addresses.default_subnet,
+                // A host that has belonged to an address ring must not vote for a new one, whose addresses would collide
+                // with those in use. As an observer it waits for the ring of its peers.
+                mode: match &addresses.init {
+                    InitMode::Consensus(_) if identity.had_ring => InitMode::Observer,
+                    init => init.clone(),
+                },
+                seed: rng.random(),
+            };
+            let mut allocator = Allocator::new(settings, saved.addresses.take());
+            allocator.set_reclaim_after(addresses.reclaim_after);
+            Addresses::new(allocator)
+        });
+        let parts = Parts {
+            addresses,
+            takeovers: Default::default(),
+            names: config
+                .domain
+                .as_ref()
+                .map(|domain| NameTable::new(name, domain, config.ipv6)),
+            policy: Policy::restore(time, name, config.policy, &saved)?,
+        };
+        let mut gossip = Gossip::new(mesh, parts);
+        let names = saved.prefixed(names::PREFIX)?;
+        gossip.names(time, |table, out| table.restore(out, names));
+        let targets = TargetChange::Connect(std::mem::take(&mut config.targets));
+        let mut node = Self {
+            stage: Stage::Starting {
+                connect_until: time.now + MAX_CONNECT_TIME,
+                knows_attached: config.addresses.is_none(),
+                delayed: Vec::new(),
+            },
+            out: Vec::from_iter(config.addresses.is_some().then_some(Output::FindAttached)),
+            paths: Paths::new(time.now, config.paths.clone()),
+            keyring: Keyring::new(config.passwords.take()),
+            config,
+            identity,
+            claim: None,
+            rng,
+            gossip,
+            links: Links::default(),
+            saving,
+            held: Held::default(),
+            is_member_saved: false,
+            next_tick: time.now + TICK,
+            save_peers_at: time.now,
+        };
+        node.update_claim();
+        node.announce_own_ranges();
+        node.retarget(time, targets);
+        Ok(node)
+    }
+
+    /// Returns the mesh, for inspection.
+    #[must_use]
+    pub fn mesh(&self) -> &Mesh {
+        &self.gossip.mesh
+    }
+
+    /// Returns the allocator, for inspection; `None` if address allocation is disabled.
+    #[must_use]
+    pub fn allocator(&self) -> Option<&Allocator> {
+        self.gossip.allocator()
+    }
+
+    /// Returns whether the node has been stopped, and has saved everything.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        matches!(self.stage, Stage::Stopped) && self.saving.is_idle()
+    }
+
+    /// Returns the outputs since the last call.
+    pub fn take_outputs(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.out)
+    }
+
+    /// Returns the time at which [`Self::flush`] has to be called even without an input. It may have passed.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Now> {
+        let start = match self.stage {
+            Stage::Stopped => return None,
+            Stage::Starting {
+                connect_until,
+                knows_attached,
+                ..
+            } => knows_attached.then_some(connect_until),
+            Stage::Running | Stage::Renamed => None,
+        };
+        let deadlines = [
+            Some(self.next_tick),
+            start,
+            self.gossip.mesh.next_deadline(),
+            self.gossip.allocator().and_then(Allocator::next_deadline),
+            Some(self.gossip.parts.policy.next_deadline()),
+            self.paths.next_deadline(),
+            self.saving.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Handles an input. [`Self::flush`] must follow, after any number of further inputs.
+    pub fn handle(&mut self, time: Time, input: Input) {
+        match input {
+            Input::Saved(result) => self.on_saved(time, result),
+            _ if matches!(self.stage, Stage::Stopped) => {}
+            Input::Connected(handshake) => self.on_connected(time, *handshake),
+            Input::Mesh(input) => {
+                match &input {
+                    mesh::Input::Received {
+                        conn,
+                        message: Message::Password(proof),
+                    } => self.keyring.receive(*conn, *proof),
+                    mesh::Input::Closed { conn, .. } => self.disconnect(*conn),
+                    _ => {}
+                }
+                self.gossip.handle(time, input);
+            }
+            Input::Sent(conn) => self.links.sent(time.now, conn),
+            Input::Path(input) => self.paths.handle(time.now, &self.gossip.mesh, input),
+            Input::Policy(input) => {
+                let (policy, context) = self.gossip.policy(time);
+                let is_port = matches!(input, PolicyInput::Ports(_));
+                policy.handle(&context, input);
+                if is_port {
+                    self.update_claim();
+                }
+            }
+            Input::HostAddresses(addresses) => self.on_host_addresses(time, addresses),
+            Input::Attached(found) => {
+                self.gossip
+                    .addresses(time, |addresses, out| addresses.claim_attached(out, &found));
+                if let Stage::Starting { knows_attached, .. } = &mut self.stage {
+                    *knows_attached = true;
+                }
+            }
+            Input::ContainerIpv6(present) => drop(
+                self.gossip
+                    .names(time, |names, out| names.set_container_ipv6(out, &present)),
+            ),
+            Input::Container(life) => {
+                self.gossip
+                    .names(time, |names, out| names.on_container(out, &life));
+                self.update_attached_addresses();
+                self.gossip
+                    .addresses(time, |addresses, out| addresses.on_container(out, &life));
+            }
+            Input::Disk(failure) => self.on_disk(time, failure),
+            Input::Request(id, request) => self.on_request(time, id, request),
+            Input::Cancel(id) => self.cancel(id),
+            Input::Stop { will_restart } => return self.stop(time, will_restart),
+        }
+        self.settle(time);
+    }
+
+    /// Handles expired timers, and does the work that follows from all inputs since the last call: forwarding tables
+    /// first, then the DNS zone and network policy, then saves, and what may leave before them.
+    pub fn flush(&mut self, time: Time) {
+        if !matches!(self.stage, Stage::Stopped) {
+            self.finish_start(time);
+            self.run_timers(time);
+            self.gossip.relay_takeovers(time);
+            self.settle(time);
+            self.paths.flush(time.now, &mut self.gossip.mesh);
+            if let Some(names) = &mut self.gossip.parts.names {
+                self.out.extend(names.take_zone_update().map(Output::Zone));
+                self.saving.update(names.take_unsaved());
+            }
+            let is_started = matches!(self.stage, Stage::Running);
+            let (policy, context) = self.gossip.policy(time);
+            self.saving
+                .update(policy.flush(&context, is_started, &mut self.out));
+            self.gossip.send_policy(time);
+            self.settle(time);
+        }
+        self.commit(time);
+        let saves = self.saving.take_saves(time.now, self.gossip.mesh.targets());
+        self.out.extend(saves.into_iter().map(Output::Save));
+    }
+
+    fn connection(&mut self, command: ConnectionCommand) {
+        self.out.push(Output::Connection(command));
+    }
+
+    /// Runs the delayed requests if the start is complete.
+    fn finish_start(&mut self, time: Time) {
+        if let Stage::Starting {
+            connect_until,
+            knows_attached: true,
+            delayed,
+        } = &mut self.stage
+            && (*connect_until <= time.now || !self.gossip.mesh.membership(time.now).connecting)
+        {
+            let delayed = std::mem::take(delayed);
+            self.stage = Stage::Running;
+            delayed
+                .into_iter()
+                .for_each(|(id, request)| self.on_request(time, id, request));
+        }
+    }
+
+    fn run_timers(&mut self, time: Time) {
+        let is_due = |deadline: Option<Now>| deadline.is_some_and(|at| at <= time.now);
+        if is_due(self.gossip.mesh.next_deadline()) {
+            self.gossip.handle(time, mesh::Input::Tick);
+        }
+        self.paths.tick(time.now, &self.gossip.mesh);
+        if is_due(Some(self.save_peers_at)) {
+            self.save_known_peers(time);
+        }
+        if is_due(self.gossip.allocator().and_then(Allocator::next_deadline)) {
+            self.gossip
+                .addresses(time, |addresses, out| addresses.allocator_mut().on_deadline(out));
+        }
+        if !is_due(Some(self.next_tick)) {
+            return;
+        }
+        // Aligned with the heartbeats, which wake the daemon anyway.
+        self.next_tick = next_multiple(time.now, TICK);
+        for conn in self.links.stuck(time.now) {
+            self.close(
+                time,
+                conn,
+                "the peer does not read, and other connections wait for the memory".to_owned(),
+            );
+        }
+        self.update_attached_addresses();
+        self.gossip
+            .addresses(time, |addresses, out| addresses.allocator_mut().tick(out));
+        self.announce_own_ranges();
+        self.gossip.names(time, |names, out| names.channel().tick(out));
+        self.update_claim();
+        if self.gossip.allocator().is_some_and(Allocator::has_ring)
+            && !std::mem::replace(&mut self.is_member_saved, true)
+        {
+            self.saving
+                .start(Save::Membership(self.identity.name), Then::Member);
+        }
+    }
+
+    /// Handles all outputs of the mesh and of the paths, including those that result from handling others.
+    fn settle(&mut self, time: Time) {
+        loop {
+            for output in self.paths.take_outputs() {
+                self.on_path_output(time, output);
+            }
+            let Some(output) = self.gossip.next_output() else {
+                return;
+            };
+            self.on_mesh_output(time, output);
+        }
+    }
+
+    fn on_path_output(&mut self, time: Time, output: PathOutput) {
+        match output {
+            PathOutput::Command(command) => self.out.push(Output::Path(command)),
+            PathOutput::Control {
+                conn,
+                index,
+                tag,
+                data,
+            } => self.gossip.handle(
+                time,
+                mesh::Input::OverlayControl {
+                    conn,
+                    index,
+                    tag,
+                    data,
+                },
+            ),
+            PathOutput::Established(conn) => {
+                self.links.mark_proven(conn);
+                self.connection(ConnectionCommand::Proven(conn));
+                self.gossip.handle(time, mesh::Input::Established { conn });
+                self.update_claim();
+            }
+            PathOutput::Close(conn, reason) => self.close(time, conn, reason),
+            PathOutput::MtuChanged => self.greet(),
+        }
+    }
+
+    fn on_mesh_output(&mut self, time: Time, output: mesh::Output) {
+        match output {
+            mesh::Output::Dial { target } => {
+                let names = self.gossip.mesh.direct_at(target).map(str::to_owned).collect();
+                self.connection(ConnectionCommand::Dial { target, names });
+            }
+            mesh::Output::Resolve { name } => self.connection(ConnectionCommand::Resolve(name)),
+            mesh::Output::Added {
+                conn,
+                conn_uid,
+                features,
+                outbound,
+                ..
+            } => {
+                let Some((local, remote, key)) = self.links.start(conn) else {
+                    return;
+                };
+                self.connection(ConnectionCommand::Start(conn));
+                let new = NewConnection {
+                    conn,
+                    conn_uid,
+                    features: &features,
+                    outbound,
+                    local,
+                    remote,
+                    key,
+                };
+                self.paths.add(time.now, &self.gossip.mesh, new);
+                self.prove_password(time, conn);
+            }
+            mesh::Output::SendAndClose { conn, body } => {
+                self.connection(ConnectionCommand::SendAndClose(conn, body))
+            }
+            mesh::Output::Close { conn, reason } => {
+                tracing::info!("connection closed: {reason}");
+                self.disconnect(conn);
+            }
+            mesh::Output::Removed { conn, remote } => {
+                tracing::info!("connection to {remote} has ended");
+                self.disconnect(conn);
+                self.paths.remove(conn);
+            }
+            mesh::Output::Ready { conn } => self.links.mark_ready(conn),
+            mesh::Output::OverlayControlReceived {
+                conn,
+                index,
+                tag,
+                data,
+            } => self
+                .paths
+                .on_control(time.now, &self.gossip.mesh, conn, (index, tag), &data),
+            mesh::Output::RoutesChanged => {
+                self.paths.topology_changed();
+                self.gossip.parts.policy.topology_changed();
+                let reachable = self.gossip.mesh.unicast_routes().map(|(peer, _)| peer).collect();
+                self.gossip
+                    .names(time, |names, out| names.set_reachable(out, reachable));
+                self.announce_known_peers();
+            }
+            mesh::Output::ShortIdsChanged => self.paths.topology_changed(),
+            mesh::Output::OwnShortIdChanged(id) => {
+                tracing::info!("our short ID is now {}", id.get());
+                self.out
+                    .push(Output::Path(PathCommand::Kernel(KernelCommand::ShortId(id))));
+                self.paths.topology_changed();
+                self.identity.short_id = Some(id.get());
+                self.saving.update(
+                    matches!(self.stage, Stage::Starting { .. } | Stage::Running)
+                        .then(|| self.identity.update()),
+                );
+                self.greet();
+            }
+            mesh::Output::NameTaken(why) => self.take_new_name(time, &why),
+            mesh::Output::PeerRemoved(peer) => self
+                .out
+                .push(Output::Path(PathCommand::Sleeve(SleeveCommand::ForgetPeer(peer)))),
+        }
+    }
+
+    fn on_connected(&mut self, time: Time, handshake: Handshake) {
+        let Handshake {
+            mesh: done,
+            local,
+            session,
+            proofs,
+            is_trusted,
+        } = handshake;
+        if !self.keyring.admit(done.conn, &done.features, proofs) {
+            self.connection(ConnectionCommand::Close(done.conn));
+            let error = REVOKED.to_owned();
+            let failed = match done.dialled {
+                None => mesh::Input::AcceptFailed {
+                    remote: done.remote,
+                    error,
+                },
+                Some(target) => mesh::Input::DialFailed {
+                    target,
+                    error,
+                    connected: true,
+                },
+            };
+            return self.gossip.handle(time, failed);
+        }
+        // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
+        let key = session.filter(|_| !(is_trusted && done.features.trusted));
+        self.links.add(done.conn, local, done.remote, key);
+        self.gossip
+            .handle(time, mesh::Input::HandshakeDone(Box::new(done)));
+    }
+
+    /// Closes a connection, and tells the mesh why.
+    fn close(&mut self, time: Time, conn: ConnId, error: String) {
+        self.disconnect(conn);
+        self.gossip.handle(time, mesh::Input::Closed { conn, error });
+    }
+
+    fn disconnect(&mut self, conn: ConnId) {
+        self.keyring.remove(conn);
+        if self.links.remove(conn) {
+            self.connection(ConnectionCommand::Close(conn));
+        }
+    }
+
+    fn prove_password(&mut self, time: Time, conn: ConnId) {
+        if let Some(proof) = self.keyring.take_proof(conn) {
+            self.gossip.handle(time, mesh::Input::Password { conn, proof });
+        }
+    }
+
+    /// Closes connections whose local address has gone. The peers are dialled again from another address, without
+    /// waiting for a TCP timeout.
+    fn on_host_addresses(&mut self, time: Time, addresses: BTreeSet<IpAddr>) {
+        let is_gone = |(_, local): &(ConnId, IpAddr)| !addresses.contains(local) && !is_link_local(*local);
+        for (conn, local) in Vec::from_iter(self.links.local_addresses().filter(is_gone)) {
+            self.close(time, conn, format!("this host no longer has the address {local}"));
+        }
+        self.gossip.parts.policy.set_host_addresses(addresses);
+    }
+
+    fn retarget(&mut self, time: Time, change: TargetChange) {
+        match change {
+            TargetChange::Forget(peers) => self.gossip.handle(time, mesh::Input::Forget { peers }),
+            TargetChange::Connect(Targets {
+                known,
+                names,
+                replace,
+            }) => {
+                self.gossip.handle(
+                    time,
+                    mesh::Input::Connect {
+                        peers: known,
+                        replace,
+                    },
+                );
+                self.gossip.handle(time, mesh::Input::ConnectByName { names });
+                self.announce_known_peers();
+                self.update_claim();
+            }
+        }
+    }
+
+    fn announce_own_ranges(&mut self) {
+        let ranges = self
+            .gossip
+            .parts
+            .addresses
+            .as_mut()
+            .and_then(Addresses::take_own_ranges);
+        self.out.extend(ranges.map(Output::OwnRanges));
+    }
+
+    fn announce_known_peers(&mut self) {
+        // Without a password anybody could announce addresses.
+        let addresses = self
+            .gossip
+            .mesh
+            .peer_addresses(self.keyring.passwords().is_some())
+            .collect();
+        self.connection(ConnectionCommand::KnownPeers(addresses));
+    }
+
+    fn save_known_peers(&mut self, time: Time) {
+        if let Some(peers) = self.gossip.mesh.take_known_peers() {
+            self.saving
+                .update([(KNOWN_PEERS_KEY.to_owned(), Some(serde_json::json!(peers)))]);
+            self.save_peers_at = time.now + SAVE_PEERS_INTERVAL;
+        }
+    }
+
+    fn update_attached_addresses(&mut self) {
+        let parts = &mut self.gossip.parts;
+        if let Some(addresses) = &mut parts.addresses {
+            addresses
+                .allocator_mut()
+                .set_attached_addresses(parts.policy.ports().ipv4_addresses().collect());
+        }
+    }
+
+    /// Updates the claim to the peer name in the mesh and in handshakes.
+    fn update_claim(&mut self) {
+        let owns_space = |allocator: &Allocator| allocator.ring().owns(self.identity.name);
+        let claim = Claim {
+            standing: self.gossip.mesh.standing(),
+            stake: match () {
+                () if self.config.is_name_given => Stake::Chosen,
+                () if self.gossip.parts.policy.ports().iter().next().is_some() => Stake::Containers,
+                () if self.gossip.allocator().is_some_and(owns_space) => Stake::Space,
+                () => Stake::Nothing,
+            },
+            since: self.identity.since,
+            instance: self.identity.instance,
+            uid: self.gossip.mesh.own().map_or(0, |own| own.uid),
+        };
+        if self.claim.replace(claim) != Some(claim) {
+            self.gossip.mesh.set_claim(claim);
+            self.greet();
+        }
+    }
+
+    /// Outputs this host's part of future handshakes.
+    fn greet(&mut self) {
+        let implementation = format!("weave-ctl {}", weave_types::VERSION);
+        let extra = [
+            (reconcile::FEATURE, reconcile::FEATURE_VALUE.to_owned()),
+            (FEATURE_IMPLEMENTATION, implementation),
+        ];
+        let ipv6 = self
+            .config
+            .ipv6
+            .map(|range| (weave_paths::feature::IPV6_PREFIX, range.prefix().to_string()));
+        let mut features = Features {
+            name: self.identity.name,
+            nickname: self.config.nickname.clone(),
+            uid: self.claim.map_or(0, |claim| claim.uid),
+            conn_id: 0,
+            short_id: self.identity.short_id(),
+            trusted: false,
+            overlays: None,
+            extra: extra
+                .into_iter()
+                .chain(ipv6)
+                .map(|(key, value)| (key.to_owned(), value))
+                .collect(),
+        };
+        features
+            .extra
+            .extend(self.claim.iter().flat_map(|claim| claim.features()));
+        self.paths.features(&mut features);
+        let passwords = self.keyring.passwords().cloned();
+        self.connection(ConnectionCommand::Greeting(Box::new(Greeting {
+            features,
+            passwords,
+        })));
+    }
+
+    /// Saves a random name, because another live peer keeps the current one.
+    fn take_new_name(&mut self, time: Time, why: &str) {
+        if matches!(self.stage, Stage::Renamed | Stage::Stopped) {
+            return;
+        }
+        let Some(mut next) = self.identity.successor(why, time.unix_ms / 1000, &mut self.rng) else {
+            return tracing::warn!(
+                "{why}. This host took its name less than an hour ago and keeps it for now; choose one with --name"
+            );
+        };
+        next.had_ring |= self.gossip.allocator().is_some_and(Allocator::has_ring);
+        tracing::warn!("This host takes the peer name {}: {why}", next.name);
+        self.saving.update([next.update()]);
+        self.stage = Stage::Renamed;
+        self.out.push(Output::Renamed);
+    }
+
+    fn stop(&mut self, time: Time, will_restart: bool) {
+        self.stage = Stage::Stopped;
+        self.save_known_peers(time);
+        self.saving.update(
+            self.gossip
+                .parts
+                .names
+                .iter_mut()
+                .flat_map(NameTable::take_unsaved),
+        );
+        self.saving.update(self.gossip.parts.policy.take_unsaved(time));
+        if !will_restart {
+            self.gossip
+                .addresses(time, |addresses, _| addresses.allocator_mut().stop());
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! What leaves the node when: changes of the allocator are saved before anybody hears of them.
+
+use weave_ipam::allocator::{CHANNEL, Persisted};
+use weave_ipam::operations::IpamError;
+use weave_mesh::ConnId;
+use weave_mesh::outgoing::has_local_state;
+
+use super::{Node, Stage};
+use crate::addresses::Addresses;
+use crate::parts::Gossip;
+use crate::saving::{Held, Then};
+use crate::{ConnectionCommand, Output, Reply, RequestError, Save, SaveFailure, Time};
+
+impl Node {
+    /// Sends messages and answers, or holds them back until the allocator's changes are saved. While one save is in
+    /// progress, further changes wait and are saved together.
+    pub(super) fn commit(&mut self, time: Time) {
+        // Messages are encoded before the changes are taken, so that the save covers everything they contain.
+        let mut messages = Vec::new();
+        for conn in self
+            .links
+            .take_writable()
+            .into_iter()
+            .filter(|_| !matches!(self.stage, Stage::Stopped))
+        {
+            while self.links.has_room(conn)
+                && let Some(body) = self.gossip.poll_send(time, conn)
+            {
+                self.links.hold(time.now, conn, body.len());
+                messages.push((conn, body));
+            }
+        }
+        let (is_busy, mut addresses) = (self.saving.holds_output(), self.gossip.parts.addresses.as_mut());
+        for ((id, result), is_early) in addresses
+            .as_deref_mut()
+            .map(Addresses::take_answers)
+            .unwrap_or_default()
+        {
+            match is_early {
+                true => self.out.push(Output::Answer(id, result)),
+                false => self.held.answers.push((id, result)),
+            }
+        }
+        let is_paused = addresses
+            .as_ref()
+            .is_some_and(|addresses| addresses.allocator().is_read_only());
+        let mut changes = addresses.filter(|_| !is_busy).and_then(Addresses::take_changes);
+        // A paused allocator changes nothing by itself: these changes came from other peers.
+        if let Some(changes) = changes.take_if(|_| is_paused) {
+            self.saving.start(Save::LearntAddresses(changes), Then::Nothing);
+        }
+        if !is_busy && changes.is_none() {
+            let mut held = std::mem::take(&mut self.held);
+            held.messages.append(&mut messages);
+            self.release(held);
+            return self.pause_allocator();
+        }
+        for (conn, body) in messages {
+            match Gossip::tells_of_addresses(self.identity.name, &body) {
+                true => self.held.messages.push((conn, body)),
+                false => self.send(conn, body),
+            }
+        }
+        if let Some(changes) = changes {
+            self.saving.start(
+                Save::Addresses(changes),
+                Then::Release(std::mem::take(&mut self.held)),
+            );
+        }
+    }
+
+    fn send(&mut self, conn: ConnId, body: Vec<u8>) {
+        if self.links.release(conn) {
+            self.connection(ConnectionCommand::Send(conn, body));
+        }
+    }
+
+    fn release(&mut self, held: Held) {
+        self.out.extend(
+            held.answers
+                .into_iter()
+                .map(|(id, result)| Output::Answer(id, result)),
+        );
+        held.messages
+            .into_iter()
+            .for_each(|(conn, body)| self.send(conn, body));
+    }
+
+    pub(super) fn on_saved(&mut self, time: Time, result: Result<(), SaveFailure>) {
+        let why = result.as_ref().err().map(|failure| failure.why.clone());
+        let done = || {
+            why.clone()
+                .map_or(Ok(Reply::Done(())), |why| Err(RequestError::NotSaved(why)))
+        };
+        match (self.saving.finish(), result) {
+            (Then::Release(held), Ok(())) => self.release(held),
+            (Then::Release(held), Err(failure)) => self.roll_back(time, held, failure.addresses),
+            (Then::Updated(waiting) | Then::Retried(waiting), _) => self
+                .out
+                .extend(waiting.into_iter().map(|id| Output::Answer(id, done()))),
+            (Then::Retarget(id, change), result) => {
+                if result.is_ok() && !matches!(self.stage, Stage::Stopped) {
+                    self.retarget(time, change);
+                }
+                self.out.push(Output::Answer(id, done()));
+            }
+            (Then::Tell(id, text), result) => {
+                let not_saved = |failure: SaveFailure| {
+                    RequestError::Internal(format!(
+                        "the change is in force but cannot be saved, so this host may accept the previous password after a \
+                         restart; repeat the command once this is fixed: {}",
+                        failure.why
+                    ))
+                };
+                self.out.push(Output::Answer(
+                    id,
+                    result.map(|()| text.into()).map_err(not_saved),
+                ));
+            }
+            (Then::Member, result) => self.is_member_saved = result.is_ok(),
+            (Then::Nothing, _) => {}
+        }
+    }
+
+    /// Undoes the allocator's unsaved changes, and refuses all requests to it. Their clients repeat them, and those that
+    /// need no disk then succeed.
+    fn roll_back(&mut self, time: Time, first: Held, on_disk: Option<Persisted>) {
+        let second = std::mem::take(&mut self.held);
+        let waiting = self
+            .gossip
+            .parts
+            .addresses
+            .as_mut()
+            .map(|addresses| addresses.roll_back(on_disk));
+        self.gossip.mesh.discard_unsent(CHANNEL);
+        self.pause_allocator();
+        let answered = first.answers.into_iter().chain(second.answers).map(|(id, _)| id);
+        let refused = answered.chain(waiting.into_iter().flatten());
+        self.out
+            .extend(refused.map(|id| Output::Answer(id, Err(IpamError::NotSaved.into()))));
+        for (conn, body) in first.messages.into_iter().chain(second.messages) {
+            if !has_local_state(&body, self.identity.name, CHANNEL) {
+                self.send(conn, body);
+            } else if self.links.release(conn) {
+                self.links.sent(time.now, conn);
+            }
+        }
+    }
+
+    /// Pauses the allocator while nothing can be saved. All of its changes must be on disk.
+    fn pause_allocator(&mut self) {
+        if let Some(addresses) = self
+            .gossip
+            .parts
+            .addresses
+            .as_mut()
+            .filter(|_| self.saving.failure().is_some())
+        {
+            addresses.allocator_mut().set_read_only(true);
+        }
+    }
+
+    pub(super) fn on_disk(&mut self, time: Time, failure: Option<String>) {
+        let allocator = self.gossip.parts.addresses.as_mut().map(Addresses::allocator_mut);
+        if let Some(allocator) = allocator.filter(|allocator| failure.is_none() && allocator.is_read_only()) {
+            allocator.set_read_only(false);
+            // Addresses in use could not be recorded meanwhile.
+            self.out.push(Output::FindAttached);
+        }
+        self.saving.set_failure(time.now, failure);
+    }
+}

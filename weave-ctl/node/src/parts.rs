@@ -1,0 +1,181 @@
+//! The mesh with the parts that gossip over it. A part can send only while the mesh lends it its channel.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use weave_dns::names;
+use weave_ipam::allocator::{self, Allocator};
+use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
+use weave_mesh::ConnId;
+use weave_mesh::channel::{Channel, ChannelContext, Channels};
+use weave_mesh::core::{Input, Mesh, Output};
+use weave_mesh::outgoing::has_local_state;
+use weave_policy::gossip as policy;
+use weave_types::name::PeerName;
+
+use crate::Time;
+use crate::addresses::Addresses;
+use crate::names::NameTable;
+use crate::policy::{Context, Policy};
+
+/// Parts with a gossip channel.
+pub(crate) struct Parts {
+    /// `None` if address allocation is disabled.
+    pub(crate) addresses: Option<Addresses>,
+    /// Messages about takeovers of address space.
+    pub(crate) takeovers: TakeoverChannel,
+    /// `None` if WeaveDNS is disabled.
+    pub(crate) names: Option<NameTable>,
+    pub(crate) policy: Policy,
+}
+
+impl Channels for Parts {
+    fn names(&self) -> Vec<&'static str> {
+        let addresses = self
+            .addresses
+            .iter()
+            .flat_map(|_| [allocator::CHANNEL, takeover_channel::CHANNEL]);
+        addresses
+            .chain(self.names.iter().map(|_| names::CHANNEL))
+            .chain([policy::CHANNEL])
+            .collect()
+    }
+
+    fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
+        match (name, &mut self.addresses, &mut self.names) {
+            (allocator::CHANNEL, Some(addresses), _) => Some(addresses.allocator_mut()),
+            (takeover_channel::CHANNEL, Some(_), _) => Some(&mut self.takeovers),
+            (names::CHANNEL, _, Some(names)) => Some(names.channel()),
+            (policy::CHANNEL, ..) => Some(self.policy.channel()),
+            _ => None,
+        }
+    }
+}
+
+/// Mesh and parts, with the mesh's outputs that the node has not handled yet.
+pub(crate) struct Gossip {
+    pub(crate) mesh: Mesh,
+    pub(crate) parts: Parts,
+    outputs: VecDeque<Output>,
+}
+
+impl Gossip {
+    pub(crate) fn new(mut mesh: Mesh, parts: Parts) -> Self {
+        mesh.register_channels(parts.names());
+        Self {
+            mesh,
+            parts,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn allocator(&self) -> Option<&Allocator> {
+        self.parts.addresses.as_ref().map(Addresses::allocator)
+    }
+
+    pub(crate) fn handle(&mut self, time: Time, input: Input) {
+        self.outputs
+            .extend(self.mesh.handle(time.now, time.unix_s(), input, &mut self.parts));
+    }
+
+    pub(crate) fn next_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns the next encoded message for a connection.
+    pub(crate) fn poll_send(&mut self, time: Time, conn: ConnId) -> Option<Vec<u8>> {
+        self.mesh.poll_send(conn, time.unix_s(), &mut self.parts)
+    }
+
+    /// Returns whether a message of the peer `own` may tell of changes of the allocator.
+    pub(crate) fn tells_of_addresses(own: PeerName, body: &[u8]) -> bool {
+        [allocator::CHANNEL, takeover_channel::CHANNEL]
+            .iter()
+            .any(|channel| has_local_state(body, own, channel))
+    }
+
+    fn with<R>(
+        &mut self,
+        time: Time,
+        channel: &'static str,
+        act: impl FnOnce(&mut Parts, &mut dyn ChannelContext) -> R,
+    ) -> R {
+        let (result, outputs) =
+            self.mesh
+                .with_context(time.now, time.unix_s(), channel, &mut self.parts, act);
+        self.outputs.extend(outputs);
+        result
+    }
+
+    /// Lends the allocator its channel. Returns `None` if address allocation is disabled.
+    pub(crate) fn addresses<R>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Addresses, &mut dyn ChannelContext) -> R,
+    ) -> Option<R> {
+        self.with(time, allocator::CHANNEL, |parts, out| {
+            Some(act(parts.addresses.as_mut()?, out))
+        })
+    }
+
+    /// Lends the names their channel. Returns `None` if WeaveDNS is disabled.
+    pub(crate) fn names<R>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut NameTable, &mut dyn ChannelContext) -> R,
+    ) -> Option<R> {
+        self.with(time, names::CHANNEL, |parts, out| {
+            Some(act(parts.names.as_mut()?, out))
+        })
+    }
+
+    /// Returns network policy, with what it may read of the other parts.
+    pub(crate) fn policy(&mut self, time: Time) -> (&mut Policy, Context<'_>) {
+        let allocator = self.parts.addresses.as_ref().map(Addresses::allocator);
+        (
+            &mut self.parts.policy,
+            Context {
+                time,
+                mesh: &self.mesh,
+                allocator,
+            },
+        )
+    }
+
+    /// Sends the changed records and the receipts of network policy.
+    pub(crate) fn send_policy(&mut self, time: Time) {
+        if self.parts.policy.has_unsent() {
+            self.with(time, policy::CHANNEL, |parts, out| parts.policy.send(out));
+        }
+    }
+
+    /// Passes received takeover messages to the allocator, and sends its own.
+    pub(crate) fn relay_takeovers(&mut self, time: Time) {
+        for (from, message) in self.parts.takeovers.take_received() {
+            self.forget_departed(time, &message);
+            self.addresses(time, |addresses, out| {
+                addresses.allocator_mut().on_takeover_message(out, from, message)
+            });
+        }
+        let allocator = self.parts.addresses.as_mut().map(Addresses::allocator_mut);
+        for (to, message) in allocator
+            .map(Allocator::take_takeover_messages)
+            .unwrap_or_default()
+        {
+            self.forget_departed(time, &message);
+            self.with(time, takeover_channel::CHANNEL, |_, out| match to {
+                None => out.broadcast(Arc::new(message.encode())),
+                // The peer that asked may have disconnected.
+                Some(to) => drop(out.unicast(to, message.encode())),
+            });
+        }
+    }
+
+    /// Forgets a peer that has left the cluster for good, and its containers.
+    fn forget_departed(&mut self, time: Time, message: &TakeoverMessage) {
+        if let TakeoverMessage::Left { peer } = message {
+            self.mesh.mark_left(&peer.to_string());
+            self.parts.policy.forget_host(time, *peer);
+        }
+    }
+}

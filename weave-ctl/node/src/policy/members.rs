@@ -1,0 +1,104 @@
+//! Standing of the hosts whose records this host has (control.md 6.4). Containers outlive their host's daemon, so the
+//! records of a member count while it is away. Those of a stranger do not.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use weave_mesh::records::Standing;
+use weave_policy::records::{Endpoint, Records};
+use weave_types::name::PeerName;
+
+use super::Context;
+use crate::{InvalidValue, Saved, Updates};
+
+/// Prefix of the keys in the store.
+const PREFIX: &str = "policy:member:";
+
+/// Hosts to which this host has had a working route for containers' traffic.
+pub(super) struct Members {
+    hosts: BTreeSet<PeerName>,
+    /// Whether the topology has changed since the last review.
+    is_stale: bool,
+    /// Number of documents of absent hosts that were removed for lack of room.
+    dropped_documents: usize,
+}
+
+impl Members {
+    pub(super) fn restore(saved: &Saved) -> Result<Self, InvalidValue> {
+        let hosts = saved
+            .prefixed::<bool>(PREFIX)?
+            .keys()
+            .filter_map(|name| name.parse().ok())
+            .collect();
+        Ok(Self {
+            hosts,
+            is_stale: true,
+            dropped_documents: 0,
+        })
+    }
+
+    pub(super) fn mark_stale(&mut self) {
+        self.is_stale = true;
+    }
+
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    pub(super) fn dropped_documents(&self) -> usize {
+        self.dropped_documents
+    }
+
+    /// Returns a function that gives the standing of a host. Owners of address space are members too.
+    fn standing<'a>(&'a self, context: &Context<'a>) -> impl Fn(PeerName) -> Standing + use<'a> {
+        let (mesh, owners) = (
+            context.mesh,
+            context
+                .allocator
+                .map(|allocator| allocator.ring().owners())
+                .unwrap_or_default(),
+        );
+        move |host| match mesh.peer(host) {
+            Some(_) => Standing::Present,
+            None if self.hosts.contains(&host) || owners.contains(&host) => Standing::Absent,
+            None => Standing::Stranger,
+        }
+    }
+
+    /// Follows changes of the topology and of the address ring. Returns whether verdicts may have changed.
+    pub(super) fn review(
+        &mut self,
+        context: &Context<'_>,
+        records: &mut Records,
+        unsaved: &mut Updates,
+    ) -> bool {
+        let review = records.review(self.standing(context));
+        self.dropped_documents += review.dropped_documents;
+        self.is_stale = false;
+        for (host, _) in context.mesh.unicast_routes().filter(|(_, hop)| hop.is_some()) {
+            if self.hosts.insert(host) {
+                unsaved.insert(format!("{PREFIX}{host}"), Some(Value::Bool(true)));
+            }
+        }
+        // A member that is away has this standing as long as any of its records exists.
+        let is_gone = |host: &PeerName| {
+            context.mesh.peer(*host).is_none() && records.standing(*host) == Standing::Stranger
+        };
+        unsaved.extend(
+            self.hosts
+                .extract_if(.., is_gone)
+                .map(|host| (format!("{PREFIX}{host}"), None)),
+        );
+        review.has_changed
+    }
+
+    /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.
+    pub(super) fn remote_containers<'a>(
+        &self,
+        context: &Context<'_>,
+        records: &'a Records,
+    ) -> Vec<&'a Endpoint> {
+        let owner = |address: std::net::Ipv4Addr| context.allocator?.ring().owner(address.into());
+        records.credible_endpoints(context.time.unix_ms, self.standing(context), owner)
+    }
+}

@@ -1,0 +1,215 @@
+//! Ports of this host's containers, each with the labels of its container.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+use weave_policy::records::Endpoint;
+use weave_types::address::Address;
+
+use super::{Labelling, PortChange};
+
+/// Interface of the host through which a container is attached.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PortInfo {
+    pub ifindex: u32,
+    pub name: String,
+    /// ID that the host has for the container's network namespace.
+    pub netns_id: Option<i32>,
+    /// What the container may send from; `None` if the port does not say.
+    pub sender: Option<Sender>,
+}
+
+/// Source addresses that a container may use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sender {
+    pub mac: [u8; 6],
+    /// IP addresses; `None` if all are allowed.
+    pub addresses: Option<Vec<IpAddr>>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct Port {
+    pub(super) info: PortInfo,
+    /// Container. Its addresses are used only if the port does not list them.
+    pub(super) endpoint: Option<Endpoint>,
+    /// Latest attempt to label the port that has not named its container.
+    unresolved: Option<Labelling>,
+}
+
+impl Port {
+    /// Returns the addresses that the container may send from; `None` for all.
+    pub(super) fn listed_addresses(&self) -> Option<&Vec<IpAddr>> {
+        self.info.sender.as_ref()?.addresses.as_ref()
+    }
+
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+        let found = self.endpoint.as_ref().map(|endpoint| &endpoint.addresses);
+        self.listed_addresses().or(found).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether nobody has said anything about the port's container.
+    pub(super) fn is_unasked(&self) -> bool {
+        self.endpoint.is_none() && self.unresolved.is_none()
+    }
+
+    fn mac(&self) -> Option<[u8; 6]> {
+        self.info.sender.as_ref().map(|sender| sender.mac)
+    }
+}
+
+/// Saved labels. Names of ports are used again, so interface index and MAC address must match as well.
+type Saved = (u32, Option<[u8; 6]>, Endpoint);
+
+/// All ports.
+#[derive(Default)]
+pub(crate) struct Ports {
+    by_index: BTreeMap<u32, Port>,
+    /// Labels from the disk whose ports have not been seen yet, by name.
+    restored: BTreeMap<String, Saved>,
+    changes: BTreeMap<String, Option<Value>>,
+    /// Whether the ports have been scanned, and whether [`Self::take_first_scan`] has told so.
+    scanned: (bool, bool),
+}
+
+impl Ports {
+    pub(super) fn restore(mut restored: BTreeMap<String, Saved>, is_kubernetes: bool) -> Self {
+        // Pods that were attached while policies were ignored were saved as containers without labels. These entries
+        // are dropped, so that the pods are looked up again.
+        restored.retain(|_, (.., endpoint)| {
+            !is_kubernetes || endpoint.pod.is_some() || !endpoint.workload.labels.is_empty()
+        });
+        Self {
+            restored,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn change(&mut self, change: PortChange) {
+        match change {
+            PortChange::Seen(info) => self.seen(info),
+            PortChange::Deleted(ifindex) => self.remove(ifindex),
+            PortChange::Scanned(ports, alive) => {
+                ports.into_iter().for_each(|info| self.seen(info));
+                let alive = BTreeSet::from_iter(alive);
+                let gone: Vec<u32> = self
+                    .by_index
+                    .keys()
+                    .filter(|index| !alive.contains(index))
+                    .copied()
+                    .collect();
+                gone.into_iter().for_each(|ifindex| self.remove(ifindex));
+                let stale = self
+                    .restored
+                    .extract_if(.., |_, (index, ..)| !alive.contains(index));
+                self.changes.extend(stale.map(|(name, _)| (name, None)));
+                self.scanned.0 = true;
+            }
+        }
+    }
+
+    /// Returns `true` once, after all ports have become known.
+    pub(super) fn take_first_scan(&mut self) -> bool {
+        self.scanned.0 && !std::mem::replace(&mut self.scanned.1, true)
+    }
+
+    fn seen(&mut self, info: PortInfo) {
+        let mut port = self.get(info.ifindex).cloned().unwrap_or_default();
+        // A notification may be older than what a request has reported.
+        port.info = PortInfo {
+            netns_id: info.netns_id.or(port.info.netns_id),
+            sender: info.sender.or(port.info.sender),
+            ..info
+        };
+        if let Some((index, mac, endpoint)) = self.restored.remove(&port.info.name)
+            && (index, mac) == (port.info.ifindex, port.mac())
+        {
+            port.endpoint = Some(endpoint);
+        }
+        self.set(port);
+    }
+
+    fn set(&mut self, port: Port) {
+        let ifindex = port.info.ifindex;
+        if self.get(ifindex) != Some(&port) {
+            let saved = port
+                .endpoint
+                .as_ref()
+                .map(|endpoint| json!([ifindex, port.mac(), endpoint]));
+            self.changes.insert(port.info.name.clone(), saved);
+            self.by_index.insert(ifindex, port);
+        }
+    }
+
+    /// Sets the container of a port. `since` is the time from which it holds its addresses, in Unix milliseconds; a
+    /// port that already has a container keeps its earlier time.
+    pub(super) fn label(&mut self, ifindex: u32, labelling: Labelling, since: u64) {
+        let Some(mut port) = self.get(ifindex).cloned() else {
+            return;
+        };
+        let since = port.endpoint.as_ref().map_or(since, |known| known.since);
+        match labelling {
+            Labelling::Known(new) => {
+                (port.endpoint, port.unresolved) = (Some(Endpoint { since, ..new }), None)
+            }
+            unresolved => port.unresolved = port.endpoint.is_none().then_some(unresolved),
+        }
+        self.set(port);
+    }
+
+    fn remove(&mut self, ifindex: u32) {
+        let Some(Port { info, .. }) = self.by_index.remove(&ifindex) else {
+            return;
+        };
+        self.changes.insert(info.name.clone(), None);
+        // A port with the same name may have been admitted before this notification was read.
+        let successor = self
+            .by_index
+            .extract_if(.., |_, port| port.info.name == info.name)
+            .next();
+        successor.into_iter().for_each(|(_, port)| self.set(port));
+    }
+
+    /// Returns the names of the ports that have changed, each with the value to save.
+    pub(super) fn take_changes(&mut self) -> BTreeMap<String, Option<Value>> {
+        std::mem::take(&mut self.changes)
+    }
+
+    pub(super) fn get(&self, ifindex: u32) -> Option<&Port> {
+        self.by_index.get(&ifindex)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &Port)> {
+        self.by_index.iter().map(|(ifindex, port)| (*ifindex, port))
+    }
+
+    /// Returns index and name of the ports that could not be labelled, with what is known.
+    pub(super) fn unlabelled(&self) -> impl Iterator<Item = (u32, &str, &Labelling)> {
+        self.iter()
+            .filter_map(|(ifindex, port)| Some((ifindex, port.info.name.as_str(), port.unresolved.as_ref()?)))
+    }
+
+    /// Returns the IPv4 addresses of all containers.
+    pub(crate) fn ipv4_addresses(&self) -> impl Iterator<Item = Address> {
+        self.by_index
+            .values()
+            .flat_map(Port::addresses)
+            .filter_map(|address| match address {
+                IpAddr::V4(address) => Some(address.into()),
+                IpAddr::V6(_) => None,
+            })
+    }
+
+    /// Returns the containers to publish to other hosts, with their interface indices.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = (u32, Endpoint)> {
+        self.iter().filter_map(|(ifindex, port)| {
+            Some((
+                ifindex,
+                Endpoint {
+                    addresses: port.addresses(),
+                    ..port.endpoint.clone()?
+                },
+            ))
+        })
+    }
+}

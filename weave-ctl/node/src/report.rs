@@ -1,0 +1,338 @@
+//! The node's part of the report. The daemon adds what only the kernel and its other parts know.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+use weave_dns::entry::{Id, State as NameState};
+use weave_ipam::allocator::CHANNEL;
+use weave_mesh::ConnId;
+use weave_mesh::channel_traffic::ChannelTraffic;
+use weave_mesh::core::Mesh;
+use weave_mesh::events::Sent;
+use weave_mesh::gossip::TOPOLOGY;
+use weave_mesh::status::{ConnectionStatus, Retry};
+use weave_paths::sleeve::SLEEVE;
+use weave_paths::switch::FASTDP;
+use weave_paths::{PathStatus, Paths};
+use weave_report::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State};
+use weave_types::name::{PeerName, ShortId};
+
+use crate::parts::Gossip;
+use crate::passwords::Keyring;
+use crate::{Config, DATA_LOST, PeerIdentity, Time};
+
+/// Supported version of the mesh protocol (wire.md 1.7).
+const PROTOCOL: u8 = 2;
+
+/// Level of detail of a report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// Complete report.
+    All,
+    /// Data for the metrics only. Leaves out the large parts: connections of other peers, routes, MAC addresses and
+    /// names. These grow with the square of the number of peers, or with the number of containers in the cluster.
+    Metrics,
+}
+
+/// Report of a node, with the keys by which the daemon finds the rest.
+#[derive(Debug, Clone)]
+pub struct NodeReport {
+    pub report: Report,
+    pub detail: Detail,
+    /// Path of each entry of the report's connections, if it has one.
+    pub paths: Vec<Option<ReportedPath>>,
+    /// Peers by short ID.
+    pub short_ids: BTreeMap<u32, PeerName>,
+}
+
+/// Keys of a neighbour in the data path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReportedPath {
+    pub conn: ConnId,
+    /// Short ID, if the connection tries the fast path.
+    pub fast_path: Option<ShortId>,
+}
+
+/// Parts of the node besides those that gossip.
+pub(crate) struct Sources<'a> {
+    pub(crate) time: Time,
+    pub(crate) config: &'a Config,
+    pub(crate) identity: &'a PeerIdentity,
+    pub(crate) paths: &'a Paths,
+    pub(crate) keyring: &'a Keyring,
+    /// Reason why nothing can be saved.
+    pub(crate) unsaved: Option<&'a str>,
+}
+
+impl Sources<'_> {
+    pub(crate) fn report(&self, gossip: &mut Gossip, detail: Detail) -> NodeReport {
+        let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
+        let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
+        let trees = if detail == Detail::All {
+            gossip.mesh.broadcast_routes()
+        } else {
+            BTreeMap::new()
+        };
+        let broadcast_routes = trees
+            .into_iter()
+            .map(|(source, tree)| weave_report::BroadcastRoute {
+                source: source.to_string(),
+                via: tree.to.iter().map(ToString::to_string).collect(),
+            });
+        let (mesh, mtu) = (&gossip.mesh, self.paths.mtu());
+        let statuses = mesh.connections_status(self.time.now).into_iter();
+        let (connections, paths) = statuses.map(|status| self.connection(gossip, status)).unzip();
+        let waits_for_ring = gossip.allocator().is_some_and(|allocator| !allocator.has_ring());
+        let is_data_lost = self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
+        let report = Report {
+            ready: true,
+            version: weave_types::VERSION.to_owned(),
+            router: Router {
+                connections,
+                broadcast_routes: broadcast_routes.collect(),
+                ..self.router(mesh, detail)
+            },
+            ipam: ipam.map(|ipam| weave_report::Ipam { ipv6_prefix, ..ipam }),
+            dns: self.dns(gossip, detail),
+            policy: gossip.parts.policy.report(),
+            gossip: Some(traffic(gossip)),
+            fast_datapath: Some(FastDatapath {
+                mtu: weave_report::Overlay {
+                    bytes: mtu.bytes(),
+                    reason: mtu.reason().to_owned(),
+                },
+                ..FastDatapath::default()
+            }),
+            process: Some(Process {
+                unsaved: self.unsaved.map(str::to_owned),
+                connection_limit: self.config.conn_limit as u64,
+                trouble: Vec::from_iter(is_data_lost.then(|| DATA_LOST.to_owned())),
+                ..Process::default()
+            }),
+            ..Report::default()
+        };
+        let short_ids = mesh
+            .peers()
+            .filter_map(|peer| Some((mesh.short_id_of(peer.name)?.get().into(), peer.name)));
+        NodeReport {
+            report,
+            detail,
+            paths,
+            short_ids: short_ids.collect(),
+        }
+    }
+
+    fn router(&self, mesh: &Mesh, detail: Detail) -> Router {
+        let (all, now) = (detail == Detail::All, self.time.now);
+        let nickname = |name| {
+            mesh.peer(name)
+                .map(|peer| peer.nickname.clone())
+                .unwrap_or_default()
+        };
+        let connection = |c: &weave_mesh::summary::ConnectionSummary| weave_report::PeerConnection {
+            name: c.name.to_string(),
+            nick_name: nickname(c.name),
+            address: c.remote_addr.clone(),
+            outbound: c.outbound,
+            established: c.established,
+        };
+        let peers = mesh.peers().map(|peer| weave_report::Peer {
+            name: peer.name.to_string(),
+            nick_name: peer.nickname.clone(),
+            uid: peer.uid,
+            short_id: peer.short_id.map_or(0, ShortId::get),
+            version: peer.version,
+            connections: peer
+                .connections
+                .iter()
+                .take_while(|_| all)
+                .map(connection)
+                .collect(),
+        });
+        let unicast_routes =
+            mesh.unicast_routes()
+                .take_while(|_| all)
+                .map(|(dest, via)| weave_report::UnicastRoute {
+                    dest: dest.to_string(),
+                    via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
+                });
+        let collisions = mesh.collisions(now).map(|collision| weave_report::Collision {
+            name: self.identity.name.to_string(),
+            nick_name: collision.nickname.clone(),
+            address: collision.address.map(|a| a.to_string()).unwrap_or_default(),
+            seconds_ago: now.saturating_sub(collision.last).as_secs(),
+            outcome: collision.outcome.clone(),
+        });
+        let diagnostics = self
+            .config
+            .paths
+            .overlays()
+            .into_iter()
+            .map(|overlay| match overlay {
+                FASTDP => (FASTDP.to_owned(), json!({ "Vports": null, "Flows": null })),
+                _ => (SLEEVE.to_owned(), Value::Null),
+            });
+        Router {
+            protocol: "weave".to_owned(),
+            protocol_min_version: PROTOCOL,
+            protocol_max_version: PROTOCOL,
+            encryption: self.keyring.passwords().is_some(),
+            password_change: self.keyring.progress(),
+            peer_discovery: self.config.discovery,
+            name: self.identity.name.to_string(),
+            nick_name: nickname(self.identity.name),
+            port: self.config.paths.port,
+            peers: peers.collect(),
+            unicast_routes: unicast_routes.collect(),
+            termination_count: mesh.termination_count(),
+            targets: mesh.targets().map(str::to_owned).collect(),
+            unresolved: mesh
+                .unresolved()
+                .map(|(target, error)| (target.to_owned(), error.map(str::to_owned)))
+                .collect(),
+            overlay_diagnostics: diagnostics.collect(),
+            renamed: self.identity.renamed.clone(),
+            collisions: collisions.collect(),
+            ..Router::default()
+        }
+    }
+
+    fn connection(&self, gossip: &Gossip, status: ConnectionStatus) -> (Connection, Option<ReportedPath>) {
+        let path = status.conn.and_then(|conn| self.paths.status(conn));
+        let wait = match status.retry {
+            Some(Retry::In(wait)) => Some(wait),
+            _ => None,
+        };
+        let error = status.error.clone().unwrap_or_default();
+        let info = match (status.state, &status.remote) {
+            (State::Established | State::Pending, Some((name, nickname))) => {
+                let (sealed, overlay) = path
+                    .as_ref()
+                    .map_or((None, "none"), |path| (path.sealed, path.name));
+                Connection::peer_info(sealed, overlay, &format!("{name}({nickname})"))
+            }
+            (State::Failed, _) => Connection::failed_info(
+                &error,
+                wait.map(|wait| UNIX_EPOCH + Duration::from_millis(self.time.unix_ms) + wait),
+            ),
+            (State::Retrying, _) => error,
+            _ => String::new(),
+        };
+        let mut connection = Connection {
+            address: status.address.to_string(),
+            outbound: status.outbound,
+            state: status.state,
+            info,
+            attrs: None,
+            remote: None,
+            attempt: status.error.map(|error| Attempt {
+                error,
+                retry_seconds: wait.map(|wait| wait.as_secs()),
+            }),
+        };
+        let (Some(conn), Some((name, nickname)), Some(path)) = (status.conn, status.remote, path) else {
+            return (connection, None);
+        };
+        // Weave Net closes a connection after an address allocation conflict, so users look for the conflict here.
+        let conflict = gossip
+            .allocator()
+            .and_then(|allocator| allocator.conflicts().find(|conflict| conflict.peer == name));
+        let attrs = [
+            ("name", json!(path.name)),
+            ("mtu", json!(path.mtu)),
+            ("narrow", json!(path.narrow)),
+            ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
+            (
+                "reason",
+                json!(path.fallback.as_ref().filter(|_| path.name != FASTDP)),
+            ),
+            (
+                "password",
+                json!(
+                    self.keyring
+                        .password_of(conn)
+                        .and_then(|password| password.as_str())
+                ),
+            ),
+            ("conflict", json!(conflict.map(|conflict| &conflict.text))),
+        ];
+        let attrs = attrs.into_iter().filter(|(_, value)| !value.is_null());
+        connection.attrs = Some(attrs.map(|(key, value)| (key.to_owned(), value)).collect());
+        let fast_path = gossip.mesh.short_id_of(name).filter(|_| path.has_fast_path);
+        connection.remote = Some(self.remote(name, nickname, path));
+        (connection, Some(ReportedPath { conn, fast_path }))
+    }
+
+    fn remote(&self, name: PeerName, nick_name: String, path: PathStatus) -> Remote {
+        Remote {
+            name: name.to_string(),
+            nick_name,
+            implementation: path.implementation,
+            mtu: path.remote_mtu,
+            ipv6_prefix: path.ipv6_prefix,
+            path_mtu: path.path_mtu,
+            overlay: path.overlay.map_or("none", |_| path.name).to_owned(),
+            overlay_seconds: self.time.now.saturating_sub(path.since).as_secs(),
+            fallback: path.fallback,
+            ..Remote::default()
+        }
+    }
+
+    fn dns(&self, gossip: &Gossip, detail: Detail) -> Option<weave_report::Dns> {
+        let names = gossip.parts.names.as_ref()?.names();
+        let mut dns = weave_report::Dns {
+            domain: names.domain().to_owned(),
+            ..weave_report::Dns::default()
+        };
+        if detail == Detail::Metrics {
+            let ours =
+                |(id, state): &(&Id, NameState)| id.origin() == self.identity.name && state.tombstone == 0;
+            dns.own_live = Some(names.names().filter(ours).count());
+            return Some(dns);
+        }
+        let containers = gossip.parts.policy.container_names();
+        dns.entries.extend(names.names().map(|(id, state)| {
+            weave_report::DnsEntry {
+                hostname: id.hostname().to_owned(),
+                origin: id.origin().to_string(),
+                container_id: id.container().to_owned(),
+                container_name: containers
+                    .get(&(id.origin(), id.ip()))
+                    .map(|name| (*name).to_owned()),
+                address: id.ip().to_string(),
+                version: state.version,
+                tombstone: state.tombstone,
+            }
+        }));
+        Some(dns)
+    }
+}
+
+/// Returns the counters of gossip.
+fn traffic(gossip: &Gossip) -> weave_report::Gossip {
+    let volume = |sent: Sent| weave_report::Volume {
+        messages: sent.messages,
+        bytes: sent.bytes,
+    };
+    let refused = gossip.mesh.counters();
+    let channel = |(name, traffic): (&'static str, &ChannelTraffic)| {
+        let channel = weave_report::Channel {
+            sent: traffic
+                .sent()
+                .map(|(kind, sent)| (kind.to_owned(), volume(sent)))
+                .into(),
+            received: volume(traffic.received),
+            skipped: match (name, gossip.allocator()) {
+                (TOPOLOGY, _) => refused.topology_messages_skipped,
+                (CHANNEL, Some(allocator)) => allocator.messages_skipped(),
+                _ => 0,
+            },
+        };
+        (name.to_owned(), channel)
+    };
+    weave_report::Gossip {
+        channels: gossip.mesh.gossip_traffic().map(channel).collect(),
+        refused: refused.named().map(|(why, n)| (why.to_owned(), n)).into(),
+    }
+}

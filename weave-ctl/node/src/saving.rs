@@ -1,0 +1,241 @@
+//! Order of saving. Nothing that depends on a change of the allocator leaves the node before that change is on disk;
+//! everything else neither waits for the disk nor needs it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use weave_ipam::persist::{Changes, Persisted};
+use weave_mesh::ConnId;
+use weave_mesh::passwords::Passwords;
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use crate::request::Answer;
+use crate::{PeerIdentity, RequestError, RequestId, Targets};
+
+/// Key of the addresses of other peers.
+pub const KNOWN_PEERS_KEY: &str = "remembered-peers";
+/// Interval between attempts to save after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum interval between log lines about an unstable disk.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// New values by key; `None` removes the key.
+pub type Updates = BTreeMap<String, Option<Value>>;
+
+/// One atomic write.
+#[derive(Debug, Clone)]
+pub enum Save {
+    /// Changes of the allocator on which clients and other peers will rely. After a failure none of them is saved.
+    Addresses(Changes),
+    /// Changes of the allocator that came from other peers while the disk failed. They are saved when it works again.
+    LearntAddresses(Changes),
+    /// Names, policies and other values. After a failure they are saved when the disk works again.
+    Updates(Updates),
+    /// Peers to dial, as the user wrote them. After a failure the earlier ones stay.
+    Targets(Vec<String>),
+    Passwords(Passwords),
+    /// Evidence, outside the store, that the host with this name has an address ring.
+    Membership(PeerName),
+    /// Everything that could not be saved so far.
+    Retry,
+}
+
+/// A [`Save`] has failed.
+#[derive(Debug, Clone)]
+pub struct SaveFailure {
+    /// Error message, including the remedy.
+    pub why: String,
+    /// State of the allocator on the disk, after [`Save::Addresses`].
+    pub addresses: Option<Persisted>,
+}
+
+/// State that an earlier node has saved.
+#[derive(Debug, Clone)]
+pub struct Saved {
+    pub identity: PeerIdentity,
+    /// Result of all [`Save::Addresses`].
+    pub addresses: Option<Persisted>,
+    /// Result of all [`Save::Updates`].
+    pub values: BTreeMap<String, Value>,
+}
+
+/// A saved value has the wrong form.
+#[derive(Debug, thiserror::Error)]
+#[error("value '{key}': {error}")]
+pub struct InvalidValue {
+    key: String,
+    error: serde_json::Error,
+}
+
+impl Saved {
+    /// Returns the values of all keys with the prefix, by the rest of the key.
+    pub(crate) fn prefixed<T: DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> Result<BTreeMap<String, T>, InvalidValue> {
+        let from = self.values.range(prefix.to_owned()..);
+        let found = from.map_while(|(key, value)| Some((key, key.strip_prefix(prefix)?, value)));
+        let parse = |(key, rest, value): (&String, &str, &Value)| match T::deserialize(value) {
+            Ok(value) => Ok((rest.to_owned(), value)),
+            Err(error) => Err(InvalidValue {
+                key: key.clone(),
+                error,
+            }),
+        };
+        found.map(parse).collect()
+    }
+}
+
+/// Answers and messages that depend on unsaved changes of the allocator.
+#[derive(Default)]
+pub(crate) struct Held {
+    pub(crate) answers: Vec<Answer>,
+    pub(crate) messages: Vec<(ConnId, Vec<u8>)>,
+}
+
+/// Change of the peers to dial.
+pub(crate) enum TargetChange {
+    Connect(Targets),
+    Forget(Vec<String>),
+}
+
+/// What follows a save.
+pub(crate) enum Then {
+    /// Releases the output, or rolls the allocator back.
+    Release(Held),
+    /// Answers requests that have waited for updates.
+    Updated(Vec<RequestId>),
+    /// Answers requests that have waited for another attempt.
+    Retried(Vec<RequestId>),
+    /// Makes a change, and answers its request.
+    Retarget(RequestId, TargetChange),
+    /// Answers a request about the password with this text.
+    Tell(RequestId, String),
+    /// Notes whether [`Save::Membership`] has to be repeated.
+    Member,
+    Nothing,
+}
+
+/// Saves in progress, and the state of the disk.
+#[derive(Default)]
+pub(crate) struct Saving {
+    /// Saves that the node has not output yet.
+    new: Vec<Save>,
+    /// What follows each save in progress, oldest first.
+    started: VecDeque<Then>,
+    /// Updates for the next [`Save::Updates`], and the requests that wait for it.
+    updates: (Updates, Vec<RequestId>),
+    /// Changes of targets that wait for an earlier one, from whose result they start.
+    retargets: VecDeque<(RequestId, TargetChange)>,
+    /// Reason why nothing can be saved, and the time of the next attempt.
+    failure: Option<(String, Now)>,
+    /// Time of the last log line about a failure, and whether it was about the current one.
+    logged: Option<(Now, bool)>,
+}
+
+impl Saving {
+    pub(crate) fn start(&mut self, save: Save, then: Then) {
+        self.new.push(save);
+        self.started.push_back(then);
+    }
+
+    /// Returns what follows the oldest save, which has ended.
+    pub(crate) fn finish(&mut self) -> Then {
+        self.started.pop_front().unwrap_or(Then::Nothing)
+    }
+
+    /// Returns whether changes of the allocator are being saved. Further ones wait, and are saved together.
+    pub(crate) fn holds_output(&self) -> bool {
+        self.started.iter().any(|then| matches!(then, Then::Release(_)))
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.started.is_empty()
+    }
+
+    /// Queues values for the next [`Save::Updates`].
+    pub(crate) fn update(&mut self, updates: impl IntoIterator<Item = (String, Option<Value>)>) {
+        self.updates.0.extend(updates);
+    }
+
+    /// Answers a request when all updates so far are saved.
+    pub(crate) fn answer_when_updated(&mut self, request: RequestId) {
+        self.updates.1.push(request);
+    }
+
+    pub(crate) fn retarget(&mut self, request: RequestId, change: TargetChange) {
+        self.retargets.push_back((request, change));
+    }
+
+    /// Starts another attempt to save, unless one is in progress. `request` is answered with its result.
+    pub(crate) fn retry(&mut self, request: Option<RequestId>) {
+        match self.started.back_mut() {
+            Some(Then::Retried(waiting)) => waiting.extend(request),
+            _ => self.start(Save::Retry, Then::Retried(Vec::from_iter(request))),
+        }
+    }
+
+    /// Returns the reason why nothing can be saved.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.as_ref().map(|(why, _)| why.as_str())
+    }
+
+    /// Fails while nothing can be saved.
+    pub(crate) fn check(&self) -> Result<(), RequestError> {
+        self.failure()
+            .map_or(Ok(()), |why| Err(RequestError::NotSaved(why.to_owned())))
+    }
+
+    /// Records why nothing can be saved, or that the disk works again.
+    pub(crate) fn set_failure(&mut self, now: Now, failure: Option<String>) {
+        match (&self.failure, &failure, &mut self.logged) {
+            (None, Some(why), logged) if logged.is_none_or(|(at, _)| at + LOG_INTERVAL <= now) => {
+                *logged = Some((now, true));
+                tracing::error!(
+                    "nothing can be saved: {why}. Requests that change state are refused until the disk works again; \
+                     everything else continues"
+                );
+            }
+            (Some(_), None, Some((_, is_current @ true))) => {
+                *is_current = false;
+                tracing::info!("changes can be saved again");
+            }
+            _ => {}
+        }
+        self.failure = failure.map(|why| (why, now + RETRY_INTERVAL));
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Now> {
+        self.failure.as_ref().map(|(_, retry_at)| *retry_at)
+    }
+
+    /// Returns the saves to start. `targets` are the peers that are dialled now.
+    pub(crate) fn take_saves<'a>(&mut self, now: Now, targets: impl Iterator<Item = &'a str>) -> Vec<Save> {
+        if let Some((_, retry_at)) = self.failure.as_mut().filter(|(_, at)| *at <= now) {
+            *retry_at = now + RETRY_INTERVAL;
+            self.retry(None);
+        }
+        let has_updates = !self.updates.0.is_empty() || !self.updates.1.is_empty();
+        if has_updates && !self.started.iter().any(|then| matches!(then, Then::Updated(_))) {
+            let (updates, waiting) = std::mem::take(&mut self.updates);
+            self.start(Save::Updates(updates), Then::Updated(waiting));
+        }
+        if !self.started.iter().any(|then| matches!(then, Then::Retarget(..)))
+            && let Some((request, change)) = self.retargets.pop_front()
+        {
+            let targets = targets.map(str::to_owned);
+            let targets = match &change {
+                TargetChange::Forget(gone) => targets.filter(|text| !gone.contains(text)).collect(),
+                TargetChange::Connect(new) => {
+                    let kept = targets.filter(|text| !new.replace && new.texts().all(|new| new != text));
+                    kept.chain(new.texts().cloned()).collect()
+                }
+            };
+            self.start(Save::Targets(targets), Then::Retarget(request, change));
+        }
+        std::mem::take(&mut self.new)
+    }
+}

@@ -1,0 +1,148 @@
+//! Inputs and outputs of [`Paths`](crate::Paths).
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use weave_common::Heartbeat;
+use weave_mesh::ConnId;
+use weave_mesh::crypto::SessionKey;
+use weave_types::name::{PeerName, ShortId};
+
+use crate::{esp, forwarding, sleeve};
+
+/// Observation of the data path.
+#[derive(Debug)]
+pub enum PathInput {
+    /// The fast path has received a heartbeat, or has sent the first frame to a neighbour after a pause.
+    Heartbeat(Heartbeat),
+    /// Result of [`PathCommand::Heartbeat`].
+    HeartbeatSent(ConnId, Result<(), SendError>),
+    /// Sleeve has received a control packet.
+    Sleeve(ConnId, sleeve::PathEvent),
+    /// Short IDs of the neighbours to which the fast path has sent frames since the last such input.
+    Traffic(BTreeSet<u16>),
+    /// The underlay route to a neighbour is new or has changed.
+    Route(ConnId, UnderlayRoute),
+    /// A neighbour has no underlay route; the text says why.
+    NoRoute(ConnId, String),
+    /// The ESP tunnel of a connection has changed.
+    Tunnel(ConnId, TunnelEvent),
+}
+
+/// Failure to send a heartbeat on the fast path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SendError {
+    /// The kernel knows that the path's MTU is smaller.
+    TooBig,
+    /// Any other error, as the system describes it.
+    Other(String),
+}
+
+/// Change of an ESP tunnel (wire.md 8.9).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TunnelEvent {
+    /// This host can decrypt with new keys, which the message announces.
+    Offer(esp::Message),
+    /// This host encrypts with the neighbour's latest keys.
+    Encrypting,
+    /// The tunnel cannot be used on this connection; the text says why.
+    Unusable(String),
+    /// Another program has deleted the IPsec states. Only a new connection brings new keys.
+    Deleted,
+}
+
+/// Route through the host's network to a neighbour.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnderlayRoute {
+    /// Index of the underlay interface.
+    pub ifindex: u32,
+    /// Name of the underlay interface.
+    pub device: String,
+    /// Path MTU as the kernel knows it, in bytes.
+    pub mtu: u32,
+    /// Ethernet address of the next hop, once resolved.
+    pub dst_mac: Option<[u8; 6]>,
+    /// Ethernet address of the underlay interface, if it has one.
+    pub src_mac: Option<[u8; 6]>,
+    /// Index of the VXLAN device for the neighbour's port; `None` without the fast path.
+    pub vxlan_ifindex: Option<u32>,
+}
+
+/// What the host must provide for a new neighbour.
+#[derive(Clone)]
+pub struct NewPath {
+    pub peer: PeerName,
+    /// Address of this host in the TCP connection.
+    pub local: IpAddr,
+    /// Address of the neighbour in the TCP connection, with the UDP port of VXLAN (wire.md 8.2).
+    pub remote: SocketAddr,
+    /// Index of the interface, if the neighbour's address is link-local.
+    pub zone: Option<u32>,
+    /// Whether the connection tries the fast path, which needs a VXLAN device for the port.
+    pub has_fast_path: bool,
+    /// Key from which those of ESP are derived; `None` if the overlays are not encrypted.
+    pub key: Option<SessionKey>,
+    /// Whether the neighbour runs Weave Net 2, which has one key for each direction and never replaces it.
+    pub is_weave_net: bool,
+}
+
+/// Change of the kernel's state, which may take its time.
+pub enum KernelCommand {
+    /// Looks up and follows the route to a neighbour, and opens its tunnel.
+    Open(ConnId, NewPath),
+    /// The neighbour's heartbeats come from another address, or the route has to be looked up again.
+    Reroute(ConnId, IpAddr),
+    /// Carries out a message of the neighbour about keys. [`esp::Message::Refused`] ends the exchange.
+    Keys(ConnId, esp::Message),
+    /// The connection has ended.
+    Close(ConnId),
+    /// Replaces the forwarding tables of the fast path.
+    Tables(forwarding::Tables),
+    /// Sets the overlay MTU of the bridge and of all containers, in bytes.
+    Mtu(u32),
+    /// Sets the short ID of this host.
+    ShortId(ShortId),
+}
+
+/// Command for sleeve's threads.
+pub enum SleeveCommand {
+    Add(sleeve::SleeveConnection, sleeve::PathState),
+    Update(ConnId, sleeve::PathState),
+    Send(ConnId, sleeve::SpecialFrame),
+    Remove(ConnId),
+    Tables(Box<sleeve::Tables>),
+    /// Forgets the MAC addresses of a peer that has left the topology.
+    ForgetPeer(PeerName),
+}
+
+/// Command for the data path.
+pub enum PathCommand {
+    /// Sends a heartbeat on the fast path, which must not be fragmented. Answered by [`PathInput::HeartbeatSent`].
+    Heartbeat {
+        conn: ConnId,
+        local: IpAddr,
+        remote: SocketAddr,
+        /// UDP payload.
+        packet: Vec<u8>,
+    },
+    Sleeve(SleeveCommand),
+    Kernel(KernelCommand),
+}
+
+/// Output of [`Paths`](crate::Paths).
+pub enum PathOutput {
+    Command(PathCommand),
+    /// Sends a control message of an overlay over TCP (wire.md 7.4).
+    Control {
+        conn: ConnId,
+        index: u8,
+        tag: u8,
+        data: Vec<u8>,
+    },
+    /// An overlay of the connection carries frames for the first time.
+    Established(ConnId),
+    /// The connection has to be closed, for the reason in the text.
+    Close(ConnId, String),
+    /// The overlay MTU has changed, and with it [`Paths::features`](crate::Paths::features).
+    MtuChanged,
+}

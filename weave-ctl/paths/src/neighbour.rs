@@ -1,0 +1,338 @@
+//! State of one neighbour: its overlays, its underlay route, and the packet sizes that follow from them.
+
+use std::net::{IpAddr, SocketAddr};
+
+use weave_common::{OVERHEAD, OVERHEAD_IPV6};
+use weave_mesh::channel::FEATURE_IMPLEMENTATION;
+use weave_types::Now;
+use weave_types::name::PeerName;
+use weave_types::socket_address::is_link_local;
+
+use crate::forwarding::{FastPath, Overlay};
+use crate::mtu::{ESP_OVERHEAD, MIN_MTU, WEAVE_NET_MTU};
+use crate::sleeve::forwarder::Forwarder;
+use crate::sleeve::headers::Headers;
+use crate::sleeve::{Limits, PathState, SLEEVE};
+use crate::switch::{FASTDP, NoCommonOverlay, Switch, SwitchConfig};
+use crate::{Config, NewConnection, UnderlayRoute, feature};
+
+/// No overlay can be used on a connection.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Unusable {
+    #[error("the peer runs Weave Net 2, which needs IPv4: connect to its IPv4 address")]
+    WeaveNetOverIpv6,
+    #[error(transparent)]
+    NoCommonOverlay(#[from] NoCommonOverlay),
+}
+
+/// Returns the reason for a fallback to sleeve, as `status connections` shows it.
+pub(crate) fn cannot_encrypt(why: &str) -> String {
+    format!("fastdp cannot encrypt: {why}")
+}
+
+/// Directly connected peer.
+#[derive(Debug)]
+pub(crate) struct Neighbour {
+    pub(crate) remote: PeerName,
+    /// State of both overlays and the choice between them.
+    pub(crate) switch: Switch,
+    /// UDP port of VXLAN in both directions (wire.md 8.2).
+    pub(crate) port: u16,
+    /// Local and remote address of the TCP connection.
+    pub(crate) addrs: (IpAddr, IpAddr),
+    /// Overlay MTU that the neighbour announced last, in bytes.
+    pub(crate) remote_mtu: Option<u32>,
+    /// Prefix of the IPv6 addresses of the neighbour's containers.
+    ipv6_prefix: Option<String>,
+    /// Program and version; `None` for Weave Net 2.
+    implementation: Option<String>,
+    /// Whether the overlays are encrypted; `None` without a password.
+    sealed: Option<bool>,
+    /// Underlay route, once known.
+    pub(crate) route: Option<UnderlayRoute>,
+    /// Reason why heartbeats cannot be sent or no route is known.
+    pub(crate) problem: Option<String>,
+    /// Time of the latest notification that frames are being sent to the neighbour.
+    pub(crate) traffic_at: Option<Now>,
+    /// Time under which the neighbour is listed in the queue of timers.
+    pub(crate) deadline: Now,
+    /// Time at which the current overlay was chosen.
+    since: Now,
+    /// Overlay that was logged last.
+    logged: Option<Overlay>,
+}
+
+/// Path to a neighbour, for the report.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PathStatus {
+    /// Overlay in use; `None` while none works.
+    pub overlay: Option<Overlay>,
+    /// Name of the overlay in use, or of the one that is tried first.
+    pub name: &'static str,
+    /// Time at which the overlay was chosen.
+    pub since: Now,
+    /// Whether the connection tries the fast path.
+    pub has_fast_path: bool,
+    /// Reason why the fast path is not in use.
+    pub fallback: Option<String>,
+    /// Largest inner packet on the overlay called `name`, in bytes.
+    pub mtu: u32,
+    /// Reason why the fast path carries less than this host's overlay MTU.
+    pub narrow: Option<String>,
+    /// Overlay MTU that the neighbour announced last, in bytes.
+    pub remote_mtu: Option<u32>,
+    /// MTU of the underlay path, in bytes.
+    pub path_mtu: Option<u32>,
+    /// Whether the overlays are encrypted; `None` without a password.
+    pub sealed: Option<bool>,
+    /// Prefix of the IPv6 addresses of the neighbour's containers.
+    pub ipv6_prefix: Option<String>,
+    /// Program and version; `None` for Weave Net 2.
+    pub implementation: Option<String>,
+}
+
+impl Neighbour {
+    /// Chooses the overlays that a new connection tries.
+    pub(crate) fn new(now: Now, config: &Config, new: &NewConnection<'_>) -> Result<Self, Unusable> {
+        let (extra, local, remote) = (&new.features.extra, new.local, new.remote);
+        let implementation = extra.get(FEATURE_IMPLEMENTATION).cloned();
+        if implementation.is_none() && remote.is_ipv6() {
+            return Err(Unusable::WeaveNetOverIpv6);
+        }
+        let knows_esp = implementation.is_none() || feature::has(extra, feature::ESP);
+        let fastdp = match &config.no_fastdp {
+            // A link-local address needs its interface, which the VXLAN device cannot select.
+            _ if is_link_local(local) || is_link_local(remote.ip()) => {
+                Err("fastdp cannot use link-local addresses".to_owned())
+            }
+            Some(why) => Err(why.clone()),
+            None if new.key.is_some() && !knows_esp => {
+                Err(cannot_encrypt("the peer's version does not support ESP"))
+            }
+            None => Ok(remote.ip()),
+        };
+        let switch = SwitchConfig {
+            conn_uid: new.conn_uid,
+            ours: &config.overlays(),
+            theirs: new.features.overlays.as_deref().unwrap_or_default(),
+            fastdp,
+            // The accepting side learns the address from the first heartbeat (wire.md 6.5).
+            sleeve: Ok(new.outbound.then_some(remote)),
+            headers: Headers {
+                ipv6: remote.is_ipv6(),
+                sealed: new.key.is_some(),
+            },
+            quick: feature::has(extra, feature::QUICK_HEARTBEATS),
+        };
+        let tcp_port = if new.outbound { remote.port() } else { config.port };
+        let remote_mtu = extra.get(feature::MTU).and_then(|mtu| mtu.parse().ok());
+        Ok(Self {
+            remote: new.features.name,
+            switch: Switch::new(now, switch)?,
+            port: tcp_port.wrapping_add(1),
+            addrs: (local, remote.ip()),
+            remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU),
+            ipv6_prefix: extra.get(feature::IPV6_PREFIX).cloned(),
+            implementation,
+            sealed: config.has_password.then_some(new.key.is_some()),
+            route: None,
+            problem: None,
+            traffic_at: None,
+            deadline: now,
+            since: now,
+            logged: None,
+        })
+    }
+
+    /// Returns whether the neighbour runs Weave Net 2.
+    pub(crate) fn is_weave_net(&self) -> bool {
+        self.implementation.is_none()
+    }
+
+    /// Explains why the fast path is not in use; `None` while it is.
+    fn reason(&self) -> Option<String> {
+        let reason = self.switch.reason()?;
+        if self.switch.fastdp().is_none() {
+            return Some(reason);
+        }
+        if self.problem.is_some() {
+            return self.problem.clone();
+        }
+        if self.switch.sleeve().is_some_and(Forwarder::is_searching) {
+            return Some(format!("{reason}; the path's MTU is being measured"));
+        }
+        let path = self.switch.path_mtu().map(u32::from);
+        Some(
+            match path.filter(|mtu| self.route.as_ref().is_some_and(|route| *mtu < route.mtu)) {
+                Some(mtu) if self.is_weave_net() && mtu < WEAVE_NET_MTU + self.overhead() => {
+                    format!("{reason}; the path's MTU of {mtu} is less than Weave Net 2 needs")
+                }
+                // The neighbour may still be measuring.
+                Some(mtu) => format!("{reason}; the path carries packets of {mtu} bytes only"),
+                None => reason,
+            },
+        )
+    }
+
+    /// Returns the address family and encryption that determine the length of sleeve's headers.
+    pub(crate) fn headers(&self, sealed: bool) -> Headers {
+        let ipv6 = self.addrs.1.is_ipv6();
+        Headers { ipv6, sealed }
+    }
+
+    /// Returns whether the overlays are encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.sealed == Some(true)
+    }
+
+    /// Returns the neighbour's address in the TCP connection, with the port of VXLAN.
+    pub(crate) fn vxlan_address(&self) -> SocketAddr {
+        SocketAddr::new(self.addrs.1, self.port)
+    }
+
+    /// Returns the length of the headers that VXLAN and ESP add to a packet, in bytes.
+    fn overhead(&self) -> u32 {
+        let esp = if self.is_encrypted() { ESP_OVERHEAD } else { 0 };
+        match self.addrs.1 {
+            IpAddr::V4(_) => OVERHEAD + esp,
+            IpAddr::V6(_) => OVERHEAD_IPV6 + esp,
+        }
+    }
+
+    /// Returns the maximum inner packet size for an outer one, in bytes. ESP pads packets to a multiple of four.
+    fn inner_mtu(&self, outer: u32) -> u32 {
+        let inner = outer.saturating_sub(self.overhead());
+        if self.is_encrypted() { inner & !3 } else { inner }
+    }
+
+    /// Maximum inner packet size according to the kernel's path MTU, in bytes.
+    fn known_mtu(&self) -> Option<u32> {
+        Some(self.inner_mtu(self.route.as_ref()?.mtu))
+    }
+
+    /// Maximum inner packet size according to probes, in bytes; `None` if no probes were needed.
+    fn path_mtu(&self) -> Option<u32> {
+        Some(self.inner_mtu(self.switch.path_mtu()?.into()))
+    }
+
+    /// Returns the maximum inner packet size on the fast path, in bytes. `local_mtu` is this host's overlay MTU.
+    pub(crate) fn mtu(&self, local_mtu: u32) -> u32 {
+        let limits = [self.remote_mtu, self.known_mtu(), self.path_mtu()];
+        limits.into_iter().flatten().fold(local_mtu, u32::min)
+    }
+
+    /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel knows that limit.
+    /// If it does not, the kernel must not fragment longer packets.
+    pub(crate) fn vxlan_limit(&self, local_mtu: u32) -> (u32, bool) {
+        let (mtu, known) = (self.mtu(local_mtu), self.known_mtu().unwrap_or(local_mtu));
+        if mtu < local_mtu.min(known) {
+            (mtu, false)
+        } else {
+            (known, true)
+        }
+    }
+
+    /// Explains why the fast path carries less than `local_mtu`, this host's overlay MTU.
+    pub(crate) fn mtu_limit_reason(&self, local_mtu: u32) -> Option<String> {
+        let mtu = self.mtu(local_mtu);
+        if mtu >= local_mtu {
+            None
+        } else if self.remote_mtu == Some(mtu) {
+            Some(format!("the peer's overlay MTU is {mtu}"))
+        } else {
+            Some(format!("the path's MTU is {}", mtu + self.overhead()))
+        }
+    }
+
+    /// Returns the size limits of sleeve, from its probes. Probes take half a minute if the neighbour's MTU is much
+    /// smaller, so the announced MTU is used as well. `local_mtu` is this host's overlay MTU.
+    pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<Limits> {
+        let found = self.switch.sleeve()?.limits();
+        let announced = self.remote_mtu.filter(|mtu| *mtu < local_mtu);
+        let Some(announced) = announced.and_then(|mtu| u16::try_from(mtu).ok()) else {
+            return Some(found);
+        };
+        let headers = self.headers(self.is_encrypted());
+        let packet = announced.saturating_add(headers.mtu_overhead() - headers.ip_udp());
+        Some(Limits {
+            mtu: found.mtu.min(announced),
+            max_payload: found.max_payload.min(packet),
+            ..found
+        })
+    }
+
+    /// Returns the state that the worker threads of sleeve need.
+    pub(crate) fn sleeve_state(&self, local_mtu: u32) -> Option<PathState> {
+        let sleeve = self.switch.sleeve()?;
+        Some(PathState {
+            local: self.addrs.0,
+            remote: sleeve.remote(),
+            limits: self.sleeve_limits(local_mtu)?,
+        })
+    }
+
+    /// Returns the fast path for the forwarding tables, if its route is known. `local_mtu` is this host's overlay MTU.
+    pub(crate) fn fast_path(&self, local_mtu: u32) -> Option<FastPath> {
+        let (path, route) = (self.switch.fastdp()?, self.route.as_ref()?);
+        Some(FastPath {
+            remote: path.remote(),
+            local: self.addrs.0,
+            port: self.port,
+            ifindex: route.ifindex,
+            vxlan_ifindex: route.vxlan_ifindex?,
+            mtu: self.mtu(local_mtu),
+            // The VXLAN device does not fragment IPv6 packets.
+            narrow: self.switch.sleeve().is_some()
+                && (path.remote().is_ipv6() || !self.vxlan_limit(local_mtu).1),
+            encrypted: self.is_encrypted(),
+            macs: route.dst_mac.zip(route.src_mac),
+            // The switch may keep a path that has been silent for a moment.
+            usable: self.switch.overlay() == Some(Overlay::Fastdp),
+        })
+    }
+
+    /// Logs the overlay in use if it has changed.
+    pub(crate) fn log_overlay_change(&mut self, now: Now) {
+        let active = self.switch.overlay();
+        if active == self.logged {
+            return;
+        }
+        self.since = now;
+        let (before, remote) = (std::mem::replace(&mut self.logged, active), self.remote);
+        let reason = self.reason().unwrap_or_default();
+        match (before, active) {
+            (_, None) => {}
+            (_, Some(Overlay::Fastdp)) => tracing::info!("fastdp to {remote} is in use"),
+            (Some(Overlay::Fastdp), Some(Overlay::Sleeve)) => {
+                tracing::warn!("fastdp to {remote} is not in use: {reason}; frames go by sleeve");
+            }
+            (_, Some(Overlay::Sleeve)) => tracing::info!("sleeve to {remote} is in use: {reason}"),
+        }
+    }
+
+    /// Describes the path. `local_mtu` is this host's overlay MTU.
+    pub(crate) fn status(&self, local_mtu: u32) -> PathStatus {
+        let overlay = self.switch.overlay();
+        let has_fast_path = self.switch.fastdp().is_some();
+        let is_fast = overlay.map_or(has_fast_path, |overlay| overlay == Overlay::Fastdp);
+        let sleeve = self.sleeve_limits(local_mtu).filter(|_| !is_fast);
+        let known = self.route.as_ref().map(|route| route.mtu);
+        PathStatus {
+            overlay,
+            name: if is_fast { FASTDP } else { SLEEVE },
+            since: self.since,
+            has_fast_path,
+            fallback: self.reason().filter(|_| overlay != Some(Overlay::Fastdp)),
+            mtu: sleeve.map_or_else(|| self.mtu(local_mtu), |limits| limits.mtu.into()),
+            narrow: self.mtu_limit_reason(local_mtu).filter(|_| is_fast),
+            remote_mtu: self.remote_mtu,
+            path_mtu: known
+                .into_iter()
+                .chain(self.switch.path_mtu().map(u32::from))
+                .min(),
+            sealed: self.sealed,
+            ipv6_prefix: self.ipv6_prefix.clone(),
+            implementation: self.implementation.clone(),
+        }
+    }
+}

@@ -1,0 +1,469 @@
+//! State machine of all neighbours. An event costs time for its own neighbour only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use weave_common::{Heartbeat, NextHop, ip_addr};
+use weave_mesh::ConnId;
+use weave_mesh::core::Mesh;
+use weave_mesh::crypto::SessionKey;
+use weave_mesh::handshake::Features;
+use weave_types::Now;
+use weave_types::name::{PeerName, ShortId};
+use weave_types::socket_address::zone;
+
+use crate::esp::Message;
+use crate::forwarding::Forwarding;
+use crate::heartbeat::{self, ReceivedHeartbeat};
+use crate::mtu::{MIN_MTU, Mtu};
+use crate::neighbour::{Neighbour, cannot_encrypt};
+use crate::sleeve::{SLEEVE, Session, SleeveConnection};
+use crate::switch::{Action, CONTROL_MTU, FASTDP, Switch};
+use crate::tables::Sources;
+use crate::{
+    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand,
+    TunnelEvent, feature,
+};
+
+/// Time for which a notification about traffic outweighs a report without traffic, which may have been read earlier.
+const TRAFFIC_RACE: Duration = Duration::from_secs(1);
+
+/// Overlays of this host.
+#[derive(Debug, Clone)]
+pub struct Config {
+    pub name: PeerName,
+    /// TCP port of the mesh.
+    pub port: u16,
+    pub has_password: bool,
+    /// Reason why this host has no fast path.
+    pub no_fastdp: Option<String>,
+    pub has_sleeve: bool,
+    /// Whether the processor has instructions for AES.
+    pub has_aes: bool,
+    /// Whether the fast path leaves it to sleeve's threads to enforce the MTU of a pair of hosts, as Open vSwitch does.
+    pub sleeve_enforces_mtu: bool,
+    /// Overlay MTU at the start.
+    pub mtu: Mtu,
+    /// Next hops that an earlier daemon has left in the kernel, by short ID.
+    pub inherited: BTreeMap<u32, NextHop>,
+}
+
+impl Config {
+    /// Returns the names of the available overlays, best first (wire.md 7.1).
+    #[must_use]
+    pub fn overlays(&self) -> Vec<&'static str> {
+        let fastdp = self.no_fastdp.is_none().then_some(FASTDP);
+        fastdp
+            .into_iter()
+            .chain(self.has_sleeve.then_some(SLEEVE))
+            .collect()
+    }
+}
+
+/// Connection that the mesh has accepted.
+pub struct NewConnection<'a> {
+    pub conn: ConnId,
+    /// Number that both ends derive from the handshake, and put into heartbeats (wire.md 1.6).
+    pub conn_uid: u64,
+    /// Features that the peer announced.
+    pub features: &'a Features,
+    /// Whether this host dialled.
+    pub outbound: bool,
+    pub local: IpAddr,
+    pub remote: SocketAddr,
+    /// Key of the overlays; `None` if they are not encrypted.
+    pub key: Option<SessionKey>,
+}
+
+/// Paths to all neighbours.
+pub struct Paths {
+    config: Config,
+    neighbours: BTreeMap<ConnId, Neighbour>,
+    /// Next deadline of each neighbour.
+    timers: BTreeSet<(Now, ConnId)>,
+    forwarding: Forwarding,
+    /// Whether [`Self::flush`] has to adapt the MTU and compute the tables.
+    is_stale: bool,
+    out: Vec<PathOutput>,
+}
+
+impl Paths {
+    #[must_use]
+    pub fn new(now: Now, mut config: Config) -> Self {
+        Self {
+            forwarding: Forwarding::adopt(now, std::mem::take(&mut config.inherited)),
+            config,
+            neighbours: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            is_stale: true,
+            out: Vec::new(),
+        }
+    }
+
+    /// Returns the overlay MTU.
+    #[must_use]
+    pub fn mtu(&self) -> &Mtu {
+        &self.config.mtu
+    }
+
+    /// Adds what this host announces about its overlays to the features of a handshake.
+    pub fn features(&self, features: &mut Features) {
+        features.overlays = Some(self.config.overlays().into_iter().map(str::to_owned).collect());
+        let mtu = self.mtu().bytes().to_string();
+        let always = [
+            (feature::MTU, mtu.as_str()),
+            feature::ESP,
+            feature::QUICK_HEARTBEATS,
+        ];
+        let all = always
+            .into_iter()
+            .chain(self.config.has_aes.then_some(feature::AES));
+        features
+            .extra
+            .extend(all.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    }
+
+    /// Describes the path of a connection.
+    #[must_use]
+    pub fn status(&self, conn: ConnId) -> Option<PathStatus> {
+        Some(self.neighbours.get(&conn)?.status(self.mtu().bytes()))
+    }
+
+    /// Returns the outputs since the last call.
+    pub fn take_outputs(&mut self) -> Vec<PathOutput> {
+        std::mem::take(&mut self.out)
+    }
+
+    /// Returns the time at which [`Self::tick`] has to be called.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Now> {
+        let timers = [
+            self.timers.first().map(|(at, _)| *at),
+            self.forwarding.next_deadline(),
+            self.mtu().next_deadline(),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    /// Starts the overlays of a connection, or closes it if none can be used.
+    pub fn add(&mut self, now: Now, mesh: &Mesh, new: NewConnection<'_>) {
+        let (conn, mtu) = (new.conn, self.mtu().bytes());
+        let neighbour = match Neighbour::new(now, &self.config, &new) {
+            Ok(neighbour) => neighbour,
+            Err(error) => return self.out.push(PathOutput::Close(conn, error.to_string())),
+        };
+        if let Some(state) = neighbour.sleeve_state(mtu) {
+            let aes_gcm = self.config.has_aes && feature::has(&new.features.extra, feature::AES);
+            let connection = SleeveConnection {
+                conn,
+                remote: neighbour.remote,
+                session: new.key.clone().map(|key| Session {
+                    key,
+                    outbound: new.outbound,
+                    aes_gcm,
+                }),
+                strict_source: !neighbour.is_weave_net(),
+            };
+            self.sleeve(SleeveCommand::Add(connection, state));
+        }
+        let remote = neighbour.vxlan_address();
+        // The neighbour may have been launched again with other trusted subnets.
+        self.forwarding.forget_next_hops(|hop| {
+            SocketAddr::new(ip_addr(hop.remote_ip), hop.port) == remote
+                && (hop.flags & NextHop::ENCRYPTED != 0) != new.key.is_some()
+        });
+        let path = NewPath {
+            peer: neighbour.remote,
+            local: new.local,
+            remote,
+            zone: zone(new.remote),
+            has_fast_path: neighbour.switch.fastdp().is_some(),
+            key: new.key,
+            is_weave_net: neighbour.is_weave_net(),
+        };
+        self.kernel(KernelCommand::Open(conn, path));
+        self.neighbours.insert(conn, neighbour);
+        self.is_stale = true;
+        // The MTU may have changed since the handshake.
+        self.drive(now, mesh, conn, |switch| {
+            Vec::from_iter(switch.mtu_announcement(mtu))
+        });
+    }
+
+    /// Stops the overlays of a connection that has ended.
+    pub fn remove(&mut self, conn: ConnId) {
+        if let Some(neighbour) = self.neighbours.remove(&conn) {
+            self.timers.remove(&(neighbour.deadline, conn));
+            self.kernel(KernelCommand::Close(conn));
+            self.sleeve(SleeveCommand::Remove(conn));
+        }
+        self.is_stale = true;
+    }
+
+    /// Notes that routes or short IDs of the mesh have changed.
+    pub fn topology_changed(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Handles a control message of an overlay that arrived over TCP.
+    pub fn on_control(&mut self, now: Now, mesh: &Mesh, conn: ConnId, (index, tag): (u8, u8), data: &[u8]) {
+        if let (CONTROL_MTU, Some(bytes), Some(neighbour)) =
+            (tag, data.first_chunk(), self.neighbours.get_mut(&conn))
+        {
+            neighbour.remote_mtu = Some(u32::from_be_bytes(*bytes)).filter(|mtu| *mtu >= MIN_MTU);
+            return self.drive(now, mesh, conn, |_| vec![Action::SleeveChanged]);
+        }
+        self.drive(now, mesh, conn, |switch| switch.on_control(now, index, tag, data));
+    }
+
+    /// Handles an observation of the data path.
+    pub fn handle(&mut self, now: Now, mesh: &Mesh, input: PathInput) {
+        match input {
+            PathInput::Heartbeat(heartbeat) => self.on_heartbeat(now, mesh, &heartbeat),
+            PathInput::HeartbeatSent(conn, result) => self.on_heartbeat_sent(conn, result),
+            PathInput::Sleeve(conn, event) => {
+                self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, event))
+            }
+            PathInput::Traffic(used) => self.on_traffic(now, mesh, &used),
+            PathInput::Route(conn, route) => {
+                self.neighbours.entry(conn).and_modify(|n| n.route = Some(route));
+                self.is_stale = true;
+            }
+            PathInput::NoRoute(conn, why) => {
+                self.neighbours
+                    .entry(conn)
+                    .and_modify(|n| (n.route, n.problem) = (None, Some(why)));
+                self.is_stale = true;
+            }
+            PathInput::Tunnel(conn, event) => self.on_tunnel(now, mesh, conn, event),
+        }
+    }
+
+    /// Handles expired timers.
+    pub fn tick(&mut self, now: Now, mesh: &Mesh) {
+        let due: Vec<ConnId> = self
+            .timers
+            .range(..=(now, ConnId::MAX))
+            .map(|(_, conn)| *conn)
+            .collect();
+        for conn in due {
+            self.drive(now, mesh, conn, |switch| switch.tick(now));
+        }
+        self.is_stale |= self.next_deadline().is_some_and(|at| at <= now);
+    }
+
+    /// Adapts the MTU and replaces the forwarding tables, once for all changes since the last call.
+    pub fn flush(&mut self, now: Now, mesh: &mut Mesh) {
+        if !self.is_stale {
+            return;
+        }
+        if self.config.mtu.adapt(now, self.neighbours.values()) {
+            let mtu = self.mtu().bytes();
+            tracing::info!("overlay MTU is now {mtu} ({})", self.mtu().reason());
+            self.kernel(KernelCommand::Mtu(mtu));
+            self.out.push(PathOutput::MtuChanged);
+            for conn in Vec::from_iter(self.neighbours.keys().copied()) {
+                self.drive(now, mesh, conn, |switch| {
+                    Vec::from_iter(switch.mtu_announcement(mtu))
+                });
+            }
+        }
+        self.is_stale = false;
+        let floods = mesh.broadcast_routes();
+        let sources = Sources {
+            config: &self.config,
+            mesh,
+            neighbours: &self.neighbours,
+            mtu: self.mtu().bytes(),
+        };
+        let view = sources.view(floods);
+        self.sleeve(SleeveCommand::Tables(Box::new(sources.sleeve_tables(&view))));
+        if self.config.no_fastdp.is_none() {
+            let tables = self.forwarding.update(now, &view);
+            self.kernel(KernelCommand::Tables(tables));
+        }
+    }
+
+    fn kernel(&mut self, command: KernelCommand) {
+        self.out.push(PathOutput::Command(PathCommand::Kernel(command)));
+    }
+
+    fn sleeve(&mut self, command: SleeveCommand) {
+        self.out.push(PathOutput::Command(PathCommand::Sleeve(command)));
+    }
+
+    /// Passes an event to the switch of a connection, if that still exists, and carries out its actions.
+    fn drive(&mut self, now: Now, mesh: &Mesh, conn: ConnId, event: impl FnOnce(&mut Switch) -> Vec<Action>) {
+        let Some(neighbour) = self.neighbours.get_mut(&conn) else {
+            return;
+        };
+        let actions = event(&mut neighbour.switch);
+        self.timers.remove(&(neighbour.deadline, conn));
+        neighbour.deadline = neighbour.switch.next_deadline();
+        self.timers.insert((neighbour.deadline, conn));
+        for action in actions {
+            self.act(now, mesh, conn, action);
+        }
+    }
+
+    fn act(&mut self, now: Now, mesh: &Mesh, conn: ConnId, action: Action) {
+        let mtu = self.mtu().bytes();
+        let Some(neighbour) = self.neighbours.get_mut(&conn) else {
+            return;
+        };
+        let fastdp = neighbour.switch.fastdp().map(heartbeat::Path::remote);
+        match action {
+            Action::FastdpHeartbeat => match (
+                fastdp,
+                mesh.short_id_of(neighbour.remote),
+                mesh.short_id_of(self.config.name),
+            ) {
+                (Some(remote), Some(dst), Some(src)) => {
+                    self.out.push(PathOutput::Command(PathCommand::Heartbeat {
+                        conn,
+                        local: neighbour.addrs.0,
+                        remote: SocketAddr::new(remote, neighbour.port),
+                        // The heartbeat has the maximum size, so that it also tests the MTU.
+                        packet: heartbeat::packet(
+                            dst.get(),
+                            src.get(),
+                            neighbour.switch.conn_uid(),
+                            neighbour.mtu(mtu),
+                        ),
+                    }))
+                }
+                (Some(_), None, _) => neighbour.problem = Some("the peer has no short ID".to_owned()),
+                _ => {}
+            },
+            Action::FastdpMoved => {
+                let Some(remote) = fastdp else { return };
+                tracing::info!("Peer IP address changed to {remote}");
+                self.kernel(KernelCommand::Reroute(conn, remote));
+                self.is_stale = true;
+            }
+            Action::Esp(Message::Refused) => {
+                self.give_up_esp(now, mesh, conn, "the peer cannot use ESP; its status shows why")
+            }
+            Action::Esp(message) => self.kernel(KernelCommand::Keys(conn, message)),
+            Action::Sleeve(special) => self.sleeve(SleeveCommand::Send(conn, special)),
+            Action::SleeveChanged => {
+                if let Some(state) = neighbour.sleeve_state(mtu) {
+                    tracing::debug!("sleeve to {}: {state:?}", neighbour.remote);
+                    self.sleeve(SleeveCommand::Update(conn, state));
+                }
+                self.is_stale = true;
+            }
+            Action::Control { index, tag, data } => self.out.push(PathOutput::Control {
+                conn,
+                index,
+                tag,
+                data,
+            }),
+            Action::Established => self.out.push(PathOutput::Established(conn)),
+            Action::Changed => {
+                neighbour.log_overlay_change(now);
+                self.is_stale = true;
+            }
+            Action::Close => {
+                let reason = format!("no working forwarders to {}", neighbour.remote);
+                self.out.push(PathOutput::Close(conn, reason));
+            }
+        }
+    }
+
+    fn on_heartbeat(&mut self, now: Now, mesh: &Mesh, heartbeat: &Heartbeat) {
+        let is_traffic = heartbeat.frame_len == 0;
+        let id = ShortId::new(if is_traffic { heartbeat.dst } else { heartbeat.src }.into());
+        let Some(conn) = id.and_then(|id| mesh.connection_to(mesh.short_id_owner(id)?)) else {
+            return;
+        };
+        if is_traffic {
+            self.neighbours
+                .entry(conn)
+                .and_modify(|n| n.traffic_at = Some(now));
+            return self.drive(now, mesh, conn, |switch| switch.on_traffic(now, true));
+        }
+        let received = ReceivedHeartbeat {
+            conn_uid: heartbeat.conn_uid,
+            frame_len: heartbeat.frame_len,
+            claimed_len: heartbeat.claimed_len,
+            from: ip_addr(heartbeat.outer_src),
+        };
+        self.drive(now, mesh, conn, |switch| switch.on_heartbeat(now, received));
+    }
+
+    fn on_heartbeat_sent(&mut self, conn: ConnId, result: Result<(), SendError>) {
+        let Some(neighbour) = self.neighbours.get_mut(&conn) else {
+            return;
+        };
+        let Some(remote) = neighbour.switch.fastdp().map(heartbeat::Path::remote) else {
+            return;
+        };
+        let mtu = neighbour.mtu(self.config.mtu.bytes());
+        let problem = result.as_ref().err().map(|error| match error {
+            SendError::TooBig => format!("the path to {remote} is too narrow for an overlay MTU of {mtu}"),
+            SendError::Other(error) => format!("cannot send heartbeats to {remote}: {error}"),
+        });
+        if std::mem::replace(&mut neighbour.problem, problem) != neighbour.problem
+            && result == Err(SendError::TooBig)
+        {
+            // The route has the path's new MTU.
+            self.kernel(KernelCommand::Reroute(conn, remote));
+        }
+    }
+
+    /// Slows down the heartbeats of paths that have become idle, and speeds up those whose notification was lost.
+    fn on_traffic(&mut self, now: Now, mesh: &Mesh, used: &BTreeSet<u16>) {
+        let changed = self.neighbours.iter().filter_map(|(conn, neighbour)| {
+            let had_traffic = neighbour.switch.fastdp()?.has_traffic()?;
+            let has_traffic = mesh
+                .short_id_of(neighbour.remote)
+                .is_some_and(|id| used.contains(&id.get()))
+                || neighbour.traffic_at.is_some_and(|at| now < at + TRAFFIC_RACE);
+            (has_traffic != had_traffic).then_some((*conn, has_traffic))
+        });
+        for (conn, has_traffic) in Vec::from_iter(changed) {
+            self.drive(now, mesh, conn, |switch| switch.on_traffic(now, has_traffic));
+        }
+    }
+
+    fn on_tunnel(&mut self, now: Now, mesh: &Mesh, conn: ConnId, event: TunnelEvent) {
+        match event {
+            TunnelEvent::Offer(keys) => self.send_esp(now, mesh, conn, &keys),
+            TunnelEvent::Encrypting => {
+                self.send_esp(now, mesh, conn, &Message::InUse);
+                self.drive(now, mesh, conn, Switch::on_keys);
+            }
+            TunnelEvent::Unusable(why) => self.give_up_esp(now, mesh, conn, &why),
+            TunnelEvent::Deleted => {
+                let reason = "another program has deleted the IPsec states of a connection";
+                tracing::warn!("{reason}; connecting again for new keys");
+                self.out.push(PathOutput::Close(conn, reason.to_owned()));
+            }
+        }
+    }
+
+    fn send_esp(&mut self, now: Now, mesh: &Mesh, conn: ConnId, message: &Message) {
+        if matches!(message, Message::Keys(_))
+            || self.neighbours.get(&conn).is_some_and(|n| !n.is_weave_net())
+        {
+            self.drive(now, mesh, conn, |switch| switch.send_esp(message));
+        }
+    }
+
+    /// Falls back to sleeve for the rest of the connection.
+    fn give_up_esp(&mut self, now: Now, mesh: &Mesh, conn: ConnId, why: &str) {
+        if self
+            .neighbours
+            .get(&conn)
+            .is_some_and(|n| n.switch.fastdp().is_some())
+        {
+            self.send_esp(now, mesh, conn, &Message::Refused);
+            self.kernel(KernelCommand::Keys(conn, Message::Refused));
+            self.drive(now, mesh, conn, |switch| {
+                switch.disable_fastdp(now, cannot_encrypt(why))
+            });
+        }
+    }
+}

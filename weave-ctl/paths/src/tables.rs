@@ -1,0 +1,110 @@
+//! Forwarding tables of both overlays, from the routes of the mesh and the state of the neighbours.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+
+use weave_mesh::ConnId;
+use weave_mesh::core::Mesh;
+use weave_mesh::routes::Tree;
+use weave_types::name::PeerName;
+
+use crate::Config;
+use crate::forwarding::{Overlay, SleevePath, View};
+use crate::neighbour::Neighbour;
+use crate::sleeve::{FloodTree, NextHop, Tables};
+
+/// Everything that the tables depend on.
+pub(crate) struct Sources<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) mesh: &'a Mesh,
+    pub(crate) neighbours: &'a BTreeMap<ConnId, Neighbour>,
+    /// Overlay MTU, in bytes.
+    pub(crate) mtu: u32,
+}
+
+impl Sources<'_> {
+    fn by_name<T>(&self, value: impl Fn(ConnId, &Neighbour) -> Option<T>) -> BTreeMap<PeerName, T> {
+        let all = self.neighbours.iter();
+        all.filter_map(|(conn, n)| Some((n.remote, value(*conn, n)?)))
+            .collect()
+    }
+
+    /// Returns the snapshot of peers, routes and paths. `floods` are the spanning trees for broadcast, by origin.
+    pub(crate) fn view(&self, floods: BTreeMap<PeerName, Tree>) -> View {
+        let (mesh, own) = (self.mesh, self.config.name);
+        let others = mesh.peers().filter(|peer| peer.name != own);
+        let numbered = others.filter_map(|peer| Some((peer.name, mesh.short_id_of(peer.name)?)));
+        // The record of an orphan still lists a connection to this host that has ended. Most likely its daemon is dead,
+        // while its kernel still forwards.
+        let orphans = mesh
+            .peers()
+            .filter(|peer| mesh.connection_to(peer.name).is_none() && peer.is_established_with(own));
+        View {
+            own_id: mesh.short_id_of(own).map_or(0, |id| id.get().into()),
+            own_name: Some(own),
+            peers: numbered
+                .filter(|(name, id)| mesh.short_id_owner(*id) == Some(*name))
+                .collect(),
+            routes: mesh
+                .unicast_routes()
+                .filter_map(|(to, via)| Some((to, via?)))
+                .collect(),
+            fast_paths: self.by_name(|_, n| n.fast_path(self.mtu)),
+            sleeve_paths: self.by_name(|_, n| {
+                let (mtu, usable) = (n.sleeve_limits(self.mtu)?.mtu.into(), n.switch.sleeve()?.usable());
+                Some(SleevePath { mtu, usable })
+            }),
+            overlays: self.by_name(|_, n| n.switch.overlay()),
+            floods,
+            orphans: orphans.map(|peer| peer.name).collect(),
+        }
+    }
+
+    /// Returns the forwarding tables of sleeve.
+    pub(crate) fn sleeve_tables(&self, view: &View) -> Tables {
+        let own = self
+            .mesh
+            .short_id_of(self.config.name)
+            .map(|id| (self.config.name, id));
+        let numbered = view.peers.iter().map(|(name, id)| (*name, *id)).chain(own);
+        let ids: HashMap<PeerName, u16> = numbered.map(|(name, id)| (name, id.get())).collect();
+        let vxlan_mtu = |neighbour: &Neighbour| match self.config.sleeve_enforces_mtu {
+            true => neighbour.mtu(self.mtu),
+            false => neighbour.vxlan_limit(self.mtu).0,
+        };
+        let hops = self.by_name(|conn, neighbour| {
+            Some(match neighbour.switch.overlay()? {
+                Overlay::Sleeve => NextHop::Sleeve(conn),
+                Overlay::Fastdp => NextHop::Vxlan {
+                    remote: SocketAddr::new(neighbour.switch.fastdp()?.remote(), neighbour.port),
+                    local: neighbour.addrs.0,
+                    mtu: u16::try_from(vxlan_mtu(neighbour)).unwrap_or(u16::MAX),
+                },
+            })
+        });
+        let flood = |tree: &Tree| FloodTree {
+            from: tree.from,
+            hops: tree
+                .to
+                .iter()
+                .filter_map(|via| Some((*via, *hops.get(via)?)))
+                .collect(),
+        };
+        Tables {
+            mtu: u16::try_from(self.mtu).unwrap_or(u16::MAX),
+            by_id: ids.iter().map(|(name, id)| (*id, *name)).collect(),
+            ids,
+            known: self.mesh.peers().map(|peer| peer.name).collect(),
+            unicast: view
+                .routes
+                .iter()
+                .filter_map(|(to, via)| Some((*to, *hops.get(via)?)))
+                .collect(),
+            floods: view
+                .floods
+                .iter()
+                .map(|(origin, tree)| (*origin, flood(tree)))
+                .collect(),
+        }
+    }
+}
