@@ -10,7 +10,6 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use tokio::net::{TcpStream, UnixStream};
-use weave_api::backend::BackendError;
 use weave_daemon::lock::Lock;
 use weave_docker::http;
 use weave_types::stream::Stream;
@@ -362,7 +361,7 @@ fn is_starting(answer: &Result<Reply, RequestError>) -> bool {
                 io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
             )
         }
-        Ok(reply) => reply.status == 503 && reply.body.trim_end() == BackendError::Stopping.to_string(),
+        Ok(reply) => reply.status == 503 && reply.body.trim_end() == weave_node::RequestError::Stopping.to_string(),
         Err(RequestError::Answer { .. }) => false,
     }
 }

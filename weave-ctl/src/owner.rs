@@ -182,8 +182,7 @@ fn no_ipam() -> Failure {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use weave_api::double::Double;
-    use weave_testkit::golden;
+    use weave_api::for_tests::{bare_config, config, router, start};
 
     use super::super::tests::control;
     use super::*;
@@ -194,11 +193,9 @@ mod tests {
 
     #[tokio::test]
     async fn requests_to_the_allocator() {
-        let double = Double::new(golden::report("04-three-dns.h1"));
-        double.own("x1", "10.32.0.2/12");
-        let server = control(&double).await;
+        let server = control(router(&start(config()))).await;
         let x1 = owner(&server, "x1");
-        assert_eq!(x1.allocate(None).await.unwrap().to_string(), "10.32.0.2/12");
+        assert_eq!(x1.allocate(None).await.unwrap().to_string(), "10.32.0.1/12");
         let subnet = "10.99.0.0/24".parse().unwrap();
         let failure = x1.allocate(Some(subnet)).await.unwrap_err();
         assert_eq!(
@@ -208,6 +205,10 @@ mod tests {
         assert_eq!(x1.lookup(None).await.unwrap().len(), 1);
         x1.claim("10.33.1.1/12".parse().unwrap()).await.unwrap();
         x1.free("10.33.1.1/12".parse().unwrap()).await.unwrap();
+        owner(&server, "x2")
+            .claim("10.33.7.7/12".parse().unwrap())
+            .await
+            .unwrap();
         let taken = owner(&server, "x3")
             .claim("10.33.7.7/12".parse().unwrap())
             .await
@@ -216,24 +217,11 @@ mod tests {
             taken.text,
             "Unable to claim: address 10.33.7.7/12 is already owned by x2\n"
         );
-        let cancelled = owner(&server, "cancelled").allocate(None).await.unwrap_err();
-        assert_eq!(cancelled, Failure::new(1, "no address was allocated: cancelled"));
-        assert_eq!(
-            double.calls(),
-            [
-                "allocate x1 None false",
-                "allocate x1 Some(Cidr { addr: 174260224, prefix_len: 24 }) false",
-                "claim x1 10.33.1.1/12 false false",
-                "free x1 10.33.1.1",
-                "claim x3 10.33.7.7/12 false false",
-                "allocate cancelled None false",
-            ]
-        );
     }
 
     #[tokio::test]
     async fn without_ipam_only_given_addresses_work() {
-        let server = control(&Double::without_ipam()).await;
+        let server = control(router(&start(bare_config()))).await;
         let owner = owner(&server, "c");
         owner.claim("10.33.1.1/12".parse().unwrap()).await.unwrap();
         let text = "IP address allocation must be enabled to use 'net:'";

@@ -1,11 +1,11 @@
-//! Tests of the command line: arguments, output and exit status, with a test double of the daemon.
+//! Tests of the command line: arguments, output and exit status, with a real node behind the control interface.
 
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeSet, HashMap};
 
 use tokio::sync::oneshot;
-use weave_api::double::Double;
+use weave_api::for_tests::{self, bare_config, config, router, router_with, start};
 use weave_api::http::{Listener, control_router, serve};
 use weave_api::status::Page;
 use weave_testkit::golden;
@@ -22,18 +22,18 @@ fn printed() -> String {
     PRINTED.take()
 }
 
-/// Control interface of a test double, which closes when dropped.
+/// Control interface of a node, which closes when dropped.
 pub struct Control {
     pub address: String,
     _stop: oneshot::Sender<()>,
     run_dir: tempfile::TempDir,
 }
 
-pub async fn control(double: &Double) -> Control {
+pub async fn control(routes: axum::Router) -> Control {
     let listener = Listener::bind("127.0.0.1:0").await.unwrap().unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (stop, stopped) = oneshot::channel::<()>();
-    tokio::spawn(serve(listener, control_router(double.clone()), async {
+    tokio::spawn(serve(listener, routes, async {
         let _ = stopped.await;
     }));
     Control {
@@ -192,8 +192,7 @@ fn launch_accepts_all_documented_options() {
 
 #[tokio::test]
 async fn exit_status_and_text_of_each_response() {
-    let double = Double::new(golden::report("04-three-dns.h1"));
-    let control = control(&double).await;
+    let control = control(router(&start(config()))).await;
     let client = control.client();
     assert_eq!(
         client.call("GET", "/ipinfo/defaultsubnet", &[]).await.unwrap(),
@@ -204,10 +203,10 @@ async fn exit_status_and_text_of_each_response() {
         Failure::silent(4)
     );
     let bad = client
-        .call("POST", "/connect", &[("peer", "a.invalid")])
+        .call("POST", "/connect", &[("peer", "a:x")])
         .await
         .unwrap_err();
-    assert_eq!(bad, Failure::new(1, "unknown host a.invalid\n"));
+    assert!(bad.code == 1 && bad.text.contains("a:x"), "{bad:?}");
 
     let address = control.address.clone();
     let run_dir = tempfile::tempdir().unwrap();
@@ -247,8 +246,7 @@ async fn commands_wait_for_a_starting_daemon() {
     let early = tokio::time::timeout(std::time::Duration::from_millis(200), &mut call).await;
     assert!(early.is_err(), "{early:?}");
     let listener = Listener::bind(&path).await.unwrap().unwrap();
-    let double = Double::new(golden::report("04-three-dns.h1"));
-    tokio::spawn(serve(listener, control_router(double), std::future::pending()));
+    tokio::spawn(serve(listener, router(&start(config())), std::future::pending()));
     assert_eq!(call.await.unwrap(), "10.32.0.0/12");
 }
 
@@ -256,7 +254,7 @@ async fn commands_wait_for_a_starting_daemon() {
 /// names the right one.
 #[tokio::test]
 async fn commands_find_a_daemon_at_another_address() {
-    let control = control(&Double::new(golden::report("04-three-dns.h1"))).await;
+    let control = control(router_with(golden::report("04-three-dns.h1"))).await;
     let run_dir = control.run_dir.path();
     let _lock = weave_daemon::lock::Lock::acquire(run_dir).unwrap();
     let launched = |http_addr: &str| {
@@ -305,8 +303,7 @@ async fn requests_over_a_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s").to_str().unwrap().to_owned();
     let listener = Listener::bind(&path).await.unwrap().unwrap();
-    let double = Double::new(golden::report("04-three-dns.h1"));
-    tokio::spawn(serve(listener, control_router(double), std::future::pending()));
+    tokio::spawn(serve(listener, router(&start(config())), std::future::pending()));
     let client = client::Client::new(&path, dir.path());
     assert_eq!(
         client.call("GET", "/ipinfo/defaultsubnet", &[]).await.unwrap(),
@@ -329,38 +326,29 @@ async fn run_in(control: &Control, args: &str) -> Outcome {
 
 #[tokio::test]
 async fn targets_and_peers() {
-    let double = Double::new(golden::report("04-three-dns.h1"));
-    let control = control(&double).await;
-    for args in [
-        "connect a b:1",
-        "connect --replace c&d=",
-        "connect --replace",
-        "forget a b",
-        "rmpeer host3 x/y",
-        "prime",
+    let node = start(config());
+    let control = control(router(&node)).await;
+    for (args, targets) in [
+        ("connect a b:1", &["a", "b:1"][..]),
+        ("connect --replace c d", &["c", "d"]),
+        ("forget c x", &["d"]),
+        ("connect --replace", &[]),
+        ("rmpeer host3 x/y", &[]),
+        ("prime", &[]),
     ] {
         assert_eq!(run_in(&control, args).await, Ok(()), "{args}");
+        let report = node.node.report(weave_node::Detail::All).await.unwrap().report;
+        assert_eq!(report.router.targets, targets, "{args}");
     }
     assert_eq!(
         printed(),
-        "65536 IPs taken over from host3\n0 IPs taken over from x/y\n"
-    );
-    assert_eq!(
-        double.calls(),
-        [
-            "connect [\"a\", \"b:1\"] false",
-            "connect [\"c&d=\"] true",
-            "connect [] true",
-            "forget [\"a\", \"b\"]",
-            "remove host3",
-            "remove x/y",
-        ]
+        "0 IPs taken over from host3\n0 IPs taken over from x/y\n"
     );
 }
 
 #[tokio::test]
 async fn status_and_report() {
-    let control = control(&Double::new(golden::report("04-three-dns.h1"))).await;
+    let control = control(router_with(golden::report("04-three-dns.h1"))).await;
     for (args, shown) in [
         (
             "status",
@@ -394,7 +382,7 @@ async fn status_and_report() {
 
 #[tokio::test]
 async fn disabled_components() {
-    let control = control(&Double::without_ipam()).await;
+    let control = control(router(&start(bare_config()))).await;
     assert_eq!(run_in(&control, "prime").await, Err(Failure::silent(4)));
     let disabled = run_in(&control, "status ipam").await.unwrap_err();
     assert_eq!(disabled, Failure::new(1, "error during template execution\n"));
@@ -402,9 +390,9 @@ async fn disabled_components() {
 
 #[tokio::test]
 async fn a_failed_summary_is_two_empty_lines() {
-    let double = Double::without_ipam();
-    double.ready.store(false, std::sync::atomic::Ordering::SeqCst);
-    let control = control(&double).await;
+    let status = for_tests::recorded(golden::report("04-three-dns.h1"));
+    status.is_ready.store(false, std::sync::atomic::Ordering::SeqCst);
+    let control = control(control_router(start(bare_config()), status, axum::Router::new())).await;
     let early = run_in(&control, "status").await.unwrap_err();
     assert_eq!(early.code, 1);
     assert!(early.text.contains("Service: router"));
@@ -455,7 +443,7 @@ fn every_command_has_examples() {
 #[tokio::test]
 async fn status_pages_as_json() {
     let report: weave_report::Report = golden::report("04-three-dns.h1");
-    let control = control(&Double::new(report.clone())).await;
+    let control = control(router_with(report.clone())).await;
     for (args, page) in [
         ("status -o json", Page::Summary),
         ("status connections --output json", Page::Connections),

@@ -1,8 +1,7 @@
 //! HTTP API of the daemon: control routes, status pages, report and metrics (control.md 3).
 
-pub mod backend;
 #[cfg(any(test, feature = "testing"))]
-pub mod double;
+pub mod for_tests;
 pub mod http;
 pub mod launched;
 pub mod metrics;

@@ -4,13 +4,11 @@
 
 use std::path::Path;
 
-use weave_ipam::allocator::Allocator;
 use weave_net::bridge::is_port;
 use weave_net::identity::Identity;
 use weave_net::{NetError, Netlink};
+use weave_node::DATA_LOST;
 use weave_types::name::PeerName;
-
-use super::core::Daemon;
 
 /// Name of a file in the data directory that contains the peer name of a host with an address ring. `weave reset`
 /// removes all files whose names begin with `weave`.
@@ -49,36 +47,20 @@ impl PreviousInstallation {
 
     pub(crate) fn warn(&self, store: &Path) {
         tracing::warn!(
-            "{} is empty or was missing, but this host has run weave before: {}. {ADVICE}",
+            "{} is empty or was missing, but this host has run weave before: {}. {DATA_LOST}",
             store.display(),
             self.evidence
         );
     }
 }
 
-/// Advice shown until the host has received an address ring.
-const ADVICE: &str = "The data of this host are lost. It waits for the address ring of its cluster instead of \
-                      creating a new one: connect it to a peer with 'weave connect'. If this is the only host, run \
-                      'weave reset' and launch again";
-
-impl Daemon {
-    /// Writes [`MEMBER_FILE`] once this host has an address ring.
-    pub(super) fn write_member_file(&mut self) {
-        if self.storage.member_file_written || !self.channels.ipam.as_ref().is_some_and(Allocator::has_ring) {
-            return;
-        }
-        let path = self.options.paths.data_dir.join(MEMBER_FILE);
-        let name = format!("{}\n", self.local.name);
-        let is_current = std::fs::read_to_string(&path).is_ok_and(|text| text == name);
-        // After a failure the next call tries again, as a full disk may have room by then.
-        self.storage.member_file_written = is_current || std::fs::write(&path, name).is_ok();
-    }
-
-    /// Returns the advice to show while the data are lost and no ring has been received.
-    pub(super) fn data_loss_warning(&self) -> Option<String> {
-        let waits = self.channels.ipam.as_ref().is_some_and(|ipam| !ipam.has_ring());
-        let is_lost = self.local.identity.had_ring && self.local.identity.renamed.is_none() && waits;
-        is_lost.then(|| ADVICE.to_owned())
+/// Writes [`MEMBER_FILE`] for a host that has an address ring.
+pub(crate) fn write_member_file(data_dir: &Path, name: PeerName) -> std::io::Result<()> {
+    let (path, text) = (data_dir.join(MEMBER_FILE), format!("{name}\n"));
+    if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
+        Ok(())
+    } else {
+        std::fs::write(&path, text)
     }
 }
 

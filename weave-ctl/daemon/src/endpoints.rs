@@ -7,31 +7,24 @@ use std::sync::Arc;
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use serde_json::Value;
 use tokio::task::JoinSet;
-use weave_api::backend::BackendError;
-use weave_api::http::addresses::AddressCalls as _;
-use weave_api::http::expose::ExposeCalls as _;
-use weave_api::http::names::NameCalls as _;
-use weave_api::http::status::Detail;
 use weave_cni::execute::Cni;
 use weave_dns::names::Filter;
 use weave_docker::service::{Prepared, Running};
 use weave_endpoints::control::{Allocated, ControlError, ControlPlane, Labelling, Life, Pending};
 use weave_endpoints::{Endpoints, Settings};
-use weave_net::Netlink;
+use weave_handle::NodeHandle;
+use weave_host::HostHandle;
+use weave_ipam::operations::ClaimOptions;
 use weave_net::gateway::Use;
 use weave_net::link::Link;
+use weave_node::policy::PolicyRequest;
+use weave_node::{Detail, Input, Request, RequestError};
 use weave_policy::records::Endpoint;
 use weave_report::waiting::Wait;
+use weave_store::Store;
 use weave_types::address::{Address, Cidr, IpNetwork};
 
-use crate::calls::send;
-use crate::core::Daemon;
-use crate::event::{Answer, CallPhase, Event};
-use crate::handle::Handle;
 use crate::options::LaunchOptions;
-use crate::pending_writes::check_disk;
-use crate::repairs::Repairs;
-use crate::store;
 
 /// Interfaces of containers, and the adapters of their runtimes.
 pub(crate) struct Containers {
@@ -58,25 +51,29 @@ impl Containers {
     /// Starts with the records that an earlier daemon has `saved`. Requests wait for [`Self::start`].
     pub(crate) fn new(
         options: &LaunchOptions,
-        nl: Netlink,
-        handle: &Handle,
+        (node, host, store): (&NodeHandle, &HostHandle, &Arc<Store>),
+        dns: Option<weave_dns::server::Handle>,
         saved: BTreeMap<String, Value>,
         docker: Prepared,
     ) -> Self {
         let settings = Settings {
             bridge: options.bridge.clone(),
-            default_subnet: handle.default_subnet,
+            default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
             ipv6: options.ipv6(),
             domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
             is_dns_address_chosen: options.dns.as_ref().is_some_and(|dns| dns.listen.is_some()),
             is_kubernetes: options.policy.kubernetes,
             follows_docker: !options.docker_api.is_empty(),
         };
-        let endpoints = Endpoints::new(settings, nl, Arc::new(Border(handle.clone())), saved);
-        let (cni, dns) = (
-            Cni::new(endpoints.clone(), options.paths.saved_requests()),
-            handle.dns.as_ref().and_then(|dns| dns.server.clone()),
-        );
+        let border = Border {
+            node: node.clone(),
+            host: host.clone(),
+            store: Arc::clone(store),
+            dns: dns.clone(),
+            has_allocator: options.ipam.is_some(),
+        };
+        let endpoints = Endpoints::new(settings, host.netlink().clone(), Arc::new(border), saved);
+        let cni = Cni::new(endpoints.clone(), options.paths.saved_requests());
         Self {
             endpoints,
             cni,
@@ -94,157 +91,155 @@ impl Containers {
     }
 }
 
-/// Control plane, as the interfaces of containers see it.
-struct Border(Handle);
+/// Control plane of the endpoints.
+struct Border {
+    node: NodeHandle,
+    host: HostHandle,
+    store: Arc<Store>,
+    dns: Option<weave_dns::server::Handle>,
+    has_allocator: bool,
+}
 
-fn translate(error: BackendError) -> ControlError {
+fn translate(error: RequestError) -> ControlError {
     match error {
-        BackendError::BadRequest(why) => ControlError::Refused(why),
-        BackendError::Internal(why) => ControlError::Failed(why),
-        BackendError::NotSaved(why) => ControlError::NotSaved(why),
-        BackendError::Cancelled => ControlError::Cancelled,
-        BackendError::Stopping => ControlError::Stopping,
+        RequestError::BadRequest(why) => ControlError::Refused(why),
+        RequestError::Internal(why) => ControlError::Failed(why),
+        RequestError::NotSaved(why) => ControlError::NotSaved(why),
+        RequestError::Cancelled => ControlError::Cancelled,
+        RequestError::Stopping => ControlError::Stopping,
     }
 }
 
-fn pending<'a, T>(call: impl Future<Output = Result<T, BackendError>> + Send + 'a) -> Pending<'a, T> {
+fn pending<'a, T>(call: impl Future<Output = Result<T, RequestError>> + Send + 'a) -> Pending<'a, T> {
     call.map_err(translate).boxed()
-}
-
-impl Border {
-    /// Runs a call in the loop.
-    fn ask<T: Send + 'static>(
-        &self,
-        call: impl FnOnce(&mut Daemon, Answer<T>) + Send + 'static,
-    ) -> Pending<'_, T> {
-        pending(self.0.events.ask(CallPhase::Started, call))
-    }
-
-    /// Runs a call in the loop that needs no disk.
-    fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&mut Daemon) -> T + Send + 'static,
-    ) -> Pending<'_, T> {
-        self.ask(|daemon, answer| send(answer, Ok(read(daemon))))
-    }
 }
 
 impl ControlPlane for Border {
     fn allocate(&self, owner: &str, subnet: Cidr, is_container: bool) -> Pending<'_, Allocated> {
-        let allocated = self.0.allocate_early(owner.to_owned(), subnet, is_container);
-        pending(allocated.map_ok(|early| {
-            Allocated {
-                cidr: early.cidr,
-                saved: pending(
-                    early
-                        .saved
-                        .map(|saved| saved.unwrap_or(Err(BackendError::Stopping))),
-                ),
-            }
-        }))
+        let (node, owner) = (self.node.clone(), owner.to_owned());
+        pending(async move {
+            let cidr = node.allocate(&owner, Some(subnet), is_container, true).await?;
+            let saved = pending(async move {
+                node.insist(|| Request::Confirm {
+                    owner: owner.clone(),
+                    cidr,
+                })
+                .await
+            });
+            Ok(Allocated { cidr, saved })
+        })
     }
 
     fn claim(&self, owner: &str, cidr: Cidr, is_container: bool) -> Pending<'_, ()> {
-        pending(self.0.claim_for(owner.to_owned(), cidr, is_container, false))
+        let (owner, options) = (
+            owner.to_owned(),
+            ClaimOptions {
+                is_container,
+                no_error_on_unknown: false,
+            },
+        );
+        pending(async move { self.node.claim(&owner, cidr, options).await })
     }
 
     fn lookup(&self, owner: &str) -> Pending<'_, Vec<Cidr>> {
-        let owner = owner.to_owned();
-        self.read(move |daemon| daemon.addresses_of(&owner))
+        pending(self.node.ask(Request::AddressesOf(owner.to_owned())))
     }
 
     fn owners(&self) -> Pending<'_, Vec<(String, Vec<Cidr>)>> {
-        self.read(|daemon| {
-            daemon
-                .channels
-                .ipam
-                .iter()
-                .flat_map(|ipam| ipam.owned())
-                .collect()
+        pending(async {
+            if self.has_allocator {
+                self.node.insist(|| Request::Owners).await
+            } else {
+                Ok(Vec::new())
+            }
         })
     }
 
     fn release(&self, owner: &str, addr: Option<Address>) -> Pending<'_, ()> {
-        pending(self.0.release(owner.to_owned(), addr))
+        let owner = owner.to_owned();
+        pending(self.node.insist(move || Request::ReleaseOwned {
+            owner: owner.clone(),
+            addr,
+        }))
     }
 
     fn prime(&self) -> Pending<'_, ()> {
-        pending(self.0.prime())
+        pending(self.node.insist(|| Request::Prime))
     }
 
     fn address_wait(&self) -> Pending<'_, Wait> {
         pending(
-            self.0
-                .with_daemon(|daemon| daemon.report(Detail::All).address_wait()),
+            self.node
+                .report(Detail::All)
+                .map_ok(|node| node.report.address_wait()),
         )
     }
 
     fn add_name(&self, owner: &str, addr: IpAddr, name: &str, unless_removed: bool) -> Pending<'_, ()> {
-        pending(
-            self.0
-                .register(owner.to_owned(), addr, name.to_owned(), unless_removed),
-        )
+        let (owner, name) = (owner.to_owned(), name.to_owned());
+        pending(async move { self.node.add_name(&owner, addr, &name, unless_removed).await })
     }
 
     fn remove_names(&self, owner: &str, addr: Option<IpAddr>, name: Option<&str>) -> Pending<'_, ()> {
-        let (container, name) = (Some(owner.to_owned()), name.map(str::to_owned));
-        pending(self.0.remove_names(Filter {
-            container,
+        pending(self.node.remove_names(Filter {
+            container: Some(owner.to_owned()),
             addr,
-            name,
+            name: name.map(str::to_owned),
         }))
     }
 
     fn admit(&self, port: Link, labels: Labelling) -> Pending<'_, Vec<String>> {
-        self.ask(move |daemon, answer| daemon.admit_port(&port, labels, answer))
+        pending(async move {
+            let request = PolicyRequest::Admit(port.index, labels);
+            let _stays_down = self.host.admit(port).await?;
+            self.node.policy(request).await
+        })
     }
 
     fn labels(&self, ifindex: u32) -> Pending<'_, Option<Endpoint>> {
-        self.read(move |daemon| daemon.policy.ports.labels(ifindex))
+        pending(self.node.policy(PolicyRequest::Labels(ifindex)))
     }
 
     fn is_used_remotely(&self, addr: IpAddr) -> Pending<'_, bool> {
-        self.read(move |daemon| {
-            daemon
-                .channels
-                .policy
-                .records
-                .remote_endpoints()
-                .any(|(_, other)| other.addresses.contains(&addr))
-        })
+        pending(self.node.policy(PolicyRequest::IsUsedRemotely(addr)))
     }
 
     fn add_gateway(&self, cidr: Cidr) -> Pending<'_, ()> {
-        pending(self.0.expose(vec![cidr.into()], Use::Gateway, true))
+        pending(async move { self.host.expose(&[cidr.into()], Use::Gateway, true).await })
     }
 
     fn host_addresses(&self, purpose: Use) -> Vec<IpNetwork> {
-        self.0.exposure.addresses(purpose)
+        self.host.addresses(purpose)
     }
 
     fn tell(&self, life: Life) -> Pending<'_, ()> {
-        self.read(|daemon| daemon.on_container(life))
-    }
-
-    fn repaired(&self, fault: String, error: Option<String>) {
-        let mut repairs = Repairs::default();
-        repairs.add("container", fault, error.map_or(Ok(()), Err));
-        self.0.events.send_later(Event::Repaired(repairs));
-    }
-
-    fn save(&self, key: &str, record: Option<Value>) -> Pending<'_, ()> {
-        let key = store::attached_key(key);
-        self.ask(move |daemon, answer| {
-            daemon.storage.pending.updates.insert(key, record);
-            daemon.answer_when_written(answer);
+        pending(async {
+            self.host.settle().await?;
+            self.node.tell(Input::Container(life)).await;
+            Ok(())
         })
     }
 
+    fn repaired(&self, fault: String, error: Option<String>) {
+        self.host
+            .repairs()
+            .add("container", &fault, error.map_or(Ok(()), Err));
+    }
+
+    fn save(&self, key: &str, value: Option<Value>) -> Pending<'_, ()> {
+        pending(self.node.ask(Request::Save {
+            key: weave_store::attached_key(key),
+            value,
+        }))
+    }
+
     fn check_disk(&self) -> Result<(), ControlError> {
-        check_disk(&self.0.store).map_err(translate)
+        self.store
+            .write_failure()
+            .map_or(Ok(()), |why| Err(ControlError::NotSaved(why)))
     }
 
     fn dns_address(&self) -> Option<SocketAddrV4> {
-        Some(self.0.dns.as_ref()?.server.as_ref()?.address())
+        Some(self.dns.as_ref()?.address())
     }
 }

@@ -1,27 +1,13 @@
-//! The daemon: connects the protocol crates to sockets, timers, netlink and BPF maps.
+//! The daemon: the loop that connects the node to sockets, timers and the disk, and the order in which all parts start
+//! and stop.
 #![cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
 
 mod admission;
-mod calls;
-mod commit;
 mod connections;
-mod core;
+mod daemon;
 mod data_loss;
-mod disk_failure;
-mod dns;
-mod encryption;
 mod endpoints;
-mod esp;
-mod event;
 pub mod exiting;
-mod exposure;
-mod failures;
-mod fast_path;
-mod firewall;
-mod forwarding;
-mod handle;
-mod host;
-mod identity;
 mod known_addresses;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
@@ -29,32 +15,16 @@ pub mod legacy;
 pub mod lock;
 mod log_limit;
 mod logging;
-mod mtu;
-mod name_conflict;
-mod names;
-mod neighbours;
 mod option_warnings;
 pub mod options;
-mod overlays;
-mod peer_names;
-mod pending_writes;
-mod periodic;
-mod policy;
-mod port_rules;
-mod reconcile;
-mod repairs;
+mod peer_name;
+#[cfg(test)]
+mod release_tests;
 mod report;
-mod saved_names;
 pub mod saved_password;
 mod saver;
-mod send_quota;
-mod service;
 mod start;
-mod starting;
-mod state;
-pub mod store;
-mod traffic_rules;
-mod tunnels;
 
 pub use option_warnings::{absent_addresses, absent_resolv_conf};
 pub use start::{RETURNED, run};
+pub use weave_store as store;

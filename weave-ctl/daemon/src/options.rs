@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use weave_dns::server::PORT;
 pub use weave_docker::options::{PluginOptions, ProxyOptions, Run};
+pub use weave_host::policy::{Options as PolicyOptions, POLICY_DIR};
 use weave_ipam::mode::InitMode;
 use weave_mesh::crypto::Password;
 use weave_net::firewall::Traffic;
@@ -67,7 +68,7 @@ pub struct LaunchOptions {
     /// Do not masquerade traffic from outside to containers of this host.
     pub no_masq_local: bool,
     /// Password that encrypts traffic between peers; never empty.
-    /// The daemon moves it into `Encryption` at its start, which leaves `None` here.
+    /// The daemon takes it at its start, which leaves `None` here.
     pub password: Option<Password>,
     /// Location in which the password is kept for the next start.
     pub saved_password: SavedPassword,
@@ -98,20 +99,6 @@ pub struct LaunchOptions {
     pub log_level: tracing::level_filters::LevelFilter,
     /// Directories for state and run-time files; absolute.
     pub paths: Paths,
-}
-
-/// Default of [`PolicyOptions::dir`], which need not exist.
-pub const POLICY_DIR: &str = "/etc/weave/policy";
-
-/// Options of network policy.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PolicyOptions {
-    /// Folder whose documents this host publishes.
-    pub dir: PathBuf,
-    /// Multicast needs no rule (control.md 6.7).
-    pub allow_multicast: bool,
-    /// Policies and the labels of pods come from the API server of Kubernetes.
-    pub kubernetes: bool,
 }
 
 impl LaunchOptions {

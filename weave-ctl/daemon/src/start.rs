@@ -1,60 +1,50 @@
 //! Start and stop of the daemon. Steps that may fail come first; changes to the host are undone if a later step fails.
 
-mod protocols;
-mod resources;
+mod listeners;
 mod saved_state;
-mod services;
+mod settings;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use futures_util::FutureExt as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinHandle;
-use weave_api::backend::BackendError;
-use weave_api::http::peers::PeerCalls as _;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use weave_api::http::{self, Status};
 use weave_api::launched::Launched;
 use weave_dns::server::Server;
-use weave_docker::service::write_restart_sentinel;
-use weave_net::gateway;
-use weave_net::link::Link;
-use weave_net::marks::Mark;
-use weave_net::range_change::RangeChange;
-use weave_net::{Netlink, expose, ipv6};
+use weave_handle::NodeHandle;
+use weave_host::Guarded;
+use weave_mesh::passwords::Passwords;
+use weave_net::Netlink;
+use weave_node::{Node, Request};
+use weave_services::Services;
+use weave_store::Store;
 
-use resources::Resources;
+use listeners::Listeners;
 pub use saved_state::RETURNED;
-pub(super) use saved_state::STOPPED;
-use saved_state::{InitialPeers, SavedState};
-use services::{Context, Services};
+use saved_state::{InitialPeers, STOPPED, SavedState};
 
-use super::core::{Daemon, ExitReason, Parts};
-use super::encryption::Encryption;
-use super::endpoints::Containers;
-use super::event::{Event, Events};
-use super::exposure::Exposure;
-use super::handle::{Handle, Shared};
-use super::host;
-use super::known_addresses::KnownAddresses;
-use super::option_warnings::{absent_addresses, absent_resolv_conf};
-use super::port_rules::PortRules;
-use super::service::ServiceManager;
-use super::state::{Dns, Host};
-use super::traffic_rules::TrafficRules;
+use crate::connections::Connections;
+use crate::daemon::{Daemon, ExitReason, time_since};
+use crate::endpoints::{Containers, docker_settings};
+use crate::option_warnings::{absent_addresses, absent_resolv_conf};
 use crate::options::LaunchOptions;
-
-use crate::store::{self, Store};
+use crate::report::Reporter;
+use crate::saver::{Saver, Storage};
 
 /// Limit of open files for this process.
 const MAX_OPEN_FILES: u64 = 65_536;
 
 /// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
 /// forwarding all traffic.
-pub fn run(options: LaunchOptions) -> anyhow::Result<()> {
-    super::logging::init(options.log_level);
+pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
+    crate::logging::init(options.log_level);
     raise_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -63,14 +53,10 @@ pub fn run(options: LaunchOptions) -> anyhow::Result<()> {
         .context("cannot start")?;
     let ended = runtime.block_on(async {
         let mut signals = Signals::new(&options)?;
-        let mut options = options;
-        let store = Arc::new(Store::open(options.paths.data_dir.join(store::FILE_NAME))?);
-        // The password may change at run time, so it is kept in one place only.
-        let encryption = Arc::new(Encryption::start(&mut options));
+        let store = Arc::new(Store::open(options.paths.data_dir.join(weave_store::FILE_NAME))?);
+        let mut passwords = take_passwords(&mut options);
         // A change of the peer name ends the daemon and starts another one in this process.
-        while start(options.clone(), &encryption, Arc::clone(&store), &mut signals).await?
-            == ExitReason::Renamed
-        {
+        while run_once(options.clone(), &mut passwords, &store, &mut signals).await? == ExitReason::Renamed {
             tracing::info!("=== restarting with another peer name ===");
             options.resume = true;
         }
@@ -79,6 +65,23 @@ pub fn run(options: LaunchOptions) -> anyhow::Result<()> {
     // A blocked name lookup may keep a thread busy.
     runtime.shutdown_timeout(Duration::from_millis(100));
     ended
+}
+
+/// Takes the password out of the options, because it may change at run time, and saves it for the next start. Without
+/// one, the saved password is removed: `launch` has made sure that the user wants this.
+fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
+    let saved = &options.saved_password;
+    let passwords = options
+        .password
+        .take()
+        .map(|current| saved.starting_with(current));
+    if let Err(error) = passwords
+        .as_ref()
+        .map_or_else(|| saved.forget(), |passwords| saved.save(passwords))
+    {
+        tracing::warn!("cannot update the saved password: {error}");
+    }
+    passwords
 }
 
 /// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections.
@@ -122,11 +125,54 @@ impl Signals {
     }
 }
 
-/// Runs one daemon, from its options to its end.
-async fn start(
+/// Everything whose creation may fail.
+struct Resources {
+    listeners: Listeners,
+    docker: weave_docker::service::Prepared,
+    host: weave_host::Prepared,
+    dns: Option<Server>,
+}
+
+impl Resources {
+    /// Opens all resources. If that fails on a host without a weave bridge, the host is left as it was.
+    async fn open(
+        options: &LaunchOptions,
+        guarded: &Guarded,
+        node: &NodeHandle,
+        store: &Arc<Store>,
+        saved: &SavedState,
+    ) -> anyhow::Result<Self> {
+        let mut has_devices = false;
+        let opened = async {
+            let listeners = Listeners::open(options).await?;
+            let mut docker = weave_docker::service::Prepared::new(docker_settings(options)).await?;
+            has_devices = true;
+            let host = guarded
+                .prepare(node, store, saved.short_id, &saved.stored.exposed)
+                .await?;
+            let dns = listeners::start_dns(options, node)?;
+            // This is the last step, because it ends the standby process, which has answered Docker so far.
+            docker.listen()?;
+            anyhow::Ok(Self {
+                listeners,
+                docker,
+                host,
+                dns,
+            })
+        };
+        let opened = opened.await;
+        if opened.is_err() {
+            guarded.undo(has_devices).await;
+        }
+        opened
+    }
+}
+
+/// Runs one daemon, from its options to its end. `passwords` are updated with the changes that it has made.
+async fn run_once(
     mut options: LaunchOptions,
-    encryption: &Arc<Encryption>,
-    store: Arc<Store>,
+    passwords: &mut Option<Passwords>,
+    store: &Arc<Store>,
     signals: &mut Signals,
 ) -> anyhow::Result<ExitReason> {
     tracing::info!("weave  {}", weave_types::VERSION);
@@ -135,220 +181,207 @@ async fn start(
     write_launch_file(&options.paths.run_dir, Launched::begin);
     let nl = Netlink::current().await?;
     let bridge = nl.find_link(&options.bridge).await?;
-    let is_encrypted = encryption.has_password();
-    let SavedState {
-        identity,
-        short_id,
-        mut stored,
-    } = SavedState::load(&options, &store, &nl, bridge.as_ref(), is_encrypted).await?;
-    let initial = InitialPeers::choose(&mut options, &stored)?;
+    let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), passwords.is_some()).await?;
+    let initial = InitialPeers::choose(&mut options, &saved.stored)?;
     for line in absent_addresses(&options)
         .into_iter()
         .chain(absent_resolv_conf(&options))
     {
         tracing::warn!("{line}");
     }
+    let (handle, mut inbox) = weave_handle::channel();
+    let guarded = Guarded::new(
+        settings::host(&options, saved.identity.name, passwords.is_some()),
+        nl,
+        bridge,
+    )
+    .await;
+    let Resources {
+        listeners,
+        docker,
+        host: prepared,
+        dns,
+    } = Resources::open(&options, &guarded, &handle, store, &saved).await?;
+    let (host, dns_handle) = (prepared.handle().clone(), dns.as_ref().map(Server::handle));
+    options
+        .ipam
+        .iter_mut()
+        .for_each(|ipam| ipam.ipv6 = host.config().ipv6);
+    initial.save(store)?;
 
-    let local = (identity.name, short_id);
-    let resources = Resources::open(&mut options, &nl, local, bridge.is_some(), is_encrypted).await?;
-    mark_bridge(&nl, &options.bridge, is_encrypted).await;
-    tracing::info!("Bridge type is {}", resources.overlays.bridge_type());
-    if bridge
-        .as_ref()
-        .is_some_and(|link| link.mtu != resources.mtu.bytes)
-    {
-        // Containers that Weave Net or an earlier daemon attached still have the old MTU.
-        host::set_guest_mtu(&nl, &options.bridge, resources.mtu.bytes);
-    }
-
-    let local = protocols::local_peer(&options, identity, short_id, &resources);
-    let mesh = protocols::mesh(&options, &local, short_id, std::mem::take(&mut stored.remembered));
-    fill_uses(&mut stored, &store)?;
-    let channels = protocols::channels(&options, &local, stored.ipam.take(), &store)?;
-    let exposed = (&stored.exposed[..], bridge.as_ref());
-    let host = restore_host(&options, nl, &store, resources.port_rules, exposed).await?;
-    let (events, inbox) = resources.events;
-    let (service_manager, service_task) =
-        ServiceManager::new(&options, &host, &events, std::mem::take(&mut stored.services));
-    let dns_server = resources.dns.as_ref().map(Server::handle);
-    let handle = Handle::new(
+    let (started, docker_status) = (Instant::now(), docker.status());
+    let config = settings::node(
         &options,
-        Shared {
-            events: events.clone(),
-            exposure: host.exposure.clone(),
-            services: service_manager,
-            docker_status: resources.docker.status(),
-            dns_server: dns_server.clone(),
-            store: Arc::clone(&store),
-        },
+        &initial,
+        passwords.clone(),
+        prepared.paths(),
+        host.policy().is_enabled().await,
     );
-
+    let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
+        .map_err(|error| store.damaged(&error))?;
     let containers = Containers::new(
         &options,
-        host.nl.clone(),
-        &handle,
-        stored.attached,
-        resources.docker,
+        (&handle, &host, store),
+        dns_handle.clone(),
+        saved.stored.attached,
+        docker,
     );
-    let known_addresses = Arc::new(KnownAddresses::default());
-    let context = Context {
-        options: &options,
-        encryption,
-        local: &local,
-        host: &host,
-        known_addresses: &known_addresses,
-        events: &events,
-        handle: &handle,
+    // The node learns the state of the host before anything else.
+    let endpoints = containers.endpoints.clone();
+    let mut starting = std::pin::pin!(prepared.run(started, dns_handle.clone(), move |port| {
+        endpoints.port_vanished(port)
+    }));
+    let (mut host_tasks, paths) = loop {
+        tokio::select! {
+            running = &mut starting => break running?,
+            Some(input) = inbox.next() => node.handle(time_since(started), input),
+        }
     };
-    let mut services = Services::start(&context, resources.listeners, resources.dns, &containers);
-    services.spawn(service_task);
-    let daemon = Daemon::new(Parts {
-        dns: Dns::new(local.name, resources.zone, dns_server, stored.names),
-        options,
-        encryption: Arc::clone(encryption),
-        local,
-        host,
-        mesh,
-        channels,
-        store: Arc::clone(&store),
-        overlays: resources.overlays,
-        mtu: resources.mtu,
-        endpoints: containers.endpoints.clone(),
-        known_addresses,
+    while let Some(input) = inbox.try_next() {
+        node.handle(time_since(started), input);
+    }
+
+    let mut tasks = JoinSet::new();
+    let connections = Connections::new(
+        node.greeting(),
+        options.trusted_subnets.clone(),
+        options.host,
+        options.port,
+    );
+    let greeting = connections.greeting();
+    tasks.spawn(connections.accept(listeners.mesh));
+    let storage = Storage {
+        store: Arc::clone(store),
+        password: options.saved_password.clone(),
+        data_dir: options.paths.data_dir.clone(),
+    };
+    let daemon = Daemon::new(
+        (node, started),
+        inbox,
+        connections,
+        paths,
+        Saver::start(storage)?,
+        Arc::clone(store),
+    );
+    let (stop, stopped) = watch::channel(None);
+    let mut running = tokio::spawn(daemon.run(reason(stopped.clone())));
+
+    let domain = options.dns.as_ref().map(|dns| dns.domain.as_str());
+    let (services, task) = Services::new(
+        &handle,
+        &host,
+        store,
+        containers.endpoints.clone(),
+        domain,
+        saved.stored.services,
+    );
+    tasks.spawn(task);
+    #[cfg(feature = "kubernetes")]
+    if let Some(settings) = options.kubernetes.clone() {
+        tasks.spawn(crate::kubernetes::run(settings, handle.clone(), host.clone()));
+    }
+    let reporter = Arc::new(Reporter {
+        options: options.clone(),
+        started,
         restarts: initial.restarts,
-        events: events.clone(),
-    })?;
-    let running = tokio::spawn(daemon.run(inbox, services.stopped()));
-    match set_initial_peers(&initial, &handle, &events, &store).await {
-        Ok(()) => {
-            services.serve_containers(containers).await?;
-            announce_ready(&handle, &store);
-        }
-        // The loop has ended by itself and returns the reason.
-        Err(BackendError::Stopping) => {}
-        Err(error) => return Err(error).context("cannot set the initial peers"),
-    }
-    run_until_stopped(running, services, signals).await
-}
-
-/// Records on the bridge whether this host has a password, for a launch that finds none of weave's files.
-async fn mark_bridge(nl: &Netlink, bridge: &str, is_encrypted: bool) {
-    let marked = async {
-        Mark::Encrypted
-            .set(nl, &nl.link(bridge).await?, is_encrypted)
-            .await
+        node: handle.clone(),
+        host: host.clone(),
+        services: services.clone(),
+        docker: docker_status,
+        dns: dns_handle.clone(),
+    });
+    let report = move |detail| {
+        let reporter = Arc::clone(&reporter);
+        async move { reporter.report(detail).await }.boxed()
     };
-    if let Err(error) = marked.await {
-        tracing::warn!("{error}");
+    let status = Status {
+        report: Arc::new(report),
+        is_ready: Arc::new(AtomicBool::new(false)),
+    };
+    let others = http::host_routes(&handle, &host, &services);
+    let control = http::control_router(
+        settings::control(&options, &handle, dns_handle),
+        status.clone(),
+        others,
+    );
+    let control = control.merge(http::endpoints::routes(
+        containers.endpoints.clone(),
+        containers.cni.clone(),
+    ));
+    let mut servers = JoinSet::new();
+    let routers = [
+        control,
+        http::status_router(status.clone()),
+        http::metrics_router(status.clone()),
+    ];
+    for (listeners, router) in listeners.http.into_iter().zip(routers) {
+        for listener in listeners {
+            servers.spawn(http::serve(
+                listener,
+                router.clone(),
+                reason(stopped.clone()).map(drop),
+            ));
+        }
     }
-}
+    let launched = Launched {
+        bridge: options.bridge.clone(),
+        http_addr: Some(options.http_addr.clone()),
+    };
+    write_launch_file(&options.paths.run_dir, |run_dir| launched.write(run_dir));
 
-/// Tells clients and systemd that the start is complete.
-fn announce_ready(handle: &Handle, store: &Store) {
-    store.set_strict(true);
-    handle.ready.store(true, Ordering::Release);
-    // Ignored unless systemd is listening.
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-    write_restart_sentinel();
-}
+    // If the request fails, the loop has ended by itself and returns the reason.
+    let mut docker = None;
+    if handle.ask::<()>(Request::Started).await.is_ok() {
+        docker = Some(containers.start().await?);
+        store.set_strict(true);
+        status.is_ready.store(true, Ordering::Release);
+        // Ignored unless systemd is listening.
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        weave_docker::service::write_restart_sentinel();
+    }
 
-/// Sets the initial peers, and waits until the daemon answers requests about addresses and names.
-async fn set_initial_peers(
-    initial: &InitialPeers,
-    handle: &Handle,
-    events: &Events,
-    store: &Store,
-) -> Result<(), BackendError> {
-    handle.connect(initial.peers.clone(), true).await?;
-    initial.save_flags(store);
-    events.send(Event::PeersSet).await;
-    handle.started().await
-}
-
-/// Waits for a signal or the end of the event loop, then stops the loop and all services, in this order.
-async fn run_until_stopped(
-    mut running: JoinHandle<anyhow::Result<ExitReason>>,
-    services: Services,
-    signals: &mut Signals,
-) -> anyhow::Result<ExitReason> {
     let ended = tokio::select! {
-        ended = &mut running => Err(ended),
-        reason = signals.next() => Ok(reason),
+        ended = &mut running => Ok(ended),
+        error = host_tasks.failure() => return Err(error),
+        reason = signals.next() => Err(reason),
     };
-    let result = match ended {
-        Err(ended) => {
-            services.begin_stop(ExitReason::Stop);
-            ended
-        }
-        Ok(reason) => {
+    stop.send_replace(Some(ended.as_ref().err().copied().unwrap_or(ExitReason::Stop)));
+    docker.iter().for_each(|(docker, _)| docker.begin_stop());
+    let ended = match ended {
+        Ok(ended) => ended,
+        Err(_) => {
             tracing::info!("=== received SIGINT/SIGTERM ===");
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-            services.begin_stop(reason);
             running.await
         }
     };
-    services.finish().await;
-    tracing::info!("*** exiting");
-    result.context("the daemon's loop has failed")?
-}
-
-/// Completes the addresses of the bridge that an earlier version has saved.
-fn fill_uses(stored: &mut store::Stored, store: &Store) -> anyhow::Result<()> {
-    let owners = stored.ipam.iter().flat_map(|ipam| ipam.owned.values());
-    let pods = owners.filter(|owner| weave_cni::interface_id::InterfaceId::from_owner(&owner.id).is_some());
-    let pods = Vec::from_iter(pods.flat_map(|owner| &owner.cidrs).copied());
-    for address in expose::fill_uses(&mut stored.exposed, !stored.services.is_empty(), &pods) {
+    let reason = ended.context("the daemon's loop has failed")??;
+    if let Err(error) = store.set_flag(STOPPED, "yes") {
         tracing::warn!(
-            "An earlier version has exposed {address} to every machine with a route to this host. Unless you have run \
-             'weave expose' or this is a Kubernetes node, run 'weave hide': services and containers keep working"
+            "cannot save that the daemon has stopped; the next launch will assume a crash: {error}"
         );
-        store.save_exposed(&stored.exposed)?;
     }
-    Ok(())
+    // Last attempt to save delayed changes.
+    store.recover();
+    let host_stopped = host_tasks.stop(reason == ExitReason::HandOver).await;
+    servers.join_all().await;
+    if let Some((docker, _tasks)) = docker {
+        docker.stop().await;
+    }
+    if let Some(dns) = dns {
+        dns.stop().await;
+    }
+    // The tasks are awaited, so that the mesh port is closed before the next daemon opens it.
+    tasks.shutdown().await;
+    tracing::info!("*** exiting");
+    passwords.clone_from(&greeting.borrow().passwords);
+    host_stopped.map(|()| reason)
 }
 
-/// Installs the firewall rules for container traffic, and restores the exposed addresses: saved ones, and those found
-/// on an existing bridge.
-async fn restore_host(
-    options: &LaunchOptions,
-    nl: Netlink,
-    store: &Store,
-    port_rules: PortRules,
-    (saved, bridge): (&[expose::Exposed], Option<&Link>),
-) -> anyhow::Result<Host> {
-    let subnets = gateway::subnets(&expose::complete(saved, options.ipv6()));
-    let traffic_rules = TrafficRules::install(&nl, options, subnets).await;
-    let on_bridge = match bridge {
-        Some(link) => expose::addresses(&nl, link).await?,
-        None => Vec::new(),
-    };
-    let earlier = bridge.and_then(ipv6::stored_range);
-    let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
-    let exposed = expose::merge_exposed(saved, &on_bridge, earlier, &rules);
-    // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
-    let change = RangeChange {
-        old: earlier,
-        new: options.ipv6(),
-    };
-    if let Err(error) = change.apply(&nl, &options.bridge).await {
-        tracing::warn!("cannot change the IPv6 addresses of all containers: {error}");
-    }
-    if exposed != saved {
-        store.save_exposed(&exposed)?;
-    }
-    let bridges = gateway::Bridges {
-        weave: options.bridge.clone(),
-        docker: options.docker_bridge.clone(),
-    };
-    let exposure = Exposure::restore(
-        nl.clone(),
-        bridges,
-        traffic_rules.clone(),
-        exposed,
-        options.ipv6(),
-    )
-    .await;
-    Ok(Host::new(nl, exposure, port_rules, traffic_rules))
+/// Completes with the reason when the daemon has to stop.
+async fn reason(mut stopped: watch::Receiver<Option<ExitReason>>) -> ExitReason {
+    let reason = stopped.wait_for(Option::is_some).await;
+    reason.ok().and_then(|reason| *reason).unwrap_or(ExitReason::Stop)
 }
 
 /// Writes the file in which commands find the addresses of this daemon.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use weave_net::gateway::Use;
 use weave_net::link::Link;
+pub use weave_node::ContainerLife as Life;
+pub use weave_node::policy::Labelling;
 use weave_policy::records::Endpoint;
 use weave_report::waiting::Wait;
 use weave_types::address::{Address, Cidr, IpNetwork};
@@ -44,35 +46,6 @@ pub struct Allocated {
     pub cidr: Cidr,
     /// Completes when the address is saved. Until then another container could get it after a crash.
     pub saved: Pending<'static, ()>,
-}
-
-/// What network policy is to know about the container behind a port.
-#[derive(Clone, Debug)]
-pub enum Labelling {
-    /// Its name and labels, which replace earlier ones.
-    Known(Endpoint),
-    /// Nothing, for this reason. A port without labels is closed while a policy may select its container.
-    Unknown(&'static str),
-    /// It is the Kubernetes pod with one of these addresses.
-    PodAt(Vec<IpAddr>),
-}
-
-/// Event in the life of Docker's containers. IDs have all 64 digits.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Life {
-    /// The container was started.
-    Started(String),
-    /// The main process has ended.
-    Died(String),
-    /// The container was removed.
-    Destroyed(String),
-    /// A connection to Docker was made; exactly these containers run.
-    Running {
-        /// IDs of all running containers.
-        ids: Vec<String>,
-        /// True for the first connection since the start of the daemon.
-        first: bool,
-    },
 }
 
 /// Control plane of this host. Requests wait until the daemon has started.

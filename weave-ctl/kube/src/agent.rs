@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, sleep_until};
-use weave_api::backend::Backend;
-use weave_api::http::status::Detail;
+use weave_handle::NodeHandle;
+use weave_node::Detail;
 use weave_policy::kubernetes::Change;
 
 use crate::api::{Api, CONFLICT, NODES, cause, status};
@@ -31,7 +31,8 @@ pub struct RingIsLost;
 pub async fn run(
     api: Api,
     settings: &Settings,
-    daemon: impl Backend,
+    daemon: NodeHandle,
+    port: u16,
     host_ready: impl Future<Output = ()>,
 ) -> RingIsLost {
     let mut node_changes = api.watch(Resource::at(NODES));
@@ -43,6 +44,7 @@ pub async fn run(
         api,
         settings,
         daemon,
+        port,
         nodes: Nodes::default(),
         targets: None,
         peer: None,
@@ -87,10 +89,12 @@ enum Progress {
     RingIsLost,
 }
 
-struct Agent<'a, B> {
+struct Agent<'a> {
     api: Api,
     settings: &'a Settings,
-    daemon: B,
+    daemon: NodeHandle,
+    /// Default port of peers.
+    port: u16,
     nodes: Nodes,
     /// Addresses that the daemon was last told to connect to.
     targets: Option<Vec<String>>,
@@ -102,7 +106,7 @@ struct Agent<'a, B> {
     candidate: Option<Entry>,
 }
 
-impl<B: Backend> Agent<'_, B> {
+impl Agent<'_> {
     /// Does the work that the current state needs. `list` is `None` until it has been received.
     async fn step(&mut self, list: Option<PeerList>) -> Result<Progress> {
         let node = &self.settings.node;
@@ -112,11 +116,11 @@ impl<B: Backend> Agent<'_, B> {
         };
         let targets = self.nodes.peers_of(node);
         if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
-            self.daemon.connect(targets.clone(), true).await?;
+            self.daemon.connect(&targets, true, self.port).await?;
             self.targets = Some(targets);
         }
         if self.peer.is_none() {
-            let report = self.daemon.report(Detail::Metrics).await?;
+            let report = self.daemon.report(Detail::Metrics).await?.report;
             if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
                 let waits = self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
                 let is_lost = waits && list.members(&self.nodes).all(|entry| entry.node == *node);
@@ -148,7 +152,7 @@ impl<B: Backend> Agent<'_, B> {
 
     /// Takes over the addresses of one peer whose node was deleted, if that is safe.
     async fn reclaim(&mut self, mut list: PeerList, own: &str) -> Result<()> {
-        let peers = self.daemon.report(Detail::Metrics).await?.router.peers;
+        let peers = self.daemon.report(Detail::Metrics).await?.report.router.peers;
         let reachable = peers.into_iter().map(|peer| peer.name).collect();
         let found = list.reclaimable(own, &self.nodes, &reachable);
         // Waiting for one step lets the latest changes of the ring arrive, also over new connections.
@@ -162,7 +166,7 @@ impl<B: Backend> Agent<'_, B> {
         }
         list.lock(&peer, own);
         self.api.save(&list).await?;
-        let count = self.daemon.remove_peer(peer.clone(), false).await?.unwrap_or(0);
+        let count = self.daemon.remove_peer(&peer, false).await?.unwrap_or(0);
         tracing::info!(
             "reclaimed {count} addresses of peer {peer}({node}), whose node was deleted or reinstalled"
         );

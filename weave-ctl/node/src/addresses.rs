@@ -21,6 +21,8 @@ pub const DATA_LOST: &str = "The data of this host are lost. It waits for the ad
 /// Allocator of this host.
 pub(crate) struct Addresses {
     allocator: Allocator,
+    /// Address range of the whole network.
+    range: Cidr,
     /// Requests that wait for the allocator, each with whether its address is told before it is saved.
     waiting: BTreeMap<RequestId, bool>,
     /// Parts of the range that this host owned when it was last asked.
@@ -28,9 +30,10 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    pub(crate) fn new(allocator: Allocator) -> Self {
+    pub(crate) fn new(allocator: Allocator, range: Cidr) -> Self {
         Self {
             allocator,
+            range,
             waiting: BTreeMap::new(),
             own_ranges: Vec::new(),
         }
@@ -48,6 +51,15 @@ impl Addresses {
     pub(crate) fn ask(&mut self, request: RequestId, early: bool) -> &mut Allocator {
         self.waiting.insert(request, early);
         &mut self.allocator
+    }
+
+    /// Returns the addresses of an owner in all subnets, including those that it has lost to another host.
+    pub(crate) fn of(&self, owner: &str) -> Vec<Cidr> {
+        [
+            self.allocator.addresses_of(owner),
+            &self.allocator.lookup_lost(owner, Some(self.range)),
+        ]
+        .concat()
     }
 
     pub(crate) fn cancel(&mut self, request: RequestId) {

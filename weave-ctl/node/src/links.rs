@@ -11,7 +11,7 @@ use crate::send_quota::SendQuota;
 
 /// Number of messages being written to a connection at which further gossip stays in the mesh, which merges it.
 const WINDOW: usize = 3;
-/// Maximum number of messages to a proven peer that wait for the disk while others overtake them.
+/// Maximum number of messages to a peer that wait for the disk while others overtake them.
 const MAX_HELD: usize = 64;
 
 /// One connection.
@@ -79,12 +79,17 @@ impl Links {
         std::mem::take(&mut self.writable)
     }
 
-    /// Returns whether another message may be taken from the mesh. If not, the connection becomes writable again later.
-    pub(crate) fn has_room(&mut self, conn: ConnId) -> bool {
-        self.by_conn.get(&conn).is_some_and(|link| match link.is_proven {
-            true => link.unsent < WINDOW && link.held < MAX_HELD,
-            false => link.unsent + link.held < WINDOW && self.quota.has_room(conn),
-        })
+    /// Returns whether another message may be taken from the mesh, after `taken` that have not been sent or held back
+    /// yet. If not, the connection becomes writable again later.
+    pub(crate) fn has_room(&mut self, conn: ConnId, taken: usize) -> bool {
+        self.by_conn
+            .get(&conn)
+            .is_some_and(|link| link.unsent + taken < WINDOW && (link.is_proven || self.quota.has_room(conn)))
+    }
+
+    /// Returns whether too many messages of a connection wait for the disk.
+    pub(crate) fn holds_too_many(&self, conn: ConnId) -> bool {
+        self.by_conn.get(&conn).is_some_and(|link| link.held > MAX_HELD)
     }
 
     /// Counts a message that has been taken from the mesh, and may have to wait for the disk.
@@ -102,6 +107,13 @@ impl Links {
         let link = self.by_conn.get_mut(&conn);
         link.map(|link| (link.held, link.unsent) = (link.held.saturating_sub(1), link.unsent + 1))
             .is_some()
+    }
+
+    /// Forgets a held message that will not be sent.
+    pub(crate) fn discard(&mut self, now: Now, conn: ConnId) {
+        if self.release(conn) {
+            self.sent(now, conn);
+        }
     }
 
     /// Counts a released message as written or discarded.

@@ -34,7 +34,7 @@ use crate::policy::{self, Policy, PolicyInput};
 use crate::saving::{Held, Saving, TargetChange, Then};
 use crate::{
     ConnectionCommand, Greeting, Handshake, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity,
-    Request, RequestId, Save, Saved, Targets, Time,
+    Request, RequestError, RequestId, Save, Saved, Targets, Time,
 };
 
 /// Interval of the periodic tasks (control.md 1.10).
@@ -177,7 +177,7 @@ impl Node {
             };
             let mut allocator = Allocator::new(settings, saved.addresses.take());
             allocator.set_reclaim_after(addresses.reclaim_after);
-            Addresses::new(allocator)
+            Addresses::new(allocator, addresses.range)
         });
         let parts = Parts {
             addresses,
@@ -667,6 +667,12 @@ impl Node {
 
     /// Outputs this host's part of future handshakes.
     fn greet(&mut self) {
+        self.connection(ConnectionCommand::Greeting(Box::new(self.greeting())));
+    }
+
+    /// Returns this host's part of handshakes, until [`ConnectionCommand::Greeting`] replaces it.
+    #[must_use]
+    pub fn greeting(&self) -> Greeting {
         let implementation = format!("weave-ctl {}", weave_types::VERSION);
         let extra = [
             (reconcile::FEATURE, reconcile::FEATURE_VALUE.to_owned()),
@@ -694,11 +700,10 @@ impl Node {
             .extra
             .extend(self.claim.iter().flat_map(|claim| claim.features()));
         self.paths.features(&mut features);
-        let passwords = self.keyring.passwords().cloned();
-        self.connection(ConnectionCommand::Greeting(Box::new(Greeting {
+        Greeting {
             features,
-            passwords,
-        })));
+            passwords: self.keyring.passwords().cloned(),
+        }
     }
 
     /// Saves a random name, because another live peer keeps the current one.
@@ -719,7 +724,10 @@ impl Node {
     }
 
     fn stop(&mut self, time: Time, will_restart: bool) {
-        self.stage = Stage::Stopped;
+        let mut open = self.gossip.parts.policy.take_waiting();
+        if let Stage::Starting { delayed, .. } = std::mem::replace(&mut self.stage, Stage::Stopped) {
+            open.extend(delayed.into_iter().map(|(id, _)| id));
+        }
         self.save_known_peers(time);
         self.saving.update(
             self.gossip
@@ -730,6 +738,10 @@ impl Node {
         );
         self.saving.update(self.gossip.parts.policy.take_unsaved(time));
         if !will_restart {
+            self.out.extend(
+                open.into_iter()
+                    .map(|id| Output::Answer(id, Err(RequestError::Stopping))),
+            );
             self.gossip
                 .addresses(time, |addresses, _| addresses.allocator_mut().stop());
         }

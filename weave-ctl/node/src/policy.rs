@@ -437,7 +437,8 @@ impl Policy {
 
     /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps the rules that it has.
     fn knows_sources(&mut self, context: &Context<'_>) -> bool {
-        if self.folder.is_none() || self.is_kubernetes && !self.cluster.is_known() {
+        if self.folder.is_none() || !self.ports.is_scanned() || self.is_kubernetes && !self.cluster.is_known()
+        {
             return false;
         }
         let now = context.time.now;

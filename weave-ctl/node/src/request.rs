@@ -39,15 +39,23 @@ pub enum Request {
         cidr: Cidr,
         options: ClaimOptions,
     },
-    /// Returns the addresses of an owner, in one subnet or in all: [`Reply::Addresses`].
+    /// Returns the addresses of an owner, in the default subnet for `None`: [`Reply::Addresses`].
     Lookup {
         owner: String,
         subnet: Option<Cidr>,
     },
+    /// Returns the addresses of an owner in all subnets, also unsaved ones; none without address allocation:
+    /// [`Reply::Addresses`].
+    AddressesOf(String),
     /// Returns all owners: [`Reply::Owners`].
     Owners,
     /// Releases one address of an owner, or all, with the names at them.
     Release {
+        owner: String,
+        addr: Option<Address>,
+    },
+    /// Same as [`Request::Release`], but succeeds if there is nothing to release.
+    ReleaseOwned {
         owner: String,
         addr: Option<Address>,
     },

@@ -9,111 +9,81 @@ use axum::response::Response;
 use axum::routing::{delete, get, post};
 use serde::Serialize;
 use weave_ipam::adopt::Adopted;
-use weave_types::address::{Address, Cidr};
+use weave_ipam::operations::ClaimOptions;
+use weave_node::{Request, RequestError};
+use weave_types::address::Cidr;
 
+use super::Control;
 use super::params::Params;
 use super::reply;
 use super::routes::{RouteResult, bad_request, internal, parse_ip};
-use crate::backend::{Backend, BackendError, Call};
 
-/// Owners of addresses with their addresses, in order of allocation.
-pub type OwnedList = Vec<(String, Vec<Cidr>)>;
-
-/// Calls to the daemon about address allocation.
-pub trait AddressCalls {
-    /// True if address allocation is enabled. Otherwise its routes do not exist (404).
-    fn ipam_enabled(&self) -> bool;
-    /// `GET /ipinfo/defaultsubnet`: returns the default subnet.
-    fn default_subnet(&self) -> Option<Cidr>;
-    /// `POST /ip/{id}[/{subnet}]`: allocates an address in `subnet`, or else in the default subnet, and waits until one
-    /// is available. `check_alive` marks the owner as a container, whose addresses are released when it ends.
-    fn allocate(&self, id: String, subnet: Option<Cidr>, check_alive: bool) -> impl Call<Cidr>;
-    /// `PUT /ip/{id}/{cidr}`: claims an address. With `no_error_on_unknown`, the call succeeds at once if the peer that
-    /// owns the address is unknown or cannot be asked, and the claim stays pending. The route puts `Unable to claim: `
-    /// before the text of a `BadRequest`.
-    fn claim(&self, id: String, cidr: Cidr, check_alive: bool, no_error_on_unknown: bool) -> impl Call<()>;
-    /// `GET /ip/{id}[/{subnet}]`: returns the addresses of an owner, limited to a subnet.
-    fn lookup(&self, id: String, subnet: Option<Cidr>) -> impl Call<Vec<Cidr>>;
-    /// `GET /ip`: returns all owners with their addresses.
-    fn owned(&self) -> impl Call<OwnedList>;
-    /// `DELETE /ip/{id}/{ip}`: releases an address. The route puts `Unable to free: ` before the text of a
-    /// `BadRequest`.
-    fn free(&self, id: String, addr: Address) -> impl Call<()>;
-    /// `DELETE /ip/{id}`: releases all addresses of an owner.
-    fn free_all(&self, id: String) -> impl Call<()>;
-    /// `GET /ring`: returns once the address ring exists.
-    fn prime(&self) -> impl Call<()>;
-    /// `POST /ipam/adopt`: resolves a conflict between two separately created address rings by adopting the other
-    /// cluster's ring.
-    fn adopt(&self, peer: Option<String>) -> impl Call<Adopted>;
-}
-
-pub(super) fn routes<B: Backend>() -> Router<B> {
+pub(super) fn routes() -> Router<Control> {
     Router::new()
-        .route("/ip", get(owned::<B>))
-        .route(
-            "/ip/{id}",
-            get(lookup::<B>).post(allocate::<B>).delete(free_all::<B>),
-        )
-        .route("/ip/{id}/{ip}", delete(free::<B>))
-        .route(
-            "/ip/{id}/{ip}/{len}",
-            get(lookup_in::<B>).post(allocate_in::<B>).put(claim::<B>),
-        )
-        .route("/ring", get(prime::<B>))
-        .route("/ipam/adopt", post(adopt::<B>))
-        .route("/ipinfo/defaultsubnet", get(default_subnet::<B>))
+        .route("/ip", get(owned))
+        .route("/ip/{id}", get(lookup).post(allocate).delete(free_all))
+        .route("/ip/{id}/{ip}", delete(free))
+        .route("/ip/{id}/{ip}/{len}", get(lookup_in).post(allocate_in).put(claim))
+        .route("/ring", get(prime))
+        .route("/ipam/adopt", post(adopt))
+        .route("/ipinfo/defaultsubnet", get(default_subnet))
         .route("/ipinfo/tracker", get(|| async { reply::text("\n") }))
 }
 
-async fn allocate<B: Backend>(
-    State(backend): State<B>,
-    Path(id): Path<String>,
-    params: Params,
-) -> RouteResult {
-    let cidr = backend.allocate(id, None, params.is_true("check-alive")).await?;
-    Ok(reply::text(cidr.to_string()))
+async fn allocate(State(control): State<Control>, Path(id): Path<String>, params: Params) -> RouteResult {
+    allocate_from(&control, &id, None, &params).await
 }
 
-async fn allocate_in<B: Backend>(
-    State(backend): State<B>,
+async fn allocate_in(
+    State(control): State<Control>,
     Path((id, ip, len)): Path<(String, String, String)>,
     params: Params,
 ) -> RouteResult {
-    let subnet = subnet(&ip, &len)?;
-    let cidr = backend
-        .allocate(id, Some(subnet), params.is_true("check-alive"))
+    allocate_from(&control, &id, Some(subnet(&ip, &len)?), &params).await
+}
+
+async fn allocate_from(control: &Control, id: &str, subnet: Option<Cidr>, params: &Params) -> RouteResult {
+    let is_container = params.is_true("check-alive");
+    let cidr = control
+        .while_running(
+            id,
+            is_container,
+            control.node.allocate(id, subnet, is_container, false),
+        )
         .await?;
     Ok(reply::text(cidr.to_string()))
 }
 
-async fn claim<B: Backend>(
-    State(backend): State<B>,
+async fn claim(
+    State(control): State<Control>,
     Path((id, ip, len)): Path<(String, String, String)>,
     params: Params,
 ) -> RouteResult {
     let cidr: Cidr = format!("{ip}/{len}").parse().map_err(bad_request)?;
-    let (check_alive, lenient) = (params.is_true("check-alive"), params.is_true("noErrorOnUnknown"));
-    backend
-        .claim(id, cidr, check_alive, lenient)
+    let options = ClaimOptions {
+        is_container: params.is_true("check-alive"),
+        no_error_on_unknown: params.is_true("noErrorOnUnknown"),
+    };
+    control
+        .while_running(&id, options.is_container, control.node.claim(&id, cidr, options))
         .await
         .map_err(|e| prefixed("Unable to claim: ", e))?;
     Ok(reply::no_content())
 }
 
-async fn lookup<B: Backend>(State(backend): State<B>, Path(id): Path<String>) -> RouteResult {
-    Ok(cidrs(&backend.lookup(id, None).await?))
+async fn lookup(State(control): State<Control>, Path(id): Path<String>) -> RouteResult {
+    Ok(cidrs(&control.node.lookup(&id, None).await?))
 }
 
-async fn lookup_in<B: Backend>(
-    State(backend): State<B>,
+async fn lookup_in(
+    State(control): State<Control>,
     Path((id, ip, len)): Path<(String, String, String)>,
 ) -> RouteResult {
     let subnet = subnet(&ip, &len)?;
-    Ok(cidrs(&backend.lookup(id, Some(subnet)).await?))
+    Ok(cidrs(&control.node.lookup(&id, Some(subnet)).await?))
 }
 
-async fn owned<B: Backend>(State(backend): State<B>) -> RouteResult {
+async fn owned(State(control): State<Control>) -> RouteResult {
     #[derive(Serialize)]
     struct Owner {
         containerid: String,
@@ -123,8 +93,9 @@ async fn owned<B: Backend>(State(backend): State<B>) -> RouteResult {
     struct Body {
         owned: Option<Vec<Owner>>,
     }
-    let owners: Vec<Owner> = backend
-        .owned()
+    let owners: Vec<Owner> = control
+        .node
+        .insist::<Vec<(String, Vec<Cidr>)>>(|| Request::Owners)
         .await?
         .into_iter()
         .map(|(containerid, addrs)| Owner { containerid, addrs })
@@ -138,28 +109,32 @@ async fn owned<B: Backend>(State(backend): State<B>) -> RouteResult {
     })
 }
 
-async fn free<B: Backend>(State(backend): State<B>, Path((id, ip)): Path<(String, String)>) -> RouteResult {
+async fn free(State(control): State<Control>, Path((id, ip)): Path<(String, String)>) -> RouteResult {
     let addr = parse_ip::<Ipv4Addr>(&ip)?.into();
-    backend
-        .free(id, addr)
+    control
+        .node
+        .release(&id, Some(addr))
         .await
         .map_err(|e| prefixed("Unable to free: ", e))?;
     Ok(reply::no_content())
 }
 
-async fn free_all<B: Backend>(State(backend): State<B>, Path(id): Path<String>) -> RouteResult {
-    backend.free_all(id).await?;
+async fn free_all(State(control): State<Control>, Path(id): Path<String>) -> RouteResult {
+    control.node.release(&id, None).await?;
     Ok(reply::no_content())
 }
 
-async fn prime<B: Backend>(State(backend): State<B>) -> RouteResult {
-    backend.prime().await?;
+async fn prime(State(control): State<Control>) -> RouteResult {
+    control.node.insist::<()>(|| Request::Prime).await?;
     Ok(reply::text(""))
 }
 
 /// Returns one line per address in use on this host: `kept`, `lost` or `waiting`, the owner and the address.
-async fn adopt<B: Backend>(State(backend): State<B>, params: Params) -> RouteResult {
-    let adopted = backend.adopt(params.all("peer").into_iter().next()).await?;
+async fn adopt(State(control): State<Control>, params: Params) -> RouteResult {
+    let adopted = control
+        .node
+        .insist(|| Request::Adopt(params.first("peer").map(str::to_owned)))
+        .await?;
     let Adopted { kept, lost, waiting } = adopted;
     let lists = [("kept", kept), ("lost", lost), ("waiting", waiting)];
     let lines = lists.into_iter().flat_map(|(what, list)| {
@@ -169,14 +144,14 @@ async fn adopt<B: Backend>(State(backend): State<B>, params: Params) -> RouteRes
     Ok(reply::text(lines.collect::<String>()))
 }
 
-async fn default_subnet<B: Backend>(State(backend): State<B>) -> Response {
-    match backend.default_subnet() {
+async fn default_subnet(State(control): State<Control>) -> Response {
+    match control.default_subnet {
         Some(subnet) => reply::text(subnet.to_string()),
         None => reply::not_found().await,
     }
 }
 
-fn subnet(ip: &str, len: &str) -> Result<Cidr, BackendError> {
+fn subnet(ip: &str, len: &str) -> Result<Cidr, RequestError> {
     Cidr::parse_subnet(&format!("{ip}/{len}")).map_err(bad_request)
 }
 
@@ -184,9 +159,9 @@ fn cidrs(list: &[Cidr]) -> Response {
     reply::text(list.iter().map(Cidr::to_string).collect::<Vec<_>>().join(" "))
 }
 
-fn prefixed(prefix: &str, error: BackendError) -> BackendError {
+fn prefixed(prefix: &str, error: RequestError) -> RequestError {
     match error {
-        BackendError::BadRequest(text) => BackendError::BadRequest(format!("{prefix}{text}")),
+        RequestError::BadRequest(text) => RequestError::BadRequest(format!("{prefix}{text}")),
         other => other,
     }
 }

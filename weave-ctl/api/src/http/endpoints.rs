@@ -47,7 +47,9 @@ fn answer(result: Result<impl serde::Serialize, Error>) -> Response {
     match result {
         Ok(value) => Json(value).into_response(),
         // With this text, a command asks the next daemon.
-        Err(error) if error.is_stopping() => crate::backend::BackendError::Stopping.into_response(),
+        Err(error) if error.is_stopping() => {
+            reply::Failure::from(weave_node::RequestError::Stopping).into_response()
+        }
         Err(error) if error.is_temporary() => reply::error(StatusCode::SERVICE_UNAVAILABLE, error),
         Err(error) => reply::bad_request(error),
     }

@@ -3,30 +3,21 @@
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::post;
+use weave_host::HostHandle;
 use weave_net::gateway::Use;
+use weave_node::RequestError;
 use weave_types::address::{self, IpNetwork};
 
 use super::params::Params;
 use super::reply;
 use super::routes::RouteResult;
-use crate::backend::{Backend, BackendError, Call};
 
-/// Calls to the daemon about addresses of the bridge.
-pub trait ExposeCalls {
-    /// `POST /expose/{cidr}`: adds an address to the bridge, or a use to the address. The route puts `unable to expose: `
-    /// before the text of an `Internal`.
-    fn expose(&self, cidrs: Vec<IpNetwork>, purpose: Use, masquerade: bool) -> impl Call<()>;
-    /// `DELETE /expose/{ip}/{len}`: removes a use of an address, as [`weave_net::expose::remove_use`] does; a missing
-    /// address is not an error.
-    fn hide(&self, cidrs: Vec<IpNetwork>, purpose: Option<Use>) -> impl Call<()>;
+pub(super) fn routes() -> Router<HostHandle> {
+    Router::new().route("/expose/{ip}/{len}", post(expose).delete(hide))
 }
 
-pub(super) fn routes<B: Backend>() -> Router<B> {
-    Router::new().route("/expose/{ip}/{len}", post(expose::<B>).delete(hide::<B>))
-}
-
-async fn expose<B: Backend>(
-    State(backend): State<B>,
+async fn expose(
+    State(host): State<HostHandle>,
     Path((ip, len)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
@@ -35,45 +26,44 @@ async fn expose<B: Backend>(
     let skip_nat = match params.first("skipNAT") {
         None | Some("") => false,
         Some(text) => boolean(text).ok_or_else(|| {
-            BackendError::BadRequest(format!(
+            RequestError::BadRequest(format!(
                 "unable to parse skipNAT option: strconv.ParseBool: parsing {text:?}: invalid syntax"
             ))
         })?,
     };
-    let exposed = backend
-        .expose(cidrs, purpose(&params)?.unwrap_or(Use::Expose), !skip_nat)
+    let exposed = host
+        .expose(&cidrs, purpose(&params)?.unwrap_or(Use::Expose), !skip_nat)
         .await;
     exposed.map_err(|error| match error {
-        BackendError::Internal(why) => BackendError::Internal(format!("unable to expose: {why}")),
+        RequestError::Internal(why) => RequestError::Internal(format!("unable to expose: {why}")),
         other => other,
     })?;
     Ok(reply::no_content())
 }
 
-async fn hide<B: Backend>(
-    State(backend): State<B>,
+async fn hide(
+    State(host): State<HostHandle>,
     Path((ip, len)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
-    backend
-        .hide(addresses(&ip, &len, &params)?, purpose(&params)?)
+    host.hide(&addresses(&ip, &len, &params)?, purpose(&params)?)
         .await?;
     Ok(reply::no_content())
 }
 
 /// Reads the parameter `use`.
-fn purpose(params: &Params) -> Result<Option<Use>, BackendError> {
+fn purpose(params: &Params) -> Result<Option<Use>, RequestError> {
     let parse = |text| {
         let found = Use::ALL.into_iter().find(|purpose| purpose.name() == text);
         found.ok_or_else(|| {
-            BackendError::BadRequest(format!("unknown use {text:?}: give service, gateway or expose"))
+            RequestError::BadRequest(format!("unknown use {text:?}: give service, gateway or expose"))
         })
     };
     params.first("use").map(parse).transpose()
 }
 
 /// Reads the address in the path, and those of the parameter `with`, which are changed together with it or not at all.
-fn addresses(ip: &str, len: &str, params: &Params) -> Result<Vec<IpNetwork>, BackendError> {
+fn addresses(ip: &str, len: &str, params: &Params) -> Result<Vec<IpNetwork>, RequestError> {
     let all = std::iter::once(format!("{ip}/{len}")).chain(
         params
             .first("with")
@@ -82,7 +72,7 @@ fn addresses(ip: &str, len: &str, params: &Params) -> Result<Vec<IpNetwork>, Bac
             .map(str::to_owned),
     );
     let parsed: Result<_, _> = all.map(|text| address::parse(&text)).collect();
-    parsed.map_err(|e| BackendError::BadRequest(format!("unable to parse ip addr: {e}")))
+    parsed.map_err(|e| RequestError::BadRequest(format!("unable to parse ip addr: {e}")))
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.

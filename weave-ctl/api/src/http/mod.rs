@@ -1,23 +1,24 @@
 //! HTTP listeners for control, status and metrics, over TCP or Unix sockets (control.md 3.1).
 
-pub mod addresses;
+mod addresses;
 mod caller;
 pub mod endpoints;
-pub mod expose;
+mod expose;
 mod guard;
-pub mod names;
+mod names;
 mod params;
-pub mod peers;
-pub mod policy;
+mod peers;
+mod policy;
 mod quota;
 mod reply;
 mod routes;
 mod serve;
-pub mod services;
-pub mod status;
+mod services;
+mod status;
 #[cfg(test)]
 mod tests;
 
 pub use guard::Guard;
-pub use routes::{control_router, metrics_router, status_router};
+pub use routes::{Control, DnsAddress, HasEnded, control_router, host_routes, metrics_router, status_router};
 pub use serve::{BindError, CONTROL_SOCKET, Listener, serve};
+pub use status::Status;

@@ -1,6 +1,6 @@
 //! Routes of WeaveDNS (control.md 3.2), which do not exist if WeaveDNS is off.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use axum::Router;
 use axum::extract::{Path, State};
@@ -10,11 +10,12 @@ use axum::routing::{delete, get, put};
 use serde::Serialize;
 use weave_dns::entry::{self, Id};
 use weave_dns::names::Filter;
+use weave_node::Request;
 
+use super::Control;
 use super::params::{Params, wants_json};
 use super::reply;
 use super::routes::{RouteResult, internal, parse_ip};
-use crate::backend::{Backend, Call};
 
 /// Entry of `GET /name` (control.md 2.1).
 #[derive(Serialize)]
@@ -42,41 +43,18 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Domain and address of WeaveDNS.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DnsFacts {
-    /// Local domain, with its final dot.
-    pub domain: String,
-    /// Address that WeaveDNS listens on at present; 0.0.0.0 stands for the addresses of the weave bridge. `None` if
-    /// there is none.
-    pub address: Option<SocketAddr>,
-}
-
-/// Calls to the daemon about WeaveDNS.
-pub trait NameCalls {
-    /// Returns domain and address of WeaveDNS. If `None`, its routes do not exist (404).
-    fn dns(&self) -> Option<DnsFacts>;
-    /// `PUT /name/{id}/{ip}`: registers a name. `check_alive` removes the name again if Docker says that the container
-    /// does not run.
-    fn add_name(&self, id: String, addr: IpAddr, name: String, check_alive: bool) -> impl Call<()>;
-    /// `DELETE /name[/{id}[/{ip}]]`: removes the matching names that were registered on this host.
-    fn remove_names(&self, filter: Filter) -> impl Call<()>;
-    /// `GET /name`: returns all entries in storage order, including tombstones.
-    fn names(&self) -> impl Call<Vec<(Id, entry::State)>>;
-}
-
-pub(super) fn routes<B: Backend>() -> Router<B> {
+pub(super) fn routes() -> Router<Control> {
     Router::new()
-        .route("/name", get(list::<B>).delete(remove_all::<B>))
-        .route("/name/{id}", delete(remove_container::<B>))
-        .route("/name/{id}/{ip}", put(add::<B>).delete(remove_address::<B>))
-        .route("/domain", get(domain::<B>))
-        .route("/dns-address", get(address::<B>))
-        .route("/dns-address-port", get(address_and_port::<B>))
+        .route("/name", get(list).delete(remove_all))
+        .route("/name/{id}", delete(remove_container))
+        .route("/name/{id}/{ip}", put(add).delete(remove_address))
+        .route("/domain", get(domain))
+        .route("/dns-address", get(address))
+        .route("/dns-address-port", get(address_and_port))
 }
 
-async fn add<B: Backend>(
-    State(backend): State<B>,
+async fn add(
+    State(control): State<Control>,
     Path((id, ip)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
@@ -84,18 +62,27 @@ async fn add<B: Backend>(
         parse_ip(&ip)?,
         params.first("fqdn").unwrap_or_default().to_owned(),
     );
-    backend
-        .add_name(id, addr, name, params.is_true("check-alive"))
-        .await?;
+    control.node.add_name(&id, addr, &name, false).await?;
+    // The end of the container may have been reported before the registration.
+    if params.is_true("check-alive") && (control.has_ended)(&id).await {
+        control
+            .node
+            .remove_names(Filter {
+                container: Some(id),
+                addr: Some(addr),
+                name: Some(name),
+            })
+            .await?;
+    }
     Ok(reply::no_content())
 }
 
-async fn remove_all<B: Backend>(State(backend): State<B>, params: Params) -> RouteResult {
-    remove(backend, &params, Filter::default()).await
+async fn remove_all(State(control): State<Control>, params: Params) -> RouteResult {
+    remove(control, &params, Filter::default()).await
 }
 
-async fn remove_container<B: Backend>(
-    State(backend): State<B>,
+async fn remove_container(
+    State(control): State<Control>,
     Path(id): Path<String>,
     params: Params,
 ) -> RouteResult {
@@ -103,11 +90,11 @@ async fn remove_container<B: Backend>(
         container: Some(id),
         ..Filter::default()
     };
-    remove(backend, &params, filter).await
+    remove(control, &params, filter).await
 }
 
-async fn remove_address<B: Backend>(
-    State(backend): State<B>,
+async fn remove_address(
+    State(control): State<Control>,
     Path((id, ip)): Path<(String, String)>,
     params: Params,
 ) -> RouteResult {
@@ -116,21 +103,21 @@ async fn remove_address<B: Backend>(
         addr: Some(parse_ip(&ip)?),
         name: None,
     };
-    remove(backend, &params, filter).await
+    remove(control, &params, filter).await
 }
 
-async fn remove<B: Backend>(backend: B, params: &Params, filter: Filter) -> RouteResult {
+async fn remove(control: Control, params: &Params, filter: Filter) -> RouteResult {
     let name = params.first("fqdn").filter(|name| !name.is_empty());
     let name = name.map(str::to_owned);
-    backend.remove_names(Filter { name, ..filter }).await?;
+    control.node.remove_names(Filter { name, ..filter }).await?;
     Ok(reply::no_content())
 }
 
-async fn list<B: Backend>(State(backend): State<B>, headers: HeaderMap) -> RouteResult {
+async fn list(State(control): State<Control>, headers: HeaderMap) -> RouteResult {
     if !wants_json(&headers) {
         return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
     }
-    let names = backend.names().await?;
+    let names: Vec<_> = control.node.ask(Request::Names).await?;
     let entries: Vec<Entry<'_>> = names.iter().map(Entry::new).collect();
     let entries = (!entries.is_empty()).then_some(entries);
     Ok(match serde_json::to_string(&entries) {
@@ -139,22 +126,22 @@ async fn list<B: Backend>(State(backend): State<B>, headers: HeaderMap) -> Route
     })
 }
 
-async fn domain<B: Backend>(State(backend): State<B>) -> Response {
-    match backend.dns() {
-        Some(dns) => reply::text(dns.domain),
+async fn domain(State(control): State<Control>) -> Response {
+    match control.domain {
+        Some(domain) => reply::text(domain),
         None => reply::not_found().await,
     }
 }
 
-async fn address<B: Backend>(State(backend): State<B>) -> Response {
-    match backend.dns().and_then(|dns| dns.address) {
+async fn address(State(control): State<Control>) -> Response {
+    match control.dns_address.map(|address| address()) {
         Some(address) => reply::text(address.ip().to_string()),
         None => reply::not_found().await,
     }
 }
 
-async fn address_and_port<B: Backend>(State(backend): State<B>) -> Response {
-    match backend.dns().and_then(|dns| dns.address) {
+async fn address_and_port(State(control): State<Control>) -> Response {
+    match control.dns_address.map(|address| address()) {
         Some(address) => reply::text(address.to_string()),
         None => reply::not_found().await,
     }

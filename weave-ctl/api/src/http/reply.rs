@@ -4,7 +4,7 @@ use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use crate::backend::BackendError;
+use weave_node::RequestError;
 
 /// Content type of plain text.
 pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -54,13 +54,24 @@ pub(crate) async fn not_found() -> Response {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-impl IntoResponse for BackendError {
+/// Failed request, as a response.
+pub(super) struct Failure(RequestError);
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        Self(error)
+    }
+}
+
+impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        match self {
-            Self::BadRequest(text) => bad_request(text),
-            Self::Internal(text) => error(StatusCode::INTERNAL_SERVER_ERROR, text),
-            Self::Cancelled => text("cancelled"),
-            Self::NotSaved(_) | Self::Stopping => error(StatusCode::SERVICE_UNAVAILABLE, self),
+        match self.0 {
+            RequestError::BadRequest(text) => bad_request(text),
+            RequestError::Internal(text) => error(StatusCode::INTERNAL_SERVER_ERROR, text),
+            RequestError::Cancelled => text("cancelled"),
+            RequestError::NotSaved(_) | RequestError::Stopping => {
+                error(StatusCode::SERVICE_UNAVAILABLE, self.0)
+            }
         }
     }
 }

@@ -3,38 +3,19 @@
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::put;
-use weave_net::service::{Kind, Listen, Service, Target};
+use weave_net::service::{Kind, Service, Target};
+use weave_node::RequestError::{self, BadRequest};
+use weave_services::{ServiceChange, Services};
 
 use super::params::Params;
 use super::reply;
 use super::routes::{RouteResult, bad_request};
-use crate::backend::BackendError::{self, BadRequest};
-use crate::backend::{Backend, Call};
 
-/// Change of the services of this host (control.md 7.6).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ServiceChange {
-    /// Adds a service; adding an identical one again is not an error.
-    Add(Service),
-    /// Replaces the targets of a service.
-    Bind(Listen, Vec<Target>),
-    Remove(Listen),
+pub(super) fn routes() -> Router<Services> {
+    Router::new().route("/service/{port}", put(add).post(bind).delete(remove))
 }
 
-/// Calls to the daemon about services.
-pub trait ServiceCalls {
-    /// `PUT`, `POST` and `DELETE /service/{port}`: adds, binds or removes a service.
-    fn change_service(&self, change: ServiceChange) -> impl Call<()>;
-}
-
-pub(super) fn routes<B: Backend>() -> Router<B> {
-    Router::new().route(
-        "/service/{port}",
-        put(add::<B>).post(bind::<B>).delete(remove::<B>),
-    )
-}
-
-async fn add<B: Backend>(State(backend): State<B>, Path(port): Path<String>, params: Params) -> RouteResult {
+async fn add(State(services): State<Services>, Path(port): Path<String>, params: Params) -> RouteResult {
     let kind = Kind::ALL
         .into_iter()
         .find(|kind| params.first("kind") == Some(kind.name()));
@@ -45,24 +26,24 @@ async fn add<B: Backend>(State(backend): State<B>, Path(port): Path<String>, par
         masquerade: params.is_true("masquerade"),
         targets: targets(params)?,
     };
-    backend.change_service(ServiceChange::Add(service)).await?;
+    services.change(ServiceChange::Add(service)).await?;
     Ok(reply::no_content())
 }
 
-async fn bind<B: Backend>(State(backend): State<B>, Path(port): Path<String>, params: Params) -> RouteResult {
+async fn bind(State(services): State<Services>, Path(port): Path<String>, params: Params) -> RouteResult {
     let change = ServiceChange::Bind(port.parse().map_err(bad_request)?, targets(params)?);
-    backend.change_service(change).await?;
+    services.change(change).await?;
     Ok(reply::no_content())
 }
 
-async fn remove<B: Backend>(State(backend): State<B>, Path(port): Path<String>) -> RouteResult {
-    backend
-        .change_service(ServiceChange::Remove(port.parse().map_err(bad_request)?))
+async fn remove(State(services): State<Services>, Path(port): Path<String>) -> RouteResult {
+    services
+        .change(ServiceChange::Remove(port.parse().map_err(bad_request)?))
         .await?;
     Ok(reply::no_content())
 }
 
-fn targets(params: Params) -> Result<Vec<Target>, BackendError> {
+fn targets(params: Params) -> Result<Vec<Target>, RequestError> {
     params
         .all("target")
         .iter()

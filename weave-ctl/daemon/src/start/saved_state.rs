@@ -3,19 +3,20 @@
 
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::time::SystemTime;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use weave_handle::peer_names::ParsedPeers;
 use weave_ipam::allocator::Changes;
-use weave_net::Netlink;
 use weave_net::link::Link;
+use weave_net::{Netlink, expose};
+use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, Targets, names};
+use weave_store::{self as store, Store, Stored};
 use weave_types::name::{PeerName, ShortId};
 
-use crate::core::unix_now;
 use crate::data_loss::PreviousInstallation;
 use crate::options::LaunchOptions;
-use crate::peer_names::ParsedPeers;
-use crate::store::{self, Identity, Store, Stored, name_key};
-use crate::{identity, legacy, saved_names};
+use crate::{legacy, peer_name};
 
 /// Flag (a named value in the store) with the peers of the command line.
 const LAUNCHED_WITH: &str = "launched-with";
@@ -27,7 +28,7 @@ const LAUNCH: &str = "launch";
 pub const RETURNED: &str = "returned";
 
 /// Flag that is `yes` after a regular stop, and `no` while the daemon runs.
-pub(crate) const STOPPED: &str = "stopped";
+pub(super) const STOPPED: &str = "stopped";
 
 /// Flag that is `yes` if the last run had no password, and otherwise `no`.
 const OPEN: &str = "open";
@@ -37,7 +38,7 @@ const RESTARTS: &str = "restarts";
 
 /// Identity of this host, and its other saved state.
 pub(super) struct SavedState {
-    pub(super) identity: Identity,
+    pub(super) identity: PeerIdentity,
     pub(super) short_id: ShortId,
     /// Content of the store, without the identity.
     pub(super) stored: Stored,
@@ -60,7 +61,7 @@ impl SavedState {
             false => None,
         };
         let root = Path::new("/");
-        let sources = identity::Sources {
+        let sources = peer_name::Sources {
             given: options.name,
             persisted: match &stored.identity {
                 Some(known) => Some(known.name),
@@ -70,9 +71,9 @@ impl SavedState {
             root,
             host_root: root,
         };
-        let name = identity::peer_name(&sources, &mut rand::rng())?;
-        let now = u64::try_from(unix_now()).unwrap_or_default();
-        let mut identity = identity::for_name(stored.identity.take(), name, now, &mut rand::rng());
+        let name = peer_name::peer_name(&sources, &mut rand::rng())?;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let mut identity = PeerIdentity::for_name(stored.identity.take(), name, now, &mut rand::rng());
         tracing::info!("Our name is {name}({})", options.nickname);
         if let Some(why) = &identity.renamed {
             tracing::info!("{why}");
@@ -85,8 +86,7 @@ impl SavedState {
         // Anyone could join while this host had no password. The dialling end of a connection encrypts first, so
         // dialling such a peer again would let it test passwords offline.
         if is_encrypted && stored.flags.get(OPEN).is_some_and(|open| open == "yes") {
-            stored.remembered.clear();
-            store.save_updates(&[(store::KEY_REMEMBERED.to_owned(), None)].into());
+            store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
         }
         let open = if is_encrypted { "no" } else { "yes" };
         if stored.flags.get(OPEN).is_none_or(|known| known != open) {
@@ -108,19 +108,30 @@ impl SavedState {
             identity.had_ring = true;
         }
 
-        // The earlier short ID is preferred: this kernel and other peers may still use it.
-        let short_id = identity
-            .short_id
-            .or_else(|| ShortId::new(rand::random_range(0..ShortId::COUNT as u64)))
-            .context("no short ID")?;
-        identity.short_id = Some(short_id);
-        store.save_identity(&identity)?;
+        store.save_updates(&[identity.update()].into());
+        fill_uses(&mut stored, store)?;
+        let short_id = identity.short_id().unwrap_or_default();
         Ok(Self {
             identity,
             short_id,
             stored,
         })
     }
+}
+
+/// Completes the addresses of the bridge that an earlier version has saved.
+fn fill_uses(stored: &mut Stored, store: &Store) -> anyhow::Result<()> {
+    let owners = stored.ipam.iter().flat_map(|ipam| ipam.owned.values());
+    let pods = owners.filter(|owner| weave_cni::interface_id::InterfaceId::from_owner(&owner.id).is_some());
+    let pods = Vec::from_iter(pods.flat_map(|owner| &owner.cidrs).copied());
+    for address in expose::fill_uses(&mut stored.exposed, !stored.services.is_empty(), &pods) {
+        tracing::warn!(
+            "An earlier version has exposed {address} to every machine with a route to this host. Unless you have run \
+             'weave expose' or this is a Kubernetes node, run 'weave hide': services and containers keep working"
+        );
+        store.save_exposed(&stored.exposed)?;
+    }
+    Ok(())
 }
 
 /// Imports the state of Weave Net 2. The peer name is saved afterwards, so that an interrupted import is repeated.
@@ -142,12 +153,12 @@ fn import_legacy(stored: &mut Stored, store: &Store, data_dir: &Path, name: Peer
     for (flag, value) in found.flags {
         store.set_flag(&flag, &value)?;
     }
-    import_legacy_names(stored, store, data_dir, name);
+    import_legacy_names(store, data_dir, name);
     Ok(())
 }
 
 /// Imports WeaveDNS names from a report of Weave Net 2, if present.
-fn import_legacy_names(stored: &mut Stored, store: &Store, data_dir: &Path, name: PeerName) {
+fn import_legacy_names(store: &Store, data_dir: &Path, name: PeerName) {
     let file = legacy::names::FILE_NAME;
     let names = match legacy::names::find(data_dir, name) {
         Ok(Some(names)) => names,
@@ -160,20 +171,18 @@ fn import_legacy_names(stored: &mut Stored, store: &Store, data_dir: &Path, name
     };
     tracing::info!("Taking over {} names from {file}", names.len());
     for found in names {
-        let key = saved_names::encode(
+        let key = names::key(
             &found.container,
             Ipv4Addr::from(found.addr).into(),
             &found.hostname,
         );
-        let update = (name_key(&key), Some(serde_json::Value::Bool(true)));
-        store.save_updates(&[update].into());
-        stored.names.insert(key, true);
+        store.save_updates(&[(key, Some(serde_json::Value::Bool(true)))].into());
     }
 }
 
 /// Initial peers, and whether this start is a restart.
 pub(super) struct InitialPeers {
-    pub(super) peers: Vec<String>,
+    pub(super) targets: Targets,
     /// Number of consecutive starts after a crash.
     pub(super) restarts: u32,
     /// Flags to save once the peers are saved: the next start trusts the saved peers if these flags match.
@@ -205,22 +214,21 @@ impl InitialPeers {
         let is_restart =
             may_be_restart && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
         let resume = options.resume || is_restart;
-        let mut peers = match resume {
-            true => stored.direct_peers.clone().unwrap_or_default(),
-            false => options.peers.clone(),
+        let peers = if resume {
+            stored.direct_peers.as_deref().unwrap_or_default()
+        } else {
+            &options.peers
         };
         match resume {
             true => tracing::info!("Restart/resume detected - using persisted peer list: {peers:?}"),
             false => tracing::info!("Launch detected - using supplied peer list: {peers:?}"),
         }
-        let errors_of = |peer: &String| ParsedPeers::new(std::slice::from_ref(peer), options.port).errors;
-        let errors: Vec<String> = peers.iter().flat_map(&errors_of).collect();
+        let ParsedPeers { known, names, errors } = ParsedPeers::new(peers, options.port);
         if !resume && !errors.is_empty() {
             bail!(errors.join("\n"));
         }
         // Saved peers may be invalid if an earlier version or Weave Net has saved them.
         errors.iter().for_each(|error| tracing::warn!("{error}"));
-        peers.retain(|peer| errors_of(peer).is_empty());
         let flags = [
             (LAUNCHED_WITH, given),
             (LAUNCH, launch),
@@ -229,18 +237,21 @@ impl InitialPeers {
         ];
         let is_new = |(name, value): &(&str, String)| stored.flags.get(*name) != Some(value);
         Ok(Self {
-            peers,
+            targets: Targets {
+                known,
+                names,
+                replace: true,
+            },
             restarts,
             flags: flags.into_iter().filter(is_new).collect(),
         })
     }
 
-    /// Saves the flags, after the peers have been saved.
-    pub(super) fn save_flags(&self, store: &Store) {
-        for (name, value) in &self.flags {
-            if let Err(error) = store.set_flag(name, value) {
-                tracing::warn!("cannot save the launch flags; the next start may use other peers: {error}");
-            }
-        }
+    /// Saves the peers, and then the flags.
+    pub(super) fn save(&self, store: &Store) -> Result<(), store::StoreError> {
+        store.save_direct_peers(&Vec::from_iter(self.targets.texts().cloned()))?;
+        self.flags
+            .iter()
+            .try_for_each(|(name, value)| store.set_flag(name, value))
     }
 }

@@ -16,20 +16,7 @@ impl Node {
     /// progress, further changes wait and are saved together.
     pub(super) fn commit(&mut self, time: Time) {
         // Messages are encoded before the changes are taken, so that the save covers everything they contain.
-        let mut messages = Vec::new();
-        for conn in self
-            .links
-            .take_writable()
-            .into_iter()
-            .filter(|_| !matches!(self.stage, Stage::Stopped))
-        {
-            while self.links.has_room(conn)
-                && let Some(body) = self.gossip.poll_send(time, conn)
-            {
-                self.links.hold(time.now, conn, body.len());
-                messages.push((conn, body));
-            }
-        }
+        let mut messages = self.take_messages(time);
         let (is_busy, mut addresses) = (self.saving.holds_output(), self.gossip.parts.addresses.as_mut());
         for ((id, result), is_early) in addresses
             .as_deref_mut()
@@ -55,17 +42,49 @@ impl Node {
             self.release(held);
             return self.pause_allocator();
         }
-        for (conn, body) in messages {
-            match Gossip::tells_of_addresses(self.identity.name, &body) {
-                true => self.held.messages.push((conn, body)),
-                false => self.send(conn, body),
+        while !messages.is_empty() {
+            for (conn, body) in messages {
+                self.send_or_hold(time, conn, body);
             }
+            messages = self.take_messages(time);
         }
         if let Some(changes) = changes {
             self.saving.start(
                 Save::Addresses(changes),
                 Then::Release(std::mem::take(&mut self.held)),
             );
+        }
+    }
+
+    /// Takes messages from the mesh for all connections that have room.
+    fn take_messages(&mut self, time: Time) -> Vec<(ConnId, Vec<u8>)> {
+        let mut messages = Vec::new();
+        if matches!(self.stage, Stage::Stopped) {
+            return messages;
+        }
+        for conn in self.links.take_writable() {
+            let first = messages.len();
+            while self.links.has_room(conn, messages.len() - first)
+                && let Some(body) = self.gossip.poll_send(time, conn)
+            {
+                self.links.hold(time.now, conn, body.len());
+                messages.push((conn, body));
+            }
+        }
+        messages
+    }
+
+    /// Sends a message while the allocator has unsaved changes, unless it may tell of them. Messages that wait leave
+    /// their room to later ones, so that a hanging disk never blocks a connection.
+    fn send_or_hold(&mut self, time: Time, conn: ConnId, body: Vec<u8>) {
+        if !Gossip::tells_of_addresses(self.identity.name, &body) {
+            self.send(conn, body);
+        } else if self.links.holds_too_many(conn) {
+            // Periodic gossip and repeated requests make up for the loss, as after a broken connection.
+            self.links.discard(time.now, conn);
+        } else {
+            self.held.messages.push((conn, body));
+            self.links.mark_ready(conn);
         }
     }
 
@@ -141,8 +160,8 @@ impl Node {
         for (conn, body) in first.messages.into_iter().chain(second.messages) {
             if !has_local_state(&body, self.identity.name, CHANNEL) {
                 self.send(conn, body);
-            } else if self.links.release(conn) {
-                self.links.sent(time.now, conn);
+            } else {
+                self.links.discard(time.now, conn);
             }
         }
     }

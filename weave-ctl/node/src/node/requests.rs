@@ -9,7 +9,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_mesh::crypto::Password;
 use weave_mesh::summary::PeerSummary;
 use weave_report::password::PasswordChange;
-use weave_types::address::Address;
+use weave_types::address::{Address, Cidr};
 
 use super::{Node, Stage};
 use crate::addresses::Addresses;
@@ -78,7 +78,12 @@ impl Node {
                 );
             }),
             Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
-                match allocator.lookup(&owner, None).contains(&cidr) {
+                // An address that the owner had already may be recorded with another prefix length.
+                match allocator
+                    .addresses_of(&owner)
+                    .iter()
+                    .any(|own| own.addr == cidr.addr)
+                {
                     true => Ok(()),
                     false => Err(IpamError::NotSaved),
                 }
@@ -95,6 +100,18 @@ impl Node {
                 ]
                 .concat())
             }),
+            Request::AddressesOf(owner) => Ok(When::Now(self.addresses_of(&owner).into())),
+            Request::ReleaseOwned { owner, addr } => {
+                let owned = self.addresses_of(&owner).into_iter().map(|cidr| cidr.addr);
+                for addr in owned.filter(|owned| addr.is_none_or(|only| only == *owned)) {
+                    if let failed @ When::AddressesSaved(Err(_)) =
+                        self.release_addresses(time, &owner, Some(addr))?
+                    {
+                        return Ok(failed);
+                    }
+                }
+                Ok(When::AddressesSaved(Ok(().into())))
+            }
             Request::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
             Request::Release { owner, addr } => self.release_addresses(time, &owner, addr),
             Request::Prime => {
@@ -188,6 +205,15 @@ impl Node {
         }
     }
 
+    fn addresses_of(&self, owner: &str) -> Vec<Cidr> {
+        self.gossip
+            .parts
+            .addresses
+            .as_ref()
+            .map(|addresses| addresses.of(owner))
+            .unwrap_or_default()
+    }
+
     fn with_addresses<T>(
         &mut self,
         time: Time,
@@ -228,7 +254,7 @@ impl Node {
     ) -> Result<When, RequestError> {
         let mut released = Vec::new();
         let when = self.use_allocator(time, |allocator, _| {
-            let owned = allocator.lookup(owner, None);
+            let owned = allocator.addresses_of(owner).to_vec();
             match addr {
                 Some(addr) => allocator.free(owner, addr)?,
                 None => allocator.free_all(owner)?,

@@ -108,6 +108,10 @@ impl Ports {
         }
     }
 
+    pub(super) fn is_scanned(&self) -> bool {
+        self.scanned.0
+    }
+
     /// Returns `true` once, after all ports have become known.
     pub(super) fn take_first_scan(&mut self) -> bool {
         self.scanned.0 && !std::mem::replace(&mut self.scanned.1, true)

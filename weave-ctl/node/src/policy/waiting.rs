@@ -52,6 +52,11 @@ impl Policy {
         self.waiters.retain(|waiter| waiter.request != request);
     }
 
+    /// Gives up all requests that wait, and returns them.
+    pub(crate) fn take_waiting(&mut self) -> Vec<RequestId> {
+        self.waiters.drain(..).map(|waiter| waiter.request).collect()
+    }
+
     pub(super) fn answer_waiters(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
         let mut waiters = std::mem::take(&mut self.waiters);
         self.channel

@@ -1,0 +1,98 @@
+//! Settings of each part, from the launch options.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use weave_api::http::{Control, DnsAddress, HasEnded};
+use weave_handle::NodeHandle;
+use weave_mesh::passwords::Passwords;
+use weave_node::AddressConfig;
+use weave_types::name::PeerName;
+
+use super::saved_state::InitialPeers;
+use crate::options::{LaunchOptions, Mtu};
+
+pub(super) fn host(options: &LaunchOptions, name: PeerName, has_password: bool) -> weave_host::Config {
+    weave_host::Config {
+        name,
+        host: options.host,
+        port: options.port,
+        bridge: options.bridge.clone(),
+        docker_bridge: options.docker_bridge.clone(),
+        uses_docker: !options.docker_api.is_empty(),
+        is_kubernetes: options.kubernetes.is_some(),
+        mtu: match options.mtu {
+            Mtu::Auto => None,
+            Mtu::Bytes(bytes) => Some(bytes.into()),
+        },
+        range: options.ipam.as_ref().map(|ipam| ipam.range),
+        ipv6: options.ipv6(),
+        traffic: options.traffic(),
+        datapath: options.datapath,
+        xdp: options.xdp,
+        no_fastdp: options.no_fastdp,
+        no_netkit: options.no_netkit,
+        no_esp: options.no_esp,
+        no_masq_local: options.no_masq_local,
+        spoof_check: options.spoof_check,
+        has_password,
+        key_lifetime: options.key_lifetime,
+        trusted_subnets: options.trusted_subnets.clone(),
+        peers_behind: options.peers_behind.clone(),
+        policy: options.policy.clone(),
+        paths: options.paths.clone(),
+    }
+}
+
+/// Returns the settings of the node. `has_rules`: an earlier daemon has left rules of network policy in the kernel.
+pub(super) fn node(
+    options: &LaunchOptions,
+    initial: &InitialPeers,
+    passwords: Option<Passwords>,
+    paths: &weave_paths::Config,
+    has_rules: bool,
+) -> weave_node::Config {
+    weave_node::Config {
+        nickname: options.nickname.clone(),
+        is_name_given: options.name.is_some(),
+        discovery: options.discovery,
+        conn_limit: options.conn_limit,
+        targets: initial.targets.clone(),
+        passwords,
+        addresses: options.ipam.as_ref().map(|ipam| AddressConfig {
+            range: ipam.range,
+            default_subnet: ipam.default_subnet,
+            init: ipam.init.clone(),
+            reclaim_after: ipam.reclaim_after,
+        }),
+        ipv6: options.ipv6(),
+        domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
+        policy: weave_node::policy::Config {
+            is_kubernetes: options.policy.kubernetes,
+            is_enabled: has_rules,
+        },
+        paths: paths.clone(),
+        seed: rand::random(),
+    }
+}
+
+/// Returns the state of the HTTP routes that the node answers.
+pub(super) fn control(
+    options: &LaunchOptions,
+    node: &NodeHandle,
+    dns: Option<weave_dns::server::Handle>,
+) -> Control {
+    let docker = options.docker_api.clone();
+    let has_ended: HasEnded = Arc::new(move |id| {
+        let (docker, id) = (docker.clone(), id.to_owned());
+        async move { !docker.is_empty() && weave_docker::has_ended(&docker, &id).await }.boxed()
+    });
+    Control {
+        node: node.clone(),
+        port: options.port,
+        default_subnet: options.ipam.as_ref().map(|ipam| ipam.default_subnet),
+        domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
+        dns_address: dns.map(|server| -> DnsAddress { Arc::new(move || server.address()) }),
+        has_ended,
+    }
+}

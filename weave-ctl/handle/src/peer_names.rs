@@ -1,0 +1,304 @@
+//! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use weave_mesh::targets::ResolvedPeer;
+use weave_mesh::transport;
+use weave_types::socket_address::is_link_local;
+
+/// Time limit for a name that was resolved before.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for the first resolution; the C library queries unresponsive servers one after the other.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time after which the next address of a name is tried, while the previous attempt still runs (RFC 8305 section 8).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+
+/// Peers given by the user, by kind.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ParsedPeers {
+    /// Peers given by IP address.
+    pub known: Vec<ResolvedPeer>,
+    /// Peers given by host name, not resolved yet.
+    pub names: Vec<String>,
+    /// Error message for each invalid peer.
+    pub errors: Vec<String>,
+}
+
+impl ParsedPeers {
+    /// Classifies peers without DNS queries.
+    pub fn new(peers: &[String], our_port: u16) -> Self {
+        let mut parsed = Self::default();
+        for text in peers {
+            let classified = split(text).and_then(|(host, port)| match parse_ip(host) {
+                None => Ok(None),
+                Some(ip) if is_link_local(ip) => Err(format!(
+                    "cannot connect to peer \"{text}\": a link-local address needs its interface, as in {ip}%eth0"
+                )),
+                Some(ip) => Ok(Some(resolved(text, ip, port, our_port))),
+            });
+            match classified {
+                Ok(Some(peer)) => parsed.known.push(peer),
+                Ok(None) => parsed.names.push(text.clone()),
+                Err(error) => parsed.errors.push(error),
+            }
+        }
+        parsed
+    }
+}
+
+/// Splits a link-local address from the name or index of its interface: `fe80::1%eth0` (RFC 4007 section 11). Such a
+/// peer is resolved like a host name, because the interface may appear later.
+fn split_zone(host: &str) -> Option<(Ipv6Addr, &str)> {
+    let (ip, interface) = host.split_once('%')?;
+    Some((
+        ip.parse().ok().filter(Ipv6Addr::is_unicast_link_local)?,
+        interface,
+    ))
+}
+
+fn parse_ip(host: &str) -> Option<IpAddr> {
+    host.parse::<IpAddr>().ok().map(|ip| ip.to_canonical())
+}
+
+fn resolved(text: &str, ip: IpAddr, port: Option<u16>, our_port: u16) -> ResolvedPeer {
+    ResolvedPeer {
+        text: text.to_owned(),
+        addr: SocketAddr::new(ip, port.unwrap_or(our_port)),
+        port_given: port.is_some(),
+    }
+}
+
+/// Resolves a host name for the first time. `from` is the address from which this host dials, if given.
+///
+/// # Errors
+/// A message for the user.
+pub async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<ResolvedPeer, String> {
+    let (host, port) = split(text)?;
+    let failed = |why: String| format!("cannot resolve peer \"{host}\": {why}");
+    if let Some((ip, interface)) = split_zone(host) {
+        let zone = interface
+            .parse()
+            .or_else(|_| nix::net::if_::if_nametoindex(interface));
+        let zone = zone.map_err(|_| failed(format!("this host has no interface {interface}")))?;
+        return Ok(ResolvedPeer {
+            addr: SocketAddrV6::new(ip, port.unwrap_or(our_port), 0, zone).into(),
+            ..resolved(text, ip.into(), port, our_port)
+        });
+    }
+    let found = tokio::time::timeout(FIRST_LOOKUP_TIMEOUT, lookup(host, from)).await;
+    let found = found.map_err(|_| failed("the name servers do not answer".to_owned()))?;
+    let found = found.map_err(|error| failed(error.to_string()))?;
+    let first = found
+        .first()
+        .ok_or_else(|| failed("no address found".to_owned()))?;
+    let ip = first_to_answer(&found, port.unwrap_or(our_port), from)
+        .await
+        .unwrap_or(*first);
+    Ok(resolved(text, ip, port, our_port))
+}
+
+/// Resolves a host name again and returns the new address if the name no longer leads to `known` (wire.md 12.6), or if
+/// another of its addresses answers sooner. Returns `None` if the name cannot be resolved.
+pub async fn resolve_again(
+    text: &str,
+    known: SocketAddr,
+    our_port: u16,
+    from: Option<IpAddr>,
+) -> Option<ResolvedPeer> {
+    let (host, port) = split(text).ok()?;
+    if parse_ip(host).is_some() {
+        return None;
+    }
+    if split_zone(host).is_some() {
+        // An interface that is created again has another index.
+        return resolve(text, our_port, from)
+            .await
+            .ok()
+            .filter(|peer| peer.addr != known);
+    }
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup(host, from))
+        .await
+        .ok()?
+        .ok()?;
+    let ip = match first_to_answer(&found, known.port(), from).await {
+        Some(ip) => ip,
+        None if found.contains(&known.ip()) => return None,
+        None => *found.first()?,
+    };
+    (ip != known.ip()).then(|| resolved(text, ip, port, our_port))
+}
+
+/// Returns the addresses of a name that can be dialled from the address `from`, in the order in which the C library
+/// recommends them (RFC 6724).
+async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>> {
+    let is_dialable =
+        |ip: &IpAddr| !is_link_local(*ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
+    let found = tokio::net::lookup_host((host, 0)).await?;
+    let mut addresses: Vec<IpAddr> = Vec::new();
+    for ip in found
+        .map(|address| address.ip().to_canonical())
+        .filter(is_dialable)
+    {
+        if !addresses.contains(&ip) {
+            addresses.push(ip);
+        }
+    }
+    Ok(addresses)
+}
+
+/// Dials the first IPv6 address and, shortly afterwards, the first IPv4 address, and returns the one that accepts the
+/// connection first (RFC 8305). Returns `None` if neither does, or if `found` has only one family: the order of the
+/// name server then applies.
+async fn first_to_answer(found: &[IpAddr], port: u16, from: Option<IpAddr>) -> Option<IpAddr> {
+    let first_in_family = |ipv6: bool| found.iter().find(|ip| ip.is_ipv6() == ipv6).copied();
+    let (ipv6, ipv4) = first_in_family(true).zip(first_in_family(false))?;
+    let mut attempts = JoinSet::new();
+    for ip in [ipv6, ipv4] {
+        attempts.spawn(async move {
+            let dialled = transport::dial(SocketAddr::new(ip, port), from).await;
+            dialled.is_ok().then_some(ip)
+        });
+        // A failure starts the next attempt at once.
+        if let Ok(Some(Ok(Some(ip)))) = tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await {
+            return Some(ip);
+        }
+    }
+    while let Some(attempt) = attempts.join_next().await {
+        if let Ok(Some(ip)) = attempt {
+            return Some(ip);
+        }
+    }
+    None
+}
+
+/// Splits `host[:port]`. Port 0 counts as no port.
+fn split(text: &str) -> Result<(&str, Option<u16>), String> {
+    let invalid = || format!("invalid peer name \"{text}\", should be host[:port]");
+    let (host, port) = match text.strip_prefix('[') {
+        Some(rest) => {
+            let (host, rest) = rest.split_once(']').ok_or_else(invalid)?;
+            (host, rest.strip_prefix(':'))
+        }
+        None if parse_ip(text).is_some() || split_zone(text).is_some() => (text, None),
+        None if text.matches(':').count() > 1 => {
+            return Err(format!("address {text}:0: too many colons in address"));
+        }
+        None => text
+            .split_once(':')
+            .map_or((text, None), |(host, port)| (host, Some(port))),
+    };
+    if host.is_empty() || host.contains(char::is_whitespace) {
+        return Err(invalid());
+    }
+    match port.map(str::parse::<u16>) {
+        None => Ok((host, None)),
+        Some(Ok(0)) => Ok((host, None)),
+        Some(Ok(port)) => Ok((host, Some(port))),
+        Some(Err(_)) => Err(invalid()),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    /// Restricts the tests of `localhost` to IPv4: the name may have both families.
+    const LOCAL: Option<IpAddr> = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+
+    #[tokio::test]
+    async fn the_address_that_answers_is_chosen() {
+        let [v4, v6] = ["127.0.0.1", "::1"].map(|text| text.parse::<IpAddr>().unwrap());
+        let both = [v4, v6];
+        let listener = transport::listen(Some(v4), 0).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        assert_eq!(first_to_answer(&both, port, None).await, Some(v4), "IPv6 refuses");
+        if let Ok(_ipv6) = transport::listen(Some(v6), port) {
+            assert_eq!(
+                first_to_answer(&both, port, None).await,
+                Some(v6),
+                "IPv6 comes first"
+            );
+        }
+        drop(listener);
+        assert_eq!(first_to_answer(&[v4], port, None).await, None, "one family");
+    }
+
+    #[tokio::test]
+    async fn a_changed_address_is_detected() {
+        let here = SocketAddr::from(([127, 0, 0, 1], 6783));
+        let gone = SocketAddr::from(([127, 0, 0, 99], 6783));
+        assert_eq!(resolve_again("localhost", here, 6783, LOCAL).await, None);
+        assert_eq!(resolve_again("127.0.0.99", gone, 6783, LOCAL).await, None);
+        assert_eq!(
+            resolve_again("no.such.host.invalid", gone, 6783, LOCAL).await,
+            None
+        );
+        let peer = resolve_again("localhost:7000", gone, 6783, LOCAL).await;
+        let at = SocketAddr::from(([127, 0, 0, 1], 7000));
+        assert_eq!(
+            peer.map(|p| (p.text, p.addr)),
+            Some(("localhost:7000".to_owned(), at))
+        );
+    }
+
+    #[tokio::test]
+    async fn an_unknown_host_name_is_an_error() {
+        let error = resolve("no.such.host.invalid:7000", 6783, None).await;
+        let is_expected = |e: &String| e.starts_with("cannot resolve peer \"no.such.host.invalid\": ");
+        assert!(error.as_ref().is_err_and(is_expected), "{error:?}");
+        assert!(
+            resolve("localhost", 6783, None)
+                .await
+                .is_ok_and(|p| p.addr.port() == 6783)
+        );
+    }
+
+    #[test]
+    fn host_and_port_are_parsed() {
+        assert_eq!(split("10.0.0.1"), Ok(("10.0.0.1", None)));
+        assert_eq!(split("host:7783"), Ok(("host", Some(7783))));
+        assert_eq!(split("[fd00::1]:7783"), Ok(("fd00::1", Some(7783))));
+        assert_eq!(split("fe80::1%eth0"), Ok(("fe80::1%eth0", None)));
+        assert_eq!(split("[fe80::1%eth0]:7783"), Ok(("fe80::1%eth0", Some(7783))));
+        for invalid in ["", ":6783", "host:port", "host:70000", "a b", "[fd00::1"] {
+            assert!(
+                split(invalid).is_err_and(|e| e.contains("should be host[:port]")),
+                "{invalid}"
+            );
+        }
+        let colons = "address a:b:c:0: too many colons in address";
+        assert_eq!(split("a:b:c"), Err(colons.to_owned()));
+    }
+
+    #[test]
+    fn peers_are_classified_without_dns_queries() {
+        let texts = [
+            "10.0.0.1",
+            "two.test:7000",
+            "fd00::1",
+            "[fd00::2]:7000",
+            "::ffff:10.0.0.3",
+            "fe80::1",
+            "a b",
+        ];
+        let parsed = ParsedPeers::new(&texts.map(str::to_owned), 6783);
+        let known: Vec<String> = parsed.known.iter().map(|peer| peer.addr.to_string()).collect();
+        let expected = [
+            "10.0.0.1:6783",
+            "[fd00::1]:6783",
+            "[fd00::2]:7000",
+            "10.0.0.3:6783",
+        ];
+        assert_eq!(known, expected);
+        assert_eq!(parsed.names, ["two.test:7000"]);
+        let error_contains =
+            |at: usize, part: &str| parsed.errors.get(at).is_some_and(|line| line.contains(part));
+        assert!(error_contains(0, "link-local") && error_contains(1, "host[:port]"));
+    }
+}

@@ -1,0 +1,161 @@
+//! The part of the data path that the daemon's loop drives itself. Nothing here waits, so heartbeats go on whatever the
+//! other tasks wait for.
+
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::Context as _;
+use aya::maps::{MapData, RingBuf};
+use tokio::io::unix::AsyncFd;
+use weave_common::Heartbeat;
+use weave_mesh::core::Input as MeshInput;
+use weave_node::Input;
+use weave_node::policy::PolicyOutput;
+use weave_overlay::fastdp::maps;
+use weave_overlay::fastdp::sender::Sender;
+use weave_paths::forwarding::Tables;
+use weave_paths::{KernelCommand, PathCommand, PathInput, SendError, SleeveCommand};
+use weave_types::address::Cidr;
+
+use crate::handle::Shared;
+use crate::overlays::{Overlays, Sleeve};
+use crate::worker::Command;
+
+/// Number of waiting commands at which peers may add no more.
+const MAX_BACKLOG: usize = 16_384;
+/// Maximum number of heartbeats that are read at once.
+const BATCH: usize = 256;
+
+/// Forwarding tables that the worker has not taken yet. Newer ones replace them.
+pub(crate) type NewTables = Arc<Mutex<Option<Tables>>>;
+
+/// BPF ring buffer with heartbeats and traffic notifications, pollable like a socket.
+struct Ring(RingBuf<MapData>);
+
+impl AsRawFd for Ring {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.as_raw_fd()
+    }
+}
+
+/// Carries out the node's commands for the host, or passes them to the task that may wait for them.
+pub struct PathDriver {
+    host: Arc<Shared>,
+    sender: Sender,
+    ring: Option<AsyncFd<Ring>>,
+    sleeve: Option<Sleeve>,
+    tables: NewTables,
+}
+
+impl PathDriver {
+    pub(crate) fn new(host: Arc<Shared>, overlays: &Overlays) -> anyhow::Result<Self> {
+        let open = |_| {
+            let ring = Ring(maps::open_events(&host.config.paths.bpf_dir)?);
+            // SAFETY: the ring owns its descriptor and lives as long as the registration.
+            unsafe { AsyncFd::register(ring) }
+                .map_err(io::Error::from)
+                .context("cannot wait for heartbeats")
+        };
+        Ok(Self {
+            ring: overlays.programs().map(open).transpose()?,
+            sleeve: overlays.sleeve.as_ref().ok().cloned(),
+            sender: Sender::default(),
+            tables: NewTables::default(),
+            host,
+        })
+    }
+
+    /// Waits for heartbeats and traffic notifications of the BPF programs. Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the runtime ends.
+    pub async fn heartbeats(&mut self) -> io::Result<Vec<Heartbeat>> {
+        let Some(ring) = &mut self.ring else {
+            return std::future::pending().await;
+        };
+        let mut guard = ring.readable_mut().await?;
+        let ring = &mut guard.get_inner_mut().0;
+        let items: Vec<_> = std::iter::from_fn(|| Some(Heartbeat::read(&ring.next()?)))
+            .take(BATCH)
+            .collect();
+        // The kernel sends no wake-up while items are left.
+        if items.len() < BATCH {
+            guard.clear_ready();
+        }
+        Ok(items.into_iter().flatten().collect())
+    }
+
+    /// Carries out a command. Returns the input with which the node has to be answered, if any.
+    pub fn execute(&mut self, command: PathCommand) -> Option<Input> {
+        match command {
+            PathCommand::Heartbeat {
+                conn,
+                local,
+                remote,
+                packet,
+            } => {
+                let result = match self.sender.send(local, remote.ip(), remote.port(), &packet) {
+                    Ok(()) => Ok(()),
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+                    Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => Err(SendError::TooBig),
+                    Err(error) => Err(SendError::Other(error.to_string())),
+                };
+                return Some(Input::Path(PathInput::HeartbeatSent(conn, result)));
+            }
+            PathCommand::Sleeve(command) => self.drive_sleeve(command),
+            PathCommand::Kernel(KernelCommand::Tables(mut tables)) => {
+                let mut waiting = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+                match waiting.take() {
+                    Some(earlier) => drop(tables.renumbered.splice(..0, earlier.renumbered)),
+                    None => self.host.send(Command::Tables(Arc::clone(&self.tables))),
+                }
+                *waiting = Some(tables);
+            }
+            PathCommand::Kernel(
+                KernelCommand::Open(conn, _) | KernelCommand::Keys(conn, _) | KernelCommand::Reroute(conn, _),
+            ) if self.host.backlog.load(Ordering::Relaxed) >= MAX_BACKLOG => {
+                let error = "the kernel of this host is too slow for further changes".to_owned();
+                return Some(Input::Mesh(MeshInput::Closed { conn, error }));
+            }
+            PathCommand::Kernel(command) => self.host.send(Command::Kernel(Box::new(command))),
+        }
+        None
+    }
+
+    fn drive_sleeve(&self, command: SleeveCommand) {
+        let Some(engine) = self.sleeve.as_ref().map(Sleeve::engine) else {
+            return;
+        };
+        match command {
+            SleeveCommand::Add(connection, state) => engine.add(connection, state),
+            SleeveCommand::Update(conn, state) => engine.update(conn, state),
+            SleeveCommand::Send(conn, special) => {
+                if let Err(error) = engine.send(conn, special) {
+                    tracing::debug!("cannot send {special:?}: {error}");
+                }
+            }
+            SleeveCommand::Remove(conn) => engine.remove(conn),
+            SleeveCommand::Tables(tables) => engine.set_tables(*tables),
+            SleeveCommand::ForgetPeer(peer) => engine.forget_peer(peer),
+        }
+    }
+
+    /// Has the rules of network policy written.
+    pub fn enforce(&self, output: PolicyOutput) {
+        self.host.send(Command::Policy(output));
+    }
+
+    /// Sets the parts of the address range that this host owns.
+    pub fn set_own_ranges(&self, ranges: Vec<Cidr>) {
+        if self.host.config.no_masq_local {
+            self.host.firewall.set_local_ranges(ranges);
+        }
+    }
+
+    /// Starts a search for attached containers, which ends with [`Input::Attached`].
+    pub fn find_attached(&self) {
+        tokio::spawn(crate::ports::find_attached(Arc::clone(&self.host)));
+    }
+}

@@ -1,0 +1,274 @@
+//! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
+
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+use weave_net::expose::{self, Exposed};
+use weave_net::gateway::{self, Bridges, Use};
+use weave_net::{NetError, Netlink, ipv6};
+use weave_node::RequestError;
+use weave_report::service::HostAddress;
+use weave_store::Store;
+use weave_types::address::{Cidr, IpNetwork};
+use weave_types::ipv6_range::Ipv6Range;
+
+use crate::{Config, Repairs, TrafficRules};
+
+/// Exposed addresses and their firewall rules.
+pub(crate) struct Exposure {
+    nl: Netlink,
+    bridges: Bridges,
+    store: Arc<Store>,
+    traffic_rules: TrafficRules,
+    /// Range that gives the bridge IPv6 addresses.
+    ipv6: Option<Ipv6Range>,
+    /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
+    list: Mutex<Vec<Exposed>>,
+    /// Copy of `list` for readers that must not wait for the firewall.
+    published: watch::Sender<Vec<Exposed>>,
+    /// Address ranges of this host for which traffic from outside is not masqueraded (`--no-masq-local`).
+    local: Mutex<Vec<Cidr>>,
+    /// Firewall rules as the kernel listed them after they were installed.
+    rules: Mutex<Option<String>>,
+}
+
+impl Exposure {
+    /// Restores the saved addresses and their rules. Errors are only logged.
+    pub(crate) async fn restore(
+        nl: Netlink,
+        config: &Config,
+        traffic_rules: TrafficRules,
+        store: Arc<Store>,
+        list: Vec<Exposed>,
+    ) -> Self {
+        let exposure = Self {
+            nl,
+            bridges: Bridges {
+                weave: config.bridge.clone(),
+                docker: config.docker_bridge.clone(),
+            },
+            traffic_rules,
+            store,
+            ipv6: config.ipv6,
+            list: Mutex::new(list.clone()),
+            published: watch::Sender::new(list.clone()),
+            local: Mutex::default(),
+            rules: Mutex::default(),
+        };
+        if !list.is_empty()
+            && let Err(error) = exposure.apply(&list).await
+        {
+            tracing::warn!("cannot install the firewall rules for exposed addresses: {error}");
+        }
+        for cidr in exposure.wanted_addresses(&list).await {
+            if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
+                tracing::warn!("cannot restore the exposed address {cidr}: {error}");
+            }
+        }
+        exposure
+    }
+
+    /// Returns the addresses that the bridge should have. Without its rules, an address would admit everybody.
+    async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
+        let rules = self.rules.lock().await.clone().unwrap_or_default();
+        let all = expose::complete(list, self.ipv6).into_iter();
+        all.filter(|one| {
+            one.uses.contains(&Use::Expose) || !gateway::listed_uses(&rules, one.cidr).is_empty()
+        })
+        .map(|one| one.cidr)
+        .collect()
+    }
+
+    /// Returns the addresses that have this use or a wider one.
+    pub(crate) fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
+        let list = self.published.borrow();
+        list.iter()
+            .filter(|one| one.uses.last() >= Some(&purpose))
+            .map(|one| one.cidr)
+            .collect()
+    }
+
+    /// Returns the addresses for the report.
+    pub(crate) fn status(&self) -> Vec<HostAddress> {
+        let describe = |one: &Exposed| HostAddress {
+            address: one.cidr.to_string(),
+            uses: one.uses.iter().map(|purpose| purpose.name().to_owned()).collect(),
+            admits: one
+                .uses
+                .last()
+                .map(|widest| widest.admits())
+                .unwrap_or_default()
+                .to_owned(),
+        };
+        self.published.borrow().iter().map(describe).collect()
+    }
+
+    /// Sets the address ranges for which traffic from outside is not masqueraded.
+    pub(crate) async fn set_local_ranges(&self, local: Vec<Cidr>) -> Result<(), RequestError> {
+        if *self.local.lock().await == local {
+            return Ok(());
+        }
+        let list = self.list.lock().await;
+        let before = std::mem::replace(&mut *self.local.lock().await, local);
+        let applied = if list.is_empty() {
+            Ok(())
+        } else {
+            self.apply(&list).await
+        };
+        if applied.is_err() {
+            *self.local.lock().await = before;
+        }
+        applied
+    }
+
+    /// Adds a use to addresses. Returns whether anything has changed.
+    pub(crate) async fn expose(
+        &self,
+        cidrs: &[IpNetwork],
+        purpose: Use,
+        masquerade: bool,
+    ) -> Result<bool, RequestError> {
+        let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
+        // Other uses are asked for with each container or service, and cost nothing if they exist.
+        self.change(cidrs, add, purpose == Use::Expose).await
+    }
+
+    /// Removes one use from addresses, or all.
+    pub(crate) async fn hide(&self, cidrs: &[IpNetwork], purpose: Option<Use>) -> Result<bool, RequestError> {
+        self.change(
+            cidrs,
+            |list, cidr| expose::remove_use(list, cidr, purpose),
+            purpose.is_none(),
+        )
+        .await
+    }
+
+    async fn save(&self, list: &[Exposed]) -> Result<(), RequestError> {
+        let list = list.to_vec();
+        let saved = self.store.write(move |store| store.save_exposed(&list)).await;
+        saved.map_err(|error| RequestError::NotSaved(error.to_string()))
+    }
+
+    /// Restores exposed addresses and their routes that another program has removed.
+    pub(crate) async fn repair_addresses(&self, repairs: &mut Repairs) {
+        // The lock may be held by a call that waits for the firewall, and updates the bridge itself.
+        let Ok(list) = self.list.try_lock() else { return };
+        if list.is_empty() {
+            return;
+        }
+        let (nl, name) = (&self.nl, &self.bridges.weave);
+        let state = async {
+            let bridge = nl.link(name).await?;
+            let present = expose::addresses(nl, &bridge).await?;
+            Ok::<_, NetError>((bridge, present))
+        };
+        // The bridge is missing and must be restored first.
+        let Ok((bridge, present)) = state.await else {
+            return;
+        };
+        for cidr in self.wanted_addresses(&list).await {
+            if cidr.is_ipv6() && bridge.mtu < ipv6::MIN_MTU {
+                continue;
+            }
+            if !present.contains(&cidr) {
+                let what = format!("{name} had lost its address {cidr}");
+                repairs.add("exposed", what, expose::add_address(nl, name, cidr).await);
+                continue;
+            }
+            let restored = expose::restore_route(nl, &bridge, cidr).await;
+            if !matches!(restored, Ok(false)) {
+                let what = format!(
+                    "the route to {} through {name} was gone",
+                    expose::network_of(cidr)
+                );
+                repairs.add("exposed", what, restored.map(drop));
+            }
+        }
+    }
+
+    /// Reinstalls the rules if another program has changed or deleted them.
+    pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
+        let list = self.list.lock().await;
+        let wanted = self.rules.lock().await.clone();
+        if !list.is_empty() && (wanted.is_none() || gateway::rules(self.nl.ns()).await != wanted) {
+            let what = "the firewall rules for exposed addresses had been changed".to_owned();
+            repairs.add("rules", what, self.apply(&list).await);
+        }
+    }
+
+    /// Changes the entries of addresses in the list, on the disk and in the kernel. `always`: also if the list stays as it
+    /// is. Returns whether the list has changed.
+    ///
+    /// # Errors
+    /// Fails if the kernel or the disk refuses the change, which is then undone.
+    async fn change(
+        &self,
+        cidrs: &[IpNetwork],
+        edit: impl Fn(&mut Vec<Exposed>, IpNetwork),
+        always: bool,
+    ) -> Result<bool, RequestError> {
+        let mut list = self.list.lock().await;
+        let mut new = list.clone();
+        cidrs.iter().for_each(|cidr| edit(&mut new, *cidr));
+        if new == *list && !always {
+            return Ok(false);
+        }
+        self.save(&new).await?;
+        if let Err(error) = self.install(cidrs, &new, false).await {
+            // The first error is reported.
+            let _ = self.install(cidrs, &list, true).await;
+            let _ = self.save(&list).await;
+            return Err(error);
+        }
+        self.published.send_replace(new.clone());
+        Ok(std::mem::replace(&mut *list, new) != *list)
+    }
+
+    /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
+    /// rules.
+    async fn install(
+        &self,
+        cidrs: &[IpNetwork],
+        list: &[Exposed],
+        is_undo: bool,
+    ) -> Result<(), RequestError> {
+        let (nl, name) = (&self.nl, &self.bridges.weave);
+        let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
+            .iter()
+            .partition(|cidr| list.iter().any(|one| one.cidr == **cidr));
+        for address in ipv6::complete(self.ipv6, &gone) {
+            expose::remove_address(nl, name, address)
+                .await
+                .map_err(RequestError::internal)?;
+        }
+        let applied = self.apply(list).await;
+        if is_undo {
+            // The firewall may still fail, and then has the rules from before the change.
+            let protected = self.wanted_addresses(list).await;
+            wanted.retain(|cidr| protected.contains(cidr));
+        } else {
+            applied?;
+        }
+        let bridge = nl.find_link(name).await;
+        let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
+        for address in ipv6::complete(self.ipv6.filter(|_| mtu_allows_ipv6), &wanted) {
+            expose::add_address(nl, name, address)
+                .await
+                .map_err(RequestError::internal)?;
+        }
+        Ok(())
+    }
+
+    async fn apply(&self, list: &[Exposed]) -> Result<(), RequestError> {
+        let list = &expose::complete(list, self.ipv6);
+        let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
+        let local = ipv6::complete(self.ipv6, &local);
+        let applied = gateway::apply(self.nl.ns(), &self.bridges, list, &local).await;
+        *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
+        applied.map_err(RequestError::internal)?;
+        self.traffic_rules
+            .expose(gateway::subnets(list))
+            .await
+            .map_err(RequestError::internal)
+    }
+}

@@ -1,0 +1,78 @@
+//! Retries after failures of host operations (deleted device, no memory, no route). Such failures never end the daemon;
+//! all kernel state is synchronised again after a delay.
+
+use std::time::Duration;
+
+use weave_types::Now;
+
+/// Delay before the first retry. It doubles with each further failure, up to [`MAX_DELAY`].
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(60);
+
+/// Recent failures of host operations.
+#[derive(Default)]
+pub(super) struct Failures {
+    /// Latest failure with its time.
+    latest: Option<(String, Now)>,
+    /// Time of the next retry.
+    retry_at: Option<Now>,
+    delay: Duration,
+}
+
+impl Failures {
+    /// Records a failure and schedules a retry.
+    pub(super) fn record(&mut self, now: Now, error: String) {
+        if self.retry_at.is_none() {
+            let is_recurring = self
+                .latest
+                .as_ref()
+                .is_some_and(|(_, at)| now < *at + MAX_DELAY * 2);
+            self.delay = if is_recurring {
+                (self.delay * 2).min(MAX_DELAY)
+            } else {
+                FIRST_DELAY
+            };
+            self.retry_at = Some(now + self.delay);
+        }
+        self.latest = Some((error, now));
+    }
+
+    /// Returns the time of the next retry.
+    pub(super) fn next_retry(&self) -> Option<Now> {
+        self.retry_at
+    }
+
+    /// Returns the latest failure while a retry is pending.
+    pub(super) fn current(&self) -> impl Iterator<Item = String> {
+        let latest = self.latest.as_ref().filter(|_| self.retry_at.is_some());
+        latest.map(|(error, _)| error.clone()).into_iter()
+    }
+
+    /// Returns whether a retry is due, which then counts as made.
+    pub(super) fn take_retry(&mut self, now: Now) -> bool {
+        self.retry_at.take_if(|at| *at <= now).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_have_increasing_delays() {
+        let mut failures = Failures::default();
+        let mut now = Duration::ZERO;
+        for _ in 0..100 {
+            failures.record(now, "no memory".to_owned());
+            assert!(failures.current().eq(["no memory"]));
+            let next = failures.next_retry().unwrap_or_default();
+            assert!(next > now && next <= now + MAX_DELAY);
+            now = next;
+            failures.retry_at = None;
+        }
+        assert_eq!(failures.current().count(), 0);
+        now += MAX_DELAY * 2;
+        failures.record(now, "no memory".to_owned());
+        assert_eq!(failures.next_retry(), Some(now + FIRST_DELAY));
+    }
+}

@@ -1,0 +1,317 @@
+//! Network policy in the kernel: a task writes the rules, ends connections that they forbid, and repairs what other
+//! programs change.
+
+mod connections;
+mod denials;
+pub(crate) mod folder;
+mod routed;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::block_in_place;
+use weave_common::policy::{PortRules, Settings, Verdict};
+use weave_net::{NetError, Netlink, expose};
+use weave_node::policy::{Enforcement, PolicyInput, PolicyOutput, Snapshot};
+use weave_node::{Input, RequestError};
+use weave_overlay::policy::{Enforcer, FilteredPort, HOOKS, pins};
+use weave_policy::compile::{Compiler, Tables};
+use weave_policy::explain::{self, Forwarded, Probe};
+use weave_policy::request::Reply;
+use weave_policy::workload::Port;
+use weave_policy::world::World;
+
+use crate::Config;
+use crate::handle::Shared;
+use crate::overlays::one_line;
+use denials::RecentDenials;
+use routed::RoutedRules;
+
+/// Default of [`Options::dir`], which need not exist.
+pub const POLICY_DIR: &str = "/etc/weave/policy";
+/// Interval at which denied packets are read while the kernel has rules.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval at which maps and filters are checked.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause after a check, as a multiple of its duration. Large maps are checked less often.
+const CHECK_PAUSE_FACTOR: u32 = 100;
+/// Maximum interval at which maps and filters are checked.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Options of network policy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Options {
+    /// Folder whose documents this host publishes.
+    pub dir: PathBuf,
+    /// Multicast needs no rule (control.md 6.7).
+    pub allow_multicast: bool,
+    /// Policies and the labels of pods come from the API server of Kubernetes.
+    pub kubernetes: bool,
+}
+
+/// Policy in force; `None` until the daemon knows it.
+pub type Enforced = watch::Sender<Option<Arc<World>>>;
+
+/// Network policy as the kernel has it.
+pub struct Kernel {
+    state: Mutex<State>,
+    enforced: Enforced,
+    /// Queue of the task. The node has at most one snapshot in it.
+    commands: (
+        mpsc::UnboundedSender<PolicyOutput>,
+        Mutex<mpsc::UnboundedReceiver<PolicyOutput>>,
+    ),
+    /// Counters as of the latest report.
+    usage: watch::Sender<weave_report::policy::PolicyUsage>,
+}
+
+#[derive(Default)]
+struct State {
+    bpf_dir: PathBuf,
+    bridge: String,
+    allow_multicast: bool,
+    /// Whether routed connections are judged in nftables. On Kubernetes nodes the rules for Services do that.
+    judges_routed: bool,
+    routed: RoutedRules,
+    /// Loaded with the first policy.
+    enforcer: Option<Enforcer>,
+    compiler: Compiler,
+    /// Input and output of the latest compilation that reached the kernel.
+    world: Arc<World>,
+    tables: Tables,
+    /// Flags in the kernel; `None` if the maps have to be written in any case.
+    flags: Option<u32>,
+    recent: RecentDenials,
+    next_check: Option<Instant>,
+}
+
+/// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
+pub(crate) async fn run(host: Arc<Shared>) {
+    let (kernel, mut firewall) = (&host.policy, host.firewall.changes());
+    let (mut commands, mut is_enabled) = (kernel.commands.1.lock().await, false);
+    let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
+    samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        let fault = tokio::select! {
+            Some(command) = commands.recv() => {
+                match command {
+                    PolicyOutput::Adopt(world) => kernel.state.lock().await.world = Arc::from(world),
+                    PolicyOutput::Unused => drop(kernel.enforced.send_replace(Some(Arc::default()))),
+                    PolicyOutput::Enforce(snapshot) => {
+                        let result = kernel.enforce(&host, snapshot).await;
+                        is_enabled = result.is_enabled;
+                        host.node.tell(Input::Policy(PolicyInput::Enforced(result))).await;
+                    }
+                }
+                None
+            }
+            Ok(()) = firewall.changed() => {
+                let was_changed = kernel.state.lock().await.routed.was_changed(host.nl.ns()).await;
+                was_changed.then_some("the firewall rules of network policy had been changed")
+            }
+            _ = samples.tick(), if is_enabled => {
+                let was_changed = kernel.state.lock().await.maintain(&host.nl).await;
+                was_changed.then_some("the maps or filters of network policy had been changed")
+            }
+        };
+        if let Some(fault) = fault {
+            host.repairs.add("policy", fault, Ok::<_, NetError>(()));
+            host.node.tell(Input::Policy(PolicyInput::KernelChanged)).await;
+        }
+    }
+}
+
+impl Kernel {
+    pub(crate) fn new(config: &Config) -> Self {
+        let state = State {
+            bpf_dir: config.paths.bpf_dir.clone(),
+            bridge: config.bridge.clone(),
+            allow_multicast: config.policy.allow_multicast,
+            judges_routed: !config.policy.kubernetes,
+            ..State::default()
+        };
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self {
+            state: Mutex::new(state),
+            enforced: Enforced::default(),
+            commands: (sender, Mutex::new(receiver)),
+            usage: watch::Sender::default(),
+        }
+    }
+
+    /// Returns whether an earlier daemon has left rules in the kernel.
+    pub async fn is_enabled(&self) -> bool {
+        pins::is_enabled(&self.state.lock().await.bpf_dir)
+    }
+
+    /// Returns the policy in force, for traffic that the daemon relays itself.
+    pub fn enforced(&self) -> &Enforced {
+        &self.enforced
+    }
+
+    pub(crate) fn send(&self, command: PolicyOutput) {
+        let _ = self.commands.0.send(command);
+    }
+
+    async fn enforce(&self, host: &Shared, Snapshot { world, ports, .. }: Snapshot) -> Enforcement {
+        self.enforced.send_replace(Some(Arc::clone(&world)));
+        let ports = ports
+            .iter()
+            .map(|port| (port.ifindex, crate::ports::filtered(&host.config, port)))
+            .collect();
+        let mut state = self.state.lock().await;
+        match state.enforce(&host.nl, &world, &ports).await {
+            Ok(failed_ports) => Enforcement {
+                is_enabled: world.policies().next().is_some(),
+                failure: None,
+                failed_ports,
+            },
+            Err(error) => Enforcement {
+                is_enabled: pins::is_enabled(&state.bpf_dir),
+                failure: Some(one_line(&error)),
+                ..Enforcement::default()
+            },
+        }
+    }
+
+    /// Answers `weave policy check`.
+    ///
+    /// # Errors
+    /// Fails if the question names no container, or if the kernel cannot be asked.
+    pub async fn check(
+        &self,
+        world: &World,
+        question: (&str, &str, Port),
+        forwarded: &[Forwarded],
+    ) -> Result<Reply, RequestError> {
+        let mut state = self.state.lock().await;
+        let ask = |probe: &Probe| match &mut state.enforcer {
+            Some(enforcer) => enforcer
+                .test(probe.direction, &probe.into())
+                .map_err(|error| one_line(&error)),
+            None => Ok(Verdict::OPEN),
+        };
+        block_in_place(|| explain::check(world, question, forwarded, ask)).map_err(RequestError::bad)
+    }
+}
+
+impl State {
+    /// Logs denials. Returns whether another program has changed maps or filters, which the next snapshot restores.
+    async fn maintain(&mut self, nl: &Netlink) -> bool {
+        let start = Instant::now();
+        self.read_samples();
+        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.next_check < Some(start)) else {
+            return false;
+        };
+        let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
+        for ifindex in enforcer.ports() {
+            for hook in HOOKS {
+                if matches!(
+                    nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await,
+                    Ok(false)
+                ) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_)))
+                {
+                    enforcer.forget_port(ifindex);
+                    was_changed = true;
+                }
+            }
+        }
+        self.next_check = Some(
+            Instant::now()
+                + (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL),
+        );
+        self.flags = self.flags.filter(|_| !was_changed);
+        was_changed
+    }
+
+    /// Puts a snapshot in force, also for existing connections. Returns the ports that did not get their filters.
+    async fn enforce(
+        &mut self,
+        nl: &Netlink,
+        world: &Arc<World>,
+        ports: &BTreeMap<u32, FilteredPort>,
+    ) -> anyhow::Result<BTreeMap<u32, String>> {
+        // Pending samples of denied packets are read first, because they refer to rules and containers that this update
+        // may remove.
+        self.read_samples();
+        let bridge = nl.link(&self.bridge).await?;
+        let routes = self.judges_routed && !expose::addresses(nl, &bridge).await?.is_empty();
+        // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
+        // the others from being updated.
+        let routed = self
+            .routed
+            .apply(nl.ns(), routes.then_some((world, &bridge.name)))
+            .await;
+
+        let mut enforcer = match self.enforcer.take() {
+            Some(enforcer) => enforcer,
+            None => block_in_place(|| Enforcer::load(&self.bpf_dir))?,
+        };
+        let written = async {
+            enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;
+            let tables = block_in_place(|| self.compiler.compile(world))?;
+            let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
+            for container in &untracked {
+                container.track_accepted(&mut enforcer).await;
+            }
+            let failed = block_in_place(|| self.write(&mut enforcer, world, tables, ports))?;
+            // Further connections may have been accepted meanwhile.
+            for container in &untracked {
+                container.track_accepted(&mut enforcer).await;
+            }
+            let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
+            if world.may_forbid_more_than(&earlier) {
+                let ends = match routes {
+                    true => connections::real_ends(nl).await,
+                    false => connections::RealEnds::new(),
+                };
+                for container in connections::containers(nl, world, self.restricted().collect()).await {
+                    container
+                        .end_forbidden(&mut enforcer, [&earlier, world], &ends)
+                        .await;
+                }
+            }
+            anyhow::Ok(failed)
+        };
+        let written = written.await;
+        self.enforcer = Some(enforcer);
+        routed?;
+        written
+    }
+
+    /// Writes compiled rules to the kernel. Returns the ports that did not get their filters.
+    fn write(
+        &mut self,
+        enforcer: &mut Enforcer,
+        world: &World,
+        tables: Tables,
+        ports: &BTreeMap<u32, FilteredPort>,
+    ) -> anyhow::Result<BTreeMap<u32, String>> {
+        let (mut flags, mut failed) = (0, BTreeMap::new());
+        if world.policies().next().is_none() {
+            enforcer.disable(ports)?;
+        } else {
+            let flag = |is_set, flag| if is_set { flag } else { 0 };
+            flags = Settings::ENABLED
+                | flag(world.enforced_on(None).is_some(), Settings::CLOSE_UNKNOWN)
+                | flag(self.allow_multicast, Settings::ALLOW_MULTICAST);
+            failed = enforcer.set_ports(ports)?;
+            if self.flags.take() != Some(flags) || self.tables != tables {
+                enforcer.set_rules(&tables, flags)?;
+            }
+        }
+        (self.tables, self.flags) = (tables, Some(flags));
+        Ok(failed)
+    }
+
+    /// Returns the interface indices of the ports to which rules apply.
+    fn restricted(&self) -> impl Iterator<Item = u32> {
+        let ports = self.tables.ports.iter();
+        ports
+            .filter(|(_, port)| port.rule_sets != [PortRules::OPEN; 2])
+            .map(|(ifindex, _)| *ifindex)
+    }
+}

@@ -1,0 +1,180 @@
+//! Denied packets in the log, in `weave policy watch`, and in the report (control.md 6.8).
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant, SystemTime};
+
+use weave_common::ip_addr;
+use weave_common::policy::{Denial, Verdict};
+use weave_overlay::policy::{Enforcer, pins};
+use weave_policy::Direction;
+use weave_policy::request::Reply;
+use weave_policy::workload::{Port, has_ports, protocol_name};
+use weave_report::policy::{DeniedPackets, PolicyUsage};
+use weave_types::calendar;
+
+use super::{Kernel, State};
+
+/// Number of lines that are kept for `weave policy watch`.
+const MAX_LINES: usize = 1000;
+/// Maximum number of denials in the log per [`LOG_PERIOD`].
+const MAX_LOGGED: usize = 30;
+const LOG_PERIOD: Duration = Duration::from_secs(10);
+
+/// Latest denials.
+#[derive(Default)]
+pub(super) struct RecentDenials {
+    lines: VecDeque<String>,
+    /// Number of lines since the start.
+    count: u64,
+    /// Times of the denials that were logged in the last [`LOG_PERIOD`].
+    logged: VecDeque<Instant>,
+}
+
+impl Kernel {
+    /// Answers `weave policy watch` with the lines added since `cursor`, which comes from the previous reply. Without a
+    /// cursor, the reply contains only the current cursor.
+    pub async fn denials_since(&self, cursor: Option<u64>) -> Reply {
+        let mut state = self.state.lock().await;
+        state.read_samples();
+        let RecentDenials { lines, count, .. } = &state.recent;
+        let new = count.saturating_sub(cursor.unwrap_or(*count)) as usize;
+        let text: String = lines
+            .iter()
+            .skip(lines.len().saturating_sub(new))
+            .map(String::as_str)
+            .collect();
+        Reply {
+            cursor: *count,
+            ..text.into()
+        }
+    }
+
+    /// Reads the counters.
+    pub(crate) async fn usage(&self) -> PolicyUsage {
+        // The rules may be waiting for `nft`. The report then repeats the previous counters.
+        if let Ok(usage) = tokio::time::timeout(Duration::from_secs(1), self.read_usage()).await {
+            self.usage.send_replace(usage);
+        }
+        self.usage.borrow().clone()
+    }
+
+    async fn read_usage(&self) -> PolicyUsage {
+        let state = self.state.lock().await;
+        let Some(Enforcer { counters, flows, .. }) = &state.enforcer else {
+            return PolicyUsage::default();
+        };
+        let denied = counters
+            .denied()
+            .into_iter()
+            .filter(|(rule, packets)| *packets > 0 || state.tables.rules.contains_key(rule));
+        let blocked = counters
+            .blocked()
+            .into_iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(index, count)| {
+                let port = Port::from_index(index);
+                (protocol_name(port.protocol), port.number, count)
+            });
+        PolicyUsage {
+            restricted: state.restricted().count(),
+            rule_entries: state.tables.verdicts.len(),
+            flows: flows.fullest(),
+            flow_capacity: pins::flow_capacity().unwrap_or_default(),
+            denied: denied
+                .map(|(rule, packets)| DeniedPackets {
+                    packets,
+                    ..state.rule(rule)
+                })
+                .collect(),
+            blocked: blocked.collect(),
+        }
+    }
+}
+
+impl State {
+    /// Returns the names of a rule and its document.
+    fn rule(&self, number: u32) -> DeniedPackets {
+        let name = self.tables.rules.get(&number);
+        let rule = match name {
+            Some(name) => &name.rule,
+            None if number == Verdict::CLOSED.rule => "container with unknown labels",
+            None if number == Verdict::SPOOFED.rule => "address that is not the container's",
+            None => "other rules",
+        };
+        DeniedPackets {
+            document: name.map(|name| name.document.to_string()).unwrap_or_default(),
+            rule: rule.to_owned(),
+            audit: name.is_some_and(|name| name.is_audit),
+            packets: 0,
+        }
+    }
+
+    pub(super) fn read_samples(&mut self) {
+        while let Some(denial) = self
+            .enforcer
+            .as_mut()
+            .and_then(|enforcer| enforcer.counters.next_sample())
+        {
+            self.report(&denial);
+        }
+    }
+
+    fn report(
+        &mut self,
+        Denial {
+            flow,
+            verdict,
+            direction,
+        }: &Denial,
+    ) {
+        let end = |address, port| SocketAddr::new(ip_addr(address), u16::from_be(port));
+        let mut ends = [
+            end(flow.local, flow.local_port),
+            end(flow.remote, flow.remote_port),
+        ];
+        if *direction == Direction::Ingress as u64 {
+            ends.reverse();
+        }
+        let protocol = flow.protocol as u8;
+        let [from, to] = ends.map(|end| {
+            if has_ports(protocol) {
+                end.to_string()
+            } else {
+                end.ip().to_string()
+            }
+        });
+        let [sender, receiver] = ends.map(|end| {
+            self.world
+                .workload(end.ip())
+                .map(|name| format!(" ({name})"))
+                .unwrap_or_default()
+        });
+        let protocol = protocol_name(protocol).to_uppercase();
+        let DeniedPackets { document, rule, .. } = self.rule(verdict.rule);
+        let (is_denied, comma) = (
+            verdict.action == Verdict::DENY,
+            if document.is_empty() { "" } else { ", " },
+        );
+        let action = if is_denied { "denied" } else { "audit" };
+        let line = format!("{action} {protocol} {from}{sender} -> {to}{receiver}: {document}{comma}{rule}");
+
+        let recent = &mut self.recent;
+        recent.logged.retain(|at| at.elapsed() < LOG_PERIOD);
+        if recent.logged.len() < MAX_LOGGED {
+            recent.logged.push_back(Instant::now());
+            if is_denied {
+                // Same wording as Weave Net's network policy controller (NPC).
+                tracing::warn!("{protocol} connection from {from} to {to} blocked by Weave NPC.");
+            }
+            tracing::info!("network policy: {line}");
+        }
+        if recent.lines.len() == MAX_LINES {
+            recent.lines.pop_front();
+        }
+        recent
+            .lines
+            .push_back(format!("{} {line}\n", calendar::log_time(SystemTime::now())));
+        recent.count += 1;
+    }
+}

@@ -1,0 +1,297 @@
+//! Ports: the host's ends of the interfaces of containers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use weave_net::bridge::{self, HOST_END, is_port};
+use weave_net::bridge_check::{self, NOT_IN_BRIDGE};
+use weave_net::identity::Identity;
+use weave_net::link::Link;
+use weave_net::watch::Change;
+use weave_net::{NetError, expose, ps};
+use weave_node::Input;
+use weave_node::policy::{PolicyInput, PortChange, PortInfo, Sender};
+use weave_overlay::fastdp::datapath::{self, Datapath};
+use weave_overlay::policy::FilteredPort;
+use weave_types::Now;
+
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+use crate::{Admission, Config, Repairs};
+
+/// Time that a port may take to come up while its container is being attached.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// Receives the name of each port that has been deleted.
+pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
+
+/// Ports of the bridge.
+pub(crate) struct Ports {
+    /// Hairpin setting of each port, by interface index.
+    hairpin: BTreeMap<u32, bool>,
+    /// Ports that are misconfigured, with the time at which that was first seen.
+    misconfigured: BTreeMap<u32, Now>,
+    /// Ports that wait for their rules, and so have to stay down.
+    admitting: BTreeMap<u32, Weak<()>>,
+    on_deleted: OnDeleted,
+}
+
+fn info(ifindex: u32, name: &str, alias: Option<&str>, netns_id: Option<i32>) -> PortInfo {
+    let sender = alias
+        .and_then(Identity::from_alias)
+        .map(|Identity { mac, addrs }| Sender {
+            mac,
+            addresses: addrs,
+        });
+    PortInfo {
+        ifindex,
+        name: name.to_owned(),
+        netns_id,
+        sender,
+    }
+}
+
+/// Returns the sources that a port's container may use; `None` if they are not checked.
+fn checked_sources(config: &Config, port: &PortInfo) -> Option<Identity> {
+    let Sender { mac, addresses } = port.sender.clone().filter(|_| config.spoof_check)?;
+    Some(Identity {
+        mac,
+        addrs: addresses,
+    })
+}
+
+/// Returns a port as the filters of network policy need it.
+pub(crate) fn filtered(config: &Config, port: &PortInfo) -> FilteredPort {
+    FilteredPort {
+        name: port.name.clone(),
+        source: checked_sources(config, port).as_ref().map(datapath::source),
+    }
+}
+
+/// Attaches the BPF program to a port. Without the program, its traffic takes the bridge.
+fn attach_program(config: &Config, datapath: Option<&mut Datapath>, port: &PortInfo) {
+    let (Some(datapath), PortInfo { ifindex, name, .. }) = (datapath, port) else {
+        return;
+    };
+    if let Err(error) = datapath.set_namespace(*ifindex, port.netns_id) {
+        tracing::warn!("cannot record the namespace of a container; its traffic takes the bridge: {error}");
+    }
+    if let Err(error) = datapath.set_source(*ifindex, checked_sources(config, port).as_ref()) {
+        tracing::warn!("cannot enable source validation for {name}: {error}");
+    }
+    // A short-lived container may be gone already.
+    if let Err(error) = datapath.add_port(name, *ifindex)
+        && nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex)
+    {
+        tracing::warn!("cannot attach the fast path to {name}; its traffic takes the bridge: {error}");
+    }
+}
+
+/// Tells the fast path whether a port has a bandwidth limit.
+fn set_limited(datapath: Option<&mut Datapath>, ifindex: u32, is_limited: bool) {
+    if let Some(Err(error)) = datapath.map(|datapath| datapath.set_limited(ifindex, is_limited)) {
+        tracing::warn!("cannot apply a bandwidth limit to the fast path: {error}");
+    }
+}
+
+/// Removes a deleted interface from the fast path.
+fn forget(datapath: &mut Datapath, ifindex: u32) {
+    if let Err(error) = datapath
+        .remove_port(ifindex)
+        .and(datapath.remove_underlay(ifindex))
+    {
+        tracing::warn!("cannot remove a deleted interface from the fast path: {error}");
+    }
+}
+
+async fn tell(host: &Shared, change: PortChange) {
+    host.node.tell(Input::Policy(PolicyInput::Ports(change))).await;
+}
+
+/// Looks for attached containers, whose addresses may be missing from the saved state, and tells the node.
+pub(crate) async fn find_attached(host: Arc<Shared>) {
+    let found = async {
+        let (_, exposed) = bridge::exposed(&host.nl, &host.config.bridge).await?;
+        let containers = ps::list_attached(&host.nl, &host.config.bridge)
+            .await?
+            .into_iter();
+        Ok::<_, NetError>(
+            containers
+                .map(|c| (c.id, c.cidrs))
+                .chain([(expose::OWNER.to_owned(), exposed)])
+                .collect(),
+        )
+    };
+    let found = found
+        .await
+        .inspect_err(|error| tracing::warn!("cannot look for attached containers: {error}"));
+    host.node.tell(Input::Attached(found.unwrap_or_default())).await;
+}
+
+impl Ports {
+    pub(crate) fn new(on_deleted: OnDeleted) -> Self {
+        Self {
+            hairpin: BTreeMap::new(),
+            misconfigured: BTreeMap::new(),
+            admitting: BTreeMap::new(),
+            on_deleted,
+        }
+    }
+
+    /// Returns the time at which [`Self::repair`] has to look at a misconfigured port again.
+    pub(crate) fn next_deadline(&self) -> Option<Now> {
+        self.misconfigured.values().min().map(|since| *since + GRACE)
+    }
+
+    /// Applies source validation to a port that is being attached or changed.
+    pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> Admission {
+        let port = info(link.index, &link.name, link.alias.as_deref(), link.peer_nsid);
+        attach_program(&host.config, overlays.programs_mut(), &port);
+        tell(host, PortChange::Seen(port)).await;
+        let token = self
+            .admitting
+            .get(&link.index)
+            .and_then(Weak::upgrade)
+            .unwrap_or_default();
+        self.admitting.insert(link.index, Arc::downgrade(&token));
+        Admission(token)
+    }
+
+    /// Handles the deletion of any interface. Returns whether it was a port.
+    pub(crate) async fn on_deleted(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        ifindex: u32,
+        name: &str,
+    ) -> bool {
+        overlays
+            .programs_mut()
+            .into_iter()
+            .for_each(|datapath| forget(datapath, ifindex));
+        // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
+        let was_port = self.hairpin.remove(&ifindex).is_some() || is_port(name);
+        if was_port {
+            tell(host, PortChange::Deleted(ifindex)).await;
+            (self.on_deleted)(name);
+        }
+        was_port
+    }
+
+    /// Handles a notification about a port. Returns whether a reconciliation has to follow.
+    pub(crate) async fn on_change(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        bridge: Option<u32>,
+        change: Change,
+    ) -> bool {
+        let Change::Link {
+            index,
+            name,
+            up,
+            master,
+            alias,
+            peer_nsid,
+            bandwidth,
+            ..
+        } = change
+        else {
+            return false;
+        };
+        if master.is_none() || master != bridge {
+            // The BPF program stays attached: traffic to known addresses does not need the bridge.
+            return true;
+        }
+        self.hairpin.entry(index).or_insert(name.starts_with(HOST_END));
+        set_limited(overlays.programs_mut(), index, bandwidth.is_set());
+        // This notification may be older than the admission of the port, and must not undo it.
+        if up || alias.is_some() {
+            let port = info(index, &name, alias.as_deref(), peer_nsid);
+            attach_program(&host.config, overlays.programs_mut(), &port);
+            tell(host, PortChange::Seen(port)).await;
+        }
+        // The reconciliation also updates the source validation of sleeve and Open vSwitch.
+        !up || !overlays.is_bpf()
+    }
+
+    /// Attaches the BPF programs to all ports, and forgets deleted ones. `links` are all interfaces of the host.
+    pub(crate) async fn scan(&mut self, host: &Shared, overlays: &mut Overlays, bridge: u32, links: &[Link]) {
+        let alive: BTreeSet<u32> = links.iter().map(|link| link.index).collect();
+        let present = links
+            .iter()
+            .filter(|link| link.master == Some(bridge) && is_port(&link.name));
+        let present: BTreeMap<u32, &Link> = present.map(|link| (link.index, link)).collect();
+        self.hairpin.retain(|index, _| alive.contains(index));
+        self.hairpin.extend(
+            present
+                .values()
+                .map(|link| (link.index, link.port.is_some_and(|port| port.hairpin))),
+        );
+        let ports: Vec<PortInfo> = present
+            .values()
+            .map(|link| info(link.index, &link.name, link.alias.as_deref(), link.peer_nsid))
+            .collect();
+        overlays.set_container_macs(
+            ports
+                .iter()
+                .filter_map(|port| Some(checked_sources(&host.config, port)?.mac))
+                .collect(),
+        );
+        if let Some(datapath) = overlays.programs_mut() {
+            datapath.remove_stale_pins(|index| alive.contains(&index));
+            // Includes interfaces that an earlier daemon knew.
+            let known = datapath.ports().keys().chain(datapath.sources().keys());
+            let known = known
+                .chain(datapath.namespaces().keys())
+                .chain(datapath.limited());
+            for index in BTreeSet::from_iter(known.filter(|index| !present.contains_key(index)).copied()) {
+                forget(datapath, index);
+            }
+        }
+        for (port, link) in ports.iter().zip(present.values()) {
+            set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
+            attach_program(&host.config, overlays.programs_mut(), port);
+        }
+        tell(host, PortChange::Scanned(ports, alive.into_iter().collect())).await;
+    }
+
+    /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in the bridge are
+    /// recognised by name. Returns whether any was restored.
+    pub(crate) async fn repair(
+        &mut self,
+        host: &Shared,
+        now: Now,
+        bridge: &Link,
+        links: &[Link],
+        repairs: &mut Repairs,
+    ) -> bool {
+        self.admitting.retain(|_, token| token.strong_count() > 0);
+        let (mut misconfigured, mut any_restored) = (std::mem::take(&mut self.misconfigured), false);
+        for link in links
+            .iter()
+            .filter(|link| !self.admitting.contains_key(&link.index))
+        {
+            let known = self.hairpin.get(&link.index).copied();
+            let is_ours = known.is_some()
+                || is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
+            let Some(fault) = bridge_check::port_fault(Some(link), bridge, None).filter(|_| is_ours) else {
+                continue;
+            };
+            let since = misconfigured.remove(&link.index).unwrap_or(now);
+            if fault != NOT_IN_BRIDGE && now < since + GRACE {
+                self.misconfigured.insert(link.index, since);
+                continue;
+            }
+            let hairpin = known.unwrap_or_else(|| link.name.starts_with(HOST_END));
+            let result = bridge::reset_container_port(&host.nl, link, bridge, hairpin).await;
+            // The container may have ended meanwhile.
+            if result.as_ref().err().and_then(NetError::errno) != Some(libc::ENODEV) {
+                any_restored |= result.is_ok();
+                repairs.add("container", format!("{} {fault}", link.name), result);
+            }
+        }
+        any_restored
+    }
+}

@@ -1,0 +1,266 @@
+//! The parts of the report that come from the overlays.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::SystemTime;
+
+use weave_common::{NextHop, ip_addr};
+use weave_net::bridge::TAP;
+use weave_net::mac_text;
+use weave_net::openvswitch::devices::DATAPATH;
+use weave_node::{Detail, NodeReport, ReportedPath};
+use weave_overlay::backend::Backend;
+use weave_overlay::fastdp::datapath::Datapath;
+use weave_overlay::{ovs, sleeve};
+use weave_paths::sleeve::SLEEVE;
+use weave_paths::switch::FASTDP;
+use weave_report::fastdp::OpenVswitch;
+use weave_report::{FastDatapath, Program, Report, Traffic, Underlay};
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use crate::Config;
+use crate::overlays::Overlays;
+use crate::routes::Routes;
+
+/// Returns the node's report with the state of the overlays. `veth`: the reason why new containers get veth pairs.
+pub(crate) fn complete(
+    node: &NodeReport,
+    (config, now): (&Config, Now),
+    overlays: &Overlays,
+    routes: &Routes,
+    veth: Option<&str>,
+) -> Report {
+    let mut report = node.report.clone();
+    let peers = Peers {
+        short_ids: &node.short_ids,
+        nicknames: node
+            .report
+            .router
+            .peers
+            .iter()
+            .map(|peer| (peer.name.as_str(), peer.nick_name.as_str()))
+            .collect(),
+    };
+    for (connection, path) in report.router.connections.iter_mut().zip(&node.paths) {
+        if let Some((remote, path)) = connection.remote.as_mut().zip(*path) {
+            remote.traffic = traffic(overlays, path);
+        }
+    }
+    report.router.interface = match overlays.fastdp {
+        Ok(_) if overlays.open_vswitch().is_some() => format!("{DATAPATH} (via ODP)"),
+        Ok(_) => format!("{} (via BPF)", config.bridge),
+        Err(_) => format!("{TAP} (via TAP)"),
+    };
+    if node.detail == Detail::All {
+        report.router.macs = macs(overlays, config.name, &peers);
+    }
+    report.sleeve = Some(match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
+        Ok(engine) => weave_report::Sleeve {
+            trouble: engine.error(),
+            counters: sleeve::counters::Counters::NAMES
+                .iter()
+                .map(|name| (*name).to_owned())
+                .zip(engine.counters().values())
+                .collect(),
+        },
+        Err(why) => weave_report::Sleeve {
+            trouble: Some(why.to_string()),
+            ..Default::default()
+        },
+    });
+    let fast = report.fast_datapath.get_or_insert_default();
+    let backend = overlays.fastdp.as_deref().map_err(|why| why.as_str());
+    match backend.and_then(Backend::programs) {
+        Ok(datapath) => add_programs(fast, datapath, now),
+        Err(why) => {
+            fast.program = Program {
+                loaded: false,
+                version: why.to_owned(),
+            }
+        }
+    }
+    if let Ok(backend) = backend {
+        let underlay = |name: &String, mtu| Underlay {
+            name: name.clone(),
+            mtu,
+        };
+        let underlays: BTreeMap<u32, Underlay> = match overlays.programs() {
+            Some(datapath) => datapath
+                .underlays()
+                .iter()
+                .map(|(index, u)| (*index, underlay(&u.name, u.mtu)))
+                .collect(),
+            None => routes
+                .iter()
+                .map(|route| (route.ifindex, underlay(&route.device, route.mtu)))
+                .collect(),
+        };
+        fast.interfaces = veth.map_or("netkit".to_owned(), |why| format!("veth ({why})"));
+        fast.next_hops = next_hops(backend, &underlays, &peers);
+        fast.underlay = underlays.into_values().collect();
+        fast.counters = backend
+            .verdicts()
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(name, count)| (name.to_owned(), count))
+            .collect();
+        fast.open_vswitch = backend
+            .open_vswitch()
+            .map(|backend| open_vswitch(backend.status()));
+    }
+    report
+}
+
+/// Names of the peers.
+struct Peers<'a> {
+    short_ids: &'a BTreeMap<u32, PeerName>,
+    /// Nicknames by name.
+    nicknames: BTreeMap<&'a str, &'a str>,
+}
+
+impl Peers<'_> {
+    fn nickname(&self, name: PeerName) -> String {
+        self.nicknames
+            .get(name.to_string().as_str())
+            .copied()
+            .unwrap_or_default()
+            .to_owned()
+    }
+}
+
+/// Returns the traffic counters of a neighbour, by overlay.
+fn traffic(overlays: &Overlays, path: ReportedPath) -> BTreeMap<String, Traffic> {
+    let fastdp = overlays
+        .fastdp
+        .as_ref()
+        .ok()
+        .zip(path.fast_path)
+        .and_then(|(backend, id)| backend.traffic(id.get()).ok());
+    let sleeve = overlays
+        .sleeve
+        .as_ref()
+        .ok()
+        .and_then(|sleeve| sleeve.engine().traffic(path.conn));
+    let fastdp = fastdp.map(|t| (FASTDP, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
+    let sleeve = sleeve.map(|t| (SLEEVE, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
+    let entry = |(overlay, [packets_in, bytes_in, packets_out, bytes_out]): (&str, [u64; 4])| {
+        (
+            overlay.to_owned(),
+            Traffic {
+                packets_in,
+                bytes_in,
+                packets_out,
+                bytes_out,
+            },
+        )
+    };
+    fastdp.into_iter().chain(sleeve).map(entry).collect()
+}
+
+/// Returns the learnt MAC addresses, sorted: those of the fast path, or those of sleeve if there is no fast path.
+fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_report::Mac> {
+    let mut macs: Vec<_> = match (&overlays.fastdp, &overlays.sleeve) {
+        (Ok(backend), _) => {
+            let owner = |id: Option<u32>| id.map_or(Some(own), |id| peers.short_ids.get(&id).copied());
+            let learnt = backend.learnt_macs().unwrap_or_default().into_iter();
+            learnt
+                .filter_map(|learnt| Some((learnt.mac, owner(learnt.peer)?, learnt.age)))
+                .collect()
+        }
+        (_, Ok(sleeve)) => sleeve
+            .engine()
+            .macs()
+            .into_iter()
+            .map(|known| (known.mac, known.peer, known.age))
+            .collect(),
+        _ => Vec::new(),
+    };
+    macs.sort();
+    let now = SystemTime::now();
+    let entry = |(mac, owner, age): (_, PeerName, _)| weave_report::Mac {
+        mac: mac_text(mac),
+        name: owner.to_string(),
+        nick_name: peers.nickname(owner),
+        last_seen: weave_types::calendar::rfc3339(now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)),
+    };
+    macs.into_iter().map(entry).collect()
+}
+
+fn open_vswitch(status: ovs::Status) -> OpenVswitch {
+    OpenVswitch {
+        datapath: DATAPATH.to_owned(),
+        flows: status.flows as u64,
+        max_flows: ovs::MAX_FLOWS as u64,
+        hit: status.lookups.hit,
+        missed: status.lookups.missed,
+        lost: status.lookups.lost,
+        overflows: status.overflows,
+        repairs: status.repairs,
+        trouble: status.error,
+    }
+}
+
+/// Fills in the fields about BPF programs and maps.
+fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
+    let xdp = datapath
+        .underlays()
+        .values()
+        .next()
+        .map(|first| (first.xdp.mode, first.xdp.reason.as_str()));
+    let (mode, reason) = xdp.unwrap_or(("off", "no underlay interface in use yet"));
+    fast.xdp = weave_report::Xdp {
+        mode: mode.to_owned(),
+        reason: reason.to_owned(),
+    };
+    fast.attach = datapath.mode().to_string();
+    fast.program = Program {
+        loaded: true,
+        version: weave_types::VERSION.to_owned(),
+    };
+    fast.maps.extend(
+        datapath
+            .usage()
+            .iter()
+            .flatten()
+            .map(|fill| weave_report::MapFill {
+                name: fill.name.to_owned(),
+                entries: fill.entries as u64,
+                most: fill.capacity.into(),
+            }),
+    );
+    fast.repairs.extend(
+        datapath
+            .repairs()
+            .iter()
+            .map(|(name, repaired)| weave_report::MapRepairs {
+                name: name.to_owned(),
+                entries: repaired.entries,
+                times: repaired.times,
+                seconds_ago: (repaired.times > 0).then(|| now.saturating_sub(repaired.last).as_secs()),
+            }),
+    );
+}
+
+fn next_hops(
+    backend: &dyn Backend,
+    underlays: &BTreeMap<u32, Underlay>,
+    peers: &Peers<'_>,
+) -> Vec<weave_report::NextHop> {
+    let hops = backend.next_hops().unwrap_or_default().into_iter();
+    let usable = hops.filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE);
+    let describe = |(id, hop): (u32, NextHop)| {
+        let peer = peers.short_ids.get(&id)?;
+        Some(weave_report::NextHop {
+            peer: peer.to_string(),
+            nick_name: peers.nickname(*peer),
+            via: peers.short_ids.get(&hop.via).unwrap_or(peer).to_string(),
+            address: SocketAddr::new(ip_addr(hop.remote_ip), hop.port).to_string(),
+            interface: underlays
+                .get(&hop.ifindex)
+                .map(|underlay| underlay.name.clone())
+                .unwrap_or_default(),
+        })
+    };
+    usable.filter_map(describe).collect()
+}

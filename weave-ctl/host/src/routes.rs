@@ -1,0 +1,176 @@
+//! Underlay routes to the neighbours.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_mesh::ConnId;
+use weave_net::{Mac, NetError, Netlink, underlay};
+use weave_node::Input;
+use weave_paths::{NewPath, PathInput, UnderlayRoute};
+
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+
+/// Neighbour whose route is followed.
+struct Followed {
+    local: IpAddr,
+    /// Address and UDP port of VXLAN.
+    remote: SocketAddr,
+    /// Index of the interface, if the remote address is link-local.
+    zone: Option<u32>,
+    has_fast_path: bool,
+    /// Route as the node knows it, with the address of its next hop.
+    route: Option<(UnderlayRoute, IpAddr)>,
+}
+
+/// Routes of all connections.
+#[derive(Default)]
+pub(crate) struct Routes(BTreeMap<ConnId, Followed>);
+
+impl Routes {
+    pub(crate) fn add(&mut self, conn: ConnId, path: &NewPath) {
+        let NewPath {
+            local,
+            remote,
+            zone,
+            has_fast_path,
+            ..
+        } = *path;
+        self.0.insert(
+            conn,
+            Followed {
+                local,
+                remote,
+                zone,
+                has_fast_path,
+                route: None,
+            },
+        );
+    }
+
+    pub(crate) fn remove(&mut self, conn: ConnId, overlays: &mut Overlays) -> anyhow::Result<()> {
+        self.0.remove(&conn);
+        self.write_local_addresses(overlays)
+    }
+
+    pub(crate) fn set_remote(&mut self, conn: ConnId, remote: IpAddr) {
+        self.0
+            .entry(conn)
+            .and_modify(|followed| followed.remote.set_ip(remote));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &UnderlayRoute> {
+        self.0
+            .values()
+            .filter_map(|followed| Some(&followed.route.as_ref()?.0))
+    }
+
+    /// Returns whether a route leads through this interface.
+    pub(crate) fn uses(&self, ifindex: u32) -> bool {
+        self.iter().any(|route| route.ifindex == ifindex)
+    }
+
+    /// Looks up the route of one connection (`Some`) or of all, and attaches the fast path to new underlay interfaces.
+    /// `has_tunnels`: unencrypted VXLAN may have to be refused on them.
+    pub(crate) async fn resolve(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        has_tunnels: bool,
+        only: Option<ConnId>,
+    ) -> anyhow::Result<()> {
+        for (conn, followed) in self
+            .0
+            .range_mut(only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX))
+        {
+            let vxlan = overlays
+                .fastdp
+                .as_ref()
+                .ok()
+                .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
+            let input = match followed.look_up(&host.nl, vxlan).await {
+                Ok(found) if followed.route.as_ref() == Some(&found) => continue,
+                Ok(found) => {
+                    let (route, _) = followed.route.insert(found);
+                    if let Some(datapath) = overlays.programs_mut().filter(|_| followed.has_fast_path)
+                        && let Err(error) = datapath
+                            .add_underlay(&route.device, route.ifindex, route.mtu)
+                            .and_then(|()| datapath.guard_underlay(route.ifindex, has_tunnels))
+                    {
+                        let name = &route.device;
+                        tracing::warn!(
+                            "cannot attach the fast path to interface {name}; VXLAN packets take the kernel's path: {error}"
+                        );
+                    }
+                    PathInput::Route(*conn, route.clone())
+                }
+                Err(error) => {
+                    followed.route = None;
+                    PathInput::NoRoute(*conn, error.to_string())
+                }
+            };
+            host.node.tell(Input::Path(input)).await;
+        }
+        self.write_local_addresses(overlays)
+    }
+
+    /// Tells the BPF programs the underlay addresses of this host that are in use.
+    fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
+        let addresses = Vec::from_iter(BTreeSet::from_iter(
+            self.0.values().map(|followed| followed.local),
+        ));
+        overlays
+            .programs_mut()
+            .map(|datapath| datapath.set_local_ips(&addresses))
+            .transpose()?;
+        Ok(())
+    }
+
+    /// Updates routes after a change in the kernel's neighbour table.
+    pub(crate) async fn on_neighbour(&mut self, host: &Shared, ip: IpAddr, ifindex: u32, mac: Option<Mac>) {
+        for (conn, followed) in &mut self.0 {
+            if let Some((route, next_hop)) = &mut followed.route
+                && (*next_hop, route.ifindex) == (ip, ifindex)
+                && std::mem::replace(&mut route.dst_mac, mac) != mac
+            {
+                host.node
+                    .tell(Input::Path(PathInput::Route(*conn, route.clone())))
+                    .await;
+            }
+        }
+    }
+}
+
+impl Followed {
+    async fn look_up(
+        &self,
+        nl: &Netlink,
+        vxlan_ifindex: Option<u32>,
+    ) -> Result<(UnderlayRoute, IpAddr), NetError> {
+        let path = underlay::path_in_zone(nl, self.remote.ip(), self.zone).await?;
+        let next_hop = path.next_hop(self.remote.ip());
+        let neighbour = underlay::neighbour(nl, path.oif, next_hop)
+            .await?
+            .filter(|neighbour| neighbour.usable);
+        // The resolved address arrives as a notification.
+        if neighbour.is_none()
+            && let Err(error) = underlay::solicit(nl, path.oif, next_hop).await
+        {
+            tracing::debug!("{error}; the kernel resolves the address when it sends a packet");
+        }
+        let dst_mac = neighbour.and_then(|neighbour| neighbour.mac);
+        let route = UnderlayRoute {
+            ifindex: path.oif,
+            device: path.device,
+            mtu: path.mtu,
+            dst_mac,
+            src_mac: path.mac,
+            vxlan_ifindex,
+        };
+        Ok((route, next_hop))
+    }
+}

@@ -1,0 +1,353 @@
+//! Start of the host, in three steps between which the daemon opens its sockets: [`Guarded`], [`Prepared`], [`Running`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, JoinSet};
+use weave_handle::NodeHandle;
+use weave_net::firewall::mesh_ports;
+use weave_net::link::Link;
+use weave_net::marks::Mark;
+use weave_net::range_change::RangeChange;
+use weave_net::watch::Watcher;
+use weave_net::{NetError, Netlink, bridge, expose, gateway, ipv6, underlay};
+use weave_overlay::sleeve::has_aes_instructions;
+use weave_paths::mtu::Mtu;
+use weave_paths::sleeve::headers::Headers;
+use weave_store::Store;
+use weave_types::name::ShortId;
+
+use crate::devices::set_guest_mtu;
+use crate::esp::Esp;
+use crate::exposure::Exposure;
+use crate::firewall::Firewall;
+use crate::firewall::port_rules::PortRules;
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+use crate::policy::Kernel;
+use crate::ports::Ports;
+use crate::worker::{Command, Worker};
+use crate::{Config, HostHandle, PathDriver, RepairLog, TrafficRules};
+
+/// Host whose firewall keeps containers and users away from the mesh ports, which may be opened now.
+pub struct Guarded {
+    config: Config,
+    nl: Netlink,
+    /// Bridge as it was before the start.
+    bridge: Option<Link>,
+    port_rules: PortRules,
+}
+
+/// Host with its devices, overlays and exposed addresses, whose tasks have not started.
+pub struct Prepared {
+    handle: HostHandle,
+    commands: mpsc::UnboundedReceiver<Command>,
+    overlays: Overlays,
+    esp: Esp,
+    paths: weave_paths::Config,
+}
+
+/// Tasks of the host.
+pub struct Running {
+    handle: HostHandle,
+    worker: JoinHandle<anyhow::Result<()>>,
+    others: JoinSet<()>,
+}
+
+impl Guarded {
+    /// Installs the rules that protect the mesh ports. `bridge` is the weave bridge, if it exists.
+    pub async fn new(config: Config, nl: Netlink, bridge: Option<Link>) -> Self {
+        let port_rules = PortRules::install(&nl, &config).await;
+        Self {
+            config,
+            nl,
+            bridge,
+            port_rules,
+        }
+    }
+
+    /// Removes the firewall rules after a failed start, and after [`Self::prepare`] also devices and BPF state, unless the
+    /// host had a bridge before. State files stay, as they contain the peer name.
+    pub async fn undo(&self, has_prepared: bool) {
+        if self.bridge.is_some() {
+            return;
+        }
+        mesh_ports::clear(self.nl.ns())
+            .await
+            .unwrap_or_else(|error| tracing::warn!("{error}"));
+        if !has_prepared {
+            return;
+        }
+        if let Err(error) = bridge::delete_all(&self.nl, &self.config.bridge).await {
+            tracing::warn!("{error}");
+        }
+        let pins = &self.config.paths.bpf_dir;
+        match std::fs::remove_dir_all(pins) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!("cannot remove {}: {error}", pins.display())
+            }
+            _ => {}
+        }
+    }
+
+    /// Creates the bridge and the overlays, and restores the exposed addresses: those in `saved`, and those found on an
+    /// existing bridge.
+    ///
+    /// # Errors
+    /// Fails if no overlay works, or if the back end that the settings name does not.
+    pub async fn prepare(
+        &self,
+        node: &NodeHandle,
+        store: &Arc<Store>,
+        short_id: ShortId,
+        saved: &[expose::Exposed],
+    ) -> anyhow::Result<Prepared> {
+        let (nl, mut config) = (&self.nl, self.config.clone());
+        let mtu = match config.mtu {
+            Some(bytes) => Mtu::fixed(bytes),
+            None => first_mtu(nl, &config).await?,
+        };
+        if config.ipv6.is_some()
+            && let Some(problem) = obstacle_to_ipv6(nl, &mtu).await
+        {
+            tracing::warn!("containers get no IPv6 addresses: {problem}");
+            config.ipv6 = None;
+        }
+        let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
+        // The mark tells a launch that finds none of weave's files whether this host has a password.
+        let marked = async {
+            Mark::Encrypted
+                .set(nl, &nl.link(&config.bridge).await?, config.has_password)
+                .await
+        };
+        marked.await.unwrap_or_else(|error| tracing::warn!("{error}"));
+        if self.bridge.as_ref().is_some_and(|link| link.mtu != mtu.bytes()) {
+            // Containers that Weave Net or an earlier daemon attached still have the old MTU.
+            set_guest_mtu(nl, &config.bridge, mtu.bytes());
+        }
+        let esp = Esp::adopt(nl).await;
+        let mut inherited = overlays
+            .fastdp
+            .as_ref()
+            .ok()
+            .map(|backend| backend.inherited_next_hops())
+            .transpose()?
+            .unwrap_or_default();
+        if !inherited.is_empty() {
+            tracing::info!("Adopted {} next hops of an earlier daemon", inherited.len());
+        }
+        inherited.retain(|_, hop| esp.may_keep(&config, hop));
+        self.port_rules.demand_encryption(esp.remotes()).await;
+        let paths = weave_paths::Config {
+            name: config.name,
+            port: config.port,
+            has_password: config.has_password,
+            no_fastdp: overlays.fastdp.is_err().then(|| match config.no_fastdp {
+                true => "--no-fastdp".to_owned(),
+                false => "this host has no fast path: see weave status".to_owned(),
+            }),
+            has_sleeve: overlays.sleeve.is_ok(),
+            has_aes: has_aes_instructions(),
+            sleeve_enforces_mtu: overlays.open_vswitch().is_some(),
+            mtu,
+            inherited,
+        };
+        let traffic_rules = TrafficRules::install(
+            nl,
+            &config,
+            gateway::subnets(&expose::complete(saved, config.ipv6)),
+        )
+        .await;
+        let exposed = self.find_exposed(&config, saved).await?;
+        if exposed != saved {
+            store.save_exposed(&exposed)?;
+        }
+        let (sender, commands) = mpsc::unbounded_channel();
+        let shared = Shared {
+            exposure: Exposure::restore(
+                nl.clone(),
+                &config,
+                traffic_rules.clone(),
+                Arc::clone(store),
+                exposed,
+            )
+            .await,
+            firewall: Firewall::new(self.port_rules.clone(), traffic_rules),
+            policy: Kernel::new(&config),
+            config,
+            nl: nl.clone(),
+            node: node.clone(),
+            repairs: RepairLog::default(),
+            commands: sender,
+            backlog: 0.into(),
+        };
+        Ok(Prepared {
+            handle: HostHandle(Arc::new(shared)),
+            commands,
+            overlays,
+            esp,
+            paths,
+        })
+    }
+
+    /// Returns the addresses that the bridge has to have, and moves the containers to the current IPv6 range.
+    async fn find_exposed(
+        &self,
+        config: &Config,
+        saved: &[expose::Exposed],
+    ) -> Result<Vec<expose::Exposed>, NetError> {
+        let on_bridge = match &self.bridge {
+            Some(link) => expose::addresses(&self.nl, link).await?,
+            None => Vec::new(),
+        };
+        let old = self.bridge.as_ref().and_then(ipv6::stored_range);
+        let exposed = expose::merge_exposed(
+            saved,
+            &on_bridge,
+            old,
+            &gateway::rules(self.nl.ns()).await.unwrap_or_default(),
+        );
+        // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
+        if let Err(error) = (RangeChange {
+            old,
+            new: config.ipv6,
+        })
+        .apply(&self.nl, &config.bridge)
+        .await
+        {
+            tracing::warn!("cannot change the IPv6 addresses of all containers: {error}");
+        }
+        Ok(exposed)
+    }
+}
+
+/// Determines the MTU from this host's interfaces, as no path is known yet.
+async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
+    let (addresses, links) = (underlay::addresses(nl).await?, nl.links().await?);
+    let addresses_of = |link: &Link| {
+        Vec::from_iter(
+            addresses
+                .iter()
+                .filter(|(index, _)| *index == link.index)
+                .map(|(_, ip)| *ip),
+        )
+    };
+    let underlays = links.iter().filter(|link| {
+        let is_ours = link.name == config.bridge || link.master.is_some() || link.vxlan.is_some();
+        let leads_to_containers = link.kind.as_deref() == Some("bridge");
+        link.up
+            && link.mac.is_some()
+            && link.name != "lo"
+            && !is_ours
+            && !leads_to_containers
+            && !addresses_of(link).is_empty()
+    });
+    let narrowest = underlays.clone().map(|link| (link.mtu, link.name.as_str())).min();
+    // With both families, IPv4 is assumed until a neighbour needs the longer headers of IPv6.
+    let ipv6 = narrowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
+    Ok(Mtu::auto(
+        narrowest,
+        Headers {
+            ipv6,
+            sealed: config.has_password,
+        },
+    ))
+}
+
+/// Returns the reason why containers cannot have IPv6 addresses.
+async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
+    if !ipv6::is_supported(nl.ns()).await {
+        return Some("the kernel of this host does not support IPv6".to_owned());
+    }
+    let (needed, bytes) = (ipv6::MIN_MTU, mtu.bytes());
+    (bytes < needed).then(|| {
+        format!(
+            "they need an MTU of {needed} bytes, and it is {bytes} ({})",
+            mtu.reason()
+        )
+    })
+}
+
+impl Prepared {
+    #[must_use]
+    pub fn handle(&self) -> &HostHandle {
+        &self.handle
+    }
+
+    /// Returns the overlays of this host, for the node.
+    #[must_use]
+    pub fn paths(&self) -> &weave_paths::Config {
+        &self.paths
+    }
+
+    /// Starts the tasks. When this returns, the state of the host is in the node's queue. `started` is the origin of the
+    /// node's clock; `dns` is told the addresses of the host; `on_deleted` gets the name of each port that is deleted.
+    ///
+    /// # Errors
+    /// Fails if the kernel's notifications cannot be received.
+    pub async fn run(
+        self,
+        started: Instant,
+        dns: Option<weave_dns::server::Handle>,
+        on_deleted: impl Fn(&str) + Send + Sync + 'static,
+    ) -> anyhow::Result<(Running, PathDriver)> {
+        let host = &self.handle.0;
+        let (driver, watcher) = (
+            PathDriver::new(Arc::clone(host), &self.overlays)?,
+            Watcher::open(host.nl.ns()).await?,
+        );
+        let parts = (self.overlays, self.esp, self.paths.mtu.bytes());
+        let mut worker = Worker::new(
+            Arc::clone(host),
+            parts,
+            Ports::new(Box::new(on_deleted)),
+            dns,
+            started,
+        );
+        worker.start().await;
+        let mut others = JoinSet::new();
+        others.spawn(crate::firewall::follow(Arc::clone(host)));
+        others.spawn(crate::firewall::repair(Arc::clone(host)));
+        others.spawn(crate::policy::run(Arc::clone(host)));
+        others.spawn(crate::policy::folder::watch(
+            host.config.policy.dir.clone(),
+            host.node.clone(),
+        ));
+        if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
+            others.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
+        }
+        let worker = tokio::spawn(worker.run(watcher, self.commands));
+        Ok((
+            Running {
+                handle: self.handle,
+                worker,
+                others,
+            },
+            driver,
+        ))
+    }
+}
+
+impl Running {
+    /// Completes if the host can no longer be followed. Cancel-safe; [`Self::stop`] must not be called afterwards.
+    pub async fn failure(&mut self) -> anyhow::Error {
+        match (&mut self.worker).await {
+            Ok(result) => result
+                .err()
+                .unwrap_or_else(|| anyhow::anyhow!("the task for the host has ended")),
+            Err(error) => error.into(),
+        }
+    }
+
+    /// Ends the tasks, and the exchange of frames with other hosts unless `keeps_traffic` is set. The [`PathDriver`] must
+    /// have been dropped, as it keeps sleeve running.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses to stop.
+    pub async fn stop(mut self, keeps_traffic: bool) -> anyhow::Result<()> {
+        self.others.shutdown().await;
+        self.handle.0.send(Command::Stop(keeps_traffic));
+        self.worker.await?
+    }
+}
