@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_types::name::PeerName;
 
-use super::{Application, World, name};
+use super::{Process, World, name};
 
 /// Number of broadcast trees that are checked in a large mesh.
 const BROADCAST_TREES: usize = 12;
 
-impl<S: Application> World<S> {
+impl<P: Process> World<P> {
     /// Checks that all running peers agree on the topology, and that unicast and broadcast messages find their targets.
     pub fn converged(&mut self) -> Result<(), String> {
         self.converged_among(&self.running_nodes())
@@ -25,7 +25,7 @@ impl<S: Application> World<S> {
 
     fn topology_agrees(&self, group: &[usize]) -> Result<(), String> {
         for &here in group {
-            let known: Vec<PeerName> = self.nodes[here].mesh.peers().map(|p| p.name).collect();
+            let known: Vec<PeerName> = self.nodes[here].mesh().peers().map(|p| p.name).collect();
             let expected: Vec<PeerName> = group.iter().map(|n| name(*n)).collect();
             if known != expected {
                 return Err(format!(
@@ -35,8 +35,8 @@ impl<S: Application> World<S> {
                 ));
             }
             for &there in group {
-                let own = self.nodes[there].mesh.own().unwrap();
-                let seen = self.nodes[here].mesh.peer(own.name).unwrap();
+                let own = self.nodes[there].mesh().own().unwrap();
+                let seen = self.nodes[here].mesh().peer(own.name).unwrap();
                 if (seen.uid, seen.version) != (own.uid, own.version) {
                     return Err(format!(
                         "peer {here} knows version {} of peer {there} instead of {}",
@@ -47,15 +47,15 @@ impl<S: Application> World<S> {
         }
         for &here in group {
             for &there in group {
-                let own = self.nodes[there].mesh.own().unwrap();
+                let own = self.nodes[there].mesh().own().unwrap();
                 assert_eq!(
-                    self.nodes[here].mesh.peer(own.name),
+                    self.nodes[here].mesh().peer(own.name),
                     Some(own),
                     "two peers have different entries with the same version"
                 );
             }
-            for link in &self.nodes[here].mesh.own().unwrap().connections {
-                let back = self.nodes[here].mesh.peer(link.name).unwrap();
+            for link in &self.nodes[here].mesh().own().unwrap().connections {
+                let back = self.nodes[here].mesh().peer(link.name).unwrap();
                 let mirrored = back.connections.iter().find(|l| l.name == name(here));
                 if !link.established || mirrored.is_none_or(|l| l.outbound == link.outbound) {
                     return Err(format!(
@@ -71,7 +71,7 @@ impl<S: Application> World<S> {
     fn short_ids_unique(&self, group: &[usize]) -> Result<(), String> {
         let mut owners = BTreeMap::new();
         for &there in group {
-            let own = self.nodes[there].mesh.own().unwrap();
+            let own = self.nodes[there].mesh().own().unwrap();
             if let Some(other) = owners.insert(own.short_id.unwrap(), own.name) {
                 return Err(format!("{other} and {} have the same short ID", own.name));
             }
@@ -79,11 +79,11 @@ impl<S: Application> World<S> {
         for &here in group {
             for (id, owner) in &owners {
                 assert_eq!(
-                    self.nodes[here].mesh.short_id_owner(*id),
+                    self.nodes[here].mesh().short_id_owner(*id),
                     Some(*owner),
                     "table of short IDs at peer {here}"
                 );
-                assert_eq!(self.nodes[here].mesh.short_id_of(*owner), Some(*id));
+                assert_eq!(self.nodes[here].mesh().short_id_of(*owner), Some(*id));
             }
         }
         Ok(())
@@ -95,7 +95,7 @@ impl<S: Application> World<S> {
             for &to in group {
                 let (mut at, mut hops) = (from, 0);
                 while at != to {
-                    let mesh = &self.nodes[at].mesh;
+                    let mesh = self.nodes[at].mesh();
                     let hop = mesh
                         .unicast_next_hop(name(to))
                         .ok_or(format!("peer {at} has no route to {to}"))?;
@@ -119,7 +119,7 @@ impl<S: Application> World<S> {
             let mut reached = BTreeSet::from([origin]);
             let mut worklist = vec![origin];
             while let Some(at) = worklist.pop() {
-                for hop in self.nodes[at].mesh.broadcast_hops(name(origin)) {
+                for hop in self.nodes[at].broadcast_hops(name(origin)) {
                     if !reached.insert(index[&hop]) {
                         return Err(format!("a broadcast from peer {origin} reaches {hop} twice"));
                     }
@@ -141,7 +141,7 @@ impl<S: Application> World<S> {
     pub fn full_mesh(&mut self) -> Result<(), String> {
         let up = self.running_nodes();
         for &node in &up {
-            let links = self.nodes[node].mesh.own().unwrap().connections.len();
+            let links = self.nodes[node].mesh().own().unwrap().connections.len();
             if links + 1 != up.len() {
                 return Err(format!("peer {node} has {links} connections"));
             }

@@ -1,27 +1,17 @@
-//! Cluster of simulated peers with address allocation and clients.
+//! Cluster of simulated daemons with clients, and the checks at the end of each phase.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand::rngs::SmallRng;
-use weave_ipam::allocator::Config;
 use weave_ipam::mode::InitMode;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 
-use super::ledger::{AddressLedger, ClientRequest};
 use super::options::Options;
-use super::peer::Peer;
 use super::statistics::{Phase, RunStatistics, resident_memory};
-use super::{Faults, Settings, Traffic, World, name};
+use super::{Daemon, Faults, Launch, Settings, Traffic, World, name};
 
-/// Maximum number of requests without a response at each peer.
-const MAX_REQUESTS: usize = 6;
-/// Number of client IDs at an ordinary peer (index 0), and at every eighth peer (index 1), which thus needs more
-/// addresses than its share.
-const CLIENT_IDS: [usize; 2] = [6, 40];
 /// Number of addresses for each peer, which is enough for all IDs and claims.
 const ADDRESSES_PER_PEER: usize = 32;
 /// Maximum number of peers that vote on the first address ring. All others are observers.
@@ -35,9 +25,7 @@ const AGREEMENT_LIMIT: u64 = 1200;
 /// Simulated cluster.
 pub struct Cluster {
     /// Simulated network and peers.
-    pub world: World<Peer>,
-    /// Record of all addresses.
-    pub ledger: Rc<RefCell<AddressLedger>>,
+    pub world: World<Daemon>,
     /// Number of peers that create the first address ring or vote on it. They have the lowest indexes.
     pub founders: usize,
     /// Peers that each peer dials at launch.
@@ -45,7 +33,8 @@ pub struct Cluster {
     /// Whether each peer is leaving, and therefore gets no new requests.
     pub leaving: Vec<bool>,
     options: Options,
-    allocation_range: Cidr,
+    /// Address range of the network.
+    pub allocation_range: Cidr,
     started: Instant,
     phases: Vec<Phase>,
     before: (Duration, Traffic),
@@ -64,19 +53,15 @@ impl Cluster {
         let founders = peers.min(MAX_VOTERS);
         let seeded = options.seed.is_multiple_of(3);
         let names: Vec<PeerName> = (0..founders).map(name).collect();
-        let ledger = Rc::<RefCell<AddressLedger>>::default();
-        let config = |node: usize| Config {
-            name: name(node),
-            nickname: format!("host{node}"),
-            uid: node as u64 + 1,
-            allocation_range,
-            default_subnet: allocation_range,
-            mode: match node {
+        let launch = |node: usize| Launch {
+            range: allocation_range,
+            init: match node {
                 _ if seeded => InitMode::Seed(names.clone()),
                 _ if node < founders => InitMode::Consensus(Some(founders)),
                 _ => InitMode::Observer,
             },
-            seed: options.seed,
+            has_password: options.seed % 5 >= 3,
+            has_fast_path: node % 8 != 5,
         };
         let settings = Settings {
             seed: options.seed,
@@ -85,17 +70,17 @@ impl Cluster {
             conn_limit: options.conn_limit,
             same_short_id: false,
         };
-        let mut world = World::new(settings, |node| Peer::new(config(node), &ledger));
+        let mut world = World::with_daemons(settings, launch);
         world.replay = format!("to repeat: {options}");
         for node in 0..peers {
             world.nodes[node].is_weave_net = world.rng.random_range(0..100) < options.weave_net_percent;
+            world.launch(node, &[]);
         }
         let targets = (0..peers)
             .map(|node| choose_targets(node, &mut world.rng))
             .collect();
         Self {
             world,
-            ledger,
             founders,
             targets,
             leaving: vec![false; peers],
@@ -118,7 +103,7 @@ impl Cluster {
         }
     }
 
-    /// Switches fault injection on or off: lost, duplicated and delayed gossip messages.
+    /// Switches fault injection on or off: lost, duplicated and delayed gossip messages, and failures to enforce policy.
     pub(crate) fn set_faults(&mut self, on: bool) {
         self.world.faults = if on {
             Faults {
@@ -137,39 +122,8 @@ impl Cluster {
         while self.world.now < end {
             self.send_client_requests();
             self.world.run_for(STEP);
-            self.world.check_ledger(&self.ledger);
+            self.world.check_ring_is_saved();
         }
-    }
-
-    /// Makes random clients send requests: one attempt, plus one for every 32 peers.
-    fn send_client_requests(&mut self) {
-        for _ in 0..1 + self.world.nodes.len() / 32 {
-            let node = self.random_peer();
-            if !self.world.nodes[node].up || self.leaving[node] {
-                continue;
-            }
-            let id = format!(
-                "c{node}.{}",
-                self.world
-                    .rng
-                    .random_range(0..CLIENT_IDS[usize::from(node % 8 == 7)])
-            );
-            let dice = self.world.rng.random_range(0..10);
-            if dice < 3 {
-                self.world.free(node, &id);
-            } else if self.ledger.borrow().waiting_at(node) < MAX_REQUESTS {
-                let request = self.random_request(dice, id);
-                self.world.send_request(node, request);
-            }
-        }
-    }
-
-    fn random_request(&mut self, dice: u32, id: String) -> ClientRequest {
-        if dice > 3 {
-            return ClientRequest::Allocate(id);
-        }
-        let range = self.allocation_range.host_range();
-        ClientRequest::Claim(id, self.world.rng.random_range(range.start..range.end))
     }
 
     /// Returns a random peer.
@@ -184,34 +138,28 @@ impl Cluster {
         if self.world.nodes[node].up {
             self.world.crash(node);
         }
-        let uid = self.world.rng.random();
-        let old = &self.world.nodes[node].app;
-        let app = if reset {
-            old.reset(uid)
-        } else {
-            old.after_restart(uid)
-        };
+        if reset {
+            self.world.erase(node);
+        }
         self.leaving[node] = false;
-        let targets = self.targets[node].clone();
-        self.world.restart(node, app, &targets);
+        self.world.launch(node, &self.targets[node]);
     }
 
     /// Ends a phase: waits without faults and clients until all peers agree, and checks the result. The statistics
     /// cover the time since the previous phase.
     pub(crate) fn wait_agreement(&mut self, what: &'static str) {
         self.set_faults(false);
-        let ledger = Rc::clone(&self.ledger);
         let agreed_after = self.world.run_until(what, AGREEMENT_LIMIT, |world| {
-            world.check_ledger(&ledger);
-            if let Some(open) = ledger.borrow().unanswered() {
-                return Err(open);
-            }
+            world.ledger.all_answered()?;
             world.rings_agree()?;
-            world.converged()
+            world.converged()?;
+            world.paths_are_best()?;
+            world.names_agree()?;
+            world.policies_agree()
         });
         if let Err(why) = self
             .world
-            .check_addresses_kept(&self.ledger)
+            .check_addresses_kept()
             .and_then(|()| self.check_sizes())
         {
             self.world.fail(&format!("{what}: {why}"));
@@ -239,10 +187,10 @@ impl Cluster {
     /// unexpected reason.
     fn check_sizes(&self) -> Result<(), String> {
         let peers = self.world.nodes.len();
-        let granted = self.ledger.borrow().granted as usize;
+        let granted = self.world.ledger.granted as usize;
         for node in self.world.running_nodes() {
             let entry = &self.world.nodes[node];
-            let (mesh, ipam) = (entry.mesh.sizes(), entry.app.ipam.sizes());
+            let (mesh, ipam) = (entry.node().mesh().sizes(), entry.allocator().sizes());
             let bounds = [
                 ("connections", mesh.connections, peers),
                 ("links", mesh.links, peers * peers),
@@ -267,7 +215,6 @@ impl Cluster {
             "Multiple connections to ",
             "Connection limit reached (",
             "Found unknown remote name: ",
-            "weave is stopping",
         ];
         let expected = |reason: &&String| known.iter().any(|text| reason.starts_with(text));
         match self.world.closed.keys().find(|reason| !expected(reason)) {
@@ -279,11 +226,11 @@ impl Cluster {
     /// Returns the statistics of the run.
     #[must_use]
     pub fn statistics(self) -> RunStatistics {
-        let ledger = self.ledger.borrow();
+        let ledger = &self.world.ledger;
         RunStatistics {
             peers: self.options.peers,
             phases: self.phases,
-            entries: self.world.nodes[0].app.ipam.sizes().entries,
+            entries: self.world.nodes[0].allocator().sizes().entries,
             answers: (ledger.granted, ledger.refused),
             longest: ledger.longest,
             events: self.world.handled,

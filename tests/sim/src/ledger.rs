@@ -1,9 +1,10 @@
-//! Record of all addresses: which clients were told that they own an address, and which peers have saved it.
+//! Record of what clients have asked for and been told, and of the addresses that peers have saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_ipam::operations::{Reply, RequestId};
+use weave_ipam::ring::Entry;
+use weave_node::RequestId;
 use weave_types::Now;
 use weave_types::address::Address;
 
@@ -12,157 +13,214 @@ use weave_types::address::Address;
 pub enum ClientRequest {
     /// Allocate any address for this ID.
     Allocate(String),
+    /// Allocate an address without waiting for the disk. [`Self::Confirm`] follows.
+    AllocateEarly(String),
+    /// Wait until this address of this ID is saved.
+    Confirm(String, Address),
     /// Claim this address for this ID.
     Claim(String, Address),
-    /// Remove a peer.
-    Remove,
+    /// Release all addresses of this ID.
+    Release(String),
+    /// Give all address space to another peer.
+    Depart,
+    /// Take over the address space of this peer.
+    Remove(usize),
+    /// Dial these peers.
+    Connect(Vec<usize>),
+    /// Add this DNS name, or remove it for `false`. Only one host uses each name.
+    Name(String, bool),
+    /// Apply this edition of a policy document, or delete it for `None`. Only one host changes each document.
+    /// [`Self::SaveDocument`] follows.
+    Document(String, Option<u16>),
+    /// Wait until this change of a document is saved.
+    SaveDocument(String, Option<u16>),
+    /// Admit this container at the port with this interface index.
+    Admit(String, u32),
 }
 
+impl ClientRequest {
+    /// Returns the ID that is to get an address.
+    fn new_owner(&self) -> Option<&str> {
+        match self {
+            Self::Allocate(id) | Self::AllocateEarly(id) | Self::Confirm(id, _) | Self::Claim(id, _) => {
+                Some(id)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Request without an answer.
 #[derive(Debug)]
-/// Request without a response.
-struct PendingRequest {
+pub(crate) struct PendingRequest {
     node: usize,
-    operation: ClientRequest,
+    pub(crate) request: ClientRequest,
     since: Now,
+    /// Whether the address that the request asks for has been released since.
+    pub(crate) is_withdrawn: bool,
 }
 
-/// Record of addresses that all simulated peers share.
+/// Host that changes a name or document, and the acknowledged state; `None` if the last change has not been acknowledged.
+pub(crate) type Promise<T> = (usize, Option<T>);
+
+/// Record that all simulated peers share.
 #[derive(Debug, Default)]
-pub struct AddressLedger {
-    /// Peer and ID that own each address, according to responses and releases.
+pub struct Ledger {
+    /// Peer and ID that own each address, according to answers and releases.
     owners: BTreeMap<Address, (usize, String)>,
     /// Peer whose disk contains the allocation of each address.
     disks: BTreeMap<Address, usize>,
+    /// Allocated addresses on the disk of each peer.
+    saved: BTreeMap<usize, BTreeSet<Address>>,
+    /// Highest version of each ring entry that any peer has saved, by token.
+    ring_versions: BTreeMap<Address, u32>,
+    /// Whether each DNS name exists.
+    pub(crate) names: BTreeMap<String, Promise<bool>>,
+    /// Edition of each policy document, if it exists.
+    pub(crate) documents: BTreeMap<String, Promise<Option<u16>>>,
     open: BTreeMap<RequestId, PendingRequest>,
     next: RequestId,
     /// Number of successful allocations and claims.
     pub granted: u64,
     /// Number of refused claims.
     pub refused: u64,
-    /// Longest time until a response.
+    /// Number of admitted containers.
+    pub admitted: u64,
+    /// Longest time until an answer.
     pub longest: Duration,
-    /// First violation of the rules, if any.
-    pub violation: Option<String>,
 }
 
-impl AddressLedger {
-    fn report_violation(&mut self, what: String) {
-        self.violation.get_or_insert(what);
-    }
-
-    /// Records a request of a client.
-    pub fn record_request(&mut self, node: usize, operation: ClientRequest, since: Now) -> RequestId {
+impl Ledger {
+    /// Records a request. What it gives up or changes is no longer promised.
+    pub(crate) fn record_request(&mut self, node: usize, request: ClientRequest, since: Now) -> RequestId {
+        match &request {
+            ClientRequest::Release(id) => self.release(node, |owner| owner == id),
+            ClientRequest::Depart => self.release(node, |_| true),
+            ClientRequest::Name(name, _) => drop(self.names.insert(name.clone(), (node, None))),
+            ClientRequest::Document(name, _) => drop(self.documents.insert(name.clone(), (node, None))),
+            _ => {}
+        }
         self.next += 1;
         self.open.insert(
             self.next,
             PendingRequest {
                 node,
-                operation,
+                request,
                 since,
+                is_withdrawn: false,
             },
         );
         self.next
     }
 
-    /// Returns the number of requests at this peer that have no response.
-    #[must_use]
-    pub(crate) fn waiting_at(&self, node: usize) -> usize {
-        self.open.values().filter(|q| q.node == node).count()
+    fn release(&mut self, node: usize, is_released: impl Fn(&str) -> bool) {
+        self.owners
+            .retain(|_, (host, id)| *host != node || !is_released(id));
+        for pending in self.open.values_mut().filter(|pending| pending.node == node) {
+            pending.is_withdrawn |= pending.request.new_owner().is_some_and(&is_released);
+        }
     }
 
-    /// Describes the oldest request without a response.
-    #[must_use]
-    pub fn unanswered(&self) -> Option<String> {
-        let (_, pending) = self.open.first_key_value()?;
-        let PendingRequest {
-            node,
-            operation,
-            since,
-        } = pending;
-        Some(format!(
-            "{} requests have no response, one of them at peer {node} since {} s: {operation:?}",
-            self.open.len(),
-            since.as_secs()
-        ))
+    /// Returns the requests at this peer that have no answer.
+    pub(crate) fn waiting_at(&self, node: usize) -> impl Iterator<Item = &ClientRequest> {
+        self.open
+            .values()
+            .filter(move |pending| pending.node == node)
+            .map(|pending| &pending.request)
     }
 
-    /// Checks and records a peer's response.
-    pub fn answer(&mut self, node: usize, request: RequestId, reply: Reply, now: Now) {
-        let Some(PendingRequest { operation, since, .. }) = self.open.remove(&request) else {
-            return self.report_violation(format!(
-                "peer {node} sent a response without a request: {reply:?}"
-            ));
-        };
-        self.longest = self.longest.max(now - since);
-        let (id, addr) = match (operation, reply) {
-            (ClientRequest::Allocate(id), Reply::Allocated(cidr)) => (id, cidr.addr),
-            (ClientRequest::Claim(id, addr), Reply::Done) => (id, addr),
-            (ClientRequest::Claim(..), Reply::Failed(_)) => return self.refused += 1,
-            (ClientRequest::Remove, Reply::Removed(_)) => return,
-            (_, Reply::Cancelled) => return,
-            other => {
-                return self.report_violation(format!("peer {node} sent an unexpected response: {other:?}"));
-            }
-        };
+    /// Checks that every request has an answer, and describes the oldest one without.
+    pub fn all_answered(&self) -> Result<(), String> {
+        self.open.values().next().map_or(Ok(()), |oldest| {
+            Err(format!(
+                "{} requests have no answer, among them {oldest:?}",
+                self.open.len()
+            ))
+        })
+    }
+
+    /// Removes a request that has been answered.
+    pub(crate) fn take_request(&mut self, id: RequestId, now: Now) -> Option<PendingRequest> {
+        let pending = self.open.remove(&id)?;
+        self.longest = self.longest.max(now - pending.since);
+        Some(pending)
+    }
+
+    /// Checks and records that a client has been told that it owns an address.
+    pub(crate) fn grant(&mut self, node: usize, id: String, addr: Address) -> Result<(), String> {
         self.granted += 1;
         let holder = self.disks.get(&addr).copied();
         if holder != Some(node) {
-            self.report_violation(format!(
-                "peer {node} allocated {addr:#x}, which is on the disk of peer {holder:?}"
+            return Err(format!(
+                "{addr:#x} was allocated to {id}, but is on the disk of peer {holder:?}"
             ));
         }
         let owner = (node, id);
-        let first = self.owners.entry(addr).or_insert_with(|| owner.clone()).clone();
-        if first != owner {
-            self.report_violation(format!("{addr:#x} was allocated to {first:?} and to {owner:?}"));
+        match self.owners.entry(addr).or_insert_with(|| owner.clone()) {
+            first if *first != owner => Err(format!("{addr:#x} was allocated to {first:?} and to {owner:?}")),
+            _ => Ok(()),
         }
     }
 
-    /// Records that a client releases all addresses of an ID.
-    pub fn free(&mut self, node: usize, id: &str) {
-        self.owners.retain(|_, owner| owner.0 != node || owner.1 != id);
-    }
-
-    /// Records that all clients of a peer release their addresses.
-    pub fn free_all(&mut self, node: usize) {
-        self.owners.retain(|_, owner| owner.0 != node);
-    }
-
-    /// Records that a peer's process has ended, so its clients get no response.
+    /// Records that a peer's process has ended, so its clients get no answer.
     pub(crate) fn drop_requests(&mut self, node: usize) {
         self.open.retain(|_, pending| pending.node != node);
     }
 
-    /// Records that a peer's process has ended and its disk is empty.
-    pub fn forget(&mut self, node: usize) {
+    /// Records that a peer's process has ended and its disk is empty. Its documents live on if others have them.
+    pub(crate) fn forget(&mut self, node: usize) {
         self.drop_requests(node);
-        self.free_all(node);
+        self.release(node, |_| true);
+        self.saved.remove(&node);
         self.disks.retain(|_, holder| *holder != node);
+        for (_, exists) in self.names.values_mut().filter(|(host, _)| *host == node) {
+            *exists = Some(false);
+        }
+        for (_, edition) in self.documents.values_mut().filter(|(host, _)| *host == node) {
+            *edition = None;
+        }
     }
 
-    /// Records that a peer has saved the allocated addresses `now`. `before` is what it had saved previously.
-    pub fn record_saved(&mut self, node: usize, before: &BTreeSet<Address>, now: &BTreeSet<Address>) {
-        for addr in before.difference(now) {
-            if self.disks.get(addr) == Some(&node) {
-                self.disks.remove(addr);
+    /// Checks and records the allocated addresses on a peer's disk.
+    pub(crate) fn record_saved(&mut self, node: usize, now: BTreeSet<Address>) -> Result<(), String> {
+        let before = self.saved.remove(&node).unwrap_or_default();
+        for addr in before.difference(&now) {
+            self.disks.remove(addr);
+        }
+        for addr in now.difference(&before) {
+            if let Some(other) = self.disks.insert(*addr, node) {
+                return Err(format!("{addr:#x} is on the disks of peers {other} and {node}"));
             }
         }
-        for addr in now.difference(before) {
-            if let Some(other) = self.disks.insert(*addr, node).filter(|other| *other != node) {
-                self.report_violation(format!("{addr:#x} is on the disks of peers {other} and {node}"));
-            }
+        self.saved.insert(node, now);
+        Ok(())
+    }
+
+    /// Records ring entries that a peer has saved.
+    pub(crate) fn record_ring<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
+        for entry in entries {
+            let highest = self.ring_versions.entry(entry.token).or_default();
+            *highest = entry.version.max(*highest);
         }
+    }
+
+    /// Returns whether any peer has saved this version of a ring entry, or a later one.
+    pub(crate) fn is_saved(&self, entry: &Entry) -> bool {
+        self.ring_versions
+            .get(&entry.token)
+            .is_some_and(|highest| entry.version <= *highest)
+    }
+
+    /// Returns whether this host has acknowledged a policy document that is still in force.
+    pub(crate) fn has_document_from(&self, node: usize) -> bool {
+        self.documents
+            .values()
+            .any(|promise| matches!(promise, (host, Some(Some(_))) if *host == node))
     }
 
     /// Returns the addresses that clients of this peer own.
     pub fn addresses_owned_at(&self, node: usize) -> impl Iterator<Item = (Address, &str)> {
         let owners = self.owners.iter().filter(move |(_, owner)| owner.0 == node);
         owners.map(|(addr, (_, id))| (*addr, id.as_str()))
-    }
-
-    /// Returns the number of allocated addresses.
-    #[must_use]
-    pub fn in_use(&self) -> usize {
-        self.owners.len()
     }
 }

@@ -1,17 +1,22 @@
 //! Simulator that runs the state machines of many peers in one process, on an unreliable network.
 //!
-//! [`World`] is the simulated network, with a mesh for each peer. An [`Application`] is everything else that a peer
-//! consists of: [`test_channel::TestChannels`] tests the mesh alone, [`Peer`] adds address allocation. [`run`] runs a
-//! scenario. Time is simulated, and runs with the same seed are identical.
+//! [`World`] is the simulated network, with a [`Process`] on each host. A [`Daemon`] drives the control plane of the real
+//! daemon; a [`BareMesh`] serves tests of the mesh or of one channel. [`run`] runs a scenario. Time is simulated, and
+//! runs with the same seed are identical.
 // The simulator may panic on its own errors.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod agreement;
+mod bare;
 mod check;
+mod clients;
 mod cluster;
+mod daemon;
 mod ledger;
 mod link;
+mod log;
 mod options;
-mod peer;
+mod outages;
 mod scenarios;
 mod soak;
 mod statistics;
@@ -20,20 +25,19 @@ mod traffic;
 mod world;
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
-pub use ledger::{AddressLedger, ClientRequest};
+pub use bare::{Application, BareMesh, MeshWorld};
+pub use daemon::{Daemon, DiskHealth, Launch};
+pub use ledger::{ClientRequest, Ledger};
 pub use link::Faults;
 pub use options::{Options, Scenario};
-pub use peer::Peer;
 pub use scenarios::run;
 pub use soak::soak;
 pub use statistics::{Phase, RunStatistics};
 pub use traffic::{Kind, Sent, Traffic};
-use weave_mesh::channel::{ChannelContext, Channels};
-use weave_types::Now;
+use weave_mesh::targets::ResolvedPeer;
 use weave_types::name::PeerName;
-pub use world::{CrashPoint, Node, World};
+pub use world::{Host, Process, World};
 
 /// TCP port of all simulated peers.
 const PORT: u16 = 6783;
@@ -51,27 +55,6 @@ pub struct Settings {
     pub conn_limit: usize,
     /// Whether all peers start with the short ID 0.
     pub same_short_id: bool,
-}
-
-/// Everything that a simulated peer consists of beside its mesh: gossip channels, saved state, and clients. As in the
-/// daemon, an event is handled in this order: change the state, save it, send responses, send messages.
-pub trait Application: Channels {
-    /// Name of the channel that [`World::act`] uses.
-    const CHANNEL: &'static str;
-    /// Interval of [`Self::on_tick`], if there is one.
-    const TICK_INTERVAL: Option<Duration> = None;
-    /// Called at the interval [`Self::TICK_INTERVAL`].
-    fn on_tick(&mut self, _out: &mut dyn ChannelContext) {}
-    /// Returns the time at which [`Self::on_deadline`] must be called, if any.
-    fn next_deadline(&self) -> Option<Now> {
-        None
-    }
-    /// Called at the time that [`Self::next_deadline`] returned.
-    fn on_deadline(&mut self, _out: &mut dyn ChannelContext) {}
-    /// Saves the state that must survive a crash.
-    fn save(&mut self) {}
-    /// Sends responses to clients.
-    fn answer(&mut self, _now: Now) {}
 }
 
 /// Returns the name of the simulated peer with this index.
@@ -94,6 +77,16 @@ fn ip(node: usize) -> [u8; 4] {
 #[must_use]
 pub fn address(node: usize) -> SocketAddr {
     SocketAddr::from((ip(node), PORT))
+}
+
+/// Returns the targets that a user gives as the addresses of these peers.
+fn targets(nodes: &[usize]) -> Vec<ResolvedPeer> {
+    let resolved = |node: &usize| ResolvedPeer {
+        text: address(*node).ip().to_string(),
+        addr: SocketAddr::new(address(*node).ip(), 0),
+        port_given: false,
+    };
+    nodes.iter().map(resolved).collect()
 }
 
 fn node_at(addr: SocketAddr) -> Option<usize> {

@@ -1,26 +1,21 @@
 //! Simulated TCP connections. They deliver all messages in order until they break, unless [`Faults`] are active.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::RngExt;
 use weave_mesh::ConnId;
-use weave_mesh::channel::FEATURE_IMPLEMENTATION;
 use weave_mesh::core::{CompletedHandshake, Input};
-use weave_mesh::handshake::Features;
 use weave_mesh::message::Message;
-use weave_mesh::reconcile::{FEATURE, FEATURE_VALUE};
 use weave_types::Now;
-use weave_types::name::PeerName;
 
 use super::world::Event;
-use super::{Application, World, address, ip, name, node_at};
+use super::{Process, World, address, ip, node_at};
 
 /// Bandwidth of a connection, in bytes per second.
 const BANDWIDTH: u64 = 50_000_000;
-/// Tags of messages that are not gossip: heartbeats and control messages of overlays.
-const NOT_GOSSIP: [u8; 2] = [0, 7];
+/// Tags of messages that are not gossip: heartbeats, control messages of overlays, and proofs of the password.
+const NOT_GOSSIP: [u8; 3] = [0, 7, 18];
 /// Maximum delay of a message that later ones overtake, in milliseconds.
 const MAX_DELAY: u64 = 2000;
 
@@ -43,11 +38,12 @@ pub(super) struct End {
     conn_id: u64,
     pub open: bool,
     added: bool,
-    writing: bool,
+    /// Number of messages that are being written.
+    writing: usize,
     /// Messages that arrived before the mesh accepted the connection.
     inbox: Vec<Vec<u8>>,
-    /// Earliest arrival time of the next message.
-    arrives: Now,
+    /// Time at which the last message is written.
+    written: Now,
 }
 
 /// TCP connection between two simulated peers.
@@ -58,7 +54,7 @@ pub(super) struct Pipe {
     latency: Duration,
 }
 
-impl<S: Application> World<S> {
+impl<P: Process> World<P> {
     fn end(&mut self, pipe: usize, side: usize) -> Option<&mut End> {
         self.pipes.get_mut(&pipe).map(|pipe| &mut pipe.ends[side])
     }
@@ -113,9 +109,9 @@ impl<S: Application> World<S> {
             conn_id,
             open: true,
             added: false,
-            writing: false,
+            writing: 0,
             inbox: Vec::new(),
-            arrives: Duration::ZERO,
+            written: Duration::ZERO,
         };
         let latency = Duration::from_micros(self.rng.random_range(200..30_000));
         let ends = [
@@ -143,35 +139,25 @@ impl<S: Application> World<S> {
             return;
         };
         let handshake = self.handshake(pipe, side);
-        self.input(node, Input::HandshakeDone(Box::new(handshake)));
+        P::on_connected(self, node, handshake);
     }
 
     fn handshake(&self, number: usize, side: usize) -> CompletedHandshake {
         let pipe = &self.pipes[&number];
         let (end, other) = (&pipe.ends[side], &pipe.ends[1 - side]);
-        let theirs = self.nodes[other.node].mesh.own().unwrap();
+        let mut features = self.nodes[other.node].features();
+        features.conn_id = other.conn_id;
         let ephemeral = SocketAddr::from((ip(other.node), 20_000 + (number % 40_000) as u16));
-        let mut extra = BTreeMap::new();
-        // Weave Net peers neither announce these features nor support them.
-        if !self.nodes[end.node].is_weave_net && !self.nodes[other.node].is_weave_net {
-            extra.insert(FEATURE.to_owned(), FEATURE_VALUE.to_owned());
-            extra.insert(FEATURE_IMPLEMENTATION.to_owned(), "weave-ctl".to_owned());
+        // Weave Net peers neither announce further features nor support them.
+        if self.nodes[end.node].is_weave_net || self.nodes[other.node].is_weave_net {
+            features.extra.clear();
         }
         CompletedHandshake {
             conn: conn_id(number, side),
             outbound: side == 0,
             dialled: (side == 0).then_some(pipe.target),
             remote: if side == 0 { pipe.target } else { ephemeral },
-            features: Features {
-                name: theirs.name,
-                nickname: theirs.nickname.clone(),
-                uid: theirs.uid,
-                conn_id: other.conn_id,
-                short_id: theirs.short_id,
-                trusted: false,
-                overlays: None,
-                extra,
-            },
+            features,
             our_conn_id: end.conn_id,
         }
     }
@@ -195,15 +181,32 @@ impl<S: Application> World<S> {
         }
     }
 
-    pub(super) fn on_established(&mut self, pipe: usize, side: usize) {
-        let both = self
-            .pipes
-            .get(&pipe)
-            .is_some_and(|p| p.ends.iter().all(|end| end.open));
-        if let Some(node) = self.running_end(pipe, side).filter(|_| both).map(|end| end.node) {
-            let conn = conn_id(pipe, side);
-            self.input(node, Input::Established { conn });
-        }
+    /// Returns the hosts at this end of a connection and at the other; `None` if either has closed it.
+    pub(super) fn hosts_of(&self, conn: ConnId) -> Option<[usize; 2]> {
+        let (pipe, side) = end_of(conn);
+        let ends = &self.pipes.get(&pipe)?.ends;
+        ends.iter()
+            .all(|end| end.open)
+            .then(|| [ends[side].node, ends[1 - side].node])
+    }
+
+    /// Returns the time that a packet takes between the hosts of a connection, while that exists.
+    pub(super) fn latency(&self, conn: ConnId) -> Option<Duration> {
+        Some(self.pipes.get(&end_of(conn).0)?.latency)
+    }
+
+    /// Starts to dial.
+    pub(super) fn dial(&mut self, node: usize, target: SocketAddr) {
+        let wait = self.rng.random_range(1..50);
+        let incarnation = self.nodes[node].incarnation;
+        self.schedule_after(
+            wait,
+            Event::Dialled {
+                node,
+                incarnation,
+                target,
+            },
+        );
     }
 
     pub(super) fn on_broken(&mut self, pipe: usize, side: usize, error: &'static str) {
@@ -232,8 +235,8 @@ impl<S: Application> World<S> {
         self.input(node, input);
     }
 
-    /// Handles a connection that a mesh has closed.
-    pub(super) fn on_closed_by_mesh(&mut self, conn: ConnId) {
+    /// Closes one end of a connection.
+    pub(super) fn close(&mut self, conn: ConnId) {
         let (pipe, side) = end_of(conn);
         if let Some(latency) = self.pipes.get(&pipe).map(|pipe| pipe.latency) {
             self.close_end(pipe, side);
@@ -246,59 +249,50 @@ impl<S: Application> World<S> {
         }
     }
 
-    pub(super) fn on_added(&mut self, conn: ConnId, remote: PeerName) {
+    /// Starts to read from a connection that a mesh has accepted. Returns the hosts at both ends, the dialler first, if
+    /// the other end has been accepted too.
+    pub(super) fn start_reading(&mut self, conn: ConnId) -> Option<[usize; 2]> {
         let (pipe, side) = end_of(conn);
-        let Some(ends) = self.pipes.get_mut(&pipe).map(|pipe| &mut pipe.ends) else {
-            return;
-        };
-        assert_eq!(remote, name(ends[1 - side].node));
+        let ends = &mut self.pipes.get_mut(&pipe)?.ends;
         ends[side].added = true;
         let inbox = std::mem::take(&mut ends[side].inbox);
-        let both = ends.iter().all(|end| end.added);
+        let both = ends
+            .iter()
+            .all(|end| end.added)
+            .then(|| [ends[0].node, ends[1].node]);
         for body in inbox {
             self.schedule_after(0, Event::Arrived { pipe, side, body });
         }
-        if both {
-            for side in 0..2 {
-                let wait = self.rng.random_range(1..700);
-                self.schedule_after(wait, Event::Established { pipe, side });
-            }
-        }
+        both
     }
 
-    /// Handles the end of a write: the next message can be sent.
     pub(super) fn on_written(&mut self, pipe: usize, side: usize) {
-        if let Some(end) = self.end(pipe, side) {
-            end.writing = false;
+        if let Some(end) = self.running_end(pipe, side) {
+            end.writing -= 1;
+            let node = end.node;
+            P::on_written(self, node, conn_id(pipe, side));
         }
-        self.write(pipe, side);
     }
 
-    pub(super) fn write(&mut self, pipe: usize, side: usize) {
-        let Some(node) = self
-            .running_end(pipe, side)
-            .filter(|end| !end.writing)
-            .map(|end| end.node)
-        else {
+    /// Returns whether an end is open, and has written all its messages.
+    pub(super) fn is_idle(&mut self, conn: ConnId) -> bool {
+        let (pipe, side) = end_of(conn);
+        self.running_end(pipe, side).is_some_and(|end| end.writing == 0)
+    }
+
+    /// Writes a message after the earlier ones, unless this end is closed.
+    pub(super) fn write(&mut self, conn: ConnId, body: Vec<u8>) {
+        let ((pipe, side), now) = (end_of(conn), self.now);
+        let Some(end) = self.running_end(pipe, side) else {
             return;
         };
-        let unix_time = self.unix_time(node);
-        let entry = &mut self.nodes[node];
-        let Some(body) = entry
-            .mesh
-            .poll_send(conn_id(pipe, side), unix_time, &mut entry.app)
-        else {
-            return;
-        };
-        entry.sent += body.len() as u64;
+        end.writing += 1;
+        end.written =
+            end.written.max(now) + Duration::from_micros(20 + body.len() as u64 * 1_000_000 / BANDWIDTH);
+        let (node, written) = (end.node, end.written);
+        self.nodes[node].sent += body.len() as u64;
         self.traffic.count(&body);
-        let written = self.now + Duration::from_micros(20 + body.len() as u64 * 1_000_000 / BANDWIDTH);
-        let latency = self.pipes[&pipe].latency;
-        let end = &mut self.pipes.get_mut(&pipe).unwrap().ends[side];
-        end.writing = true;
-        end.arrives = end.arrives.max(written + latency);
-        let arrives = end.arrives;
-        self.send(pipe, 1 - side, arrives, body);
+        self.send(pipe, 1 - side, written + self.pipes[&pipe].latency, body);
         self.schedule_at(written, Event::Written { pipe, side });
     }
 

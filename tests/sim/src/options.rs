@@ -5,7 +5,8 @@ use std::fmt;
 /// Scenario of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// Joining, leaving, partitions, wrong clocks and faults. After each of them, all peers must agree.
+    /// Joining, leaving, partitions, blocked paths, broken disks, wrong clocks and faults. After each of them, all peers
+    /// must agree.
     Big,
     /// Joining, and then no changes, to measure idle traffic.
     Idle,

@@ -6,9 +6,10 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::cluster::Cluster;
+use super::ledger::ClientRequest;
 use super::options::{Options, Scenario};
 use super::statistics::RunStatistics;
-use super::world::CrashPoint;
+use super::{DiskHealth, outages};
 
 /// Time in seconds in which all peers join.
 const JOIN_TIME: u64 = 20;
@@ -23,9 +24,13 @@ pub fn run(options: &Options) -> RunStatistics {
     let mut cluster = Cluster::new(options);
     join(&mut cluster);
     if options.scenario == Scenario::Big {
+        cluster.apply_lasting_document();
         leave_and_return(&mut cluster);
         partition(&mut cluster, 2);
         partition(&mut cluster, 3);
+        outages::block_fast_path(&mut cluster);
+        outages::break_disks(&mut cluster);
+        lose_power(&mut cluster);
         skew_clocks(&mut cluster);
     }
     cluster.world.run(IDLE_TIME);
@@ -41,7 +46,7 @@ fn join(cluster: &mut Cluster) {
     let pause = Duration::from_secs(JOIN_TIME) / order.len() as u32;
     for node in order {
         let targets = cluster.targets[node].clone();
-        cluster.world.connect(node, &targets);
+        cluster.world.send_request(node, ClientRequest::Connect(targets));
         cluster.world.run_for(pause);
     }
     cluster.log("all peers have started");
@@ -49,7 +54,7 @@ fn join(cluster: &mut Cluster) {
     cluster.wait_agreement("joined");
 }
 
-/// Makes 30 % of the peers leave and return. Half of them crash, some of these while processing an event. The others
+/// Makes 30 % of the peers leave and return. Half of them crash, some of these between two outputs of their nodes. The others
 /// either stop, or transfer their addresses and return with empty disks.
 fn leave_and_return(cluster: &mut Cluster) {
     cluster.set_faults(true);
@@ -64,11 +69,9 @@ fn leave_and_return(cluster: &mut Cluster) {
         // The peers that created the first address ring keep their data, because with empty disks they would create a
         // second ring.
         if node >= cluster.founders && cluster.world.rng.random() {
-            cluster.ledger.borrow_mut().free_all(node);
-            cluster.world.act(node, |peer, out| peer.ipam.depart(out));
+            cluster.world.send_request(node, ClientRequest::Depart);
             reset.push(node);
         } else {
-            cluster.world.act(node, |peer, _| peer.ipam.stop());
             cluster.world.stop(node);
         }
     }
@@ -82,11 +85,8 @@ fn leave_and_return(cluster: &mut Cluster) {
         cluster.world.stop(node);
     }
     for &node in crashing {
-        match cluster.world.rng.random_range(0..3) {
-            0 => cluster.world.crash(node),
-            1 => cluster.world.crash_during_event(node, CrashPoint::BeforeSaving),
-            _ => cluster.world.crash_during_event(node, CrashPoint::BeforeSending),
-        }
+        let outputs = cluster.world.rng.random_range(0..40);
+        cluster.world.crash_after_outputs(node, outputs);
     }
     cluster.log(&format!("{} crash", crashing.len()));
     let away = cluster.world.rng.random_range(20..90);
@@ -125,6 +125,26 @@ fn partition(cluster: &mut Cluster, parts: usize) {
     cluster.log("partition ended");
     cluster.run_with_clients(10);
     cluster.wait_agreement(if parts == 2 { "2 parts" } else { "3 parts" });
+}
+
+/// Ends all processes at once, so that only the disks know what clients were told. Some have hung for a while.
+fn lose_power(cluster: &mut Cluster) {
+    cluster.set_faults(true);
+    let peers = cluster.world.nodes.len();
+    cluster.run_with_clients(3);
+    for node in (0..peers).step_by(2) {
+        cluster.world.set_disk(node, DiskHealth::Hangs);
+    }
+    cluster.run_with_clients(3);
+    (0..peers).for_each(|node| cluster.world.crash(node));
+    cluster.log("all peers have crashed");
+    for node in 0..peers {
+        cluster.world.set_disk(node, DiskHealth::Works);
+        cluster.start(node, false);
+        cluster.world.run_for(Duration::from_millis(100));
+    }
+    cluster.run_with_clients(5);
+    cluster.wait_agreement("power lost");
 }
 
 /// Gives each clock a random error of up to an hour.

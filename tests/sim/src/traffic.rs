@@ -69,8 +69,13 @@ fn kind(body: &[u8]) -> Kind {
     let mut decoder = Decoder::new(payload);
     let value = decoder.require("channel").ok();
     let channel = value.as_ref().and_then(|value| value.as_str("channel").ok());
-    let known = [TOPOLOGY, CHANNEL]
-        .into_iter()
-        .find(|name| channel == Some(*name));
+    let known = [
+        TOPOLOGY,
+        CHANNEL,
+        weave_dns::names::CHANNEL,
+        weave_policy::gossip::CHANNEL,
+    ]
+    .into_iter()
+    .find(|name| channel == Some(*name));
     (*tag, known.unwrap_or("other"))
 }

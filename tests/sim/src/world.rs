@@ -3,26 +3,50 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use weave_mesh::channel::ChannelContext;
-use weave_mesh::core::{Config, Input, Mesh, Output};
-use weave_mesh::targets::ResolvedPeer;
+use weave_mesh::ConnId;
+use weave_mesh::core::{CompletedHandshake, Input, Mesh};
+use weave_mesh::handshake::Features;
 use weave_types::Now;
-use weave_types::name::ShortId;
+use weave_types::name::PeerName;
 
-use super::link::{Faults, Pipe, end_of};
+use super::Settings;
+use super::link::{Faults, Pipe};
 use super::traffic::Traffic;
-use super::{Application, PORT, Settings, address, name};
 
-/// Simulated peer.
-pub struct Node<S> {
-    /// Mesh of the peer.
-    pub mesh: Mesh,
-    /// Application that runs on top of the mesh.
-    pub app: S,
+/// Program that runs on each host, as the network sees it.
+pub trait Process: Sized {
+    /// Event that the process schedules for itself, or for the process of another host.
+    type Event;
+    /// Record of what the clients of all hosts have been told.
+    type Ledger: Default;
+
+    /// Returns the mesh.
+    fn mesh(&self) -> &Mesh;
+    /// Returns the neighbours to which the host relays broadcasts of `origin`.
+    fn broadcast_hops(&mut self, origin: PeerName) -> Vec<PeerName>;
+    /// Returns what the process announces in a handshake.
+    fn features(&self) -> Features;
+    /// Handles a completed handshake.
+    fn on_connected(world: &mut World<Self>, node: usize, handshake: CompletedHandshake);
+    /// Handles a received message, a failed dial, or the end of a connection.
+    fn on_input(world: &mut World<Self>, node: usize, input: Input);
+    /// Handles the end of a write.
+    fn on_written(world: &mut World<Self>, node: usize, conn: ConnId);
+    /// Handles the expiry of the host's timer.
+    fn on_timer(world: &mut World<Self>, node: usize);
+    /// Handles a scheduled event.
+    fn on_event(world: &mut World<Self>, node: usize, event: Self::Event);
+}
+
+/// Simulated host. It dereferences to its process.
+pub struct Host<P> {
+    /// Process of the host; the last one, while the host is down.
+    pub process: P,
     /// Whether the peer's process runs.
     pub up: bool,
     /// Number of its partition. Peers with different numbers cannot reach each other.
@@ -35,25 +59,29 @@ pub struct Node<S> {
     pub sent: u64,
     pub(super) incarnation: u64,
     tick_at: Option<Now>,
-    crash_point: Option<CrashPoint>,
 }
 
-/// Moment at which a peer crashes while it handles an event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CrashPoint {
-    /// Before it saves its state.
-    BeforeSaving,
-    /// After it saves its state, but before it sends any message.
-    BeforeSending,
+impl<P> Deref for Host<P> {
+    type Target = P;
+
+    fn deref(&self) -> &P {
+        &self.process
+    }
 }
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+impl<P> DerefMut for Host<P> {
+    fn deref_mut(&mut self) -> &mut P {
+        &mut self.process
+    }
+}
+
 /// Scheduled event.
-pub(super) enum Event {
-    Tick(usize),
-    PeriodicTick {
+pub(super) enum Event<E> {
+    Timer(usize),
+    Process {
         node: usize,
         incarnation: u64,
+        event: E,
     },
     Dialled {
         node: usize,
@@ -73,10 +101,6 @@ pub(super) enum Event {
         pipe: usize,
         side: usize,
     },
-    Established {
-        pipe: usize,
-        side: usize,
-    },
     Broken {
         pipe: usize,
         side: usize,
@@ -85,15 +109,17 @@ pub(super) enum Event {
 }
 
 /// Simulated network with all its peers.
-pub struct World<S> {
+pub struct World<P: Process> {
     /// Configuration of the network.
     pub settings: Settings,
     /// Simulated time since the start.
     pub now: Now,
     /// Random number generator.
     pub rng: SmallRng,
-    /// Peers by index; [`name`] returns their names.
-    pub nodes: Vec<Node<S>>,
+    /// Peers by index; [`name`](crate::name) returns their names.
+    pub nodes: Vec<Host<P>>,
+    /// Record of what clients have been told.
+    pub ledger: P::Ledger,
     /// Faults of gossip messages.
     pub faults: Faults,
     /// Statistics of sent messages.
@@ -106,17 +132,21 @@ pub struct World<S> {
     pub replay: String,
     pub(super) pipes: BTreeMap<usize, Pipe>,
     pub(super) next_pipe: usize,
-    events: BinaryHeap<Reverse<(Now, u64, Event)>>,
+    /// Time, sequence number and slot of each scheduled event.
+    queue: BinaryHeap<Reverse<(Now, u64, usize)>>,
+    slots: Vec<Option<Event<P::Event>>>,
+    free_slots: Vec<usize>,
     sequence: u64,
 }
 
-impl<S: Application> World<S> {
-    /// Creates the network with running peers that have no connections. `app` creates the application of each peer.
-    pub fn new(settings: Settings, mut app: impl FnMut(usize) -> S) -> Self {
-        let mut world = Self {
+impl<P: Process> World<P> {
+    /// Creates a network without hosts.
+    pub(super) fn empty(settings: Settings) -> Self {
+        Self {
             now: Duration::ZERO,
             rng: SmallRng::seed_from_u64(settings.seed),
             nodes: Vec::new(),
+            ledger: P::Ledger::default(),
             faults: Faults::default(),
             traffic: Traffic::default(),
             handled: 0,
@@ -124,55 +154,32 @@ impl<S: Application> World<S> {
             replay: String::new(),
             pipes: BTreeMap::new(),
             next_pipe: 0,
-            events: BinaryHeap::new(),
+            queue: BinaryHeap::new(),
+            slots: Vec::new(),
+            free_slots: Vec::new(),
             sequence: 0,
             settings,
-        };
-        for n in 0..world.settings.peers {
-            let mesh = world.fresh_mesh(n);
-            world.nodes.push(Node {
-                mesh,
-                app: app(n),
-                up: true,
-                group: 0,
-                skew: 0,
-                is_weave_net: false,
-                sent: 0,
-                incarnation: 0,
-                tick_at: None,
-                crash_point: None,
-            });
-            world.start_timers(n);
         }
-        world
     }
 
-    fn fresh_mesh(&mut self, node: usize) -> Mesh {
-        let short = if self.settings.same_short_id {
-            0
-        } else {
-            self.rng.random_range(0..4096)
-        };
-        let config = Config {
-            name: name(node),
-            nickname: format!("host{node}"),
-            uid: self.rng.random_range(1..u64::MAX),
-            short_id: ShortId::new(short).unwrap(),
-            port: PORT,
-            conn_limit: self.settings.conn_limit,
-            discovery: self.settings.discovery,
-            seed: self.rng.random(),
-        };
-        Mesh::new(config, self.now)
+    /// Adds a host that is down.
+    pub(super) fn add_host(&mut self, process: P) {
+        self.nodes.push(Host {
+            process,
+            up: false,
+            group: 0,
+            skew: 0,
+            is_weave_net: false,
+            sent: 0,
+            incarnation: 0,
+            tick_at: None,
+        });
     }
 
-    fn start_timers(&mut self, node: usize) {
-        let incarnation = self.nodes[node].incarnation;
-        if let Some(every) = S::TICK_INTERVAL {
-            let first = self.rng.random_range(0..every.as_millis() as u64);
-            self.schedule_after(first, Event::PeriodicTick { node, incarnation });
-        }
-        self.schedule_tick(node);
+    /// Notes that a new process runs on a host. Events for the earlier one are dropped.
+    pub(super) fn mark_started(&mut self, node: usize) {
+        let host = &mut self.nodes[node];
+        (host.up, host.tick_at, host.incarnation) = (true, None, host.incarnation + 1);
     }
 
     /// Returns the indexes of all running peers.
@@ -181,22 +188,9 @@ impl<S: Application> World<S> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].up).collect()
     }
 
-    /// Gives a peer new targets, like `weave connect`.
-    pub fn connect(&mut self, node: usize, to: &[usize]) {
-        let resolved = |n: &usize| ResolvedPeer {
-            text: address(*n).ip().to_string(),
-            addr: SocketAddr::new(address(*n).ip(), 0),
-            port_given: false,
-        };
-        let peers = to.iter().map(resolved).collect();
-        let replace = false;
-        self.input(node, Input::Connect { peers, replace });
-    }
-
     /// Ends a peer's process. The other ends of its connections notice this within three seconds.
     pub fn crash(&mut self, node: usize) {
         self.nodes[node].up = false;
-        self.nodes[node].crash_point = None;
         let ends = self.pipes.iter().flat_map(|(pipe, p)| {
             let sides = (0..2).filter(|side| p.ends[*side].node == node);
             sides.map(|side| (*pipe, side))
@@ -211,28 +205,6 @@ impl<S: Application> World<S> {
             };
             self.schedule_after(wait, event);
         }
-    }
-
-    /// Makes a peer crash while it handles its next event.
-    pub(crate) fn crash_during_event(&mut self, node: usize, moment: CrashPoint) {
-        self.nodes[node].crash_point = Some(moment);
-    }
-
-    /// Stops a peer in the same way as SIGTERM.
-    pub fn stop(&mut self, node: usize) {
-        self.input(node, Input::Shutdown);
-        self.crash(node);
-    }
-
-    /// Starts a new process with the state in `app` and the targets `direct`.
-    pub fn restart(&mut self, node: usize, app: S, direct: &[usize]) {
-        let mesh = self.fresh_mesh(node);
-        let entry = &mut self.nodes[node];
-        entry.mesh = mesh;
-        entry.app = app;
-        (entry.up, entry.tick_at, entry.incarnation) = (true, None, entry.incarnation + 1);
-        self.start_timers(node);
-        self.connect(node, direct);
     }
 
     /// Partitions the network. `group` returns the partition of each peer.
@@ -265,13 +237,48 @@ impl<S: Application> World<S> {
         }
     }
 
-    pub(super) fn schedule_after(&mut self, millis: u64, event: Event) {
+    /// Counts the reason why a peer has closed a connection. It is cut off at its first digit, so that reasons that
+    /// differ only in names or numbers are counted together.
+    pub(super) fn count_closed(&mut self, reason: &str) {
+        let text = reason
+            .split(|c: char| c.is_ascii_digit())
+            .next()
+            .unwrap_or_default();
+        *self.closed.entry(text.to_owned()).or_default() += 1;
+    }
+
+    pub(super) fn schedule_after(&mut self, millis: u64, event: Event<P::Event>) {
         self.schedule_at(self.now + Duration::from_millis(millis), event);
     }
 
-    pub(super) fn schedule_at(&mut self, when: Now, event: Event) {
+    pub(super) fn schedule_at(&mut self, when: Now, event: Event<P::Event>) {
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        self.slots[slot] = Some(event);
         self.sequence += 1;
-        self.events.push(Reverse((when, self.sequence, event)));
+        self.queue.push(Reverse((when, self.sequence, slot)));
+    }
+
+    /// Schedules an event for the process that runs on a host now.
+    pub(super) fn post(&mut self, node: usize, delay: Duration, event: P::Event) {
+        let incarnation = self.nodes[node].incarnation;
+        let event = Event::Process {
+            node,
+            incarnation,
+            event,
+        };
+        self.schedule_at(self.now + delay, event);
+    }
+
+    /// Sets a host's timer, unless it expires earlier anyway.
+    pub(super) fn wake_at(&mut self, node: usize, at: Now) {
+        let at = at.max(self.now);
+        if self.nodes[node].tick_at.is_none_or(|planned| at < planned) {
+            self.nodes[node].tick_at = Some(at);
+            self.schedule_at(at, Event::Timer(node));
+        }
     }
 
     /// Runs the simulation until `condition` holds, and returns the time this took. The condition is checked every
@@ -313,8 +320,10 @@ impl<S: Application> World<S> {
     /// Runs the simulation for the given time.
     pub fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
-        while self.events.peek().is_some_and(|Reverse((when, ..))| *when <= end) {
-            let Reverse((when, _, event)) = self.events.pop().unwrap();
+        while self.queue.peek().is_some_and(|Reverse((when, ..))| *when <= end) {
+            let Reverse((when, _, slot)) = self.queue.pop().unwrap();
+            let event = self.slots[slot].take().unwrap();
+            self.free_slots.push(slot);
             self.now = when;
             self.handled += 1;
             self.handle_event(event);
@@ -322,23 +331,21 @@ impl<S: Application> World<S> {
         self.now = end;
     }
 
-    fn handle_event(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event<P::Event>) {
         match event {
-            Event::Tick(node) => {
+            Event::Timer(node) => {
                 if self.nodes[node].up && self.nodes[node].tick_at == Some(self.now) {
                     self.nodes[node].tick_at = None;
-                    self.input(node, Input::Tick);
-                    let due = self.nodes[node].app.next_deadline();
-                    if self.nodes[node].up && due.is_some_and(|at| at <= self.now) {
-                        self.act(node, |app, out| app.on_deadline(out));
-                    }
+                    P::on_timer(self, node);
                 }
             }
-            Event::PeriodicTick { node, incarnation } => {
+            Event::Process {
+                node,
+                incarnation,
+                event,
+            } => {
                 if self.nodes[node].up && self.nodes[node].incarnation == incarnation {
-                    self.act(node, |app, out| app.on_tick(out));
-                    let every = S::TICK_INTERVAL.unwrap_or(Duration::MAX);
-                    self.schedule_at(self.now + every, Event::PeriodicTick { node, incarnation });
+                    P::on_event(self, node, event);
                 }
             }
             Event::Dialled {
@@ -349,7 +356,6 @@ impl<S: Application> World<S> {
             Event::HandshakeDone { pipe, side } => self.on_handshake(pipe, side),
             Event::Arrived { pipe, side, body } => self.on_arrived(pipe, side, body),
             Event::Written { pipe, side } => self.on_written(pipe, side),
-            Event::Established { pipe, side } => self.on_established(pipe, side),
             Event::Broken { pipe, side, error } => self.on_broken(pipe, side, error),
         }
     }
@@ -362,87 +368,6 @@ impl<S: Application> World<S> {
 
     /// Passes an event to a peer's mesh, and handles the results.
     pub fn input(&mut self, node: usize, input: Input) {
-        let unix_time = self.unix_time(node);
-        let entry = &mut self.nodes[node];
-        let outputs = entry.mesh.handle(self.now, unix_time, input, &mut entry.app);
-        self.finish_event(node, outputs);
-    }
-
-    /// Runs `act` on the application of a peer, and handles the results.
-    pub fn act<R>(&mut self, node: usize, act: impl FnOnce(&mut S, &mut dyn ChannelContext) -> R) -> R {
-        let unix_time = self.unix_time(node);
-        let entry = &mut self.nodes[node];
-        let (result, outputs) = entry
-            .mesh
-            .with_context(self.now, unix_time, S::CHANNEL, &mut entry.app, act);
-        self.finish_event(node, outputs);
-        result
-    }
-
-    /// Handles the results of an event: saves the state, sends responses, and then executes the mesh's actions.
-    fn finish_event(&mut self, node: usize, outputs: Vec<Output>) {
-        let entry = &mut self.nodes[node];
-        match entry.crash_point.take() {
-            Some(CrashPoint::BeforeSaving) => return self.crash(node),
-            Some(CrashPoint::BeforeSending) => {
-                entry.app.save();
-                return self.crash(node);
-            }
-            None => {}
-        }
-        entry.app.save();
-        entry.app.answer(self.now);
-        for output in outputs {
-            match output {
-                Output::Dial { target } => {
-                    let wait = self.rng.random_range(1..50);
-                    let incarnation = self.nodes[node].incarnation;
-                    let event = Event::Dialled {
-                        node,
-                        incarnation,
-                        target,
-                    };
-                    self.schedule_after(wait, event);
-                }
-                Output::Added { conn, remote, .. } => self.on_added(conn, remote),
-                Output::Close { conn, reason } => {
-                    // The reason is cut off at its first digit, so that reasons that differ only in names or numbers
-                    // are counted together.
-                    let end = reason.find(|c: char| c.is_ascii_digit()).unwrap_or(reason.len());
-                    let text = reason.get(..end).unwrap_or_default().to_owned();
-                    *self.closed.entry(text).or_default() += 1;
-                    self.on_closed_by_mesh(conn);
-                }
-                Output::Ready { conn } => {
-                    let (pipe, side) = end_of(conn);
-                    self.write(pipe, side);
-                }
-                Output::PeerRemoved(_)
-                | Output::Removed { .. }
-                | Output::OverlayControlReceived { .. }
-                | Output::RoutesChanged
-                | Output::ShortIdsChanged
-                | Output::SendAndClose { .. }
-                | Output::Resolve { .. }
-                | Output::NameTaken(_)
-                | Output::OwnShortIdChanged(_) => {}
-            }
-        }
-        self.schedule_tick(node);
-    }
-
-    fn schedule_tick(&mut self, node: usize) {
-        let deadlines = [
-            self.nodes[node].mesh.next_deadline(),
-            self.nodes[node].app.next_deadline(),
-        ];
-        let deadline = deadlines.into_iter().flatten().min();
-        let planned = self.nodes[node].tick_at;
-        if let Some(at) = deadline.map(|at| at.max(self.now))
-            && planned.is_none_or(|planned| at < planned)
-        {
-            self.nodes[node].tick_at = Some(at);
-            self.schedule_at(at, Event::Tick(node));
-        }
+        P::on_input(self, node, input);
     }
 }

@@ -1,5 +1,5 @@
-//! Simulation of the mesh and address allocation of many peers on an unreliable network, with a few seeds. `cargo xtask
-//! sim` runs larger simulations.
+//! Simulation of the control planes of many peers on an unreliable network, with a few seeds. `cargo xtask sim` runs
+//! larger simulations.
 
 use weave_sim::{Options, run};
 

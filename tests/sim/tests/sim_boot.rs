@@ -2,18 +2,15 @@
 //! send them after a boot.
 #![allow(clippy::unwrap_used)]
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::rc::Rc;
 use std::time::Duration;
 
 use rand::RngExt;
 use rand::rngs::SmallRng;
-use weave_ipam::allocator::Config;
 use weave_ipam::mode::InitMode;
-use weave_sim::{AddressLedger, ClientRequest, Peer, Settings, World as AnyWorld, name, node_of};
+use weave_sim::{ClientRequest, Daemon, Launch, Settings, World as AnyWorld, node_of};
 
-type World = AnyWorld<Peer>;
+type World = AnyWorld<Daemon>;
 
 const SEEDS: u64 = 400;
 
@@ -55,7 +52,6 @@ impl Targets {
 
 struct Boot {
     world: World,
-    ledger: Rc<RefCell<AddressLedger>>,
     /// Targets of each peer.
     targets: Vec<Vec<usize>>,
 }
@@ -69,36 +65,31 @@ impl Boot {
             conn_limit: 0,
             same_short_id: false,
         };
-        let ledger = Rc::<RefCell<AddressLedger>>::default();
-        let allocation_range = "10.32.0.0/24".parse().unwrap();
-        let config = |node: usize| Config {
-            name: name(node),
-            nickname: format!("host{node}"),
-            uid: node as u64 + 1,
-            allocation_range,
-            default_subnet: allocation_range,
-            mode: InitMode::default(),
-            seed,
-        };
-        let mut world = World::new(settings, |node| Peer::new(config(node), &ledger));
+        let mut world = World::with_daemons(settings, |_| Launch {
+            range: "10.32.0.0/24".parse().unwrap(),
+            init: InitMode::default(),
+            has_password: false,
+            has_fast_path: true,
+        });
         world.replay = format!("shape {shape:?}, seed {seed}");
         let peers = world.nodes.len();
         let targets = (0..peers)
             .map(|node| shape.targets(node, peers, &mut world.rng))
             .collect();
-        Self {
-            world,
-            ledger,
-            targets,
+        Self { world, targets }
+    }
+
+    /// Launches the peers from the index `first` on.
+    fn launch(&mut self, first: usize) {
+        for (node, to) in self.targets.iter().enumerate().skip(first) {
+            self.world.launch(node, to);
         }
     }
 
-    fn launch(&mut self) {
-        for (node, to) in self.targets.iter().enumerate() {
-            if self.world.nodes[node].up {
-                self.world.connect(node, to);
-            }
-        }
+    fn wait_for_answers(&mut self) {
+        self.world.run_until("all requests to be answered", 60, |world| {
+            world.ledger.all_answered()
+        });
     }
 
     /// Returns whether all peers are connected, directly or through others.
@@ -106,7 +97,7 @@ impl Boot {
         let mut reached = BTreeSet::from([0]);
         let mut todo = vec![0];
         while let Some(node) = todo.pop() {
-            let own = self.world.nodes[node].mesh.own().unwrap();
+            let own = self.world.nodes[node].node().mesh().own().unwrap();
             let new = own.connections.iter().map(|c| node_of(c.name));
             todo.extend(new.filter(|n| reached.insert(*n)));
         }
@@ -117,7 +108,6 @@ impl Boot {
         let node = self.world.rng.random_range(0..self.world.nodes.len());
         let id = format!("c{node}.{}", self.world.rng.random_range(0..4));
         self.world.send_request(node, ClientRequest::Allocate(id));
-        self.world.check_ledger(&self.ledger);
     }
 
     /// Sends random requests for a while, and checks that all are answered in the end.
@@ -126,14 +116,11 @@ impl Boot {
             self.request_random();
             let wait = self.world.rng.random_range(0..30);
             self.world.run_for(Duration::from_millis(wait * wait));
-            self.world.check_ledger(&self.ledger);
         }
-        let ledger = Rc::clone(&self.ledger);
         self.world
             .run_until("all requests to be answered from one ring", 60, |world| {
-                world.check_ledger(&ledger);
                 world.rings_agree()?;
-                ledger.borrow().unanswered().map_or(Ok(()), Err)
+                world.ledger.all_answered()
             });
     }
 }
@@ -145,7 +132,7 @@ fn requests_arrive_during_the_launch() {
     for seed in 0..SEEDS {
         let shape = ALL_TARGETS[seed as usize % 4];
         let mut boot = Boot::new(seed, shape);
-        boot.launch();
+        boot.launch(0);
         boot.request_until_served();
     }
 }
@@ -157,11 +144,12 @@ fn requests_arrive_while_the_first_peer_is_down() {
     for seed in 0..SEEDS / 2 {
         let shape = ALL_TARGETS[seed as usize % 4];
         let mut boot = Boot::new(seed, shape);
+        boot.world.launch(0, &[]);
         boot.world
             .send_request(0, ClientRequest::Allocate("first".to_owned()));
-        boot.world.run_for(Duration::from_millis(10));
+        boot.wait_for_answers();
         boot.world.crash(0);
-        boot.launch();
+        boot.launch(1);
         let away = boot.world.rng.random_range(0..8000);
         let others = boot.world.nodes.len() - 1;
         for _ in 0..20 {
@@ -170,9 +158,7 @@ fn requests_arrive_while_the_first_peer_is_down() {
                 .send_request(node, ClientRequest::Allocate(format!("c{node}.0")));
             boot.world.run_for(Duration::from_millis(away / 20));
         }
-        let uid = boot.world.rng.random();
-        let app = boot.world.nodes[0].app.after_restart(uid);
-        boot.world.restart(0, app, &[]);
+        boot.world.launch(0, &[]);
         boot.request_until_served();
     }
 }
@@ -183,7 +169,7 @@ fn requests_arrive_when_all_peers_are_connected() {
     for seed in 0..SEEDS {
         let shape = ALL_TARGETS[seed as usize % ALL_TARGETS.len()];
         let mut boot = Boot::new(seed, shape);
-        boot.launch();
+        boot.launch(0);
         while !boot.is_connected() {
             boot.world.run_for(Duration::from_millis(1));
         }
@@ -209,23 +195,26 @@ const RETURNS: [Return; 4] = [Return::Resumed, Return::Reset, Return::Removed, R
 impl Boot {
     /// Stops a peer and starts it again in the given way. It receives requests immediately.
     fn return_to_cluster(&mut self, node: usize, how: Return) {
-        let backup = self.world.nodes[node].app.disk();
+        let backup = self.world.nodes[node].saved_addresses();
         self.request_until_served();
         let others: Vec<usize> = (0..self.world.nodes.len()).filter(|n| *n != node).collect();
         if matches!(how, Return::Reset | Return::Removed) {
             for id in 0..4 {
-                self.world.free(node, &format!("c{node}.{id}"));
+                self.world
+                    .send_request(node, ClientRequest::Release(format!("c{node}.{id}")));
             }
+            self.wait_for_answers();
         }
         if let Return::Reset = how {
-            self.world.act(node, |peer, out| peer.ipam.depart(out));
+            self.world.send_request(node, ClientRequest::Depart);
+            self.wait_for_answers();
             self.world.run_for(Duration::from_millis(200));
         }
         self.world.crash(node);
         self.world.run(60);
         if let Return::Removed = how {
             let successor = others[self.world.rng.random_range(0..others.len())];
-            self.world.remove(successor, node);
+            self.world.send_request(successor, ClientRequest::Remove(node));
             self.world.run(3);
         }
         for _ in 0..20 {
@@ -234,18 +223,16 @@ impl Boot {
             self.world.send_request(other, ClientRequest::Allocate(id));
             self.world.run_for(Duration::from_millis(100));
         }
-        let uid = self.world.rng.random();
-        let old = &self.world.nodes[node].app;
-        let app = match how {
-            Return::Reset => old.reset(uid),
-            Return::Backup => old.after_restore(uid, backup),
-            Return::Resumed | Return::Removed => old.after_restart(uid),
-        };
-        self.world.restart(node, app, &others);
+        match how {
+            Return::Reset => self.world.erase(node),
+            Return::Backup => self.world.restore_addresses(node, backup),
+            Return::Resumed | Return::Removed => {}
+        }
+        self.world.launch(node, &others);
         // The daemon claims the addresses of containers that are still attached.
         let attached: Vec<(u32, String)> = self
+            .world
             .ledger
-            .borrow()
             .addresses_owned_at(node)
             .map(|(addr, id)| (addr, id.to_owned()))
             .collect();
@@ -255,7 +242,6 @@ impl Boot {
         for id in 0..8 {
             self.world
                 .send_request(node, ClientRequest::Allocate(format!("c{node}.{id}")));
-            self.world.check_ledger(&self.ledger);
         }
         self.request_until_served();
     }
@@ -268,7 +254,7 @@ fn requests_arrive_when_a_peer_returns() {
         let how = RETURNS[seed as usize / 4 % 4];
         let mut boot = Boot::new(seed, shape);
         boot.world.replay += &format!(", {how:?}");
-        boot.launch();
+        boot.launch(0);
         boot.request_until_served();
         let node = boot.world.rng.random_range(0..boot.world.nodes.len());
         boot.return_to_cluster(node, how);

@@ -20,7 +20,7 @@ use weave_mesh::summary::encode_topology;
 use weave_policy::document::Document;
 use weave_policy::gossip::{self as policy, PolicyChannel};
 use weave_policy::records::{Endpoint, Records};
-use weave_sim::{Application, Settings, World, name};
+use weave_sim::{Application, MeshWorld, Settings, name};
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 const STRANGER: usize = 3;
@@ -138,7 +138,7 @@ fn full_state(channel: &mut dyn Channel, out: &mut dyn ChannelContext) -> Vec<u8
 }
 
 /// Returns forged payloads, each with its channel.
-fn forgeries(world: &mut World<Host>) -> Vec<(&'static str, Vec<u8>)> {
+fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
     let mut all = vec![("unknown", vec![7; 1 << 20])];
 
     let mut summary = world.nodes[1].mesh.own().unwrap().clone();
@@ -199,7 +199,7 @@ fn forgeries(world: &mut World<Host>) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// Checks that all members have the real records of all members, and exactly these documents.
-fn check(world: &mut World<Host>, documents: &[&str]) -> Result<(), String> {
+fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> {
     for node in MEMBERS {
         let (mesh, host) = (&world.nodes[node].mesh, &world.nodes[node].app);
         let records = &host.policy.records;
@@ -244,7 +244,7 @@ fn every_channel_recovers_from_forged_records() {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world = World::new(settings, Host::new);
+    let mut world = MeshWorld::new(settings, Host::new);
     for node in MEMBERS {
         world.connect(node + 1, &[0]);
         world.act(node, |host, out| {

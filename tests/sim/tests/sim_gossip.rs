@@ -8,9 +8,9 @@ use rand::RngExt;
 use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
 use weave_sim::test_channel::TestChannels;
-use weave_sim::{Faults, Sent, Settings, Traffic, World as AnyWorld, name};
+use weave_sim::{Faults, MeshWorld, Sent, Settings, Traffic, name};
 
-type World = AnyWorld<TestChannels>;
+type World = MeshWorld<TestChannels>;
 
 /// Kinds of messages in the traffic statistics: tag (4 is gossip, 17 is reconciliation) and channel.
 const TOPOLOGY: (u8, &str) = (4, "topology");

@@ -11,7 +11,7 @@ use weave_mesh::message::{Envelope, Message};
 use weave_mesh::summary::{ConnectionSummary, PeerSummary, encode_topology};
 use weave_mesh::targets::ResolvedPeer;
 use weave_sim::test_channel::{TestChannel, TestChannels};
-use weave_sim::{Settings, World, address, name};
+use weave_sim::{MeshWorld, Settings, address, name};
 use weave_types::Now;
 use weave_types::name::ShortId;
 
@@ -122,7 +122,7 @@ fn forged_input(rng: &mut SmallRng) -> Input {
 }
 
 /// Checks conditions that must hold after every input.
-fn check_consistent(world: &mut World<TestChannels>) {
+fn check_consistent(world: &mut MeshWorld<TestChannels>) {
     let mesh = &mut world.nodes[0].mesh;
     let own = mesh.own().unwrap().clone();
     assert_eq!((own.name, own.nickname.as_str()), (name(0), "host0"));
@@ -172,7 +172,7 @@ fn false_input_does_not_corrupt_the_state() {
             conn_limit: (seed % 3) as usize * 3,
             same_short_id: true,
         };
-        let mut world = World::new(settings, |_| TestChannels {
+        let mut world = MeshWorld::new(settings, |_| TestChannels {
             test_channel: Some(TestChannel::default()),
         });
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -180,7 +180,7 @@ fn false_input_does_not_corrupt_the_state() {
             world.now += Now::from_millis([0, 1, 50, 700, 3000][rng.random_range(0..5)]);
             let input = forged_input(&mut rng);
             let unix_time = world.unix_time(0);
-            let node = &mut world.nodes[0];
+            let node = &mut world.nodes[0].process;
             node.mesh.handle(world.now, unix_time, input, &mut node.app);
             if rng.random() {
                 let conn = rng.random_range(0..12);

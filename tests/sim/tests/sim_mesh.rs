@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use weave_sim::test_channel::{self, TestChannel, TestChannels};
-use weave_sim::{Settings, World as AnyWorld, name};
+use weave_sim::{MeshWorld, Settings, name};
 
-type World = AnyWorld<TestChannels>;
+type World = MeshWorld<TestChannels>;
 
 /// Number of peers that a debug build can simulate within a few seconds.
 const LARGE_MESH: usize = 32;

@@ -9,7 +9,7 @@ use rand::RngExt;
 use weave_dns::entry::Id;
 use weave_dns::names::{CHANNEL, Filter, Names, TOMBSTONE_LIFE};
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
-use weave_sim::{Application, Faults, Settings, World as AnyWorld, name, node_of};
+use weave_sim::{Application, Faults, MeshWorld, Settings, name, node_of};
 
 const DOMAIN: &str = "weave.local.";
 
@@ -47,7 +47,7 @@ impl Application for Dns {
     }
 }
 
-type World = AnyWorld<Dns>;
+type World = MeshWorld<Dns>;
 
 /// Expected DNS entries: index of the owning peer, and name.
 type Model = BTreeSet<(usize, String)>;
@@ -214,7 +214,7 @@ fn peers_without_dns_relay_names() {
         conn_limit: 0,
         same_short_id: false,
     };
-    let mut world: World = AnyWorld::new(settings, Dns::new);
+    let mut world: World = MeshWorld::new(settings, Dns::new);
     let mut model = Model::new();
     for node in 1..5 {
         world.nodes[node].app.off = (1..4).contains(&node);

@@ -1,0 +1,374 @@
+//! Simulated daemon: drives a real [`Node`], and carries out its outputs on the simulated network, disk and kernel.
+
+mod containers;
+mod data_path;
+mod disk;
+mod requests;
+
+use std::time::Duration;
+
+use rand::RngExt;
+use weave_dns::zone::SharedZone;
+use weave_ipam::allocator::Allocator;
+use weave_ipam::mode::InitMode;
+use weave_mesh::ConnId;
+use weave_mesh::core::{self as mesh, CompletedHandshake, Mesh};
+use weave_mesh::crypto::{Password, SessionKey};
+use weave_mesh::handshake::Features;
+use weave_mesh::passwords::{Passwords, Proofs};
+use weave_node::{
+    AddressConfig, Config, ConnectionCommand, Greeting, Handshake, Input, Node, Output, Saved, Targets, Time,
+    policy,
+};
+use weave_paths::mtu::Mtu;
+use weave_paths::sleeve::headers::Headers;
+use weave_types::address::Cidr;
+use weave_types::name::PeerName;
+
+pub(crate) use containers::{Containers, document};
+pub(crate) use data_path::DataPath;
+use disk::Disk;
+pub use disk::DiskHealth;
+
+use super::link::end_of;
+use super::{Ledger, PORT, Process, Settings, World, address, log, name, targets};
+
+/// Domain of WeaveDNS.
+pub(crate) const DOMAIN: &str = "weave.local.";
+/// Maximum time from an input to the flush that follows it, in microseconds. Further inputs arrive meanwhile.
+const MAX_TURN: u64 = 3000;
+/// Maximum number of flushes in a row, without an input, after which the node's deadline has passed already.
+const MAX_SPINS: u32 = 2;
+
+/// Options with which a simulated daemon is launched.
+#[derive(Debug, Clone)]
+pub struct Launch {
+    /// Address range of the network.
+    pub range: Cidr,
+    /// Method by which the first address ring is created.
+    pub init: InitMode,
+    /// Whether connections and overlays are encrypted. All hosts must agree on this.
+    pub has_password: bool,
+    /// Whether the host has the fast path besides sleeve.
+    pub has_fast_path: bool,
+}
+
+/// Daemon of a simulated host, with the parts of the host that outlive it.
+pub struct Daemon {
+    pub(crate) launch: Launch,
+    /// State of the latest process; `None` before the first launch.
+    memory: Option<Memory>,
+    disk: Disk,
+    pub(crate) data_path: DataPath,
+    pub(crate) containers: Containers,
+}
+
+/// State that ends with a process.
+struct Memory {
+    node: Node,
+    greeting: Option<Box<Greeting>>,
+    zone: SharedZone,
+    /// Number of outputs that are still carried out before the process crashes.
+    crash_after: Option<usize>,
+    /// Number of flushes since the last input that have left the deadline in the past.
+    spins: u32,
+    is_stopping: bool,
+}
+
+/// Event of a simulated daemon.
+pub enum Event {
+    /// An input for the node is ready.
+    Input(Input),
+    /// The oldest save has taken its time.
+    Saved,
+    /// The search for attached containers has ended.
+    FoundAttached,
+    /// The kernel has dealt with a snapshot of network policy.
+    Enforced(policy::Snapshot),
+    /// Something happens in the data path.
+    DataPath(data_path::Event),
+}
+
+impl Daemon {
+    /// Returns the node of the latest process. The host must have been launched.
+    #[must_use]
+    pub fn node(&self) -> &Node {
+        &self.memory().node
+    }
+
+    pub(crate) fn allocator(&self) -> &Allocator {
+        self.node().allocator().unwrap()
+    }
+
+    /// Returns what the host's DNS server answers.
+    pub(crate) fn zone(&self) -> &SharedZone {
+        &self.memory().zone
+    }
+
+    /// Returns whether the process takes requests, which it does until it is told to stop.
+    pub(crate) fn is_serving(&self) -> bool {
+        !self.memory().is_stopping
+    }
+
+    fn memory(&self) -> &Memory {
+        self.memory.as_ref().expect("the host has been launched")
+    }
+
+    fn memory_mut(&mut self) -> &mut Memory {
+        self.memory.as_mut().expect("the host has been launched")
+    }
+
+    fn greeting(&self) -> &Greeting {
+        self.memory()
+            .greeting
+            .as_ref()
+            .expect("a new node outputs its greeting")
+    }
+}
+
+impl Process for Daemon {
+    type Event = Event;
+    type Ledger = Ledger;
+
+    fn mesh(&self) -> &Mesh {
+        self.node().mesh()
+    }
+
+    fn broadcast_hops(&mut self, origin: PeerName) -> Vec<PeerName> {
+        self.data_path.flood_hops(origin)
+    }
+
+    fn features(&self) -> Features {
+        self.greeting().features.clone()
+    }
+
+    fn on_connected(world: &mut World<Self>, node: usize, mesh: CompletedHandshake) {
+        let passwords = world.nodes[node].greeting().passwords.as_ref();
+        let session = passwords.map(|_| SessionKey::new([end_of(mesh.conn).0 as u8; 32]));
+        let proofs = session.as_ref().zip(passwords);
+        let handshake = Handshake {
+            proofs: proofs.map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
+            mesh,
+            local: address(node).ip(),
+            session,
+            is_trusted: false,
+        };
+        world.tell(node, Input::Connected(Box::new(handshake)));
+    }
+
+    fn on_input(world: &mut World<Self>, node: usize, input: mesh::Input) {
+        world.tell(node, Input::Mesh(input));
+    }
+
+    fn on_written(world: &mut World<Self>, node: usize, conn: ConnId) {
+        world.tell(node, Input::Sent(conn));
+    }
+
+    fn on_timer(world: &mut World<Self>, node: usize) {
+        world.flush(node);
+    }
+
+    fn on_event(world: &mut World<Self>, node: usize, event: Event) {
+        match event {
+            Event::Input(input) => world.tell(node, input),
+            Event::Saved => world.finish_save(node),
+            Event::FoundAttached => {
+                world.tell(node, Input::Attached(world.nodes[node].containers.attached()))
+            }
+            Event::Enforced(snapshot) => world.finish_enforcing(node, snapshot),
+            Event::DataPath(event) => world.on_data_path(node, event),
+        }
+    }
+}
+
+impl World<Daemon> {
+    /// Creates a network of hosts with empty disks, whose daemons have not been launched.
+    pub fn with_daemons(settings: Settings, launch: impl Fn(usize) -> Launch) -> Self {
+        log::listen();
+        let mut world = Self::empty(settings);
+        for node in 0..world.settings.peers {
+            world.add_host(Daemon {
+                launch: launch(node),
+                memory: None,
+                disk: Disk::default(),
+                data_path: DataPath::default(),
+                containers: Containers::default(),
+            });
+        }
+        world
+    }
+
+    /// Launches the daemon of a host that is down, with these peers as its targets.
+    pub fn launch(&mut self, node: usize, to: &[usize]) {
+        assert!(!self.nodes[node].up, "peer {node} is launched twice");
+        self.ledger.drop_requests(node);
+        let saved = self.open_disk(node);
+        let config = self.config(node, to, &saved);
+        let created = Node::new(self.time(node), config, saved);
+        self.nodes[node].memory = Some(Memory {
+            node: created.unwrap_or_else(|error| self.fail(&format!("peer {node} cannot start: {error}"))),
+            greeting: None,
+            zone: SharedZone::default(),
+            crash_after: None,
+            spins: 0,
+            is_stopping: false,
+        });
+        self.mark_started(node);
+        self.start_data_path(node);
+        self.start_containers(node);
+        self.tell(node, Input::HostAddresses([address(node).ip()].into()));
+        self.flush(node);
+    }
+
+    fn config(&mut self, node: usize, to: &[usize], saved: &Saved) -> Config {
+        let host = &self.nodes[node];
+        let (launch, sealed) = (&host.launch, host.launch.has_password);
+        Config {
+            nickname: format!("host{node}"),
+            is_name_given: false,
+            discovery: self.settings.discovery,
+            conn_limit: self.settings.conn_limit,
+            targets: Targets {
+                known: targets(to),
+                ..Targets::default()
+            },
+            passwords: sealed.then(|| Passwords {
+                current: Password::new(b"secret".into()),
+                previous: None,
+            }),
+            addresses: Some(AddressConfig {
+                range: launch.range,
+                default_subnet: launch.range,
+                init: launch.init.clone(),
+                reclaim_after: None,
+            }),
+            ipv6: None,
+            domain: Some(DOMAIN.to_owned()),
+            policy: policy::Config {
+                is_kubernetes: false,
+                is_enabled: host.containers.enforced.is_some(),
+            },
+            paths: weave_paths::Config {
+                name: saved.identity.name,
+                port: PORT,
+                has_password: sealed,
+                no_fastdp: (!launch.has_fast_path).then(|| "the kernel is too old".to_owned()),
+                has_sleeve: true,
+                has_aes: true,
+                sleeve_enforces_mtu: false,
+                mtu: Mtu::auto(
+                    Some((data_path::UNDERLAY_MTU.into(), "eth0")),
+                    Headers { ipv6: false, sealed },
+                ),
+                inherited: host.data_path.next_hops.clone(),
+            },
+            seed: self.rng.random(),
+        }
+    }
+
+    /// Stops a daemon like SIGTERM: it ends when it has saved everything.
+    pub fn stop(&mut self, node: usize) {
+        self.nodes[node].memory_mut().is_stopping = true;
+        self.tell(node, Input::Stop { will_restart: false });
+    }
+
+    /// Makes a daemon crash when it has carried out this number of further outputs.
+    pub(crate) fn crash_after_outputs(&mut self, node: usize, outputs: usize) {
+        self.nodes[node].memory_mut().crash_after = Some(outputs);
+    }
+
+    /// Removes everything from a host that is down, like `weave reset`.
+    pub fn erase(&mut self, node: usize) {
+        self.ledger.forget(node);
+        let host = &mut self.nodes[node].process;
+        (host.disk, host.data_path, host.containers) = Default::default();
+    }
+
+    fn time(&self, node: usize) -> Time {
+        Time {
+            now: self.now,
+            unix_ms: self.unix_time(node).unsigned_abs() * 1000 + u64::from(self.now.subsec_millis()),
+        }
+    }
+
+    /// Returns a random time of up to this number of microseconds, but not zero.
+    fn delay(&mut self, most: u64) -> Duration {
+        Duration::from_micros(self.rng.random_range(1..=most))
+    }
+
+    /// Passes an input to a node, which is flushed soon.
+    fn tell(&mut self, node: usize, input: Input) {
+        let time = self.time(node);
+        let memory = self.nodes[node].memory_mut();
+        memory.node.handle(time, input);
+        memory.spins = 0;
+        let at = self.now + self.delay(MAX_TURN);
+        self.wake_at(node, at);
+    }
+
+    fn flush(&mut self, node: usize) {
+        let time = self.time(node);
+        let memory = self.nodes[node].memory_mut();
+        memory.node.flush(time);
+        let (outputs, deadline) = (memory.node.take_outputs(), memory.node.next_deadline());
+        let has_ended = memory.node.has_ended();
+        memory.spins = if deadline.is_some_and(|at| at <= time.now) {
+            memory.spins + 1
+        } else {
+            0
+        };
+        if memory.spins > MAX_SPINS {
+            self.fail(&format!(
+                "the deadline of peer {node} stays in the past, at {deadline:?}"
+            ));
+        }
+        for reason in log::take_close_reasons() {
+            self.count_closed(&reason);
+        }
+        for output in outputs {
+            match &mut self.nodes[node].memory_mut().crash_after {
+                Some(0) => return self.crash(node),
+                Some(left) => *left -= 1,
+                None => {}
+            }
+            self.carry_out(node, output);
+        }
+        match deadline {
+            _ if has_ended => self.crash(node),
+            Some(at) => self.wake_at(node, at),
+            None => {}
+        }
+    }
+
+    /// Carries out an output. Its results reach the node as later events.
+    fn carry_out(&mut self, node: usize, output: Output) {
+        match output {
+            Output::Connection(command) => match command {
+                ConnectionCommand::Dial { target, .. } => self.dial(node, target),
+                ConnectionCommand::Start(conn) => drop(self.start_reading(conn)),
+                ConnectionCommand::Send(conn, body) => self.write(conn, body),
+                ConnectionCommand::SendAndClose(conn, _) | ConnectionCommand::Close(conn) => self.close(conn),
+                ConnectionCommand::Greeting(greeting) => {
+                    self.nodes[node].memory_mut().greeting = Some(greeting)
+                }
+                ConnectionCommand::Resolve(_)
+                | ConnectionCommand::Proven(_)
+                | ConnectionCommand::KnownPeers(_) => {}
+            },
+            Output::Path(command) => self.command_data_path(node, command),
+            Output::Policy(command) => self.command_policy(node, command),
+            Output::Zone(update) => update.apply(&mut self.nodes[node].zone().write()),
+            Output::Save(save) => self.start_save(node, save),
+            Output::Answer(id, result) => self.on_answer(node, id, result),
+            Output::FindAttached => {
+                let delay = self.delay(20_000);
+                self.post(node, delay, Event::FoundAttached);
+            }
+            Output::OwnRanges(_) => {}
+            Output::Renamed => self.fail(&format!(
+                "{} gives up its name, which no other peer has",
+                name(node)
+            )),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Containers of a simulated host, and the kernel that enforces network policy at their ports.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use rand::RngExt;
+use serde_json::json;
+use weave_node::Input;
+use weave_node::policy::{
+    Enforcement, Folder, PolicyInput, PolicyOutput, PortChange, PortInfo, Sender, Snapshot,
+};
+use weave_policy::document::Document;
+use weave_types::address::{Address, Cidr};
+
+use super::{Daemon, Event};
+use crate::{ClientRequest, Faults, World};
+
+/// Maximum time that the kernel takes for a snapshot, in microseconds.
+const ENFORCE_TIME: u64 = 150_000;
+/// Number of snapshots of which one fails, on average, while faults are switched on.
+const FAILURE_ODDS: u32 = 30;
+
+/// Containers and rules, which outlive the daemon.
+#[derive(Default)]
+pub(crate) struct Containers {
+    /// Interface index and address of each attached container.
+    pub(crate) ports: BTreeMap<String, (u32, Address)>,
+    last_ifindex: u32,
+    /// Snapshot that the kernel enforces; `None` while it has no rules.
+    pub(crate) enforced: Option<Arc<weave_policy::world::World>>,
+    is_enforcing: bool,
+}
+
+impl Containers {
+    pub(super) fn attached(&self) -> Vec<(String, Vec<Cidr>)> {
+        let cidr = |addr| Cidr { addr, prefix_len: 12 };
+        self.ports
+            .iter()
+            .map(|(id, (_, addr))| (id.clone(), vec![cidr(*addr)]))
+            .collect()
+    }
+}
+
+/// Returns the port whose interface has this index and address.
+fn port((ifindex, addr): (u32, Address)) -> PortInfo {
+    let [a, b, c, d] = addr.to_be_bytes();
+    PortInfo {
+        ifindex,
+        name: format!("vethwe{ifindex}"),
+        netns_id: Some(ifindex.cast_signed()),
+        sender: Some(Sender {
+            mac: [2, 0, a, b, c, d],
+            addresses: Some(vec![IpAddr::V4(Ipv4Addr::from(addr))]),
+        }),
+    }
+}
+
+/// Returns a policy that applies to all containers. The port that it opens tells it from other editions.
+pub(crate) fn document(name: &str, edition: u16) -> Document {
+    let source = json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": name},
+        "spec": {"podSelector": {}, "ingress": [{"ports": [{"port": edition}]}]},
+    });
+    weave_policy::yaml::parse(name, &source.to_string())
+        .unwrap()
+        .remove(0)
+}
+
+impl World<Daemon> {
+    /// Tells a new node what the host has. Like the daemon, it labels all containers again.
+    pub(super) fn start_containers(&mut self, node: usize) {
+        self.nodes[node].containers.is_enforcing = false;
+        let ports = self.nodes[node].containers.ports.clone();
+        let indexes = ports.values().map(|(ifindex, _)| *ifindex).collect();
+        let scan = PortChange::Scanned(ports.values().copied().map(port).collect(), indexes);
+        self.tell(node, Input::Policy(PolicyInput::Ports(scan)));
+        let folder = Folder {
+            files: Some(BTreeMap::new()),
+            ..Folder::default()
+        };
+        self.tell(node, Input::Policy(PolicyInput::Folder(folder)));
+        for (id, (ifindex, _)) in ports {
+            self.send_request(node, ClientRequest::Admit(id, ifindex));
+        }
+    }
+
+    /// Gives a container a port with an address that it owns, and asks the node to admit it.
+    pub(crate) fn attach(&mut self, node: usize, id: &str, addr: Address) {
+        self.detach(node, id);
+        let containers = &mut self.nodes[node].containers;
+        containers.last_ifindex += 1;
+        let ifindex = containers.last_ifindex;
+        containers.ports.insert(id.to_owned(), (ifindex, addr));
+        let seen = PortChange::Seen(port((ifindex, addr)));
+        self.tell(node, Input::Policy(PolicyInput::Ports(seen)));
+        self.send_request(node, ClientRequest::Admit(id.to_owned(), ifindex));
+    }
+
+    /// Deletes the port of a container, if it has one.
+    pub(super) fn detach(&mut self, node: usize, id: &str) {
+        if let Some((ifindex, _)) = self.nodes[node].containers.ports.remove(id) {
+            self.tell(
+                node,
+                Input::Policy(PolicyInput::Ports(PortChange::Deleted(ifindex))),
+            );
+        }
+    }
+
+    pub(super) fn command_policy(&mut self, node: usize, command: PolicyOutput) {
+        let PolicyOutput::Enforce(snapshot) = command else {
+            return;
+        };
+        let containers = &mut self.nodes[node].containers;
+        if std::mem::replace(&mut containers.is_enforcing, true) {
+            self.fail(&format!(
+                "peer {node} outputs a snapshot before the last one is enforced"
+            ));
+        }
+        let delay = self.delay(ENFORCE_TIME);
+        self.post(node, delay, Event::Enforced(snapshot));
+    }
+
+    pub(super) fn finish_enforcing(&mut self, node: usize, snapshot: Snapshot) {
+        let fails = self.faults != Faults::default() && self.rng.random_ratio(1, FAILURE_ODDS);
+        let containers = &mut self.nodes[node].containers;
+        containers.is_enforcing = false;
+        if !fails {
+            containers.enforced = Some(snapshot.world).filter(|world| world.policies().next().is_some());
+        }
+        let result = Enforcement {
+            is_enabled: containers.enforced.is_some(),
+            failure: fails.then(|| "the kernel is out of memory".to_owned()),
+            failed_ports: BTreeMap::new(),
+        };
+        self.tell(node, Input::Policy(PolicyInput::Enforced(result)));
+    }
+
+    /// Checks that the kernel has rules for a container that has just been admitted, if it needs any.
+    pub(super) fn check_admitted(&self, node: usize, id: &str, ifindex: u32) -> Result<(), String> {
+        let containers = &self.nodes[node].containers;
+        let is_detached = containers.ports.get(id).is_none_or(|port| port.0 != ifindex);
+        let has_rules = match &containers.enforced {
+            Some(world) => world
+                .ports
+                .get(&ifindex)
+                .and_then(|port| port.workload.as_ref())
+                .is_some_and(|workload| workload.name == id),
+            None => !self.ledger.has_document_from(node),
+        };
+        (is_detached || has_rules)
+            .then_some(())
+            .ok_or_else(|| format!("{id} is admitted before its rules are enforced"))
+    }
+}

@@ -1,0 +1,212 @@
+//! Simulated disk. Saves take time, may fail or hang, and survive a crash only if they have finished.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use rand::RngExt;
+use serde_json::Value;
+use weave_ipam::persist::Persisted;
+use weave_node::{Input, PeerIdentity, Save, SaveFailure, Saved};
+
+use super::{Daemon, Event};
+use crate::{World, name};
+
+/// Maximum time of a save, and of the occasional slow one, in microseconds.
+const SAVE_TIME: [u64; 2] = [8_000, 300_000];
+/// Reason why a broken disk saves nothing.
+const FULL: &str = "the disk is full";
+
+/// Behaviour of a disk.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum DiskHealth {
+    /// Saves succeed.
+    #[default]
+    Works,
+    /// Saves fail.
+    Fails,
+    /// Saves do not end.
+    Hangs,
+}
+
+/// Saved state.
+#[derive(Default, Clone)]
+struct Content {
+    addresses: Option<Persisted>,
+    values: BTreeMap<String, Value>,
+}
+
+impl Content {
+    fn apply(&mut self, save: Save) {
+        match save {
+            Save::Addresses(changes) | Save::LearntAddresses(changes) => changes.apply(&mut self.addresses),
+            Save::Updates(updates) => {
+                for (key, value) in updates {
+                    match value {
+                        Some(value) => self.values.insert(key, value),
+                        None => self.values.remove(&key),
+                    };
+                }
+            }
+            // Every launch names its targets and its password.
+            Save::Targets(_) | Save::Passwords(_) | Save::Membership(_) | Save::Retry => {}
+        }
+    }
+}
+
+/// Disk of a host, with the daemon's store on it.
+#[derive(Default)]
+pub(super) struct Disk {
+    health: DiskHealth,
+    content: Content,
+    /// Saves that have not ended, oldest first.
+    queue: VecDeque<Save>,
+    /// Whether the oldest save waits for the disk to stop hanging.
+    is_stuck: bool,
+    /// Saves to repeat when the disk works again; `None` unless the node has been told of a failure.
+    delayed: Option<Vec<Save>>,
+    /// Whether any save of this process has failed.
+    has_failed: bool,
+}
+
+impl Daemon {
+    /// Returns the state of the allocator on the disk.
+    #[must_use]
+    pub fn saved_addresses(&self) -> Option<Persisted> {
+        self.disk.content.addresses.clone()
+    }
+
+    /// Returns the other values on the disk.
+    pub(super) fn saved_values(&self) -> &BTreeMap<String, Value> {
+        &self.disk.content.values
+    }
+
+    /// Returns whether any save of the latest process has failed.
+    pub(super) fn has_disk_failed(&self) -> bool {
+        self.disk.has_failed
+    }
+
+    pub(crate) fn disk_health(&self) -> DiskHealth {
+        self.disk.health
+    }
+}
+
+impl World<Daemon> {
+    /// Changes the behaviour of a host's disk.
+    pub fn set_disk(&mut self, node: usize, health: DiskHealth) {
+        self.nodes[node].disk.health = health;
+        if std::mem::take(&mut self.nodes[node].disk.is_stuck) {
+            self.schedule_save(node);
+        }
+    }
+
+    /// Replaces the allocator's state on the disk of a host that is down by an older copy.
+    pub fn restore_addresses(&mut self, node: usize, backup: Option<Persisted>) {
+        self.nodes[node].disk.content.addresses = backup;
+        self.record_addresses(node);
+    }
+
+    /// Reads the disk for a new process.
+    pub(super) fn open_disk(&mut self, node: usize) -> Saved {
+        let now = self.unix_time(node).unsigned_abs();
+        let disk = &mut self.nodes[node].process.disk;
+        (disk.queue, disk.is_stuck, disk.delayed, disk.has_failed) = Default::default();
+        let saved = disk.content.values.get(PeerIdentity::KEY);
+        let saved = saved.map(|value| serde_json::from_value(value.clone()).unwrap());
+        let identity = PeerIdentity::for_name(saved, name(node), now, &mut self.rng);
+        disk.content.apply(Save::Updates([identity.update()].into()));
+        // The state is converted to bytes and back, as by the daemon's database.
+        let bytes = serde_json::to_vec(&disk.content.addresses).unwrap();
+        let addresses = serde_json::from_slice(&bytes).unwrap();
+        assert_eq!(addresses, disk.content.addresses);
+        Saved {
+            identity,
+            addresses,
+            values: disk.content.values.clone(),
+        }
+    }
+
+    pub(super) fn start_save(&mut self, node: usize, save: Save) {
+        self.nodes[node].disk.queue.push_back(save);
+        if self.nodes[node].disk.queue.len() == 1 {
+            self.schedule_save(node);
+        }
+    }
+
+    fn schedule_save(&mut self, node: usize) {
+        let is_slow = self.rng.random_ratio(1, 50);
+        let delay = self.delay(SAVE_TIME[usize::from(is_slow)]);
+        self.post(node, delay, Event::Saved);
+    }
+
+    pub(super) fn finish_save(&mut self, node: usize) {
+        if self.nodes[node].disk.health == DiskHealth::Hangs {
+            self.nodes[node].disk.is_stuck = true;
+            return;
+        }
+        let save = self.nodes[node].disk.queue.pop_front().unwrap();
+        let result = match self.nodes[node].disk.health {
+            DiskHealth::Fails => Err(self.fail_save(node, save)),
+            _ => {
+                self.write_save(node, save);
+                Ok(())
+            }
+        };
+        self.tell(node, Input::Saved(result));
+        if !self.nodes[node].disk.queue.is_empty() {
+            self.schedule_save(node);
+        }
+    }
+
+    fn write_save(&mut self, node: usize, save: Save) {
+        let delayed = self.nodes[node].disk.delayed.take();
+        if delayed.is_some() {
+            self.tell(node, Input::Disk(None));
+        }
+        for save in delayed.into_iter().flatten().chain([save]) {
+            let has_addresses = matches!(save, Save::Addresses(_) | Save::LearntAddresses(_));
+            if let Save::Addresses(changes) = &save {
+                self.ledger.record_ring(changes.entries.values().flatten());
+            }
+            self.nodes[node].disk.content.apply(save);
+            if has_addresses {
+                self.record_addresses(node);
+            }
+        }
+    }
+
+    fn fail_save(&mut self, node: usize, save: Save) -> SaveFailure {
+        if self.nodes[node].disk.delayed.is_none() {
+            self.tell(node, Input::Disk(Some(FULL.to_owned())));
+        }
+        let disk = &mut self.nodes[node].disk;
+        disk.has_failed = true;
+        let delayed = disk.delayed.get_or_insert_default();
+        let mut addresses = None;
+        match save {
+            Save::Addresses(_) => {
+                // The store reads what it has delayed as if it were saved.
+                let mut content = disk.content.clone();
+                delayed.iter().for_each(|save| content.apply(save.clone()));
+                addresses = content.addresses;
+            }
+            Save::LearntAddresses(_) | Save::Updates(_) => delayed.push(save),
+            Save::Targets(_) | Save::Passwords(_) | Save::Membership(_) | Save::Retry => {}
+        }
+        SaveFailure {
+            why: FULL.to_owned(),
+            addresses,
+        }
+    }
+
+    fn record_addresses(&mut self, node: usize) {
+        let records = self.nodes[node]
+            .disk
+            .content
+            .addresses
+            .iter()
+            .flat_map(|state| state.owned.values());
+        let addresses = records.flat_map(|record| &record.cidrs).map(|cidr| cidr.addr);
+        if let Err(why) = self.ledger.record_saved(node, addresses.collect()) {
+            self.fail(&why);
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Requests of simulated clients, and the checks of their answers.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use weave_dns::names::Filter;
+use weave_ipam::operations::ClaimOptions;
+use weave_node::policy::{Labelling, PolicyRequest};
+use weave_node::{Input, Reply, Request, RequestError, RequestId, Targets};
+use weave_policy::records::Endpoint;
+use weave_policy::workload::Workload;
+use weave_types::address::Cidr;
+
+use super::{DOMAIN, Daemon, Event, document};
+use crate::{ClientRequest, World, address, name, targets};
+
+/// Owner of all DNS names.
+const NAME_OWNER: &str = "weave:extern";
+
+impl World<Daemon> {
+    /// Sends a client's request to a running daemon. Containers lose their ports before their addresses.
+    pub fn send_request(&mut self, node: usize, request: ClientRequest) {
+        match &request {
+            ClientRequest::Release(id) => self.detach(node, id),
+            ClientRequest::Depart => {
+                for id in self.nodes[node].containers.ports.clone().keys() {
+                    self.detach(node, id);
+                }
+            }
+            _ => {}
+        }
+        let input = self.open_request(node, request);
+        self.tell(node, input);
+    }
+
+    fn open_request(&mut self, node: usize, request: ClientRequest) -> Input {
+        let id = self.ledger.record_request(node, request.clone(), self.now);
+        let cidr = |addr| Cidr {
+            addr,
+            ..self.nodes[node].launch.range
+        };
+        let allocate = |owner, early| Request::Allocate {
+            owner,
+            subnet: None,
+            is_container: true,
+            early,
+        };
+        let request = match request {
+            ClientRequest::Allocate(owner) => allocate(owner, false),
+            ClientRequest::AllocateEarly(owner) => allocate(owner, true),
+            ClientRequest::Confirm(owner, addr) => Request::Confirm {
+                owner,
+                cidr: cidr(addr),
+            },
+            ClientRequest::Claim(owner, addr) => Request::Claim {
+                owner,
+                cidr: cidr(addr),
+                options: ClaimOptions::default(),
+            },
+            ClientRequest::Release(owner) => Request::Release { owner, addr: None },
+            ClientRequest::Depart => Request::Depart,
+            ClientRequest::Remove(peer) => Request::RemovePeer {
+                peer: name(peer).to_string(),
+                force: false,
+            },
+            ClientRequest::Connect(to) => Request::Connect(Targets {
+                known: targets(&to),
+                ..Targets::default()
+            }),
+            ClientRequest::Name(name, true) => Request::AddName {
+                owner: NAME_OWNER.to_owned(),
+                addr: address(node).ip(),
+                name,
+                unless_removed: false,
+            },
+            ClientRequest::Name(name, false) => Request::RemoveNames(Filter {
+                name: Some(name),
+                ..Filter::default()
+            }),
+            ClientRequest::Document(name, edition) => Request::Policy(match edition {
+                Some(edition) => PolicyRequest::Apply(vec![document(&name, edition)]),
+                None => PolicyRequest::Delete(vec![document(&name, 1).id]),
+            }),
+            ClientRequest::SaveDocument(..) => Request::Flush,
+            ClientRequest::Admit(name, ifindex) => {
+                let workload = Workload {
+                    name,
+                    namespace: "default".to_owned(),
+                    ..Workload::default()
+                };
+                Request::Policy(PolicyRequest::Admit(
+                    ifindex,
+                    Labelling::Known(Endpoint::of_container(workload)),
+                ))
+            }
+        };
+        Input::Request(id, request)
+    }
+
+    pub(super) fn on_answer(&mut self, node: usize, id: RequestId, result: Result<Reply, RequestError>) {
+        if let Err(why) = self.check_answer(node, id, result) {
+            self.fail(&format!("peer {node}: {why}"));
+        }
+    }
+
+    fn check_answer(
+        &mut self,
+        node: usize,
+        id: RequestId,
+        result: Result<Reply, RequestError>,
+    ) -> Result<(), String> {
+        let pending = self
+            .ledger
+            .take_request(id, self.now)
+            .ok_or("an answer has no request")?;
+        let mut next = None;
+        match (pending.request, result) {
+            (_, Err(RequestError::NotSaved(_))) if self.nodes[node].has_disk_failed() => {}
+            (_, Err(RequestError::Cancelled)) => {}
+            // The client has released the owner's addresses meanwhile, so it uses none of them.
+            (_, _) if pending.is_withdrawn => {}
+            (ClientRequest::Allocate(owner), Ok(Reply::Address(Cidr { addr, .. })))
+            | (ClientRequest::Claim(owner, addr) | ClientRequest::Confirm(owner, addr), Ok(_)) => {
+                self.ledger.grant(node, owner, addr)?;
+            }
+            (ClientRequest::AllocateEarly(owner), Ok(Reply::Address(cidr))) => {
+                next = Some(ClientRequest::Confirm(owner, cidr.addr));
+            }
+            (ClientRequest::Claim(..), Err(RequestError::BadRequest(_))) => self.ledger.refused += 1,
+            // The owner may have had no addresses.
+            (ClientRequest::Release(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
+            (ClientRequest::Depart | ClientRequest::Remove(_) | ClientRequest::Connect(_), Ok(_)) => {}
+            (ClientRequest::Name(name, exists), Ok(_)) => {
+                let key = weave_node::names::key(NAME_OWNER, address(node).ip(), &format!("{name}.{DOMAIN}"));
+                if (self.nodes[node].saved_values().get(&key) == Some(&Value::Bool(true))) != exists {
+                    return Err(format!(
+                        "a change of the name {name} is acknowledged before it is saved"
+                    ));
+                }
+                self.ledger.names.insert(name, (node, Some(exists)));
+            }
+            (ClientRequest::Document(name, edition), Ok(_)) => {
+                next = Some(ClientRequest::SaveDocument(name, edition))
+            }
+            (ClientRequest::SaveDocument(name, edition), Ok(_)) => {
+                let texts = [
+                    format!("\"{name}\""),
+                    edition.map_or_else(String::new, |n| format!("\"port\":{n}}}")),
+                ];
+                let mut lines = self.nodes[node].saved_values().values().filter_map(Value::as_str);
+                if !lines.any(|line| texts.iter().all(|text| line.contains(text))) {
+                    return Err(format!(
+                        "a change of the document {name} is acknowledged before it is saved"
+                    ));
+                }
+                self.ledger.documents.insert(name, (node, Some(edition)));
+            }
+            (ClientRequest::Admit(id, ifindex), Ok(_)) => {
+                self.check_admitted(node, &id, ifindex)?;
+                self.ledger.admitted += 1;
+            }
+            (ClientRequest::Admit(..), Err(RequestError::Internal(why)))
+                if why.contains("network policy") => {}
+            (request, result) => {
+                return Err(format!(
+                    "unexpected answer to {request:?}: {:?}",
+                    result.map(drop)
+                ));
+            }
+        }
+        if let Some(next) = next {
+            let input = self.open_request(node, next);
+            self.post(node, Duration::ZERO, Event::Input(input));
+        }
+        Ok(())
+    }
+}
