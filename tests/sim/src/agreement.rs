@@ -126,7 +126,8 @@ impl World<Daemon> {
     }
 
     /// Returns whether the kernel of a host enforces this edition of a document, or none for `None`.
-    pub(crate) fn enforces(&self, node: usize, name: &str, edition: Option<u16>) -> bool {
+    #[must_use]
+    pub fn enforces(&self, node: usize, name: &str, edition: Option<u16>) -> bool {
         let mut documents = self.nodes[node]
             .containers
             .enforced

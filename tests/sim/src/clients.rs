@@ -73,6 +73,7 @@ impl Cluster {
                     world.attach(node, &id, addr);
                 }
             }
+            6 => world.send_request(node, ClientRequest::Report),
             _ => {}
         }
     }

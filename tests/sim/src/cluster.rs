@@ -232,6 +232,7 @@ impl Cluster {
             phases: self.phases,
             entries: self.world.nodes[0].allocator().sizes().entries,
             answers: (ledger.granted, ledger.refused),
+            admitted: ledger.admitted,
             longest: ledger.longest,
             events: self.world.handled,
             wall: self.started.elapsed(),

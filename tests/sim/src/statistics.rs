@@ -29,6 +29,8 @@ pub struct RunStatistics {
     pub entries: usize,
     /// Number of successful allocations and claims, and of refused claims.
     pub answers: (u64, u64),
+    /// Number of admitted containers.
+    pub admitted: u64,
     /// Longest time until a response.
     pub longest: Duration,
     /// Number of simulated events.
@@ -95,11 +97,12 @@ impl fmt::Display for RunStatistics {
         }
         write!(
             f,
-            "{} peers: {} addresses granted, {} claims refused, longest wait {:.0} s; {} ring entries; \
+            "{} peers: {} addresses granted, {} claims refused, {} containers admitted, longest wait {:.0} s; {} ring entries; \
              {} events in {:.1} s; {:.2} MB resident per peer",
             self.peers,
             self.answers.0,
             self.answers.1,
+            self.admitted,
             self.longest.as_secs_f64(),
             self.entries,
             self.events,

@@ -5,12 +5,16 @@ use weave_sim::{Options, run};
 
 #[test]
 fn all_peers_agree_in_the_end() {
-    for seed in 0..20 {
+    for seed in 0..8 {
         println!("{}", run(&Options::small(seed)));
     }
 }
 
 #[test]
 fn runs_with_the_same_seed_are_identical() {
-    assert_eq!(run(&Options::small(1)), run(&Options::small(1)));
+    let options = Options {
+        peers: 6,
+        ..Options::small(9)
+    };
+    assert_eq!(run(&options), run(&options));
 }

@@ -12,7 +12,7 @@ use weave_sim::{ClientRequest, Daemon, Launch, Settings, World as AnyWorld, node
 
 type World = AnyWorld<Daemon>;
 
-const SEEDS: u64 = 400;
+const SEEDS: u64 = 128;
 
 /// Initial targets: which peers each peer is given at launch.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -6,7 +6,7 @@ use serde_json::Value;
 use weave_dns::names::Filter;
 use weave_ipam::operations::ClaimOptions;
 use weave_node::policy::{Labelling, PolicyRequest};
-use weave_node::{Input, Reply, Request, RequestError, RequestId, Targets};
+use weave_node::{Detail, Input, Reply, Request, RequestError, RequestId, Targets};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::Workload;
 use weave_types::address::Cidr;
@@ -82,6 +82,7 @@ impl World<Daemon> {
                 None => PolicyRequest::Delete(vec![document(&name, 1).id]),
             }),
             ClientRequest::SaveDocument(..) => Request::Flush,
+            ClientRequest::Report => Request::Report(Detail::All),
             ClientRequest::Admit(name, ifindex) => {
                 let workload = Workload {
                     name,
@@ -130,6 +131,7 @@ impl World<Daemon> {
             // The owner may have had no addresses.
             (ClientRequest::Release(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
             (ClientRequest::Depart | ClientRequest::Remove(_) | ClientRequest::Connect(_), Ok(_)) => {}
+            (ClientRequest::Report, Ok(Reply::Report(_))) => {}
             (ClientRequest::Name(name, exists), Ok(_)) => {
                 let key = weave_node::names::key(NAME_OWNER, address(node).ip(), &format!("{name}.{DOMAIN}"));
                 if (self.nodes[node].saved_values().get(&key) == Some(&Value::Bool(true))) != exists {
