@@ -334,7 +334,14 @@ impl World<Daemon> {
             self.carry_out(node, output);
         }
         match deadline {
-            _ if has_ended => self.crash(node),
+            _ if has_ended => {
+                if let Some(request) = self.ledger.waiting_at(node).next() {
+                    self.fail(&format!(
+                        "peer {node} has stopped without an answer to {request:?}"
+                    ));
+                }
+                self.crash(node);
+            }
             Some(at) => self.wake_at(node, at),
             None => {}
         }

@@ -58,6 +58,8 @@ fn join(cluster: &mut Cluster) {
 /// either stop, or transfer their addresses and return with empty disks.
 fn leave_and_return(cluster: &mut Cluster) {
     cluster.set_faults(true);
+    // Requests are open when the peers leave.
+    cluster.run_with_clients(2);
     let peers = cluster.world.nodes.len();
     let mut victims: Vec<usize> = (0..peers).collect();
     victims.shuffle(&mut cluster.world.rng);

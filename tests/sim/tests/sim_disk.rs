@@ -109,11 +109,12 @@ fn allocation_resumes_by_itself_when_the_disk_works_again() {
 }
 
 #[test]
-fn a_stopping_daemon_waits_for_its_saves() {
+fn a_stopping_daemon_waits_for_its_saves_and_answers_all_requests() {
     for seed in 0..SEEDS {
         let mut world = cluster(seed, DiskHealth::Hangs);
         world.send_request(0, ClientRequest::Allocate("second".to_owned()));
         world.send_request(0, ClientRequest::Name("last".to_owned(), true));
+        world.send_request(0, ClientRequest::Document("last".to_owned(), Some(1)));
         world.stop(0);
         world.run(5);
         assert!(world.nodes[0].up);
@@ -122,5 +123,12 @@ fn a_stopping_daemon_waits_for_its_saves() {
         assert!(!world.nodes[0].up);
         world.ledger.all_answered().unwrap();
         assert_eq!(addresses(&world), 3);
+
+        // A daemon that is still starting has delayed its requests.
+        world.launch(0, &[1]);
+        world.send_request(0, ClientRequest::Allocate("delayed".to_owned()));
+        world.stop(0);
+        world.run(3);
+        world.ledger.all_answered().unwrap();
     }
 }

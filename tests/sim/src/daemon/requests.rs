@@ -117,6 +117,7 @@ impl World<Daemon> {
         let mut next = None;
         match (pending.request, result) {
             (_, Err(RequestError::NotSaved(_))) if self.nodes[node].has_disk_failed() => {}
+            (_, Err(RequestError::Stopping)) if !self.nodes[node].is_serving() => {}
             (_, Err(RequestError::Cancelled)) => {}
             // The client has released the owner's addresses meanwhile, so it uses none of them.
             (_, _) if pending.is_withdrawn => {}
@@ -170,7 +171,7 @@ impl World<Daemon> {
                 ));
             }
         }
-        if let Some(next) = next {
+        if let Some(next) = next.filter(|_| self.nodes[node].is_serving()) {
             let input = self.open_request(node, next);
             self.post(node, Duration::ZERO, Event::Input(input));
         }
