@@ -173,7 +173,8 @@ impl Process for Daemon {
             Event::Input(input) => world.tell(node, input),
             Event::Saved => world.finish_save(node),
             Event::FoundAttached => {
-                world.tell(node, Input::Attached(world.nodes[node].containers.attached()))
+                let host = &world.nodes[node];
+                world.tell(node, Input::Attached(host.containers.attached(host.launch.range)));
             }
             Event::Enforced(snapshot) => world.finish_enforcing(node, snapshot),
             Event::DataPath(event) => world.on_data_path(node, event),

@@ -33,8 +33,9 @@ pub(crate) struct Containers {
 }
 
 impl Containers {
-    pub(super) fn attached(&self) -> Vec<(String, Vec<Cidr>)> {
-        let cidr = |addr| Cidr { addr, prefix_len: 12 };
+    /// Returns the containers with their addresses in the subnet `range`.
+    pub(super) fn attached(&self, range: Cidr) -> Vec<(String, Vec<Cidr>)> {
+        let cidr = |addr| Cidr { addr, ..range };
         self.ports
             .iter()
             .map(|(id, (_, addr))| (id.clone(), vec![cidr(*addr)]))

@@ -54,7 +54,8 @@ impl World<Daemon> {
             },
             ClientRequest::Claim(owner, addr) => Request::Claim {
                 owner,
-                cidr: cidr(addr),
+                // Users may claim an address with a prefix other than that of the default subnet.
+                cidr: Cidr { addr, prefix_len: 12 },
                 options: ClaimOptions::default(),
             },
             ClientRequest::Release(owner) => Request::Release { owner, addr: None },
