@@ -7,7 +7,7 @@ use weave_paths::forwarding::Overlay;
 use weave_types::address::Address;
 
 use super::daemon::{DOMAIN, document};
-use super::{Daemon, DiskHealth, Process, World, name, node_of};
+use super::{Daemon, Process, World, name, node_of};
 
 impl World<Daemon> {
     /// Checks that all running peers have the same address ring.
@@ -31,29 +31,6 @@ impl World<Daemon> {
             }
         }
         Ok(())
-    }
-
-    /// Ends the run if a peer has been told of a change of the ring that nobody has saved. Only a broken disk keeps a
-    /// change unsaved for long enough to be seen.
-    pub(crate) fn check_ring_is_saved(&self) {
-        if self
-            .nodes
-            .iter()
-            .all(|host| host.disk_health() == DiskHealth::Works)
-        {
-            return;
-        }
-        let mut unsaved = BTreeMap::new();
-        for node in self.running_nodes() {
-            let entries = self.nodes[node].allocator().ring().entries.iter();
-            for entry in entries.filter(|entry| !self.ledger.is_saved(entry)) {
-                if let Some(other) = unsaved.insert((entry.token, entry.version), node) {
-                    self.fail(&format!(
-                        "peers {other} and {node} know {entry:?}, which nobody has saved"
-                    ));
-                }
-            }
-        }
     }
 
     /// Checks that all running peers still know the addresses that their clients own.

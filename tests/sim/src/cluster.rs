@@ -122,7 +122,6 @@ impl Cluster {
         while self.world.now < end {
             self.send_client_requests();
             self.world.run_for(STEP);
-            self.world.check_ring_is_saved();
         }
     }
 

@@ -74,8 +74,8 @@ pub struct Ledger {
     disks: BTreeMap<Address, usize>,
     /// Allocated addresses on the disk of each peer.
     saved: BTreeMap<usize, BTreeSet<Address>>,
-    /// Highest version of each ring entry that any peer has saved, by token.
-    ring_versions: BTreeMap<Address, u32>,
+    /// Latest version of each ring entry that any peer has saved, by token.
+    ring: BTreeMap<Address, Entry>,
     /// Whether each DNS name exists.
     pub(crate) names: BTreeMap<String, Promise<bool>>,
     /// Edition of each policy document, if it exists.
@@ -198,19 +198,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records ring entries that a peer has saved.
-    pub(crate) fn record_ring<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
-        for entry in entries {
-            let highest = self.ring_versions.entry(entry.token).or_default();
-            *highest = entry.version.max(*highest);
-        }
-    }
-
-    /// Returns whether any peer has saved this version of a ring entry, or a later one.
-    pub(crate) fn is_saved(&self, entry: &Entry) -> bool {
-        self.ring_versions
-            .get(&entry.token)
-            .is_some_and(|highest| entry.version <= *highest)
+    /// Records a saved ring entry. Returns whether it is the first copy on any disk of a change that its owner has made.
+    pub(crate) fn record_ring_entry(&mut self, entry: Entry) -> bool {
+        let latest = self.ring.entry(entry.token).or_insert(entry);
+        entry.version > latest.version && std::mem::replace(latest, entry).peer == entry.peer
     }
 
     /// Returns whether this host has acknowledged a policy document that is still in force.

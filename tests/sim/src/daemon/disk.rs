@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use rand::RngExt;
 use serde_json::Value;
 use weave_ipam::persist::Persisted;
+use weave_ipam::ring::Entry;
 use weave_node::{Input, PeerIdentity, Save, SaveFailure, Saved};
 
 use super::{Daemon, Event};
-use crate::{World, name};
+use crate::{World, name, node_of};
 
 /// Maximum time of a save, and of the occasional slow one, in microseconds.
 const SAVE_TIME: [u64; 2] = [8_000, 300_000];
@@ -82,10 +83,6 @@ impl Daemon {
     /// Returns whether any save of the latest process has failed.
     pub(super) fn has_disk_failed(&self) -> bool {
         self.disk.has_failed
-    }
-
-    pub(crate) fn disk_health(&self) -> DiskHealth {
-        self.disk.health
     }
 }
 
@@ -164,12 +161,24 @@ impl World<Daemon> {
         for save in delayed.into_iter().flatten().chain([save]) {
             let has_addresses = matches!(save, Save::Addresses(_) | Save::LearntAddresses(_));
             if let Save::Addresses(changes) = &save {
-                self.ledger.record_ring(changes.entries.values().flatten());
+                for entry in changes.entries.values().flatten() {
+                    self.check_ring_entry(node, *entry);
+                }
             }
             self.nodes[node].disk.content.apply(save);
             if has_addresses {
                 self.record_addresses(node);
             }
+        }
+    }
+
+    /// Ends the run if a peer saves news from another one that has not been able to save them itself.
+    fn check_ring_entry(&mut self, node: usize, entry: Entry) {
+        let owner = node_of(entry.peer);
+        if self.ledger.record_ring_entry(entry) && self.nodes[owner].disk.health != DiskHealth::Works {
+            self.fail(&format!(
+                "peer {node} has been told of {entry:?}, which peer {owner} has not saved"
+            ));
         }
     }
 
