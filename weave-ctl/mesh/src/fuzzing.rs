@@ -24,8 +24,8 @@ pub fn gob(data: &[u8]) {
 
 /// Decodes a topology payload.
 pub fn topology(data: &[u8]) {
-    if let Ok(peers) = decode_topology(data) {
-        assert_eq!(decode_topology(&encode_topology(&peers)), Ok(peers));
+    if let Ok(peers) = decode_topology(data, &mut 0) {
+        assert_eq!(decode_topology(&encode_topology(&peers), &mut 0), Ok(peers));
     }
 }
 
@@ -161,8 +161,6 @@ pub(crate) mod tests {
     use weave_testkit::damage::run;
     use weave_testkit::vector;
 
-    use super::super::summary::tests::decoders_agree;
-
     /// Returns captured message bodies: the features maps, then all other messages.
     fn captured() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let (mut features, mut messages) = (Vec::new(), Vec::new());
@@ -186,10 +184,7 @@ pub(crate) mod tests {
     #[test]
     fn topology() {
         run(
-            |data| {
-                super::topology(data);
-                decoders_agree(data);
-            },
+            super::topology,
             &["topology-one", "topology-two", "topology-foreign"].map(vector),
         );
     }

@@ -16,7 +16,7 @@ use super::message::{Envelope, Message};
 use super::peers::Applied;
 use super::queue::{Item, Slot};
 use super::routes::Edges;
-use super::summary::{PeerSummary, decode_topology_if};
+use super::summary::{PeerSummary, decode_topology};
 use super::token_bucket::RELAY_RATE;
 
 /// Name of the channel that carries the topology.
@@ -121,13 +121,7 @@ impl Mesh {
         channels: &mut C,
         act: impl FnOnce(&mut C, &mut dyn ChannelContext) -> R,
     ) -> (R, Vec<Output>) {
-        let mut context = MeshContext {
-            mesh: self,
-            now,
-            unix_now,
-            sender: None,
-            sent: Outgoing::default(),
-        };
+        let mut context = self.context(now, unix_now, None);
         let result = act(channels, &mut context);
         let sent = context.sent;
         let call = &mut Call {
@@ -148,18 +142,21 @@ impl Mesh {
         act: impl FnOnce(&mut dyn Channel, &mut dyn ChannelContext) -> R,
     ) -> Option<R> {
         let channel = call.channels.get(name)?;
-        let (now, unix_now, sender) = (call.now, call.unix_now, call.sender);
-        let mut context = MeshContext {
+        let mut context = self.context(call.now, call.unix_now, call.sender);
+        let result = act(channel, &mut context);
+        let sent = context.sent;
+        self.send_for(call, name, sent);
+        Some(result)
+    }
+
+    fn context(&self, now: Now, unix_now: i64, sender: Option<ConnId>) -> MeshContext<'_> {
+        MeshContext {
             mesh: self,
             now,
             unix_now,
             sender,
             sent: Outgoing::default(),
-        };
-        let result = act(channel, &mut context);
-        let sent = context.sent;
-        self.send_for(call, name, sent);
-        Some(result)
+        }
     }
 
     fn send_for(&mut self, call: &mut Call<'_>, channel: &str, sent: Outgoing) {
@@ -441,8 +438,7 @@ impl Mesh {
         payload: &[u8],
     ) -> (BTreeSet<PeerName>, BTreeSet<PeerName>) {
         let mut skipped = 0;
-        let update = decode_topology_if(payload, &mut skipped, |peer| self.peers.accepts(peer));
-        let update = match update {
+        let update = match decode_topology(payload, &mut skipped) {
             Ok(update) => update,
             Err(error) => {
                 self.skip_topology(format_args!("{error}"));

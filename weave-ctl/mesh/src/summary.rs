@@ -2,9 +2,8 @@
 
 use weave_types::name::{PeerName, ShortId};
 
-use super::gob::{Decoder, Encoder, Field, Fields, GobError, RecordReader, Type, put_uint};
+use super::gob::{Decoder, Encoder, Fields, GobError, Type, Value, put_uint};
 use super::ipv6_address;
-use super::sanitize::printable;
 
 /// Record of one peer as carried by gossip, with its complete list of connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,101 +99,55 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
     encoder.finish()
 }
 
-/// Decodes the payload of a topology message. See [`decode_topology_if`].
-pub(crate) fn decode_topology(payload: &[u8]) -> Result<Vec<PeerSummary>, GobError> {
-    decode_topology_if(payload, &mut 0, |_| true)
-}
-
 /// Decodes the payload of a topology message (wire.md 4.2.3 step 1).
 ///
 /// Peers and connections whose name is zero or not six bytes long are skipped and counted in `skipped`: Weave Net
 /// relays them, so they must not end the connection. If the payload ends before a peer's list of connections, that peer
 /// is ignored. Any other deviation is an error.
-///
-/// Most records that arrive are known already. `accepts` therefore receives each record without its
-/// connections; if it returns false, the connections are validated but not stored.
-pub(crate) fn decode_topology_if(
-    payload: &[u8],
-    skipped: &mut u64,
-    accepts: impl Fn(&PeerSummary) -> bool,
-) -> Result<Vec<PeerSummary>, GobError> {
-    let mut decoder = Decoder::new(payload);
-    let mut peer_reader = RecordReader::new(PEER_FIELDS);
-    let mut connection_reader = RecordReader::new(CONNECTION_FIELDS);
-    let mut peers = Vec::new();
-    while let Some(fields) = peer_reader.next(&mut decoder)? {
-        let peer = decode_peer(fields);
-        let wanted = matches!(&peer, Ok(Some(peer)) if accepts(peer));
-        let mut connections = Vec::new();
-        // Malformed data is reported before values of the wrong kind, and errors in the connections before
-        // errors in the peer.
-        let mut verdict = Ok(());
-        let mut left_out = 0;
-        let found = connection_reader.next_slice(&mut decoder, |fields| {
-            if verdict.is_ok() {
-                match decode_connection(fields, wanted) {
-                    Ok(Some(connection)) => connections.extend(connection),
-                    Ok(None) => left_out += 1,
-                    Err(error) => verdict = Err(error),
-                }
-            }
-        })?;
-        match found {
-            None => break,
-            Some(false) => return Err(GobError::WrongType("connections")),
-            Some(true) => *skipped += left_out,
-        }
-        verdict?;
-        match peer? {
-            Some(peer) => peers.push(PeerSummary { connections, ..peer }),
-            None => *skipped += 1,
-        }
+pub(crate) fn decode_topology(payload: &[u8], skipped: &mut u64) -> Result<Vec<PeerSummary>, GobError> {
+    let (mut decoder, mut peers) = (Decoder::new(payload), Vec::new());
+    while let Some(peer) = decoder.next_value()?
+        && let Some(list) = decoder.next_value()?
+    {
+        let list = list.as_slice("connections")?;
+        let connections = list
+            .iter()
+            .filter_map(|connection| decode_connection(connection).transpose());
+        let connections: Vec<_> = connections.collect::<Result<_, _>>()?;
+        *skipped += (list.len() - connections.len()) as u64;
+        let Some(name) = PeerName::from_bytes(peer.bytes("NameByte")?) else {
+            *skipped += 1;
+            continue;
+        };
+        let short_id = ShortId::new(peer.uint("ShortID")?);
+        peers.push(PeerSummary {
+            name,
+            nickname: peer.str("NickName")?.to_owned(),
+            uid: peer.uint("UID")?,
+            version: peer.uint("Version")?,
+            short_id: short_id.filter(|_| peer.bool("HasShortID") == Ok(true)),
+            connections,
+        });
     }
     Ok(peers)
 }
 
-/// Returns `Ok(None)` if the name is invalid, and `Ok(Some(None))` if the connection is valid but not wanted.
-fn decode_connection(
-    fields: [Field<'_>; 4],
-    wanted: bool,
-) -> Result<Option<Option<ConnectionSummary>>, GobError> {
-    let [name, remote_addr, outbound, established] = fields;
-    let Some(name) = PeerName::from_bytes(name.bytes("NameByte")?) else {
+/// Returns `None` if the name is invalid.
+fn decode_connection(value: &Value<'_>) -> Result<Option<ConnectionSummary>, GobError> {
+    let Some(name) = PeerName::from_bytes(value.bytes("NameByte")?) else {
         return Ok(None);
     };
-    let remote_addr = remote_addr.bytes("RemoteTCPAddr")?;
-    let outbound = outbound.bool("Outbound")?;
-    let established = established.bool("Established")?;
-    Ok(Some(wanted.then(|| {
-        let text = printable(remote_addr);
-        let ipv6 = ipv6_address::decode(&text).filter(|_| !outbound);
-        let (remote_addr, outbound) = ipv6.unwrap_or_else(|| (text.into_owned(), outbound));
-        ConnectionSummary {
-            name,
-            remote_addr,
-            outbound,
-            established,
-        }
-    })))
-}
-
-/// Returns the record without connections; `None` if the name is invalid.
-fn decode_peer(fields: [Field<'_>; 6]) -> Result<Option<PeerSummary>, GobError> {
-    let [name, nickname, uid, version, short_id, has_short_id] = fields;
-    let Some(name) = PeerName::from_bytes(name.bytes("NameByte")?) else {
-        return Ok(None);
-    };
-    let short_id = ShortId::new(short_id.uint("ShortID")?);
-    Ok(Some(PeerSummary {
+    let (text, outbound) = (value.str("RemoteTCPAddr")?, value.bool("Outbound")?);
+    let ipv6 = ipv6_address::decode(text).filter(|_| !outbound);
+    let (remote_addr, outbound) = ipv6.unwrap_or_else(|| (text.to_owned(), outbound));
+    Ok(Some(ConnectionSummary {
         name,
-        nickname: printable(nickname.bytes("NickName")?).into_owned(),
-        uid: uid.uint("UID")?,
-        version: version.uint("Version")?,
-        short_id: short_id.filter(|_| has_short_id.bool("HasShortID") == Ok(true)),
-        connections: Vec::new(),
+        remote_addr,
+        outbound,
+        established: value.bool("Established")?,
     }))
 }
 
 #[cfg(test)]
 #[path = "summary_tests.rs"]
-pub(super) mod tests;
+mod tests;

@@ -1,4 +1,4 @@
-//! Tests of topology payloads: examples, captures of Weave Net, and comparison with the general gob codec.
+//! Tests of topology payloads: examples, captures of Weave Net, and comparison with the general gob encoder.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -48,68 +48,8 @@ fn encode_by_values<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> Vec
     encoder.finish()
 }
 
-/// Decodes like [`decode_topology_if`], but with the general decoder.
-fn decode_by_values(payload: &[u8], skipped: &mut u64) -> Result<Vec<PeerSummary>, GobError> {
-    let mut decoder = Decoder::new(payload);
-    let mut peers = Vec::new();
-    while let Some(peer) = decoder.next_value()? {
-        let Some(list) = decoder.next_value()? else { break };
-        let mut connections = Vec::new();
-        for connection in list.as_slice("connections")? {
-            let summary = ConnectionSummary {
-                name: match PeerName::from_bytes(connection.bytes("NameByte")?) {
-                    Some(name) => name,
-                    None => {
-                        *skipped += 1;
-                        continue;
-                    }
-                },
-                remote_addr: connection.str("RemoteTCPAddr")?.to_owned(),
-                outbound: connection.bool("Outbound")?,
-                established: connection.bool("Established")?,
-            };
-            connections.push(summary);
-        }
-        let Some(name) = PeerName::from_bytes(peer.bytes("NameByte")?) else {
-            *skipped += 1;
-            continue;
-        };
-        let short_id = ShortId::new(peer.uint("ShortID")?);
-        peers.push(PeerSummary {
-            name,
-            nickname: peer.str("NickName")?.to_owned(),
-            uid: peer.uint("UID")?,
-            version: peer.uint("Version")?,
-            short_id: short_id.filter(|_| peer.bool("HasShortID") == Ok(true)),
-            connections,
-        });
-    }
-    Ok(peers)
-}
-
 fn name_value(name: PeerName) -> Value<'static> {
     Value::Bytes(name.to_bytes().to_vec().into())
-}
-
-fn decode_topology_counting(payload: &[u8], skipped: &mut u64) -> Result<Vec<PeerSummary>, GobError> {
-    decode_topology_if(payload, skipped, |_| true)
-}
-
-/// Checks that both decoders return the same records and skip the same number, also if only some connections
-/// are wanted.
-pub(in super::super) fn decoders_agree(payload: &[u8]) {
-    let (mut skipped, mut skipped_by_values) = (0, 0);
-    let mut expected = decode_by_values(payload, &mut skipped_by_values);
-    assert_eq!(decode_topology_counting(payload, &mut skipped), expected);
-    assert_eq!(skipped, skipped_by_values);
-
-    let accepts = |peer: &PeerSummary| peer.version.is_multiple_of(2);
-    for peer in expected.iter_mut().flatten().filter(|peer| !accepts(peer)) {
-        peer.connections.clear();
-    }
-    skipped = 0;
-    assert_eq!(decode_topology_if(payload, &mut skipped, accepts), expected);
-    assert_eq!(skipped, skipped_by_values);
 }
 
 fn name(number: u64) -> PeerName {
@@ -142,22 +82,25 @@ fn worked_example() {
         short_id: ShortId::new(0xabc),
         connections: vec![],
     };
-    assert_eq!(decode_topology(&vector("topology-one")).unwrap(), [host1()]);
     assert_eq!(
-        decode_topology(&vector("topology-two")).unwrap(),
+        decode_topology(&vector("topology-one"), &mut 0).unwrap(),
+        [host1()]
+    );
+    assert_eq!(
+        decode_topology(&vector("topology-two"), &mut 0).unwrap(),
         [host1(), host2.clone()]
     );
     let ours = encode_topology([&host1(), &host2]);
-    assert_eq!(decode_topology(&ours).unwrap(), [host1(), host2]);
-    assert_eq!(decode_topology(&[]).unwrap(), []);
+    assert_eq!(decode_topology(&ours, &mut 0).unwrap(), [host1(), host2]);
+    assert_eq!(decode_topology(&[], &mut 0).unwrap(), []);
 }
 
 #[test]
 fn a_last_summary_without_connections_is_ignored() {
-    assert_eq!(decode_topology(&vector("topology-foreign")).unwrap(), []);
+    assert_eq!(decode_topology(&vector("topology-foreign"), &mut 0).unwrap(), []);
     let mut stream = vector("topology-two");
     stream.truncate(stream.len() - 5); // 04 ff88 00 00
-    assert_eq!(decode_topology(&stream).unwrap(), [host1()]);
+    assert_eq!(decode_topology(&stream, &mut 0).unwrap(), [host1()]);
 }
 
 /// Encodes data that Weave Net may relay without validation.
@@ -190,7 +133,7 @@ fn bad_names_and_short_ids_cost_only_themselves() {
         (&[1; 7], &[], 1, None, 2),
     ] {
         let mut skipped = 0;
-        let peers = decode_topology_counting(&encode_raw(peer, connection, short_id), &mut skipped).unwrap();
+        let peers = decode_topology(&encode_raw(peer, connection, short_id), &mut skipped).unwrap();
         let found = peers.first().map(|p| (p.short_id.is_some(), p.connections.len()));
         assert_eq!((found, skipped), (expected, skips));
     }
@@ -202,14 +145,14 @@ fn other_kinds_are_refused() {
     encoder.encode(&Type::Uint, &Value::Uint(1));
     encoder.encode(&Type::Uint, &Value::Uint(1));
     assert_eq!(
-        decode_topology(&encoder.finish()),
+        decode_topology(&encoder.finish(), &mut 0),
         Err(GobError::WrongType("connections"))
     );
 }
 
-/// More connections than a value may contain, and a list in place of the peer.
+/// More connections than a value may contain.
 #[test]
-fn decoders_agree_on_bounds() {
+fn the_number_of_connections_is_bounded() {
     for count in [MAX_VALUES / 2 - 1, MAX_VALUES / 2] {
         let mut encoder = Encoder::new();
         encoder.encode_with(&PEER, |out| out.push(0));
@@ -218,13 +161,8 @@ fn decoders_agree_on_bounds() {
             (0..count).for_each(|_| out.extend([3, 1, 0]));
         });
         let payload = encoder.finish();
-        decoders_agree(&payload);
-        assert_eq!(decode_topology(&payload).is_ok(), count < MAX_VALUES / 2);
+        assert_eq!(decode_topology(&payload, &mut 0).is_ok(), count < MAX_VALUES / 2);
     }
-    let mut encoder = Encoder::new();
-    encoder.encode_with(&CONNECTIONS, |out| out.push(0));
-    encoder.encode_with(&CONNECTIONS, |out| out.push(0));
-    decoders_agree(&encoder.finish());
 }
 
 #[test]
@@ -245,8 +183,7 @@ fn three_hundred_peers_in_full_mesh_fit_a_message() {
     let payload = encode_topology(&peers);
     assert!(payload.len() < MAX_BODY);
     assert_eq!(payload, encode_by_values(&peers));
-    assert_eq!(decode_topology(&payload).unwrap(), peers);
-    decoders_agree(&payload);
+    assert_eq!(decode_topology(&payload, &mut 0).unwrap(), peers);
 }
 
 /// All captured messages of Weave Net decode, and their records survive encoding.
@@ -267,9 +204,9 @@ fn captured_topologies() {
                     continue;
                 }
                 let mut skipped = 0;
-                let peers = decode_topology_counting(&envelope.payload, &mut skipped).unwrap();
+                let peers = decode_topology(&envelope.payload, &mut skipped).unwrap();
                 assert_eq!(skipped, 0);
-                assert_eq!(decode_topology(&encode_topology(&peers)).unwrap(), peers);
+                assert_eq!(decode_topology(&encode_topology(&peers), &mut 0).unwrap(), peers);
                 for peer in peers {
                     assert_eq!(peer.nickname, format!("host{}", peer.name.to_bytes()[5]));
                     assert!(peer.uid != 0 && peer.short_id.is_some());
@@ -311,13 +248,7 @@ proptest! {
     fn topologies_round_trip(peers in prop::collection::vec(peer(), 0..5)) {
         let payload = encode_topology(&peers);
         prop_assert_eq!(&payload, &encode_by_values(&peers));
-        decoders_agree(&payload);
-        prop_assert_eq!(decode_topology(&payload).unwrap(), peers);
-    }
-
-    #[test]
-    fn decoders_agree_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        decoders_agree(&bytes);
+        prop_assert_eq!(decode_topology(&payload, &mut 0).unwrap(), peers);
     }
 }
 
@@ -388,7 +319,7 @@ fn put_random(out: &mut Vec<u8>, ty: &Type, rng: &mut SmallRng) {
 }
 
 #[test]
-fn decoders_agree_on_foreign_and_damaged_streams() {
+fn foreign_and_damaged_streams_decode_or_fail() {
     let mut rng = SmallRng::seed_from_u64(6783);
     let (mut outcomes, mut peers_found, mut skips) = (BTreeSet::new(), 0, 0);
     for _ in 0..3000 {
@@ -408,8 +339,7 @@ fn decoders_agree_on_foreign_and_damaged_streams() {
         }
         let mut stream = encoder.finish();
         for _ in 0..4 {
-            decoders_agree(&stream);
-            let found = decode_topology_counting(&stream, &mut skips);
+            let found = decode_topology(&stream, &mut skips);
             peers_found += found.as_ref().map_or(0, Vec::len);
             outcomes.insert(found.err().map(|error| error.to_string()));
             damage(&mut stream, &mut rng);

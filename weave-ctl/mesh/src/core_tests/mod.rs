@@ -265,7 +265,7 @@ fn show(message: &Message) -> String {
     match message {
         Message::Heartbeat => "heartbeat".to_owned(),
         Message::Gossip(e) if e.channel == "topology" => {
-            let peers = decode_topology(&e.payload).unwrap();
+            let peers = decode_topology(&e.payload, &mut 0).unwrap();
             let list: Vec<String> = peers
                 .iter()
                 .map(|p| {

@@ -139,7 +139,7 @@ fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
     assert_eq!(b.mesh.short_id_of(name(0x20)), Some(short(0x123)));
     let announced = b.sent(1).into_iter().any(|message| match message {
         Message::Gossip(e) if e.channel == "topology" => {
-            let peers = decode_topology(&e.payload).unwrap();
+            let peers = decode_topology(&e.payload, &mut 0).unwrap();
             peers
                 .iter()
                 .any(|p| p.name == name(OWN) && p.short_id == b.mesh.own().unwrap().short_id)
@@ -179,7 +179,7 @@ fn a_large_topology_is_sent_in_several_messages() {
             .unwrap()
             .filter(|m| matches!(m, Message::Gossip(e) if e.channel == "topology"))
         {
-            peers += decode_topology(&e.payload).unwrap().len();
+            peers += decode_topology(&e.payload, &mut 0).unwrap().len();
             messages += 1;
         }
     }

@@ -16,15 +16,15 @@ const MAX_TYPES: usize = 128;
 /// First id of user-defined types (wire.md 3.3); lower ones are predefined by Go.
 const FIRST_USER_ID: i64 = 64;
 
-pub(super) const BOOL: i64 = 1;
+const BOOL: i64 = 1;
 const INT: i64 = 2;
-pub(super) const UINT: i64 = 3;
-pub(super) const BYTES: i64 = 5;
-pub(super) const STRING: i64 = 6;
+const UINT: i64 = 3;
+const BYTES: i64 = 5;
+const STRING: i64 = 6;
 
 /// Type descriptor with the ids of its parts.
 #[derive(Debug)]
-pub(super) enum Wire<'a> {
+enum Wire<'a> {
     Slice(i64),
     Map(i64, i64),
     Struct(Vec<(&'a str, i64)>),
@@ -50,16 +50,6 @@ impl<'a> Decoder<'a> {
     /// Returns the next value, or `None` at the end of the input. After an error the decoder must not be
     /// used.
     pub(crate) fn next_value(&mut self) -> Result<Option<Value<'a>>, GobError> {
-        let Some((id, mut body)) = self.next_body()? else {
-            return Ok(None);
-        };
-        let value = body.value(id, 0)?;
-        body.input.end()?;
-        Ok(Some(value))
-    }
-
-    /// Returns the type id and the bytes of the next value, for readers that do not need a [`Value`].
-    pub(super) fn next_body(&mut self) -> Result<Option<(i64, Body<'a, '_>)>, GobError> {
         while !self.input.0.is_empty() {
             let mut message = Input(self.input.length_prefixed()?);
             let id = message.int()?;
@@ -71,12 +61,14 @@ impl<'a> Decoder<'a> {
             if !is_struct && message.uint()? != 0 {
                 return Err(GobError::Number);
             }
-            let body = Body {
+            let mut body = Body {
                 types: &self.types,
                 input: message,
                 budget: MAX_VALUES,
             };
-            return Ok(Some((id, body)));
+            let value = body.value(id, 0)?;
+            body.input.end()?;
+            return Ok(Some(value));
         }
         Ok(None)
     }
@@ -166,22 +158,16 @@ fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobEr
 }
 
 /// Message that contains one value.
-pub(super) struct Body<'a, 't> {
-    pub(super) types: &'t BTreeMap<i64, Wire<'a>>,
-    pub(super) input: Input<'a>,
+struct Body<'a, 't> {
+    types: &'t BTreeMap<i64, Wire<'a>>,
+    input: Input<'a>,
     /// Number of values that the message may still contain.
     budget: usize,
 }
 
 impl<'a> Body<'a, '_> {
-    /// Counts one value against the limit.
-    pub(super) fn count_value(&mut self) -> Result<(), GobError> {
+    fn value(&mut self, id: i64, depth: usize) -> Result<Value<'a>, GobError> {
         self.budget = self.budget.checked_sub(1).ok_or(GobError::TooMany)?;
-        Ok(())
-    }
-
-    pub(super) fn value(&mut self, id: i64, depth: usize) -> Result<Value<'a>, GobError> {
-        self.count_value()?;
         match id {
             BOOL => return Ok(Value::Bool(self.input.uint()? != 0)),
             INT => return Ok(Value::Int(self.input.int()?)),
@@ -242,7 +228,7 @@ impl<'a> Body<'a, '_> {
 
 /// Unread input.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Input<'a>(pub(super) &'a [u8]);
+struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], GobError> {
@@ -251,7 +237,7 @@ impl<'a> Input<'a> {
         Ok(head)
     }
 
-    pub(super) fn uint(&mut self) -> Result<u64, GobError> {
+    fn uint(&mut self) -> Result<u64, GobError> {
         let (&first, tail) = self.0.split_first().ok_or(GobError::Truncated)?;
         self.0 = tail;
         if first < 0x80 {
@@ -274,7 +260,7 @@ impl<'a> Input<'a> {
     }
 
     /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is an error.
-    pub(super) fn count(&mut self) -> Result<usize, GobError> {
+    fn count(&mut self) -> Result<usize, GobError> {
         let count = self.uint()?;
         usize::try_from(count)
             .ok()
@@ -282,7 +268,7 @@ impl<'a> Input<'a> {
             .ok_or(GobError::Truncated)
     }
 
-    pub(super) fn length_prefixed(&mut self) -> Result<&'a [u8], GobError> {
+    fn length_prefixed(&mut self) -> Result<&'a [u8], GobError> {
         let count = self.count()?;
         self.take(count)
     }
@@ -303,7 +289,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    pub(super) fn end(&self) -> Result<(), GobError> {
+    fn end(&self) -> Result<(), GobError> {
         if self.0.is_empty() {
             Ok(())
         } else {

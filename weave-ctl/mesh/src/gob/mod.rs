@@ -5,7 +5,6 @@
 
 mod decode;
 mod encode;
-mod record;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -16,7 +15,6 @@ pub use decode::{Decoder, MAX_DEPTH, MAX_VALUES};
 pub use encode::Encoder;
 pub(crate) use encode::encode_strings;
 pub use encode::{Fields, encode, put_bytes, put_uint};
-pub(crate) use record::{Field, RecordReader};
 
 /// Error in a gob stream, or in a decoded value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -124,7 +122,11 @@ impl<'a> Value<'a> {
     }
 
     pub fn int(&self, field: &'static str) -> Result<i64, GobError> {
-        self.get(field)?.map_or(Ok(0), |v| v.as_int(field))
+        match self.get(field)? {
+            None => Ok(0),
+            Some(Value::Int(v)) => Ok(*v),
+            Some(_) => Err(GobError::WrongType(field)),
+        }
     }
 
     pub fn uint(&self, field: &'static str) -> Result<u64, GobError> {
@@ -135,7 +137,6 @@ impl<'a> Value<'a> {
         self.get(field)?.map_or(Ok(""), |v| v.as_str(field))
     }
 
-    #[cfg(test)]
     pub(crate) fn bytes(&self, field: &'static str) -> Result<&[u8], GobError> {
         self.get(field)?.map_or(Ok(&[]), |v| v.as_bytes(field))
     }
@@ -157,14 +158,6 @@ impl<'a> Value<'a> {
             None => Ok(&EMPTY),
             Some(v @ Value::Struct(_)) => Ok(v),
             Some(_) => Err(GobError::WrongType(field)),
-        }
-    }
-
-    /// Returns a signed number; `what` names the value in the error.
-    pub(crate) fn as_int(&self, what: &'static str) -> Result<i64, GobError> {
-        match self {
-            Value::Int(v) => Ok(*v),
-            _ => Err(GobError::WrongType(what)),
         }
     }
 
