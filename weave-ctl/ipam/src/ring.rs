@@ -323,13 +323,7 @@ impl Ring {
             end
         };
         if self.entries.binary_search_by_key(&rest, |e| e.token).is_err() {
-            let next = self
-                .entries
-                .iter()
-                .find(|e| e.token > rest)
-                .or(self.entries.first());
-            let free = next.map_or(0, |n| self.distance(rest, n.token));
-            self.insert(rest, self.peer, free);
+            self.insert(rest, self.peer, self.distance(rest, self.token_after(rest)));
         }
     }
 

@@ -76,9 +76,7 @@ impl Reconcile for Allocator {
     }
 
     fn stamp(&self, key: u64) -> Option<Stamp> {
-        let token = Address::try_from(key).ok()?;
-        let found = self.ring.entries.binary_search_by_key(&token, |e| e.token);
-        self.ring.entries.get(found.ok()?).map(stamp)
+        self.ring.entry(Address::try_from(key).ok()?).map(stamp)
     }
 
     fn changed(&mut self) -> BTreeSet<u64> {

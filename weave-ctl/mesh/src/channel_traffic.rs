@@ -44,20 +44,8 @@ impl ChannelTraffic {
 }
 
 /// Traffic counters by channel name.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ChannelCounters(BTreeMap<&'static str, ChannelTraffic>);
-
-impl Default for ChannelCounters {
-    fn default() -> Self {
-        Self(
-            [
-                (TOPOLOGY, ChannelTraffic::default()),
-                (OTHERS, ChannelTraffic::default()),
-            ]
-            .into(),
-        )
-    }
-}
 
 impl ChannelCounters {
     fn channel_mut(&mut self, channel: &str) -> &mut ChannelTraffic {
@@ -101,7 +89,7 @@ impl ChannelCounters {
 impl Mesh {
     /// Registers local channels, which get counters of their own.
     pub fn register_channels(&mut self, names: impl IntoIterator<Item = &'static str>) {
-        for name in names {
+        for name in names.into_iter().chain([TOPOLOGY, OTHERS]) {
             self.statistics.traffic.0.entry(name).or_default();
         }
     }

@@ -17,7 +17,7 @@ use super::message::Message;
 use super::name_claim::{Claim, NameHolder, Standing};
 use super::peers::MAX_PEERS;
 use super::queue::{Item, Queue, Slot};
-use super::reconcile::pending::{DigestSize, PendingMessages};
+use super::reconcile::pending::DigestSize;
 use super::reconcile::{FEATURE, FEATURE_VALUE};
 use super::routes::Edges;
 use super::summary::{ConnectionSummary, PeerSummary};
@@ -342,14 +342,7 @@ impl Mesh {
     fn begin_reconciling(&mut self, call: &mut Call<'_>, conn: ConnId, outbound: bool) {
         if outbound {
             let digest = Some(DigestSize::Long);
-            self.queue_reconcile(
-                conn,
-                &TOPOLOGY.into(),
-                PendingMessages {
-                    digest,
-                    ..PendingMessages::default()
-                },
-            );
+            self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| pending.digest = digest);
         }
         self.send_full_channels(call, conn);
     }

@@ -18,15 +18,20 @@ const AUTH_TAG_SIZE: usize = 16;
 const TOPOLOGY_CHUNK: usize = 4 << 20;
 
 impl Mesh {
+    /// Returns whether a message can be sent. Counts and logs one that is too large.
+    fn fits_frame(&mut self, conn: ConnId, body: &[u8]) -> bool {
+        let bytes = body.len();
+        let fits = bytes + AUTH_TAG_SIZE <= MAX_BODY;
+        if !fits {
+            self.statistics.counters.oversized += 1;
+            tracing::warn!(conn, bytes, "not sending a message larger than a frame may be");
+        }
+        fits
+    }
+
     /// Queues a message in order. An oversized message is dropped; a full queue closes the connection.
     pub(super) fn send(&mut self, conn: ConnId, body: Vec<u8>) {
-        if body.len() + AUTH_TAG_SIZE > MAX_BODY {
-            self.statistics.counters.oversized += 1;
-            tracing::warn!(
-                conn,
-                bytes = body.len(),
-                "not sending a message larger than a frame may be"
-            );
+        if !self.fits_frame(conn, &body) {
             return;
         }
         let Some(connection) = self.connections.get_mut(conn) else {
@@ -92,17 +97,8 @@ impl Mesh {
                 Next::Body(body) => Some(body),
                 Next::Slot(key, item) => self.encode(conn, unix_now, channels, key, item),
             };
-            match body {
-                Some(body) if body.len() + AUTH_TAG_SIZE > MAX_BODY => {
-                    self.statistics.counters.oversized += 1;
-                    tracing::warn!(
-                        conn,
-                        bytes = body.len(),
-                        "not sending gossip larger than a frame may be"
-                    );
-                }
-                Some(body) => return Some(body),
-                None => {}
+            if let Some(body) = body.filter(|body| self.fits_frame(conn, body)) {
+                return Some(body);
             }
         }
     }

@@ -281,16 +281,8 @@ impl Peers {
                 }
             }
         }
-        if reached.len() >= self.table.len() {
-            return (Vec::new(), Vec::new());
-        }
-        let gone: Vec<PeerName> = self
-            .table
-            .keys()
-            .filter(|n| !reached.contains(n))
-            .copied()
-            .collect();
-        let removed: Vec<PeerSummary> = gone.iter().filter_map(|n| self.table.remove(n)).collect();
+        let gone = self.table.extract_if(.., |name, _| !reached.contains(name));
+        let removed: Vec<PeerSummary> = gone.map(|(_, peer)| peer).collect();
         let mut effects = Vec::new();
         for peer in &removed {
             self.links -= peer.connections.len();

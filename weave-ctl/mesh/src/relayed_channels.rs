@@ -31,14 +31,8 @@ pub(crate) struct RelayedChannels {
 impl RelayedChannels {
     /// Returns the shared name of a channel if it may be relayed; `None` if a limit is exceeded.
     pub(crate) fn channel(&mut self, now: Now, name: &str) -> Option<Arc<str>> {
-        if let Some((name, used)) = self
-            .channels
-            .get_key_value(name)
-            .map(|(n, u)| (Arc::clone(n), *u))
-        {
-            if used != now {
-                self.channels.insert(Arc::clone(&name), now);
-            }
+        if let Some((name, _)) = self.channels.remove_entry(name) {
+            self.channels.insert(Arc::clone(&name), now);
             return Some(name);
         }
         self.channels

@@ -35,13 +35,6 @@ struct Graph {
 }
 
 impl Graph {
-    fn with_capacity(peers: usize, edges: usize) -> Self {
-        Self {
-            list: Vec::with_capacity(edges),
-            ends: Vec::with_capacity(peers),
-        }
-    }
-
     /// Ends the list of the current peer.
     fn close(&mut self) {
         self.ends.push(self.list.len());
@@ -86,9 +79,7 @@ impl Routes {
     #[must_use]
     pub(crate) fn compute(peers: &Peers, own: PeerName) -> Self {
         let names: Vec<PeerName> = peers.iter().map(|p| p.name).collect();
-        let edges = peers.iter().map(|p| p.connections.len()).sum();
-        let new = || Graph::with_capacity(names.len(), edges);
-        let (mut all, mut claimed, mut established) = (new(), new(), new());
+        let [mut all, mut claimed, mut established] = <[Graph; 3]>::default();
         for peer in peers.iter() {
             let mut at = 0;
             // Connections and names are both sorted, so one pass over the names finds all numbers.
@@ -123,7 +114,7 @@ impl Routes {
         if let Some(own) = own {
             routes.unicast = search(&routes.established, own, None).hops;
             routes.unicast_all = search(&routes.all, own, None).hops;
-            routes.weights = routes.weigh(own);
+            routes.weights = routes.weigh();
         }
         routes
     }
@@ -151,25 +142,21 @@ impl Routes {
             &self.unicast
         };
         let to = self.names.binary_search(&to).ok()?;
-        let hop = (*hops.get(to)?)?;
-        if Some(hop) == self.own {
-            None
-        } else {
-            self.names.get(hop as usize).copied()
-        }
+        self.name_of_hop((*hops.get(to)?)?)
+    }
+
+    /// Returns `None` for this peer.
+    fn name_of_hop(&self, hop: u32) -> Option<PeerName> {
+        self.names
+            .get(hop as usize)
+            .copied()
+            .filter(|_| Some(hop) != self.own)
     }
 
     /// Unicast table for data frames: destination and next hop (`None` for the local peer).
     pub(crate) fn unicast(&self) -> impl Iterator<Item = (PeerName, Option<PeerName>)> {
-        self.names.iter().zip(&self.unicast).filter_map(|(to, hop)| {
-            let hop = (*hop)?;
-            let via = if Some(hop) == self.own {
-                None
-            } else {
-                self.names.get(hop as usize).copied()
-            };
-            Some((*to, via))
-        })
+        let hops = self.names.iter().zip(&self.unicast);
+        hops.filter_map(|(to, hop)| Some((*to, self.name_of_hop((*hop)?))))
     }
 
     /// Neighbours to which broadcasts of this originator are forwarded.
@@ -191,7 +178,8 @@ impl Routes {
         let tree = self.cache.entry((origin, edges)).or_insert_with(|| {
             let found = search(graph, origin_number as u32, Some(own));
             let unreached = |q: &&u32| found.hops.get(**q as usize).is_some_and(Option::is_none);
-            let list = if found.stopped { graph.neighbours(own) } else { &[] };
+            let is_reached = found.hops.get(own as usize).is_some_and(Option::is_some);
+            let list = if is_reached { graph.neighbours(own) } else { &[] };
             let name = |q: u32| names.get(q as usize).copied();
             Tree {
                 from: found.before_stop.and_then(name),
@@ -222,12 +210,14 @@ impl Routes {
         &self.weights
     }
 
-    fn weigh(&self, own: u32) -> Vec<(PeerName, u32)> {
+    fn weigh(&self) -> Vec<(PeerName, u32)> {
         let mut counts = BTreeMap::new();
-        for hop in self.unicast_all.iter().flatten().filter(|h| **h != own) {
-            if let Some(name) = self.names.get(*hop as usize) {
-                *counts.entry(*name).or_insert(0) += 1;
-            }
+        for name in self
+            .unicast_all
+            .iter()
+            .filter_map(|hop| self.name_of_hop((*hop)?))
+        {
+            *counts.entry(name).or_insert(0) += 1;
         }
         counts.into_iter().collect()
     }
@@ -236,8 +226,6 @@ impl Routes {
 /// Result of [`search`].
 struct SearchResult {
     hops: Hops,
-    /// True if the search ended at the stop peer.
-    stopped: bool,
     /// Predecessor of the stop peer on the path.
     before_stop: Option<u32>,
 }
@@ -245,38 +233,22 @@ struct SearchResult {
 /// Breadth-first search from a peer, each level in order of names, until the stop peer is reached.
 fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     let mut hops: Hops = vec![None; graph.len()];
-    let mut before_stop = None;
-    let mut level = vec![from];
     if let Some(start) = hops.get_mut(from as usize) {
         *start = Some(from);
     }
-    let mut reached = 1;
-    while !level.is_empty() {
-        if reached == graph.len() {
-            // All peers are reached: in a full mesh this happens after the first level.
-            let stopped = stop.is_some();
-            return SearchResult {
-                hops,
-                stopped,
-                before_stop,
-            };
-        }
+    let (mut level, mut reached, mut before_stop) = (vec![from], 1, None);
+    // In a full mesh, all peers are reached after the first level.
+    'levels: while !level.is_empty() && reached < graph.len() {
         level.sort_unstable();
-        let mut next = Vec::new();
-        for peer in level {
+        for peer in std::mem::take(&mut level) {
             if stop == Some(peer) {
-                let stopped = true;
-                return SearchResult {
-                    hops,
-                    stopped,
-                    before_stop,
-                };
+                break 'levels;
             }
             let via = hops.get(peer as usize).copied().flatten();
             for neighbour in graph.neighbours(peer) {
                 if let Some(hop @ None) = hops.get_mut(*neighbour as usize) {
                     *hop = if peer == from { Some(*neighbour) } else { via };
-                    next.push(*neighbour);
+                    level.push(*neighbour);
                     reached += 1;
                     if stop == Some(*neighbour) {
                         before_stop = Some(peer);
@@ -284,14 +256,8 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
                 }
             }
         }
-        level = next;
     }
-    let stopped = false;
-    SearchResult {
-        hops,
-        stopped,
-        before_stop,
-    }
+    SearchResult { hops, before_stop }
 }
 
 #[cfg(test)]

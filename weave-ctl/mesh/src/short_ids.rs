@@ -56,36 +56,24 @@ impl ShortIds {
 
     /// Records that a peer claims this short ID.
     pub(crate) fn claim(&mut self, id: ShortId, peer: PeerName) -> Effect {
-        let Some(slot) = self.slots.get_mut(usize::from(id.get())) else {
+        let Some(slot) = self
+            .slots
+            .get_mut(usize::from(id.get()))
+            .filter(|slot| slot.owner != Some(peer))
+        else {
             return Effect::default();
         };
         let rank = |peer: PeerName| (!self.near.contains(&peer), peer);
-        match slot.owner {
-            Some(owner) if owner == peer => Effect::default(),
-            Some(owner) if rank(owner) < rank(peer) => {
-                slot.others.insert(peer);
-                Effect {
-                    displaced: (peer < owner).then_some(owner),
-                    ..Effect::default()
-                }
-            }
-            Some(owner) => {
-                slot.others.insert(owner);
-                slot.others.remove(&peer);
-                slot.owner = Some(peer);
-                Effect {
-                    changed: true,
-                    displaced: Some(owner),
-                }
-            }
-            None => {
-                slot.owner = Some(peer);
-                Effect {
-                    changed: true,
-                    displaced: None,
-                }
-            }
+        let changed = slot.owner.is_none_or(|owner| rank(peer) < rank(owner));
+        // An owner that keeps the ID here loses it on hosts that go by the names alone.
+        let displaced = slot.owner.filter(|owner| changed || peer < *owner);
+        if changed {
+            slot.others.remove(&peer);
+            slot.others.extend(slot.owner.replace(peer));
+        } else {
+            slot.others.insert(peer);
         }
+        Effect { changed, displaced }
     }
 
     /// Removes the claim of a peer that has left or changed its short ID.

@@ -56,6 +56,14 @@ struct ChannelRules {
     max_version: u64,
 }
 
+/// Rules of the topology, and of a request for the full state of a channel that has none.
+const PLAIN: ChannelRules = ChannelRules {
+    scope: 0,
+    atomic: false,
+    forwards_by_gossip: true,
+    max_version: u64::MAX,
+};
+
 /// Tells a channel that this neighbour has no newer records.
 fn notify_up_to_date(call: &mut Call<'_>, channel: &str, neighbour: PeerName) {
     if let Some(records) = call.channels.get(channel).and_then(|c| c.reconcile()) {
@@ -66,12 +74,7 @@ fn notify_up_to_date(call: &mut Call<'_>, channel: &str, neighbour: PeerName) {
 /// Returns the rules of a channel; `None` if the channel is unknown or cannot reconcile now.
 fn rules(channels: &mut dyn Channels, channel: &str) -> Option<ChannelRules> {
     if channel == TOPOLOGY {
-        return Some(ChannelRules {
-            scope: 0,
-            atomic: false,
-            forwards_by_gossip: true,
-            max_version: u64::MAX,
-        });
+        return Some(PLAIN);
     }
     let records = channels.get(channel)?.reconcile()?;
     Some(ChannelRules {
@@ -130,37 +133,33 @@ impl Mesh {
             Slot::Broadcast(origin) => Some(origin),
             _ => None,
         };
-        let pending = match item {
-            Item::AllPeers if origin.is_none() => PendingMessages {
-                digest: Some(DigestSize::Short),
-                ..PendingMessages::default()
-            },
-            Item::Peers(names) if origin.is_none() => PendingMessages {
-                announce: names.iter().map(|name| (name.as_u64(), None)).collect(),
-                ..PendingMessages::default()
-            },
-            Item::Changes(_, keys) if reconciles => PendingMessages {
-                announce: keys.iter().map(|key| (*key, origin)).collect(),
-                ..PendingMessages::default()
-            },
-            Item::Data(_) if reconciles && origin.is_none() => PendingMessages {
-                digest: Some(DigestSize::Short),
-                ..PendingMessages::default()
-            },
+        let mut pending = PendingMessages::default();
+        match item {
+            Item::AllPeers if origin.is_none() => pending.digest = Some(DigestSize::Short),
+            Item::Peers(names) if origin.is_none() => {
+                pending.announce = names.iter().map(|name| (name.as_u64(), None)).collect()
+            }
+            Item::Changes(_, keys) if reconciles => {
+                pending.announce = keys.iter().map(|key| (*key, origin)).collect()
+            }
+            Item::Data(_) if reconciles && origin.is_none() => pending.digest = Some(DigestSize::Short),
             other => return other,
-        };
+        }
         Item::PendingMessages(pending)
     }
 
     /// Queues reconcile messages for a neighbour.
-    pub(crate) fn queue_reconcile(&mut self, conn: ConnId, channel: &Arc<str>, pending: PendingMessages) {
+    pub(crate) fn queue_reconcile(
+        &mut self,
+        conn: ConnId,
+        channel: &Arc<str>,
+        add: impl FnOnce(&mut PendingMessages),
+    ) {
+        let mut pending = PendingMessages::default();
+        add(&mut pending);
         if !pending.is_empty() {
-            self.put_item(
-                conn,
-                (Arc::clone(channel), Slot::Reconcile),
-                Item::PendingMessages(pending),
-                None,
-            );
+            let key = (Arc::clone(channel), Slot::Reconcile);
+            self.put_item(conn, key, Item::PendingMessages(pending), None);
         }
     }
 
@@ -174,12 +173,7 @@ impl Mesh {
         mut pending: PendingMessages,
     ) -> Option<Vec<u8>> {
         let ChannelRules { scope, atomic, .. } =
-            rules(channels, channel).or(pending.full.then_some(ChannelRules {
-                scope: 0,
-                atomic: false,
-                forwards_by_gossip: false,
-                max_version: u64::MAX,
-            }))?;
+            rules(channels, channel).or(pending.full.then_some(PLAIN))?;
         let body = loop {
             if pending.is_empty() {
                 return None;
@@ -188,7 +182,7 @@ impl Mesh {
                 break body;
             }
         };
-        self.queue_reconcile(conn, channel, pending);
+        self.queue_reconcile(conn, channel, |queued| *queued = pending);
         let packet = Packet {
             channel: channel.to_string(),
             scope,
@@ -290,11 +284,7 @@ impl Mesh {
                 {
                     self.requests.full_states.insert(Arc::clone(&channel), origin);
                 }
-                let pending = PendingMessages {
-                    full,
-                    ..PendingMessages::default()
-                };
-                self.queue_reconcile(conn, &channel, pending);
+                self.queue_reconcile(conn, &channel, |pending| pending.full = true);
             }
             return;
         };
@@ -313,14 +303,7 @@ impl Mesh {
                     ours.is_some_and(|ours| ours.is_newer_than(Some(*has), rules.max_version))
                 };
                 let records = wanted.into_iter().filter(have).collect();
-                self.queue_reconcile(
-                    conn,
-                    &channel,
-                    PendingMessages {
-                        records,
-                        ..PendingMessages::default()
-                    },
-                );
+                self.queue_reconcile(conn, &channel, |pending| pending.records = records);
             }
             Body::Announce { origin, stamps } => {
                 let origin = origin.filter(|o| *o != self.config.name);
@@ -352,7 +335,7 @@ impl Mesh {
             let reply = false;
             pending.list = Some(Listing { buckets, mask, reply });
         }
-        self.queue_reconcile(conn, channel, pending);
+        self.queue_reconcile(conn, channel, |queued| *queued = pending);
     }
 
     /// Sends the records that the neighbour lacks, and requests those that this peer lacks.
@@ -383,14 +366,7 @@ impl Mesh {
             });
         let mut records: Stamps = lacking.collect();
         if !rules.atomic {
-            self.queue_reconcile(
-                conn,
-                channel,
-                PendingMessages {
-                    records,
-                    ..PendingMessages::default()
-                },
-            );
+            self.queue_reconcile(conn, channel, |pending| pending.records = records);
             self.request_newer(call, conn, channel, rules, None, list.stamps);
             return;
         }
@@ -421,14 +397,7 @@ impl Mesh {
         if !list.reply && (has_newer || mask != list.mask) {
             let reply = true;
             let list = Some(Listing { buckets, mask, reply });
-            self.queue_reconcile(
-                conn,
-                channel,
-                PendingMessages {
-                    list,
-                    ..PendingMessages::default()
-                },
-            );
+            self.queue_reconcile(conn, channel, |pending| pending.list = list);
         }
     }
 
@@ -495,7 +464,7 @@ impl Mesh {
         } else {
             pending.request = wanted;
         }
-        self.queue_reconcile(conn, channel, pending);
+        self.queue_reconcile(conn, channel, |queued| *queued = pending);
     }
 
     /// Repeats timed-out requests with other neighbours that have the records.
@@ -537,15 +506,7 @@ impl Mesh {
             });
             match applied.flatten() {
                 Some(None) => {
-                    let full = true;
-                    self.queue_reconcile(
-                        conn,
-                        channel,
-                        PendingMessages {
-                            full,
-                            ..PendingMessages::default()
-                        },
-                    );
+                    self.queue_reconcile(conn, channel, |pending| pending.full = true);
                     return;
                 }
                 applied => applied.flatten().unwrap_or_default(),
@@ -645,14 +606,7 @@ impl Mesh {
                 None => {}
             }
         }
-        self.queue_reconcile(
-            conn,
-            channel,
-            PendingMessages {
-                request,
-                ..PendingMessages::default()
-            },
-        );
+        self.queue_reconcile(conn, channel, |pending| pending.request = request);
         if update.is_empty() {
             return BTreeSet::new();
         }

@@ -54,20 +54,18 @@ impl PendingMessages {
         self.full |= new.full;
         self.request.extend(new.request);
         self.list = match (self.list, new.list) {
-            (Some(a), Some(b)) => Some(if a.buckets == b.buckets {
-                Listing {
-                    mask: a.mask | b.mask,
-                    reply: a.reply && b.reply,
-                    ..a
-                }
-            } else {
+            (Some(a), Some(b)) => {
                 let buckets = a.buckets.max(b.buckets);
-                Listing {
-                    buckets,
-                    mask: u64::MAX >> (MAX_BUCKETS - buckets),
-                    reply: a.reply && b.reply,
-                }
-            }),
+                // The buckets of different digests do not correspond, so all are listed.
+                let all = u64::MAX >> (MAX_BUCKETS - buckets);
+                let mask = if a.buckets == b.buckets {
+                    a.mask | b.mask
+                } else {
+                    all
+                };
+                let reply = a.reply && b.reply;
+                Some(Listing { buckets, mask, reply })
+            }
             (a, b) => a.or(b),
         };
         self.announce.extend(new.announce);
