@@ -7,7 +7,7 @@ use std::io::IoSlice;
 use std::ops::Range;
 
 use super::checksum::{fold, sum, word};
-use super::segment::{DATA_VALID, GSO_TCPV4, GSO_TCPV6, NEEDS_CSUM, TCP_CHECKSUM, VnetHeader};
+use super::segment::{DATA_VALID, GSO_TCPV4, GSO_TCPV6, NEEDS_CSUM, TCP_CHECKSUM, VnetHeader, put};
 
 /// Maximum number of flows coalesced at the same time.
 const MAX_FLOWS: usize = 8;
@@ -92,14 +92,11 @@ impl Coalescer {
         let Some(frame) = buffer.get(range.clone()) else {
             return;
         };
-        let segment = match classify(frame) {
+        let same_flow = |flow: &Flow| flow.tag == tag && flow.has_same_endpoints(frame);
+        let segment = match classify(frame).unwrap_or(Class::Unknown) {
             Class::Segment(segment) => segment,
             Class::Tcp => {
-                let found = self
-                    .flows
-                    .iter()
-                    .position(|flow| flow.tag == tag && flow.has_same_endpoints(frame));
-                if let Some(index) = found {
+                if let Some(index) = self.flows.iter().position(same_flow) {
                     self.finish(index, buffer, sink);
                 }
                 return write_single(frame, 0, tag, sink);
@@ -110,11 +107,7 @@ impl Coalescer {
                 return write_single(frame, 0, tag, sink);
             }
         };
-        let found = self
-            .flows
-            .iter()
-            .position(|flow| flow.tag == tag && flow.has_same_endpoints(frame));
-        if let Some(index) = found {
+        if let Some(index) = self.flows.iter().position(same_flow) {
             if let Some(flow) = self.flows.get_mut(index)
                 && flow.is_continued_by(frame, &segment)
             {
@@ -298,7 +291,7 @@ fn tag_bytes(tci: u16) -> [u8; 4] {
     [0x81, 0, high, low]
 }
 
-fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut impl Sink) {
+pub(super) fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut impl Sink) {
     let vnet = VnetHeader {
         flags,
         ..VnetHeader::default()
@@ -316,23 +309,14 @@ fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut impl Sink)
     }
 }
 
-fn put(to: &mut [u8], at: usize, number: u16) -> Option<()> {
-    to.get_mut(at..at + 2)?.copy_from_slice(&number.to_be_bytes());
-    Some(())
-}
-
 /// Returns the checksum part of the pseudo header: addresses and protocol.
 fn pseudo_header_sum(frame: &[u8], v6: bool) -> Option<u64> {
     let addresses = if v6 { L3 + 8..L3 + 40 } else { L3 + 12..L3 + 20 };
     Some(sum(frame.get(addresses)?) + word(6))
 }
 
-fn classify(frame: &[u8]) -> Class {
-    try_classify(frame).unwrap_or(Class::Unknown)
-}
-
 /// Returns `None` if the frame cannot be classified.
-fn try_classify(frame: &[u8]) -> Option<Class> {
+fn classify(frame: &[u8]) -> Option<Class> {
     let kind = u16::from_be_bytes(*frame.get(12..)?.first_chunk()?);
     let ip = frame.get(L3..)?;
     let (v6, l4, ip_len) = match kind {

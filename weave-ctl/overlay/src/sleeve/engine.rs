@@ -182,7 +182,7 @@ impl Engine {
             let (sender, reader, macs) = thread_state();
             let outgoing = Outgoing::new(Arc::clone(&tap), sender, reader, macs);
             let (sender, reader, macs) = thread_state();
-            let incoming = Incoming::new(Arc::clone(&tap), sender, reader, macs);
+            let incoming = Incoming::new(sender, reader, macs);
             self.spawn(format!("sleeve-out-{number}"), &stop_reader, |stop| {
                 outgoing.run(stop)
             })?;

@@ -4,10 +4,11 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
+use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
 use super::packet::ETH_LEN;
-use super::segment::{Frames, VnetHeader};
+use super::segment::Frames;
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
 use super::snapshot::Snapshot;
@@ -51,6 +52,20 @@ pub(crate) struct FrameSender {
     send_queue: SendQueue,
     scratch: Vec<u8>,
     piece: Vec<u8>,
+}
+
+/// Writes frames to the TAP.
+impl Sink for FrameSender {
+    fn write(&mut self, parts: &[IoSlice<'_>], segments: usize) {
+        let counters = &self.context.counters;
+        match self.tap.write(parts) {
+            Ok(()) => {
+                counters.injected.count();
+                counters.coalesced.add(segments.saturating_sub(1) as u64);
+            }
+            Err(_) => counters.drop_inject.add(segments as u64),
+        }
+    }
 }
 
 impl FrameSender {
@@ -199,7 +214,8 @@ impl FrameSender {
         match fragment::kind(frame) {
             Kind::Ipv4 { df: false } => {
                 let mut piece = std::mem::take(&mut self.piece);
-                let pieces = fragment::ipv4(frame, mtu, &mut piece, |piece| self.write_to_tap(piece, tag));
+                let pieces =
+                    fragment::ipv4(frame, mtu, &mut piece, |piece| write_single(piece, 0, tag, self));
                 self.piece = piece;
                 match pieces {
                     0 => self.context.counters.drop_too_big.count(),
@@ -225,7 +241,7 @@ impl FrameSender {
         };
         if back.dst == self.context.own_name {
             let tag = self.tag(snapshot, back.src);
-            self.write_to_tap(&answer, tag);
+            write_single(&answer, 0, tag, self);
         } else {
             self.unicast(snapshot, back, &Frames::single(&answer));
         }
@@ -240,21 +256,6 @@ impl FrameSender {
                 snapshot.tables.ids.get(&src).copied().filter(|id| *id < 4096)
             }
             FrameSource::Bridge => None,
-        }
-    }
-
-    /// Writes one frame to the TAP.
-    fn write_to_tap(&self, frame: &[u8], tag: Option<u16>) {
-        let vnet = VnetHeader::default().bytes();
-        let Some((macs, rest)) = frame.split_at_checked(12) else {
-            return;
-        };
-        let tag = tag
-            .map(|tci| [[0x81, 0], tci.to_be_bytes()].concat())
-            .unwrap_or_default();
-        match self.tap.write(&[&vnet[..], macs, &tag, rest].map(IoSlice::new)) {
-            Ok(()) => self.context.counters.injected.count(),
-            Err(_) => self.context.counters.drop_inject.count(),
         }
     }
 }

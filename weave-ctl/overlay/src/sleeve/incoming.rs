@@ -1,7 +1,7 @@
 //! Receiving thread of sleeve: reads packets from the UDP sockets of a worker, writes frames for this host to the TAP,
 //! and relays other frames.
 
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -11,8 +11,7 @@ use quinn_udp::RecvMeta;
 use weave_common::LEAF_TAG;
 use weave_types::name::PeerName;
 
-use super::coalesce::{Coalescer, Sink};
-use super::counters::ThreadCounters;
+use super::coalesce::Coalescer;
 use super::frame_sender::FrameSender;
 use super::macs::{Location, Macs, Spoofed};
 use super::outgoing::macs;
@@ -22,7 +21,6 @@ use super::segment::Frames;
 use super::send_queue::PeerPair;
 use super::snapshot::{Connection, Snapshot, SnapshotReader};
 use super::socket::{Socket, wait};
-use super::tap::Tap;
 use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame};
 
 /// Maximum number of messages received by one system call.
@@ -33,7 +31,6 @@ const MESSAGE_BUFFER_LEN: usize = 64 << 10;
 
 /// State of the thread.
 pub(crate) struct Incoming {
-    tap: Arc<Tap>,
     sender: FrameSender,
     reader: SnapshotReader,
     macs: Arc<Macs>,
@@ -63,30 +60,12 @@ fn fd(socket: Option<&Socket>) -> Option<BorrowedFd<'_>> {
     socket.map(Socket::as_fd)
 }
 
-struct TapSink<'a> {
-    tap: &'a Tap,
-    counters: &'a ThreadCounters,
-}
-
-impl Sink for TapSink<'_> {
-    fn write(&mut self, parts: &[IoSlice<'_>], segments: usize) {
-        match self.tap.write(parts) {
-            Ok(()) => {
-                self.counters.injected.count();
-                self.counters.coalesced.add(segments.saturating_sub(1) as u64);
-            }
-            Err(_) => self.counters.drop_inject.add(segments as u64),
-        }
-    }
-}
-
 impl Incoming {
     /// Creates the state before the thread starts.
     #[must_use]
-    pub(crate) fn new(tap: Arc<Tap>, sender: FrameSender, reader: SnapshotReader, macs: Arc<Macs>) -> Self {
+    pub(crate) fn new(sender: FrameSender, reader: SnapshotReader, macs: Arc<Macs>) -> Self {
         let (coalescer, batch) = Default::default();
         Self {
-            tap,
             sender,
             reader,
             macs,
@@ -135,12 +114,7 @@ impl Incoming {
                 self.on_packet(&snapshot, meta.addr, buffer, range);
             }
         }
-        let context = &self.sender.context;
-        let mut sink = TapSink {
-            tap: &self.tap,
-            counters: &context.counters,
-        };
-        self.coalescer.flush(buffer, &mut sink);
+        self.coalescer.flush(buffer, &mut self.sender);
         self.sender.flush();
     }
 
@@ -336,16 +310,10 @@ impl Incoming {
             src,
             dst: context.own_name,
         };
-        let is_oversized = self.sender.handle_oversized(snapshot, to_this_host, frame, tag);
-        let context = &self.sender.context;
-        if !is_oversized {
+        if !self.sender.handle_oversized(snapshot, to_this_host, frame, tag) {
             let start = frame.as_ptr().addr().wrapping_sub(buffer.as_ptr().addr());
-            let mut sink = TapSink {
-                tap: &self.tap,
-                counters: &context.counters,
-            };
-            self.coalescer
-                .push(buffer, start..start.wrapping_add(frame.len()), tag, &mut sink);
+            let range = start..start.wrapping_add(frame.len());
+            self.coalescer.push(buffer, range, tag, &mut self.sender);
         }
         if !bridge || self.batch.local == Some(dst_mac) {
             return;
@@ -355,7 +323,7 @@ impl Incoming {
             return;
         }
         if !on_tree(snapshot, connection, src) {
-            return context.counters.flood_astray.count();
+            return self.sender.context.counters.flood_astray.count();
         }
         let peers = PeerPair {
             src,

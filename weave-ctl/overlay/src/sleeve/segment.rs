@@ -300,7 +300,7 @@ impl Segmentation {
     }
 }
 
-fn put(to: &mut [u8], at: usize, number: u16) -> Option<()> {
+pub(super) fn put(to: &mut [u8], at: usize, number: u16) -> Option<()> {
     to.get_mut(at..at + 2)?.copy_from_slice(&number.to_be_bytes());
     Some(())
 }

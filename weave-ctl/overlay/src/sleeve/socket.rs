@@ -7,8 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use libc::{in_pktinfo, in6_pktinfo};
+use nix::sys::socket::{getsockopt, sockopt::IpMtu};
+use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
-use socket2::{Domain, Protocol, Socket as RawSocket, Type};
+use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
 use weave_types::sockopt::{self, set};
 
 /// Maximum number of packets in one message that all kernels support.
@@ -175,122 +178,47 @@ impl AsFd for Socket {
     }
 }
 
-/// Control messages of `sendmmsg`, laid out as `CMSG_NXTHDR` expects them. `P` is the `pktinfo` struct with the source
-/// address.
+/// Control messages of `sendmmsg`, laid out as `CMSG_NXTHDR` expects them.
 #[repr(C)]
-#[derive(Clone, Copy)]
-struct Controls<P> {
-    source: libc::cmsghdr,
-    pktinfo: P,
-    _pad: u32,
+struct Controls {
     segment: libc::cmsghdr,
-    size: u16,
-    _pad2: [u16; 3],
+    /// Length of the segments, and padding.
+    size: [u16; 4],
+    source: libc::cmsghdr,
+    /// An `in_pktinfo` or `in6_pktinfo` with the source address, and padding.
+    pktinfo: [u8; 24],
 }
-
-type Controls4 = Controls<libc::in_pktinfo>;
-type Controls6 = Controls<libc::in6_pktinfo>;
 
 // The layout of `CMSG_SPACE`.
-const _: () = assert!(size_of::<Controls4>() == 56 && align_of::<Controls4>() == 8);
-const _: () = assert!(size_of::<Controls6>() == 64 && align_of::<Controls6>() == 8);
+const _: () = assert!(size_of::<Controls>() == 64 && align_of::<Controls>() == 8);
 
-/// Destination address and control messages of one message.
-#[derive(Clone, Copy)]
-union Address {
-    ipv4: (libc::sockaddr_in, Controls4),
-    ipv6: (libc::sockaddr_in6, Controls6),
-}
-
-impl Address {
+impl Controls {
     fn new(message: &Message<'_>) -> Self {
+        let header = |level, kind, len: usize| {
+            // SAFETY: a plain C struct of integers, for which zero is a valid value.
+            let mut header: libc::cmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
+            header.cmsg_level = level;
+            header.cmsg_type = kind;
+            header.cmsg_len = (size_of::<libc::cmsghdr>() + len) as _;
+            header
+        };
+        let mut pktinfo = [0; 24];
         match (message.remote, message.local) {
-            (SocketAddr::V6(remote), local) => {
-                let local = match local {
-                    IpAddr::V6(ip) => ip,
-                    IpAddr::V4(_) => Ipv6Addr::UNSPECIFIED,
-                };
-                let address = libc::sockaddr_in6 {
-                    sin6_family: libc::AF_INET6 as libc::sa_family_t,
-                    sin6_port: remote.port().to_be(),
-                    sin6_flowinfo: 0,
-                    sin6_addr: libc::in6_addr {
-                        s6_addr: remote.ip().octets(),
-                    },
-                    sin6_scope_id: remote.scope_id(),
-                };
-                let source = libc::in6_pktinfo {
-                    ipi6_addr: libc::in6_addr {
-                        s6_addr: local.octets(),
-                    },
-                    ipi6_ifindex: 0,
-                };
-                let kind = (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO);
-                Self {
-                    ipv6: (address, controls(kind, source, message)),
-                }
-            }
-            (SocketAddr::V4(remote), local) => {
-                let local = match local {
-                    IpAddr::V4(ip) => ip,
-                    IpAddr::V6(_) => Ipv4Addr::UNSPECIFIED,
-                };
-                let in_addr = |ip: Ipv4Addr| libc::in_addr {
-                    s_addr: u32::from_ne_bytes(ip.octets()),
-                };
-                let address = libc::sockaddr_in {
-                    sin_family: libc::AF_INET as libc::sa_family_t,
-                    sin_port: remote.port().to_be(),
-                    sin_addr: in_addr(*remote.ip()),
-                    sin_zero: [0; 8],
-                };
-                let source = libc::in_pktinfo {
-                    ipi_ifindex: 0,
-                    ipi_spec_dst: in_addr(local),
-                    ipi_addr: in_addr(Ipv4Addr::UNSPECIFIED),
-                };
-                let kind = (libc::IPPROTO_IP, libc::IP_PKTINFO);
-                Self {
-                    ipv4: (address, controls(kind, source, message)),
-                }
-            }
+            (SocketAddr::V4(_), IpAddr::V4(local)) => pktinfo[4..8].copy_from_slice(&local.octets()),
+            (SocketAddr::V6(_), IpAddr::V6(local)) => pktinfo[..16].copy_from_slice(&local.octets()),
+            _ => {}
+        }
+        let source = match message.remote {
+            SocketAddr::V4(_) => header(libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<in_pktinfo>()),
+            SocketAddr::V6(_) => header(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, size_of::<in6_pktinfo>()),
+        };
+        Self {
+            segment: header(libc::SOL_UDP, libc::UDP_SEGMENT, size_of::<u16>()),
+            size: [message.segment.unwrap_or(0), 0, 0, 0],
+            source,
+            pktinfo,
         }
     }
-}
-
-fn controls<P>((level, kind): (i32, i32), pktinfo: P, message: &Message<'_>) -> Controls<P> {
-    let header = |level, kind, len: usize| {
-        // SAFETY: a plain C struct of integers, for which zero is a valid value.
-        let mut header: libc::cmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
-        header.cmsg_level = level;
-        header.cmsg_type = kind;
-        header.cmsg_len = (size_of::<libc::cmsghdr>() + len) as _;
-        header
-    };
-    Controls {
-        source: header(level, kind, size_of::<P>()),
-        pktinfo,
-        _pad: 0,
-        segment: header(libc::SOL_UDP, libc::UDP_SEGMENT, size_of::<u16>()),
-        size: message.segment.unwrap_or(0),
-        _pad2: [0; 3],
-    }
-}
-
-/// Points the header of a message to its address and control messages.
-fn set_address_and_controls<A, P>(
-    header: &mut libc::msghdr,
-    (address, controls): &mut (A, Controls<P>),
-    segmented: bool,
-) {
-    header.msg_name = std::ptr::from_mut(address).cast();
-    header.msg_namelen = size_of::<A>() as libc::socklen_t;
-    header.msg_control = std::ptr::from_mut(controls).cast();
-    header.msg_controllen = if segmented {
-        size_of::<Controls<P>>()
-    } else {
-        std::mem::offset_of!(Controls<P>, segment)
-    } as _;
 }
 
 /// Sends messages of one address family.
@@ -298,23 +226,21 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
     let count = messages.len().min(MAX_MESSAGES);
     let mut headers = [const { MaybeUninit::<libc::mmsghdr>::zeroed() }; MAX_MESSAGES];
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; MAX_MESSAGES];
-    let mut addresses = [const { MaybeUninit::<Address>::uninit() }; MAX_MESSAGES];
+    let mut addresses = [const { MaybeUninit::<(SockAddr, Controls)>::uninit() }; MAX_MESSAGES];
     let slots = headers.iter_mut().zip(&mut vectors).zip(&mut addresses);
     for (message, ((header, vector), address)) in messages.iter().zip(slots) {
-        let address = address.write(Address::new(message));
+        let (address, controls) = address.write((message.remote.into(), Controls::new(message)));
         // SAFETY: zero is a valid value for each field: integers and pointers.
         let header = &mut unsafe { header.assume_init_mut() }.msg_hdr;
-        // SAFETY: `Address::new` has written the field of this family.
-        unsafe {
-            match message.remote {
-                SocketAddr::V4(_) => {
-                    set_address_and_controls(header, &mut address.ipv4, message.segment.is_some())
-                }
-                SocketAddr::V6(_) => {
-                    set_address_and_controls(header, &mut address.ipv6, message.segment.is_some())
-                }
-            }
-        }
+        header.msg_name = address.as_ptr().cast_mut().cast();
+        header.msg_namelen = address.len();
+        // A single packet gets the source address only, which the kernel reads without allocating memory.
+        let source = std::mem::offset_of!(Controls, source);
+        let skipped = message.segment.map_or(source, |_| 0);
+        // `CMSG_SPACE` of the source address.
+        let pktinfo = if message.remote.is_ipv4() { 32 } else { 40 };
+        header.msg_controllen = (source - skipped + pktinfo) as _;
+        header.msg_control = std::ptr::from_mut(controls).wrapping_byte_add(skipped).cast();
         header.msg_iov = vector.write(libc::iovec {
             iov_base: message.contents.as_ptr().cast_mut().cast(),
             iov_len: message.contents.len(),
@@ -327,6 +253,8 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
+sockopt_impl!(Ipv6Mtu, GetOnly, libc::IPPROTO_IPV6, libc::IPV6_MTU, libc::c_int);
+
 /// Returns the path MTU as known to the kernel, in bytes of IP packet.
 pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     let socket = RawSocket::new(Domain::for_address(remote), Type::DGRAM, Some(Protocol::UDP))?;
@@ -336,26 +264,11 @@ pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
     from.set_ip(local);
     socket.bind(&from.into())?;
     socket.connect(&remote.into())?;
-    let (level, option) = match remote {
-        SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU),
-        SocketAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
+    let mtu = match remote {
+        SocketAddr::V4(_) => getsockopt(&socket, IpMtu)?,
+        SocketAddr::V6(_) => getsockopt(&socket, Ipv6Mtu)?,
     };
-    let mut value: libc::c_int = 0;
-    let mut len = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the descriptor is open, and the kernel writes at most `len` bytes to `value`.
-    let result = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            level,
-            option,
-            std::ptr::from_mut(&mut value).cast(),
-            &mut len,
-        )
-    };
-    match result {
-        0 => Ok(u16::try_from(value).unwrap_or(u16::MAX)),
-        _ => Err(io::Error::last_os_error()),
-    }
+    Ok(u16::try_from(mtu).unwrap_or(u16::MAX))
 }
 
 /// Waits until a descriptor is readable or closed, or a signal arrives. Returns which descriptors are ready. An entry
