@@ -89,7 +89,7 @@ enum Action {
     Watch,
 }
 
-fn destination(text: &str) -> Result<(String, Port), String> {
+fn destination(text: &str) -> Result<(String, Port), Box<dyn std::error::Error + Send + Sync>> {
     let (to, port) = text
         .rsplit_once(':')
         .filter(|(to, _)| !matches!(*to, "netns" | "pid"))

@@ -4,13 +4,12 @@ use std::fmt::Write as _;
 
 use weave_report::service::{HostAddress, ServiceStatus, TargetStatus};
 
-use crate::status::line;
+use crate::status::{line, service};
 
 /// Adds the section of the summary that says who is let in, if the bridge has addresses.
 pub(crate) fn host_addresses(out: &mut String, addresses: &[HostAddress]) {
     if !addresses.is_empty() {
-        out.push('\n');
-        line(out, "Service", "host");
+        service(out, "host");
     }
     for HostAddress {
         address,
@@ -28,8 +27,7 @@ pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {
     if services.is_empty() {
         return;
     }
-    out.push('\n');
-    line(out, "Service", "services");
+    service(out, "services");
     for service in services {
         let mut names: Vec<&str> = service
             .targets

@@ -80,6 +80,12 @@ pub(crate) fn line(out: &mut String, label: &str, value: &str) {
     let _ = writeln!(out, "{label:>15}: {value}");
 }
 
+/// Begins the lines of a service.
+pub(crate) fn service(out: &mut String, name: &str) {
+    out.push('\n');
+    line(out, "Service", name);
+}
+
 fn list(items: &[String]) -> String {
     if items.is_empty() {
         "none".to_owned()
@@ -104,8 +110,7 @@ fn summary(report: &Report) -> String {
     line(&mut out, "Version", &version);
     router(&mut out, report);
     if let Some(ipam) = &report.ipam {
-        out.push('\n');
-        line(&mut out, "Service", "ipam");
+        service(&mut out, "ipam");
         line(&mut out, "Status", &ipam_status(ipam));
         line(&mut out, "Range", &ipam.range);
         line(&mut out, "DefaultSubnet", &ipam.default_subnet);
@@ -118,43 +123,36 @@ fn summary(report: &Report) -> String {
     }
     if let Some(dns) = &report.dns {
         let live = dns.entries.iter().filter(|e| e.tombstone == 0).count();
-        out.push('\n');
-        line(&mut out, "Service", "dns");
+        service(&mut out, "dns");
         line(&mut out, "Domain", &dns.domain);
         line(&mut out, "Upstream", &list(&dns.upstream));
         line(&mut out, "TTL", &dns.ttl.to_string());
         line(&mut out, "Entries", &live.to_string());
     }
     if let Some(proxy) = &report.proxy {
-        out.push('\n');
-        line(&mut out, "Service", "proxy");
+        service(&mut out, "proxy");
         line(&mut out, "Address", &list(&proxy.addresses));
     }
     if let Some(plugin) = &report.plugin {
-        out.push('\n');
         if plugin.config.enable_v2 {
-            line(&mut out, "Service", "plugin (v2)");
+            service(&mut out, "plugin (v2)");
         } else {
-            line(&mut out, "Service", "plugin (legacy)");
+            service(&mut out, "plugin (legacy)");
             line(&mut out, "DriverName", &plugin.driver_name);
         }
     }
     if let Some(policy) = &report.policy {
-        out.push('\n');
         policy_service(&mut out, policy);
     }
     if let Some(fastdp) = &report.fast_datapath {
-        out.push('\n');
         fast_datapath(&mut out, fastdp);
     }
     if let Some(sleeve) = &report.sleeve {
-        out.push('\n');
         sleeve_service(&mut out, sleeve, &report.router.connections);
     }
     service_status::host_addresses(&mut out, &report.host_addresses);
     service_status::summary(&mut out, &report.services);
     if let Some(repairs) = &report.repairs {
-        out.push('\n');
         repairs_service(&mut out, repairs);
     }
     out
@@ -180,8 +178,7 @@ fn router(out: &mut String, report: &Report) {
         .partition(|c| c.established);
     let peer_connections = counts([(established.len(), "established"), (pending.len(), "pending")]);
 
-    out.push('\n');
-    line(out, "Service", "router");
+    service(out, "router");
     line(out, "Protocol", &versions);
     line(out, "Name", &format!("{}({})", router.name, router.nick_name));
     if let Some(renamed) = &router.renamed {
@@ -229,18 +226,14 @@ fn with_reason(value: &str, reason: &str) -> String {
 }
 
 /// Total number of dropped packets, with the number per reason.
-fn drops_line(out: &mut String, drops: &[(&str, u64)]) {
-    let total: u64 = drops.iter().map(|(_, n)| n).sum();
-    let reasons: Vec<String> = drops.iter().map(|(reason, n)| format!("{reason} {n}")).collect();
-    line(
-        out,
-        "Drops",
-        &with_reason(&total.to_string(), &reasons.join(", ")),
-    );
+fn total_line<'a>(out: &mut String, label: &str, counts: impl Iterator<Item = (&'a str, u64)>) {
+    let (kinds, numbers): (Vec<_>, Vec<_>) = counts.map(|(kind, n)| (format!("{kind} {n}"), n)).unzip();
+    let total: u64 = numbers.iter().sum();
+    line(out, label, &with_reason(&total.to_string(), &kinds.join(", ")));
 }
 
 fn policy_service(out: &mut String, policy: &weave_report::policy::Policy) {
-    line(out, "Service", "policy");
+    service(out, "policy");
     let failure = policy.trouble.as_ref().map(|why| format!("NOT ENFORCED: {why}"));
     line(out, "Status", failure.as_deref().unwrap_or("ready"));
     line(
@@ -259,7 +252,7 @@ fn policy_service(out: &mut String, policy: &weave_report::policy::Policy) {
 }
 
 fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection]) {
-    line(out, "Service", "sleeve");
+    service(out, "sleeve");
     line(out, "Status", sleeve.trouble.as_deref().unwrap_or("ready"));
     let carries = connections
         .iter()
@@ -270,8 +263,7 @@ fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection])
         "Carries",
         &format!("{carries} of {} connections", connections.len()),
     );
-    let drops: Vec<(&str, u64)> = drops(&sleeve.counters).collect();
-    drops_line(out, &drops);
+    total_line(out, "Drops", drops(&sleeve.counters));
 }
 
 /// Host settings that other programs changed and the daemon restored.
@@ -281,19 +273,10 @@ fn repairs_service(out: &mut String, repairs: &Repairs) {
     } else {
         "failing"
     };
-    line(out, "Service", "upkeep");
+    service(out, "upkeep");
     line(out, "Status", &with_reason(status, &repairs.trouble.join("; ")));
-    let kinds: Vec<String> = repairs
-        .counts
-        .iter()
-        .map(|(kind, n)| format!("{kind} {n}"))
-        .collect();
-    let total: u64 = repairs.counts.values().sum();
-    line(
-        out,
-        "Repairs",
-        &with_reason(&total.to_string(), &kinds.join(", ")),
-    );
+    let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
+    total_line(out, "Repairs", counts);
     if !repairs.latest.is_empty() {
         let ago = format!("{} ago", units::duration(repairs.seconds_ago));
         line(out, "Latest", &with_reason(&repairs.latest, &ago));
@@ -306,14 +289,14 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
         .iter()
         .map(|u| format!("{} (mtu {})", u.name, u.mtu))
         .collect();
-    let drops: Vec<(&str, u64)> = fastdp.drops().collect();
+
     let program = if fastdp.program.loaded {
         "loaded"
     } else {
         "not loaded"
     };
 
-    line(out, "Service", "fastdp");
+    service(out, "fastdp");
     if let Some(ovs) = &fastdp.open_vswitch {
         line(out, "Datapath", &with_reason("Open vSwitch", &ovs.datapath));
         let packets = format!(
@@ -347,7 +330,7 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
     }
     line(out, "Underlay", &list(&underlay));
     line(out, "NextHops", &fastdp.next_hops.len().to_string());
-    drops_line(out, &drops);
+    total_line(out, "Drops", fastdp.drops());
     if let Some(repairs) = repairs(fastdp) {
         line(out, "Repairs", &repairs);
     }

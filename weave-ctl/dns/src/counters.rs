@@ -2,8 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use serde::{Deserialize, Serialize};
-
 use super::answer::Verdict;
 
 /// Counters that all listeners share, one for each [`Verdict`].
@@ -11,8 +9,7 @@ use super::answer::Verdict;
 pub(crate) struct Counters([AtomicU64; Verdict::Failed as usize + 1]);
 
 /// Snapshot of the counters. Each query is counted exactly once.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Queries for an existing name of this cluster.
     pub(crate) local: u64,
@@ -53,7 +50,7 @@ impl Counts {
 }
 
 impl Counters {
-    /// Counts a query that was answered locally. Others are counted by [`Counters::count_forwarded`].
+    /// Counts a query.
     pub(crate) fn count(&self, verdict: Verdict) {
         self.0[verdict as usize].fetch_add(1, Ordering::Relaxed);
     }

@@ -277,15 +277,14 @@ fn ipam(page: &mut Page, ipam: &Ipam) {
 
 /// Number of addresses in the ring by owner.
 fn owners(page: &mut Page, ipam: &Ipam) {
-    let mut owned: BTreeMap<&str, (&str, bool, u64)> = BTreeMap::new();
-    for entry in &ipam.entries {
-        let (nickname, known) = (entry.nickname.as_str(), entry.is_known_peer);
-        owned.entry(&entry.peer).or_insert((nickname, known, 0)).2 += entry.size;
-    }
-    let samples = owned.into_iter().map(|(peer, (nickname, known, addresses))| {
-        let reachable = if known { "yes" } else { "no" };
-        let labels = vec![("nickname", nickname), ("peer", peer), ("reachable", reachable)];
-        (labels, addresses)
+    let samples = crate::status::shares(ipam, "").into_iter().map(|share| {
+        let reachable = if share.known { "yes" } else { "no" };
+        let labels = vec![
+            ("nickname", share.nickname),
+            ("peer", share.peer),
+            ("reachable", reachable),
+        ];
+        (labels, share.addresses)
     });
     let help = "Addresses of the range that each peer owns.";
     page.samples(("weave_ipam_owned_ips", help, GAUGE), samples);
