@@ -361,7 +361,9 @@ fn is_starting(answer: &Result<Reply, RequestError>) -> bool {
                 io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
             )
         }
-        Ok(reply) => reply.status == 503 && reply.body.trim_end() == weave_node::RequestError::Stopping.to_string(),
+        Ok(reply) => {
+            reply.status == 503 && reply.body.trim_end() == weave_node::RequestError::Stopping.to_string()
+        }
         Err(RequestError::Answer { .. }) => false,
     }
 }

@@ -1,8 +1,8 @@
 //! Errors in the form of the CNI specification.
 
 use serde_json::json;
-use weave_endpoints::control::ControlError;
 use weave_net::NetError;
+use weave_node::RequestError;
 
 use super::version::Version;
 
@@ -84,8 +84,8 @@ impl From<weave_endpoints::Error> for CniError {
     }
 }
 
-impl From<ControlError> for CniError {
-    fn from(error: ControlError) -> Self {
+impl From<RequestError> for CniError {
+    fn from(error: RequestError) -> Self {
         weave_endpoints::Error::from(error).into()
     }
 }

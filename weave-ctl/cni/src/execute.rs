@@ -306,7 +306,15 @@ impl Cni {
     async fn can_attach(&self) -> Result<(), CniError> {
         let why = match self.endpoints.settings().default_subnet {
             None => "address allocation is disabled".to_owned(),
-            Some(_) => match tokio::time::timeout(STATUS_TIMEOUT, self.endpoints.control().prime()).await {
+            Some(_) => match tokio::time::timeout(
+                STATUS_TIMEOUT,
+                self.endpoints
+                    .control()
+                    .node
+                    .insist::<()>(|| weave_node::Request::Prime),
+            )
+            .await
+            {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "the address range is not divided yet; see 'weave status ipam'".to_owned(),

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use weave_api::http::{self, Status};
 use weave_api::launched::Launched;
 use weave_dns::server::Server;
+use weave_endpoints::control::ControlPlane;
 use weave_handle::NodeHandle;
 use weave_host::Guarded;
 use weave_mesh::passwords::Passwords;
@@ -219,13 +220,13 @@ async fn run_once(
     );
     let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
         .map_err(|error| store.damaged(&error))?;
-    let containers = Containers::new(
-        &options,
-        (&handle, &host, store),
-        dns_handle.clone(),
-        saved.stored.attached,
-        docker,
-    );
+    let control = ControlPlane {
+        node: handle.clone(),
+        host: host.clone(),
+        store: Arc::clone(store),
+        dns: dns_handle.clone(),
+    };
+    let containers = Containers::new(&options, control, saved.stored.attached, docker);
     // The node learns the state of the host before anything else.
     let endpoints = containers.endpoints.clone();
     let mut starting = std::pin::pin!(prepared.run(started, dns_handle.clone(), move |port| {

@@ -1,28 +1,44 @@
 //! WeaveDNS: DNS server for the names of containers, which are the same on every host (control.md 2).
 
+#[cfg(feature = "server")]
 pub mod answer;
 #[cfg(test)]
+#[cfg(feature = "server")]
 mod answer_tests;
+#[cfg(feature = "server")]
 mod batch;
+#[cfg(feature = "server")]
 mod cache;
+#[cfg(feature = "server")]
 pub mod client;
+#[cfg(feature = "server")]
 pub(crate) mod counters;
 pub mod entry;
 #[doc(hidden)]
+#[cfg(feature = "server")]
 pub mod fuzzing;
 mod gossip;
 pub mod names;
+#[cfg(feature = "server")]
 mod quota;
+#[cfg(feature = "server")]
 mod resolv;
+#[cfg(feature = "server")]
 pub mod server;
 #[cfg(test)]
+#[cfg(feature = "server")]
 mod server_tests;
 #[cfg(test)]
 mod sim;
+#[cfg(feature = "server")]
 mod socket_pool;
 mod stamps;
+#[cfg(feature = "server")]
 mod tcp;
+#[cfg(feature = "server")]
 mod udp;
+#[cfg(feature = "server")]
 pub mod upstream;
+#[cfg(feature = "server")]
 mod wire;
 pub mod zone;

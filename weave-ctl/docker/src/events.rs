@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use http_body_util::BodyExt;
 use serde::Deserialize;
 use tokio::sync::Notify;
-use weave_endpoints::control::Life;
+use weave_node::ContainerLife;
 
 use super::client::follow;
 use super::lookup::list_running_at;
@@ -28,7 +28,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerEvent {
     /// Containers have started or ended.
-    Life(Life),
+    ContainerLife(ContainerLife),
     /// The container with this ID was renamed, or connected to the network of a plugin.
     Changed(String),
 }
@@ -101,7 +101,11 @@ async fn follow_once<F: Future<Output = ()>>(
         Err(error) => return (false, error.to_string()),
     };
     tracing::info!("watching {} running containers of Docker at {host}", ids.len());
-    handle(ContainerEvent::Life(Life::Running { ids, first })).await;
+    handle(ContainerEvent::ContainerLife(ContainerLife::Running {
+        ids,
+        first,
+    }))
+    .await;
     let mut buffer = Vec::new();
     loop {
         let data = match body.frame().await {
@@ -146,9 +150,9 @@ fn convert(event: EngineEvent) -> Option<ContainerEvent> {
         .get("type")
         .is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
     Some(match (event.r#type.as_str(), event.action.as_str()) {
-        ("container", "start") => ContainerEvent::Life(Life::Started(id)),
-        ("container", "die") => ContainerEvent::Life(Life::Died(id)),
-        ("container", "destroy") => ContainerEvent::Life(Life::Destroyed(id)),
+        ("container", "start") => ContainerEvent::ContainerLife(ContainerLife::Started(id)),
+        ("container", "die") => ContainerEvent::ContainerLife(ContainerLife::Died(id)),
+        ("container", "destroy") => ContainerEvent::ContainerLife(ContainerLife::Destroyed(id)),
         ("container", "rename") => ContainerEvent::Changed(id),
         ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
         _ => return None,
@@ -180,9 +184,9 @@ mod tests {
             + &event_text("die", "a")
             + &event_text("destroy", "b");
         let expected = [
-            ContainerEvent::Life(Life::Started("a".to_owned())),
-            ContainerEvent::Life(Life::Died("a".to_owned())),
-            ContainerEvent::Life(Life::Destroyed("b".to_owned())),
+            ContainerEvent::ContainerLife(ContainerLife::Started("a".to_owned())),
+            ContainerEvent::ContainerLife(ContainerLife::Died("a".to_owned())),
+            ContainerEvent::ContainerLife(ContainerLife::Destroyed("b".to_owned())),
         ];
         for size in [1, 7, 100, text.len()] {
             let (mut buffer, mut got) = (Vec::new(), Vec::new());
@@ -226,11 +230,14 @@ mod tests {
             let ids = vec!["a".to_owned()];
             assert_eq!(
                 receiver.recv().await,
-                Some(ContainerEvent::Life(Life::Running { ids, first }))
+                Some(ContainerEvent::ContainerLife(ContainerLife::Running {
+                    ids,
+                    first
+                }))
             );
             assert_eq!(
                 receiver.recv().await,
-                Some(ContainerEvent::Life(Life::Died("a".to_owned())))
+                Some(ContainerEvent::ContainerLife(ContainerLife::Died("a".to_owned())))
             );
         }
         watching.abort();

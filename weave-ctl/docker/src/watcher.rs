@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore};
-use weave_endpoints::control::{ControlError, Life};
 use weave_endpoints::{Endpoints, Error, Options, Record, Request, Runtime, Slot, Wanted};
 use weave_net::container::Container;
 use weave_net::{NetError, plugin_pair};
+use weave_node::ContainerLife;
+use weave_node::RequestError;
 
 use crate::events::{self, ContainerEvent};
 use crate::inspect::{DockerContainer, NetworkEndpoint};
@@ -104,18 +105,18 @@ impl Watcher {
     async fn on_event(self: Arc<Self>, event: ContainerEvent) {
         let life = match event {
             ContainerEvent::Changed(id) => return self.tracker.ask(&id, false),
-            ContainerEvent::Life(life) => life,
+            ContainerEvent::ContainerLife(life) => life,
         };
         // The allocator is told first, so that it treats a started container as alive. Only a stopping daemon refuses.
         let _ = self.endpoints.control().tell(life.clone()).await;
         match life {
-            Life::Started(id) => self.tracker.ask(&id, true),
-            Life::Died(id) => self.tracker.ask_if_busy(&id),
-            Life::Destroyed(id) => {
+            ContainerLife::Started(id) => self.tracker.ask(&id, true),
+            ContainerLife::Died(id) => self.tracker.ask_if_busy(&id),
+            ContainerLife::Destroyed(id) => {
                 self.tracker.ask_if_busy(&id);
                 tokio::spawn(async move { self.endpoints.lock(&id).await.forget().await });
             }
-            Life::Running { ids, .. } => {
+            ContainerLife::Running { ids, .. } => {
                 ids.iter().for_each(|id| self.tracker.ask(id, false));
                 tokio::spawn(async move {
                     self.ensure_network().await;
@@ -205,9 +206,12 @@ impl Watcher {
         drop(permit);
         // An earlier turn may have added addresses and names after the container's end was reported.
         let life = match &found {
-            Some(found) if found.running => vec![Life::Started(id.clone())],
-            Some(_) => vec![Life::Died(id.clone())],
-            None => vec![Life::Died(id.clone()), Life::Destroyed(id.clone())],
+            Some(found) if found.running => vec![ContainerLife::Started(id.clone())],
+            Some(_) => vec![ContainerLife::Died(id.clone())],
+            None => vec![
+                ContainerLife::Died(id.clone()),
+                ContainerLife::Destroyed(id.clone()),
+            ],
         };
         for life in life {
             control.tell(life).await.map_err(Error::from)?;
@@ -332,7 +336,7 @@ impl Watcher {
         }
         match slot.attach(record.into()).await {
             // Docker has taken the interface back, and is about to remove it.
-            Err(Error::Net(NetError::NotAttached) | Error::Control(ControlError::Stopping)) => Ok(()),
+            Err(Error::Net(NetError::NotAttached) | Error::Control(RequestError::Stopping)) => Ok(()),
             attached => attached.map(|attached| drop(attached.log())),
         }
     }

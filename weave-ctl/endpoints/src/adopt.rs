@@ -62,7 +62,15 @@ impl Endpoints {
     }
 
     async fn adopt_record(&self, mut record: Record, port: &Link) -> Result<(), Error> {
-        let (settings, in_force) = (self.settings(), self.control().labels(port.index).await?);
+        let (settings, in_force) = (
+            self.settings(),
+            self.control()
+                .node
+                .policy::<Option<weave_policy::records::Endpoint>>(weave_node::policy::PolicyRequest::Labels(
+                    port.index,
+                ))
+                .await?,
+        );
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
             // A pod that was attached while policies were ignored has been taken for a container without labels.

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -15,8 +16,10 @@ use weave_net::{NetError, Netns, bandwidth, plugin_pair, underlay};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
-use crate::control::{ControlError, Labelling, Pending};
+use crate::control::Pending;
 use crate::{Assigned, Endpoints, Error, Record, Runtime, Slot, State, locked};
+use weave_node::RequestError;
+use weave_node::policy::{Labelling, PolicyRequest};
 
 /// Maximum number of records.
 const MAX_RECORDS: usize = 65_536;
@@ -100,7 +103,7 @@ struct Attaching {
     /// Addresses that the owner had before.
     owned: Vec<Cidr>,
     /// New addresses on their way to the disk.
-    unsaved: std::sync::Mutex<Vec<Pending<'static, ()>>>,
+    unsaved: std::sync::Mutex<Vec<Pending>>,
 }
 
 impl Slot {
@@ -125,7 +128,7 @@ impl Slot {
             let result = result.await;
             answer.send(result).is_ok()
         });
-        answered.await.unwrap_or(Err(ControlError::Stopping.into()))
+        answered.await.unwrap_or(Err(RequestError::Stopping.into()))
     }
 }
 
@@ -192,7 +195,7 @@ impl Attaching {
         let endpoints = Endpoints(state.clone());
         let addresses = tokio::select! {
             taken = endpoints.within(request.patience, self.take_all(&mut record, &request.wanted)) => taken?,
-            () = cancelled => return Err(ControlError::Cancelled.into()),
+            () = cancelled => return Err(RequestError::Cancelled.into()),
         };
         if let Some(plan) = request.routes {
             record.interface.routes = plan(&record.networks());
@@ -379,10 +382,13 @@ impl Attaching {
         );
         let removals = old
             .difference(&new)
-            .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)));
-        let additions = new
-            .iter()
-            .map(|(ip, name)| control.add_name(&record.owner, *ip, name, before.is_some() && !is_explicit));
+            .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());
+        let additions = new.iter().map(|(ip, name)| {
+            control
+                .node
+                .add_name(&record.owner, *ip, name, before.is_some() && !is_explicit)
+                .boxed()
+        });
         let changes = Vec::from_iter(removals.chain(additions));
         let errors = join_all(changes).await.into_iter().filter_map(Result::err);
         errors
@@ -486,7 +492,13 @@ impl Endpoints {
         let is_local = others
             .iter()
             .any(|other| links.iter().any(|port| other.has(port)));
-        if is_local || self.control().is_used_remotely(address).await? {
+        if is_local
+            || self
+                .control()
+                .node
+                .policy(PolicyRequest::IsUsedRemotely(address))
+                .await?
+        {
             return Err(Error::InUse("another container"));
         }
         match underlay::addresses(&self.0.nl)

@@ -158,18 +158,16 @@ impl Slot {
     }
 
     async fn restore(self, record: Record) {
-        let (control, fault) = (
-            self.state.control.clone(),
+        let (host, fault) = (
+            self.state.control.host.clone(),
             format!("{} had lost its interface", record.container.name),
         );
         let request = Request {
             patience: Some(GRACE),
             ..record.into()
         };
-        control.repaired(
-            fault,
-            self.attach(request).await.err().map(|error| error.to_string()),
-        );
+        host.repairs()
+            .add("container", &fault, self.attach(request).await.map(drop));
     }
 
     /// Releases the addresses and names of a vanished container. After a failure the next check tries again.

@@ -1,98 +1,165 @@
 //! Border to the rest of the daemon: addresses, names, network policy and the disk.
 
 use std::net::{IpAddr, SocketAddrV4};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use weave_net::gateway::Use;
+use serde_json::Value;
+use weave_dns::names::Filter;
+use weave_handle::NodeHandle;
+use weave_host::HostHandle;
+use weave_ipam::operations::ClaimOptions;
 use weave_net::link::Link;
-pub use weave_node::ContainerLife as Life;
-pub use weave_node::policy::Labelling;
-use weave_policy::records::Endpoint;
+use weave_node::policy::{Labelling, PolicyRequest};
+use weave_node::{ContainerLife, Detail, Input, Request, RequestError};
 use weave_report::waiting::Wait;
-use weave_types::address::{Address, Cidr, IpNetwork};
+use weave_store::Store;
+use weave_types::address::{Address, Cidr};
 
 use crate::{Endpoints, Error};
 
 /// Time after which a request with a time limit fails if only another host could answer it.
 const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
 
-/// Request to the control plane. Dropping it cancels the request.
-pub type Pending<'a, T> = BoxFuture<'a, Result<T, ControlError>>;
-
-/// Failed request to the control plane.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ControlError {
-    /// The request contradicts the state, for this reason.
-    #[error("{}", .0.trim_end())]
-    Refused(String),
-    /// The host has refused the change, for this reason.
-    #[error("{0}")]
-    Failed(String),
-    /// The disk has refused the change, for this reason.
-    #[error("{0}")]
-    NotSaved(String),
-    /// The container has ended, or the client has given up.
-    #[error("cancelled")]
-    Cancelled,
-    /// The daemon ends.
-    #[error("weave is stopping")]
-    Stopping,
-}
+/// Request that is still to be awaited.
+pub type Pending = BoxFuture<'static, Result<(), RequestError>>;
 
 /// Address that was allocated, but need not be on the disk yet.
 pub struct Allocated {
     /// Address with the prefix length of its subnet.
     pub cidr: Cidr,
     /// Completes when the address is saved. Until then another container could get it after a crash.
-    pub saved: Pending<'static, ()>,
+    pub saved: Pending,
 }
 
-/// Control plane of this host. Requests wait until the daemon has started.
-pub trait ControlPlane: Send + Sync {
-    /// Allocates an address, unless the owner has one in the subnet. `is_container`: its addresses are released when
-    /// Docker reports its end.
-    fn allocate(&self, owner: &str, subnet: Cidr, is_container: bool) -> Pending<'_, Allocated>;
-    /// Claims an address, and waits until that is saved.
-    fn claim(&self, owner: &str, cidr: Cidr, is_container: bool) -> Pending<'_, ()>;
+/// The other parts of the daemon. Requests wait until it has started; dropping one cancels it.
+pub struct ControlPlane {
+    pub node: NodeHandle,
+    pub host: HostHandle,
+    pub store: Arc<Store>,
+    /// Server of WeaveDNS; `None` if disabled.
+    pub dns: Option<weave_dns::server::Handle>,
+}
+
+impl ControlPlane {
+    /// Claims an address, and waits until that is saved. `is_container`: it is released when Docker reports the end of
+    /// its owner.
+    pub async fn claim(&self, owner: &str, cidr: Cidr, is_container: bool) -> Result<(), RequestError> {
+        self.node
+            .claim(
+                owner,
+                cidr,
+                ClaimOptions {
+                    is_container,
+                    no_error_on_unknown: false,
+                },
+            )
+            .await
+    }
+
+    /// Allocates an address, unless the owner has one in the subnet. `is_container`: see [`Self::claim`].
+    pub async fn allocate(
+        &self,
+        owner: &str,
+        subnet: Cidr,
+        is_container: bool,
+    ) -> Result<Allocated, RequestError> {
+        let (node, owner) = (self.node.clone(), owner.to_owned());
+        let cidr = node.allocate(&owner, Some(subnet), is_container, true).await?;
+        let saved = Box::pin(async move {
+            node.insist(|| Request::Confirm {
+                owner: owner.clone(),
+                cidr,
+            })
+            .await
+        });
+        Ok(Allocated { cidr, saved })
+    }
+
     /// Returns the addresses of an owner, including those that it has lost to another host.
-    fn lookup(&self, owner: &str) -> Pending<'_, Vec<Cidr>>;
+    pub async fn lookup(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
+        self.node.ask(Request::AddressesOf(owner.to_owned())).await
+    }
+
     /// Returns all owners with their addresses.
-    fn owners(&self) -> Pending<'_, Vec<(String, Vec<Cidr>)>>;
+    pub async fn owners(&self) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
+        if self.host.config().range.is_some() {
+            self.node.insist(|| Request::Owners).await
+        } else {
+            Ok(Vec::new())
+        }
+    }
+
     /// Releases one address of an owner, or all. Succeeds if there is none.
-    fn release(&self, owner: &str, addr: Option<Address>) -> Pending<'_, ()>;
-    /// Waits until the address range is divided.
-    fn prime(&self) -> Pending<'_, ()>;
+    pub async fn release(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
+        self.node
+            .insist(|| Request::ReleaseOwned {
+                owner: owner.to_owned(),
+                addr,
+            })
+            .await
+    }
+
     /// Returns the reason why a request for an address waits.
-    fn address_wait(&self) -> Pending<'_, Wait>;
-    /// Registers a name in WeaveDNS. With `unless_removed`, a name that the user has removed is skipped.
-    fn add_name(&self, owner: &str, addr: IpAddr, name: &str, unless_removed: bool) -> Pending<'_, ()>;
+    pub async fn address_wait(&self) -> Result<Wait, RequestError> {
+        Ok(self.node.report(Detail::All).await?.report.address_wait())
+    }
+
     /// Removes the names of an owner that match; `None` matches all.
-    fn remove_names(&self, owner: &str, addr: Option<IpAddr>, name: Option<&str>) -> Pending<'_, ()>;
+    pub async fn remove_names(
+        &self,
+        owner: &str,
+        addr: Option<IpAddr>,
+        name: Option<&str>,
+    ) -> Result<(), RequestError> {
+        self.node
+            .remove_names(Filter {
+                container: Some(owner.to_owned()),
+                addr,
+                name: name.map(str::to_owned),
+            })
+            .await
+    }
+
     /// Waits until source validation by the port's alias and network policy apply to a port, and other hosts know its
     /// container. Returns warnings.
-    fn admit(&self, port: Link, labels: Labelling) -> Pending<'_, Vec<String>>;
-    /// Returns the labels that network policy has for the port with this index.
-    fn labels(&self, ifindex: u32) -> Pending<'_, Option<Endpoint>>;
-    /// Returns whether a container of another host is known to have an address.
-    fn is_used_remotely(&self, addr: IpAddr) -> Pending<'_, bool>;
-    /// Gives the bridge an address through which containers reach other networks.
-    fn add_gateway(&self, cidr: Cidr) -> Pending<'_, ()>;
-    /// Returns the addresses of the bridge that have this use or a wider one.
-    fn host_addresses(&self, purpose: Use) -> Vec<IpNetwork>;
-    /// Passes on an event of Docker, by which addresses and names are released.
-    fn tell(&self, life: Life) -> Pending<'_, ()>;
-    /// Reports the repair of a fault, or why it has failed.
-    fn repaired(&self, fault: String, error: Option<String>);
+    pub(crate) async fn admit(&self, port: Link, labels: Labelling) -> Result<Vec<String>, RequestError> {
+        let request = PolicyRequest::Admit(port.index, labels);
+        let _stays_down = self.host.admit(port).await?;
+        self.node.policy(request).await
+    }
+
+    /// Passes on an event of Docker, by which addresses and names are released. The node first learns which interfaces
+    /// have gone with the container.
+    pub async fn tell(&self, life: ContainerLife) -> Result<(), RequestError> {
+        self.host.settle().await?;
+        self.node.tell(Input::Container(life)).await;
+        Ok(())
+    }
+
     /// Saves a record, or removes it.
-    fn save(&self, key: &str, record: Option<serde_json::Value>) -> Pending<'_, ()>;
-    /// Checks that the disk works.
-    ///
-    /// # Errors
-    /// The reason why nothing can be saved.
-    fn check_disk(&self) -> Result<(), ControlError>;
+    pub(crate) async fn save(&self, key: &str, value: Option<Value>) -> Result<(), RequestError> {
+        self.node
+            .ask(Request::Save {
+                key: weave_store::attached_key(key),
+                value,
+            })
+            .await
+    }
+
+    /// Fails with the reason while nothing can be saved.
+    pub fn check_disk(&self) -> Result<(), RequestError> {
+        self.store
+            .write_failure()
+            .map_or(Ok(()), |why| Err(RequestError::NotSaved(why)))
+    }
+
     /// Returns the address of WeaveDNS; 0.0.0.0 stands for those of the bridge.
-    fn dns_address(&self) -> Option<SocketAddrV4>;
+    #[must_use]
+    pub fn dns_address(&self) -> Option<SocketAddrV4> {
+        Some(self.dns.as_ref()?.address())
+    }
 }
 
 impl Endpoints {

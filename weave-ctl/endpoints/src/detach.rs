@@ -5,8 +5,8 @@ use weave_net::identity::Identity;
 use weave_net::{detach, multicast};
 use weave_types::address::{IpNetwork, ipv4};
 
-use crate::control::ControlError;
 use crate::{Error, Record, Runtime, Slot};
+use weave_node::RequestError;
 
 impl Slot {
     /// Removes the addresses `gone`, or all, from the interface, and releases them with their names. When this returns,
@@ -17,7 +17,7 @@ impl Slot {
     /// If the kernel refuses, and nothing is released; or if the disk refuses the release, which can then be repeated.
     pub async fn detach(self, gone: Option<Vec<IpNetwork>>) -> Result<Vec<String>, Error> {
         let detached = tokio::spawn(async move { self.detach_now(gone).await });
-        detached.await.unwrap_or(Err(ControlError::Stopping.into()))
+        detached.await.unwrap_or(Err(RequestError::Stopping.into()))
     }
 
     async fn detach_now(&self, gone: Option<Vec<IpNetwork>>) -> Result<Vec<String>, Error> {
@@ -70,7 +70,7 @@ impl Slot {
         }
         match state.enforce(after).await {
             // Source validation has changed, even if network policy cannot be enforced.
-            Err(Error::Control(ControlError::Failed(why))) => tracing::warn!("{why}"),
+            Err(Error::Control(RequestError::Internal(why))) => tracing::warn!("{why}"),
             enforced => drop(enforced?),
         }
         Ok(())

@@ -6,7 +6,7 @@ use weave_net::NetError;
 use weave_net::bandwidth::InvalidLimit;
 use weave_types::ipv6_range::ImpliedAddress;
 
-use crate::control::ControlError;
+use weave_node::RequestError;
 
 /// Failed request about a container's interface.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +16,7 @@ pub enum Error {
     Net(#[from] NetError),
     /// The allocator, network policy or the disk has refused.
     #[error(transparent)]
-    Control(#[from] ControlError),
+    Control(#[from] RequestError),
     /// One of the wanted addresses cannot be had.
     #[error("{source}")]
     Address {
@@ -27,7 +27,7 @@ pub enum Error {
     },
     /// A given address belongs to another owner.
     #[error("Unable to claim: {0}")]
-    Claim(ControlError),
+    Claim(RequestError),
     /// A given address is one that weave derives from an IPv4 address.
     #[error(transparent)]
     Implied(#[from] ImpliedAddress),
@@ -77,12 +77,12 @@ pub enum Error {
     Full,
     /// The disk fails, so that addresses could not be released.
     #[error("the daemon cannot save changes now: {0}")]
-    CannotSave(ControlError),
+    CannotSave(RequestError),
 }
 
 impl Error {
     /// Returns the failure of the control plane behind this error, if there is one.
-    fn cause(&self) -> Option<&ControlError> {
+    fn cause(&self) -> Option<&RequestError> {
         match self {
             Self::Address { source, .. } => source.cause(),
             Self::Control(error) | Self::Claim(error) => Some(error),
@@ -96,19 +96,19 @@ impl Error {
         matches!(self, Self::NoAddress { .. })
             || matches!(
                 self.cause(),
-                Some(ControlError::NotSaved(_) | ControlError::Stopping)
+                Some(RequestError::NotSaved(_) | RequestError::Stopping)
             )
     }
 
     /// Returns whether the end of the container has cancelled the request.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
-        self.cause() == Some(&ControlError::Cancelled)
+        self.cause() == Some(&RequestError::Cancelled)
     }
 
     /// Returns whether the daemon has ended during the request, so that the next one can be asked.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
-        self.cause() == Some(&ControlError::Stopping)
+        self.cause() == Some(&RequestError::Stopping)
     }
 }

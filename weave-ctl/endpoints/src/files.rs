@@ -82,7 +82,7 @@ impl State {
         if !server.is_unspecified() {
             return Some(server).filter(|server| !server.is_loopback());
         }
-        let own = Vec::from_iter(ipv4(&self.control.host_addresses(Use::Service)));
+        let own = Vec::from_iter(ipv4(&self.control.host.addresses(Use::Service)));
         expose::reachable_from(&own, &Vec::from_iter(ipv4(addresses)))
     }
 

@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 pub use attach::{Attached, Request, Wanted};
-use control::{ControlError, ControlPlane};
+use control::ControlPlane;
 pub use error::Error;
 pub use files::Files;
 pub use namespace::Namespace;
@@ -31,6 +31,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use weave_net::detach::Deleter;
 use weave_net::link::Link;
 use weave_net::{NetError, Netlink, ipv6};
+use weave_node::RequestError;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -61,7 +62,7 @@ struct State {
     settings: Settings,
     nl: Netlink,
     deleter: Deleter,
-    control: Arc<dyn ControlPlane>,
+    control: ControlPlane,
     /// Records by [`Record::key`]. Only the holder of a key's [`Slot`] changes its record.
     records: Mutex<BTreeMap<String, Record>>,
     /// Locks of the keys that are in use.
@@ -82,18 +83,14 @@ pub struct Slot {
 impl Endpoints {
     /// Starts with the records that an earlier daemon has saved. Requests wait until [`Self::run`] has begun.
     #[must_use]
-    pub fn new(
-        settings: Settings,
-        nl: Netlink,
-        control: Arc<dyn ControlPlane>,
-        saved: BTreeMap<String, Value>,
-    ) -> Self {
+    pub fn new(settings: Settings, control: ControlPlane, saved: BTreeMap<String, Value>) -> Self {
         let records = saved.into_iter().filter_map(|(key, value)| {
             let read = Record::from_saved(&key, value);
             let read =
                 read.inspect_err(|error| tracing::warn!("ignoring the damaged record of {key}: {error}"));
             Some((key, read.ok()?))
         });
+        let nl = control.host.netlink().clone();
         Self(Arc::new(State {
             settings,
             deleter: Deleter::new(nl.clone()),
@@ -120,8 +117,8 @@ impl Endpoints {
 
     /// Returns the control plane, for requests of runtimes that concern no interface.
     #[must_use]
-    pub fn control(&self) -> &dyn ControlPlane {
-        &*self.0.control
+    pub fn control(&self) -> &ControlPlane {
+        &self.0.control
     }
 
     /// Waits until earlier requests for the interface with this [`Record::key`] have ended.
@@ -225,7 +222,7 @@ impl Slot {
     }
 
     /// Replaces or removes the record. If the disk fails, the change holds nevertheless, and is saved later.
-    async fn store(&self, record: Option<Record>) -> Result<(), ControlError> {
+    async fn store(&self, record: Option<Record>) -> Result<(), RequestError> {
         let before = match record.clone() {
             Some(record) => locked(&self.state.records).insert(self.key.clone(), record),
             None => locked(&self.state.records).remove(&self.key),

@@ -58,6 +58,8 @@ pub(super) struct Timers {
     pub(super) garbage: Option<Now>,
     pub(super) routes: Option<Now>,
     pub(super) dial: Option<Now>,
+    /// Earliest deadline of any connection or target, so that a message need not look at all of them.
+    pub(super) scan: Option<Now>,
 }
 
 /// Time and channels passed into one call of the mesh.
@@ -135,6 +137,7 @@ impl Mesh {
                 garbage: None,
                 routes: None,
                 dial: None,
+                scan: None,
             },
             lifecycle: Lifecycle::default(),
             statistics: Statistics::default(),
@@ -185,6 +188,9 @@ impl Mesh {
             channels,
         };
         if !self.lifecycle.stopped {
+            if !matches!(input, Input::Received { .. } | Input::OverlayControl { .. }) {
+                self.timers.scan = Some(now);
+            }
             self.dispatch(call, input);
             self.run_timers(call);
         }
@@ -282,11 +288,10 @@ impl Mesh {
             self.timers.garbage,
             self.timers.routes,
             self.timers.dial,
+            self.timers.scan,
             self.requests.check,
         ];
-        let heartbeat = self.connections.values().map(|c| c.heartbeat_at).min();
-        let others = [Some(self.timers.gossip), heartbeat, self.targets.next_try()];
-        timers.into_iter().chain(others).flatten().min()
+        timers.into_iter().flatten().chain([self.timers.gossip]).min()
     }
 
     fn run_timers(&mut self, call: &mut Call<'_>) {
@@ -312,12 +317,20 @@ impl Mesh {
         if due(&mut self.requests.check) {
             self.retry_expired_requests(call);
         }
+        if !(due(&mut self.timers.scan) || dial) {
+            return;
+        }
         self.send_heartbeats(call.now);
         let names = self.targets.unresolved.due(now).into_iter();
         self.out.extend(names.map(|name| Output::Resolve { name }));
         if dial || self.targets.next_try().is_some_and(|at| at <= call.now) {
             self.refresh_targets(call.now);
         }
+        let heartbeats = self
+            .connections
+            .values()
+            .map(|connection| connection.heartbeat_at);
+        self.timers.scan = heartbeats.chain(self.targets.next_try()).min();
     }
 
     /// Closes the connections marked for closing and returns the outputs.

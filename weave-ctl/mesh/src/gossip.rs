@@ -225,7 +225,7 @@ impl Mesh {
             Message::NameTaken(holder) => {
                 // A heartbeat proves to the neighbour that this process is alive.
                 if let Some(connection) = self.connections.get_mut(conn) {
-                    connection.heartbeat_at = call.now;
+                    (connection.heartbeat_at, self.timers.scan) = (call.now, Some(call.now));
                 }
                 self.on_collision_report(call.now, *holder);
                 Ok(())

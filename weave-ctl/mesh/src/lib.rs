@@ -38,6 +38,7 @@ pub mod status;
 pub mod summary;
 pub mod targets;
 pub mod token_bucket;
+#[cfg(feature = "transport")]
 pub mod transport;
 
 /// Local number of one TCP connection, or of one connection attempt that reached the handshake. Never reused within a

@@ -9,6 +9,7 @@ pub mod name;
 pub mod paths;
 pub mod socket_address;
 pub mod sockopt;
+#[cfg(feature = "stream")]
 pub mod stream;
 pub mod table;
 pub mod trusted;

@@ -250,8 +250,8 @@ impl Cni {
     async fn bridge_addresses(&self, subnet: Cidr) -> Result<Vec<IpAddr>, Error> {
         let (control, _exposing) = (self.endpoints.control(), self.exposing.lock().await);
         let inside =
-            ipv4(&control.host_addresses(Use::Service)).find(|cidr| subnet.range().contains(cidr.addr));
-        let cidr = match inside.or(ipv4(&control.host_addresses(Use::Gateway)).next()) {
+            ipv4(&control.host.addresses(Use::Service)).find(|cidr| subnet.range().contains(cidr.addr));
+        let cidr = match inside.or(ipv4(&control.host.addresses(Use::Gateway)).next()) {
             Some(found) => found,
             None => {
                 let allocated = self
@@ -261,7 +261,7 @@ impl Cni {
                 allocated.saved.await.map(|()| allocated.cidr)?
             }
         };
-        control.add_gateway(cidr).await?;
+        control.host.expose(&[cidr.into()], Use::Gateway, true).await?;
         Ok(ipv6::complete(self.endpoints.settings().ipv6, &[cidr.into()])
             .iter()
             .map(IpNetwork::ip)

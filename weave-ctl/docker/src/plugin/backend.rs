@@ -80,7 +80,8 @@ impl Backend for Endpoints {
     }
 
     async fn release(&self, addr: Address) -> Result<(), Refusal> {
-        let released = self.control().release(&Ipv4Addr::from(addr).to_string(), None);
+        let owner = Ipv4Addr::from(addr).to_string();
+        let released = self.control().release(&owner, None);
         Ok(released.await.map_err(Error::from)?)
     }
 

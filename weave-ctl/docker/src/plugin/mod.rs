@@ -17,7 +17,7 @@ pub(crate) mod standby;
 
 use std::net::IpAddr;
 
-use weave_endpoints::control::ControlError;
+use weave_node::RequestError;
 use weave_types::address::CidrError;
 use weave_types::ipv6_range::PrefixError;
 
@@ -62,7 +62,9 @@ impl From<weave_endpoints::Error> for Refusal {
     fn from(error: weave_endpoints::Error) -> Self {
         use weave_endpoints::Error::{Claim, Control};
         match error {
-            Claim(ControlError::Refused(_)) | Control(ControlError::Refused(_)) => Self::Allocator(error),
+            Claim(RequestError::BadRequest(_)) | Control(RequestError::BadRequest(_)) => {
+                Self::Allocator(error)
+            }
             other => Self::Interface(other),
         }
     }
