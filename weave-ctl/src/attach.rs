@@ -15,7 +15,7 @@ use super::{Context, Failure, Outcome, address, container, need_root, note, out,
     A Docker container whose host name has a domain (docker run --hostname web.weave.local) is added to WeaveDNS.\n\
     It uses WeaveDNS as its nameserver if it was started with 'docker run $(weave dns-args)' or attached with --with-dns.\n\
     A Docker container is attached again automatically when it restarts.\n\
-                  Without addresses, a container that its runtime has attached keeps its interface, and gets only --rate.\n\n\
+    Without addresses, a container that its runtime has attached keeps its interface, and gets only --rate.\n\n\
     Examples:\n  weave attach web\n  weave attach net:10.2.0.0/16 10.3.0.1/24 web\n  weave attach netns:blue\n  \
     weave attach --namespace shop --label app=db netns:db\n  \
     weave attach --rewrite-hosts --add-host db:10.0.0.7 web\n  weave attach --rate 100mbit --burst 1mb web"

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use weave_node::ContainerLife;
 
 use super::client::follow;
-use super::lookup::list_running_at;
+use super::lookup;
 
 /// Path with the filter `{"type":["container","network"],"event":["start","die","destroy","rename","connect"]}`.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%2C\
@@ -96,7 +96,7 @@ async fn follow_once<F: Future<Output = ()>>(
         Ok(followed) => followed,
         Err(failure) => return (false, failure.to_string()),
     };
-    let ids = match list_running_at(host).await {
+    let ids = match lookup::list(host, false).await {
         Ok(ids) => ids,
         Err(error) => return (false, error.to_string()),
     };

@@ -60,11 +60,9 @@ pub async fn container_state(host: &str, id: &str) -> ContainerState {
 }
 
 /// Kills a container through the engine, after which Docker's restart policy does not start the container again.
-pub async fn kill(host: &str, id: &str) -> Result<(), NetError> {
-    match client::send(host, Method::POST, &format!("/containers/{id}/kill"), None).await {
-        Ok(()) => Ok(()),
-        Err(failure) => Err(inspect_error(host, id, failure)),
-    }
+pub(crate) async fn kill(host: &str, id: &str) -> Result<(), NetError> {
+    let killed = client::send(host, Method::POST, &format!("/containers/{id}/kill"), None).await;
+    killed.map_err(|failure| inspect_error(host, id, failure))
 }
 
 /// Inspects a container and its image. An image that the engine does not describe, for example a deleted one, stays
@@ -115,31 +113,17 @@ fn inspect_error(host: &str, name_or_id: &str, failure: DockerError) -> NetError
             name: name_or_id.to_owned(),
             reason,
         },
-        DockerError::Unreachable(error) => unreachable(host, error.to_string()),
+        DockerError::Unreachable(error) => NetError::NoDocker {
+            host: host.to_owned(),
+            reason: error.to_string(),
+        },
     }
 }
 
-/// Returns the full IDs of the running containers at the engine `host`.
-pub(super) async fn list_running_at(host: &str) -> Result<Vec<String>, NetError> {
-    list(host, "/containers/json").await
-}
-
-/// Returns the full IDs of all containers at the engine `host`, running or not.
-pub async fn list_all_at(host: &str) -> Result<Vec<String>, NetError> {
-    list(host, "/containers/json?all=1").await
-}
-
-async fn list(host: &str, path: &str) -> Result<Vec<String>, NetError> {
-    let response = client::get(host, path).await;
-    let all: Vec<ContainerSummary> = response.map_err(|failure| unreachable(host, failure.to_string()))?;
-    Ok(all.into_iter().map(|c| c.id).collect())
-}
-
-fn unreachable(host: &str, reason: String) -> NetError {
-    NetError::NoDocker {
-        host: host.to_owned(),
-        reason,
-    }
+/// Returns the full IDs of the containers at the engine `host`: the running ones, or `all`.
+pub(crate) async fn list(host: &str, all: bool) -> Result<Vec<String>, DockerError> {
+    let found: Vec<ContainerSummary> = client::get(host, &format!("/containers/json?all={all}")).await?;
+    Ok(found.into_iter().map(|one| one.id).collect())
 }
 
 #[cfg(test)]
@@ -211,7 +195,7 @@ mod tests {
         let done = resolve_at(&host, "done").await.unwrap();
         assert_eq!((done.running, done.pid, &done.domain), (false, None, &None));
         assert!(!done.uses_wait_program() && done.entrypoint == ["sh"]);
-        assert_eq!(list_running_at(&host).await.unwrap().len(), 2);
+        assert_eq!(list(&host, false).await.unwrap().len(), 2);
         for (name, gone) in [
             ("web", false),
             ("again", true),

@@ -120,7 +120,7 @@ impl Watcher {
                 ids.iter().for_each(|id| self.tracker.ask(id, false));
                 tokio::spawn(async move {
                     self.ensure_network().await;
-                    match lookup::list_all_at(&self.docker).await {
+                    match lookup::list(&self.docker, true).await {
                         Ok(all) => self.endpoints.docker_has(&all).await,
                         Err(error) => tracing::info!("cannot list the containers: {error}"),
                     }

@@ -2,12 +2,10 @@
 //! answers API requests, so the daemon cannot always ask Docker for the options.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::path::PathBuf;
 
-use serde_json::{Map, Value};
-use tokio::sync::Notify;
+use serde_json::{Map, Value, json};
+use tokio::sync::watch;
 
 /// File name in the data directory.
 pub const FILE_NAME: &str = "weave-networks.json";
@@ -19,9 +17,8 @@ const GENERIC: &str = "com.docker.network.generic";
 /// Networks by ID; true if the network has a multicast route.
 #[derive(Debug, Default)]
 pub struct Networks {
-    networks: Mutex<BTreeMap<String, bool>>,
+    networks: watch::Sender<BTreeMap<String, bool>>,
     file: Option<PathBuf>,
-    added: Notify,
 }
 
 impl Networks {
@@ -31,38 +28,31 @@ impl Networks {
         let networks = std::fs::read(&file).ok();
         let networks = networks.and_then(|text| serde_json::from_slice(&text).ok());
         Self {
-            networks: Mutex::new(networks.unwrap_or_default()),
+            networks: watch::Sender::new(networks.unwrap_or_default()),
             file: Some(file),
-            added: Notify::new(),
         }
     }
 
     /// Returns whether a network has a multicast route, or `None` for an unknown network.
     #[must_use]
     pub(crate) fn multicast(&self, id: &str) -> Option<bool> {
-        self.lock().get(id).copied()
+        self.networks.borrow().get(id).copied()
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.networks.borrow().is_empty()
     }
 
     /// Waits until there is a network.
     pub async fn wait_for_one(&self) {
-        loop {
-            let added = self.added.notified();
-            if !self.is_empty() {
-                return;
-            }
-            added.await;
-        }
+        // The sender lives as long as `self`.
+        let _ = self.networks.subscribe().wait_for(|all| !all.is_empty()).await;
     }
 
     /// Adds a network.
     pub(crate) fn add(&self, id: &str, multicast: bool) {
         self.update(|networks| networks.insert(id.to_owned(), multicast) != Some(multicast));
-        self.added.notify_waiters();
     }
 
     /// Removes a network.
@@ -71,22 +61,16 @@ impl Networks {
     }
 
     fn update(&self, act: impl FnOnce(&mut BTreeMap<String, bool>) -> bool) {
-        let mut networks = self.lock();
-        if act(&mut networks)
-            && let Some(file) = &self.file
-            && let Err(error) = write(file, &networks)
-        {
-            tracing::warn!("cannot write {}: {error}", file.display());
-        }
+        // The file is written under the lock, so that the last change is the last to be saved.
+        self.networks.send_modify(|networks| {
+            if act(networks)
+                && let Some(file) = &self.file
+                && let Err(error) = weave_types::file::replace(file, json!(networks).to_string())
+            {
+                tracing::warn!("cannot write {}: {error}", file.display());
+            }
+        });
     }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, bool>> {
-        self.networks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn write(file: &Path, networks: &BTreeMap<String, bool>) -> io::Result<()> {
-    weave_types::file::replace(file, serde_json::to_vec(networks)?)
 }
 
 /// Option with an invalid value.
@@ -138,7 +122,6 @@ fn boolean(text: &str) -> Option<bool> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
 

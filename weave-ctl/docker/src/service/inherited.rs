@@ -1,57 +1,32 @@
 //! Sockets that a service manager has opened and passed to the daemon (socket activation).
 
+use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use crate::proxy::InheritedSocket;
-use anyhow::Context;
 
-/// Inherited sockets that no part of the daemon has taken yet.
-#[derive(Default)]
-pub(super) struct Sockets(Vec<InheritedSocket>);
+/// Duplicates all inherited sockets. The originals stay open, as a daemon that restarts within the process needs them
+/// again.
+pub(super) fn passed() -> io::Result<Vec<InheritedSocket>> {
+    let duplicate = |(number, name)| {
+        // SAFETY: the service manager says that this number is an open descriptor, which this process never closes.
+        let fd = unsafe { BorrowedFd::borrow_raw(number) }.try_clone_to_owned()?;
+        Ok(InheritedSocket { name, number, fd })
+    };
+    sd_notify::listen_fds_with_names()?.map(duplicate).collect()
+}
 
-impl Sockets {
-    /// Duplicates all inherited sockets. The originals stay open, as a daemon that restarts within the process needs
-    /// them again.
-    pub(super) fn passed() -> anyhow::Result<Self> {
-        let passed = sd_notify::listen_fds_with_names()
-            .context("cannot read the sockets passed by the service manager")?;
-        let sockets = passed.map(|(number, name)| {
-            // SAFETY: the service manager says that this number is an open descriptor, which this process never closes.
-            let fd = unsafe { BorrowedFd::borrow_raw(number) };
-            Ok(InheritedSocket {
-                name,
-                number,
-                fd: fd.try_clone_to_owned()?,
-            })
-        });
-        sockets.collect::<anyhow::Result<_>>().map(Self)
-    }
-
-    /// Removes and returns the sockets at these paths.
-    pub(super) fn split_off(&mut self, paths: &[&Path]) -> Self {
-        let wanted = |socket: &mut InheritedSocket| paths.iter().any(|path| socket.is_at(path));
-        Self(self.0.extract_if(.., wanted).collect())
-    }
-
-    /// Takes the Unix socket at a path. Returns `None` if the socket file was deleted, as no client can connect to it.
-    pub(super) fn take_at(&mut self, path: &Path) -> Option<OwnedFd> {
-        let index = self.0.iter().position(|socket| socket.is_at(path))?;
-        let socket = self.0.swap_remove(index);
-        if path.exists() {
-            return Some(socket.fd);
-        }
+/// Takes the Unix socket at a path. Returns `None` if the socket file was deleted, as no client can connect to it.
+pub(super) fn take_at(sockets: &mut Vec<InheritedSocket>, path: &Path) -> Option<OwnedFd> {
+    let socket = sockets.extract_if(.., |socket| socket.is_at(path)).next()?;
+    if !path.exists() {
         tracing::warn!(
             "the service manager's socket {} was deleted and is replaced; restart its socket unit to restore it",
             path.display()
         );
-        None
     }
-
-    /// Returns the remaining sockets.
-    pub(super) fn rest(self) -> Vec<InheritedSocket> {
-        self.0
-    }
+    path.exists().then_some(socket.fd)
 }
 
 /// Returns whether a service manager waits for the readiness notification. During boot Docker may be waiting for it
@@ -75,14 +50,13 @@ mod tests {
             number,
             fd: UnixListener::bind(dir.path().join(name)).unwrap().into(),
         };
-        let mut sockets = Sockets(vec![socket("plugin", 3), socket("gone", 4), socket("proxy", 5)]);
+        let mut sockets = vec![socket("plugin", 3), socket("gone", 4), socket("proxy", 5)];
         let path = |name: &str| dir.path().join(name);
-        let mut ours = sockets.split_off(&[&path("plugin"), &path("gone"), &path("other")]);
-        let rest: Vec<i32> = sockets.rest().iter().map(|socket| socket.number).collect();
-        assert_eq!(rest, [5]);
+
         std::fs::remove_file(path("gone")).unwrap();
-        assert!(ours.take_at(&path("plugin")).is_some());
-        assert!(ours.take_at(&path("plugin")).is_none(), "twice");
-        assert!(ours.take_at(&path("gone")).is_none());
+        assert!(take_at(&mut sockets, &path("plugin")).is_some());
+        assert!(take_at(&mut sockets, &path("plugin")).is_none(), "twice");
+        assert!(take_at(&mut sockets, &path("gone")).is_none());
+        assert_eq!(Vec::from_iter(sockets.iter().map(|socket| socket.number)), [5]);
     }
 }

@@ -10,6 +10,7 @@ pub mod standby;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 pub use inherited::is_awaited;
 pub use plugin::{RESTART_SENTINEL, write_restart_sentinel};
 use tokio::sync::watch;
@@ -21,6 +22,7 @@ use weave_types::paths::Paths;
 use crate::DockerError;
 use crate::options::{PluginOptions, ProxyOptions, driver_name};
 use crate::plugin::container_dns::ContainerDns;
+use crate::proxy::InheritedSocket;
 use crate::watcher::Watcher;
 
 /// Time limit for the first reply of Docker.
@@ -49,7 +51,8 @@ pub struct Settings {
 pub struct Prepared {
     settings: Settings,
     proxy: Option<proxy::Prepared>,
-    inherited: inherited::Sockets,
+    /// Sockets of the service manager for the plugins.
+    inherited: Vec<InheritedSocket>,
     sockets: plugin::Sockets,
     status: Status,
 }
@@ -88,15 +91,17 @@ impl Prepared {
     /// # Errors
     /// If a service that the user has asked for cannot run.
     pub async fn new(settings: Settings) -> anyhow::Result<Self> {
-        let mut passed = inherited::Sockets::passed()?;
+        let passed = inherited::passed().context("cannot read the sockets passed by the service manager")?;
         let paths = settings
             .plugin
             .iter()
-            .flat_map(|plugin| [plugin.socket.as_deref(), plugin.mesh_socket.as_deref()]);
-        let inherited = passed.split_off(&Vec::from_iter(paths.flatten()));
+            .flat_map(|plugin| plugin.socket.iter().chain(&plugin.mesh_socket));
+        let (inherited, rest) = passed
+            .into_iter()
+            .partition(|socket| paths.clone().any(|path| socket.is_at(path)));
         plugin::check(&settings).await?;
         Ok(Self {
-            proxy: proxy::prepare(&settings, passed.rest()).await?,
+            proxy: proxy::prepare(&settings, rest).await?,
             sockets: plugin::Sockets::default(),
             status: Status::default(),
             settings,

@@ -26,6 +26,7 @@ use crate::plugin::options::{FILE_NAME, Networks};
 use crate::plugin::record::PluginRecord;
 use crate::plugin::standby::take_released;
 use crate::plugin::{network, server};
+use crate::proxy::InheritedSocket;
 use crate::watcher::Watcher;
 
 /// Time limit for Docker to create the network `weave` before the daemon reports readiness.
@@ -105,7 +106,7 @@ pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Opens the sockets of the drivers.
-pub(super) fn bind(options: &PluginOptions, inherited: &mut inherited::Sockets) -> anyhow::Result<Sockets> {
+pub(super) fn bind(options: &PluginOptions, passed: &mut Vec<InheritedSocket>) -> anyhow::Result<Sockets> {
     let is_v2 = options.v2_multicast.is_some();
     let scope = if is_v2 {
         Scope::Global
@@ -119,7 +120,7 @@ pub(super) fn bind(options: &PluginOptions, inherited: &mut inherited::Sockets) 
     ] {
         let Some(path) = path else { continue };
         let name = driver_name(Some(path));
-        let (listener, file) = match inherited.take_at(path) {
+        let (listener, file) = match inherited::take_at(passed, path) {
             Some(socket) => (socket.into(), None),
             None => (create_socket(path)?, Some(path.clone())),
         };
