@@ -115,7 +115,8 @@ async fn request(
     Ok((check_status(response).await?, connection))
 }
 
-fn json_request(
+/// Builds a request with an optional JSON body.
+pub(crate) fn json_request(
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,

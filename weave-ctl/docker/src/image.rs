@@ -24,8 +24,8 @@ const BURST: &str = "weave.burst";
 /// Relevant part of the response to `GET /images/ID/json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ImageResponse {
-    pub(crate) config: Option<ImageConfig>,
+pub(crate) struct ImageResponse<C = ImageConfig> {
+    pub(crate) config: Option<C>,
 }
 
 /// Settings that an image passes on to its containers.

@@ -25,6 +25,17 @@ pub struct Container {
 }
 
 impl Container {
+    /// Describes the container of a process, whose network namespace is `ns`.
+    pub(super) fn of_process(pid: u32, id: String, ns: Netns) -> Self {
+        Self {
+            id,
+            display: format!("pid:{pid}"),
+            path: path_of_pid(pid),
+            ns,
+            pid: Some(pid),
+        }
+    }
+
     /// Returns the name for the host end of a new interface. It ends with the process ID, as in Weave Net, or with seven
     /// digits that are constant during the lifetime of the namespace.
     #[must_use]
@@ -44,7 +55,7 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
     if let Some(name) = text.strip_prefix("netns:") {
         return Some(from_netns(text, name));
     }
-    text.strip_prefix("pid:").map(|pid| from_pid(text, pid))
+    text.strip_prefix("pid:").map(from_pid)
 }
 
 /// Resolves the container `id` of a container engine by the process ID of its main process.
@@ -59,10 +70,7 @@ pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, Net
     })?;
     let container = Container {
         display: display.chars().take(12).collect(),
-        path: path_of_pid(pid),
-        ns,
-        pid: Some(pid),
-        id,
+        ..Container::of_process(pid, id, ns)
     };
     // Checked after the namespace was opened, so that a reused process ID is detected.
     if namespaces::belongs_to(pid, &container.id) {
@@ -100,19 +108,13 @@ pub fn netns_id_text(name: &str) -> String {
     format!("netns:{}", short.unwrap_or(name))
 }
 
-fn from_pid(text: &str, pid: &str) -> Result<Container, NetError> {
+fn from_pid(pid: &str) -> Result<Container, NetError> {
     let missing = || NetError::NoProcess(pid.to_owned());
     let number: u32 = pid.parse().map_err(|_| missing())?;
     let ns = Netns::of_pid(number).map_err(|_| missing())?;
     // A named namespace has one owner in IPAM, whether it is given with `pid:` or with `netns:`.
     let id = namespaces::name_of(ns.id()).map_or_else(|| anonymous_id(&ns), |name| format!("netns:{name}"));
-    Ok(Container {
-        id,
-        display: text.to_owned(),
-        path: path_of_pid(number),
-        ns,
-        pid: Some(number),
-    })
+    Ok(Container::of_process(number, id, ns))
 }
 
 /// Returns the identifier in IPAM of a namespace without a container runtime and without a name.

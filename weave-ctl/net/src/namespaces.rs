@@ -1,76 +1,40 @@
 //! Finds the network namespaces of this host and their containers through `/proc` and `/run/netns`.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::container::{Container, anonymous_id, path_of_pid};
+use super::container::{Container, anonymous_id, path_of_pid, resolve};
 use super::netns::{NAME_DIRS, NetnsId};
 use super::{Netlink, Netns};
 
-/// Network namespace with the information that identifies its container.
-#[derive(Debug)]
-pub(super) struct Namespace {
-    pub(crate) ns: Netns,
-    /// Name from `ip netns add`.
-    pub(crate) name: Option<String>,
-    /// Lowest process ID in the namespace.
-    pub(crate) pid: Option<u32>,
-    /// Full ID of the Docker or CRI container, 64 hex digits, from the cgroup of one of the processes.
-    pub(crate) runtime_id: Option<String>,
-}
-
-impl Namespace {
-    /// Returns the container in this namespace.
-    pub(super) fn container(&self) -> Option<Container> {
-        let (id, display, path) = match (&self.name, self.pid) {
-            (Some(name), _) => (
-                format!("netns:{name}"),
-                format!("netns:{name}"),
-                format!("{}/{name}", NAME_DIRS[0]),
-            ),
-            (None, pid) => (anonymous_id(&self.ns), format!("pid:{}", pid?), path_of_pid(pid?)),
-        };
-        let (id, display) = self
-            .runtime_id
-            .as_ref()
-            .map_or((id, display), |id| (id.clone(), format!("{id:.12}")));
-        Some(Container {
-            id,
-            display,
-            ns: self.ns.clone(),
-            path,
-            pid: self.pid,
-        })
-    }
-}
-
-/// Returns all namespaces that have a name or a process.
-pub(super) fn namespaces() -> Vec<Namespace> {
-    let mut found: BTreeMap<NetnsId, Namespace> = BTreeMap::new();
-    for (name, path) in named() {
-        if let Ok(ns) = Netns::open(&path) {
-            entry_of(&mut found, ns).name.get_or_insert(name);
-        }
+/// Returns the containers of all namespaces that have a name or a process. Each has its lowest process ID, and is called
+/// by the ID of its runtime, else by the namespace's name, else by that process.
+fn containers() -> Vec<Container> {
+    let mut found: BTreeMap<NetnsId, Container> = BTreeMap::new();
+    for named in named().filter_map(|(name, _)| resolve(&format!("netns:{name}"))?.ok()) {
+        found.entry(named.ns.id()).or_insert(named);
     }
     let own = runtime_id("self");
     for pid in pids() {
-        let path = format!("/proc/{pid}/ns/net");
         // Each namespace is opened once: thousands of processes may share a few namespaces.
-        let Ok(meta) = fs::metadata(&path) else { continue };
-        let id = NetnsId::of(&meta);
-        if !found.contains_key(&id) {
-            let Ok(ns) = Netns::open(Path::new(&path)) else {
-                continue;
-            };
-            entry_of(&mut found, ns);
-        }
-        if let Some(entry) = found.get_mut(&id) {
-            entry.pid.get_or_insert(pid);
-            if entry.runtime_id.is_none() {
-                // The ID of the container in which weave itself runs is also in the cgroups of nested processes.
-                entry.runtime_id = runtime_id(&pid.to_string()).filter(|id| Some(id) != own.as_ref());
+        let Ok(meta) = fs::metadata(path_of_pid(pid)) else {
+            continue;
+        };
+        let container = match found.entry(NetnsId::of(&meta)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let Ok(ns) = Netns::of_pid(pid) else { continue };
+                new.insert(Container::of_process(pid, anonymous_id(&ns), ns))
             }
+        };
+        container.pid.get_or_insert(pid);
+        // The ID of the container in which weave itself runs is also in the cgroups of nested processes.
+        if container.id.starts_with("netns")
+            && let Some(id) = runtime_id(&pid.to_string()).filter(|id| Some(id) != own.as_ref())
+        {
+            (container.display, container.id) = (format!("{id:.12}"), id);
         }
     }
     found.into_values().collect()
@@ -86,15 +50,6 @@ fn named() -> impl Iterator<Item = (String, PathBuf)> {
 pub(super) fn name_of(id: NetnsId) -> Option<String> {
     let found = named().find(|(_, path)| fs::metadata(path).is_ok_and(|file| NetnsId::of(&file) == id));
     found.map(|(name, _)| name)
-}
-
-fn entry_of(found: &mut BTreeMap<NetnsId, Namespace>, ns: Netns) -> &mut Namespace {
-    found.entry(ns.id()).or_insert_with(|| Namespace {
-        ns,
-        name: None,
-        pid: None,
-        runtime_id: None,
-    })
 }
 
 fn pids() -> Vec<u32> {
@@ -130,8 +85,7 @@ fn id_in_cgroup(text: &str) -> Option<String> {
 
 /// Returns the containers of all namespaces that have a name or a process. Reads all of `/proc`.
 pub async fn all() -> Vec<Container> {
-    let all = tokio::task::spawn_blocking(namespaces).await.unwrap_or_default();
-    all.iter().filter_map(Namespace::container).collect()
+    tokio::task::spawn_blocking(containers).await.unwrap_or_default()
 }
 
 /// Returns the containers by the ID that the namespace of `nl` has assigned to their namespaces. Those without an ID are
@@ -173,8 +127,8 @@ mod tests {
     async fn namespaces_are_found_by_their_processes() {
         let Some(ns) = new_netns() else { return };
         let holder = Sleeper::in_ns(&ns).await;
-        let found = namespaces().into_iter().find(|f| f.ns.id() == ns.id()).unwrap();
+        let found = containers().into_iter().find(|f| f.ns.id() == ns.id()).unwrap();
         assert_eq!(found.pid, Some(holder.pid()));
-        assert_eq!((found.name, found.runtime_id), (None, None));
+        assert_eq!(found.id, anonymous_id(&ns));
     }
 }

@@ -1,18 +1,18 @@
 //! Connections that carry forwarded requests, and the Docker API proxy's own requests to the Docker engine.
 
-use http_body_util::Full;
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::client::conn::http1::{Builder, SendRequest};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
-use hyper::{Request, Response, StatusCode};
+use hyper::header::CONTENT_TYPE;
+use hyper::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
 use super::Failure;
 use super::create::Image;
 use super::shared::SharedStream;
-use crate::client::{self, MAX_RESPONSE, check_status};
+use crate::client::{self, DockerError, MAX_RESPONSE, check_status};
 use crate::engine::Engine;
 use crate::http::{ConnectionTask, exchange, handshake, read_body};
+use crate::image::ImageResponse;
 use crate::inspect::DockerContainer;
 
 /// HTTP connection to the Docker engine.
@@ -21,13 +21,6 @@ pub(super) struct Upstream<B> {
     /// Byte stream below HTTP.
     pub(super) stream: SharedStream,
     pub(super) task: ConnectionTask,
-}
-
-#[derive(serde::Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct InspectedImage {
-    #[serde(default)]
-    config: Option<Image>,
 }
 
 impl Engine {
@@ -47,38 +40,33 @@ impl Engine {
         Ok(Upstream { sender, stream, task })
     }
 
-    /// Sends a GET request in the engine's newest API version. Returns `None` for status 404.
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
-        client::in_time(self.get_without_limit(path)).await
-    }
-
-    async fn get_without_limit<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
-        let mut upstream = self.open::<Full<Bytes>>().await?;
-        let request = Request::get(path).header(HOST, HeaderValue::from_static("docker"));
-        let request = request
-            .body(Full::default())
-            .map_err(|e| Failure::Request(e.to_string()))?;
-        let response = exchange(&mut upstream.sender, request).await?;
-        match check_status(response).await {
-            Ok(response) => Ok(Some(client::parse(
-                &read_body(response.into_body(), MAX_RESPONSE).await?,
-            )?)),
-            Err(client::DockerError::NotFound(_)) => Ok(None),
-            Err(client::DockerError::Refused(message)) => Err(Failure::Other(message)),
-            Err(client::DockerError::Unreachable(error)) => Err(error.into()),
-        }
+    /// Sends a GET request in the engine's newest API version. `missing` is the failure for status 404.
+    async fn get<T: DeserializeOwned>(&self, path: &str, missing: Failure) -> Result<T, Failure> {
+        let request = client::json_request(Method::GET, path, None)?;
+        let answer = async {
+            let mut upstream = self.open().await?;
+            match check_status(exchange(&mut upstream.sender, request).await?).await {
+                Ok(response) => Ok(client::parse(
+                    &read_body(response.into_body(), MAX_RESPONSE).await?,
+                )?),
+                Err(DockerError::NotFound(_)) => Err(missing),
+                Err(DockerError::Refused(message)) => Err(Failure::Other(message)),
+                Err(DockerError::Unreachable(error)) => Err(error.into()),
+            }
+        };
+        client::in_time(answer).await
     }
 
     /// Inspects a container, given its name, ID or the beginning of its ID.
     pub(super) async fn container(&self, id: &str) -> Result<DockerContainer, Failure> {
-        let found = self.get(&format!("/containers/{}/json", escape(id))).await?;
-        found.ok_or_else(|| Failure::NoContainer(id.to_owned()))
+        let path = format!("/containers/{}/json", escape(id));
+        self.get(&path, Failure::NoContainer(id.to_owned())).await
     }
 
     /// Inspects an image.
     pub(super) async fn image(&self, name: &str) -> Result<Image, Failure> {
-        let found: Option<InspectedImage> = self.get(&format!("/images/{}/json", escape(name))).await?;
-        let found = found.ok_or_else(|| Failure::NoImage(name.to_owned()))?;
+        let path = format!("/images/{}/json", escape(name));
+        let found: ImageResponse<Image> = self.get(&path, Failure::NoImage(name.to_owned())).await?;
         Ok(found.config.unwrap_or_default())
     }
 }
