@@ -9,6 +9,7 @@ use serde_json::Value;
 use weave_dns::names::Filter;
 use weave_handle::NodeHandle;
 use weave_host::HostHandle;
+pub use weave_ipam::operations::ANONYMOUS;
 use weave_ipam::operations::ClaimOptions;
 use weave_net::link::Link;
 use weave_node::policy::{Labelling, PolicyRequest};
@@ -65,8 +66,13 @@ impl ControlPlane {
         subnet: Cidr,
         is_container: bool,
     ) -> Result<Allocated, RequestError> {
-        let (node, owner) = (self.node.clone(), owner.to_owned());
-        let cidr = node.allocate(&owner, Some(subnet), is_container, true).await?;
+        let node = self.node.clone();
+        let cidr = node.allocate(owner, Some(subnet), is_container, true).await?;
+        let owner = match owner {
+            // The allocator records such an address with its own text as the owner.
+            ANONYMOUS => cidr.ip().to_string(),
+            owner => owner.to_owned(),
+        };
         let saved = Box::pin(async move {
             node.insist(|| Request::Confirm {
                 owner: owner.clone(),

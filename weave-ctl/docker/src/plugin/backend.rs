@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use futures_util::TryFutureExt as _;
+use weave_endpoints::control::ANONYMOUS;
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
 use weave_net::Mac;
 use weave_types::address::{Address, Cidr, IpNetwork};
@@ -10,9 +11,6 @@ use weave_types::ipv6_range::Ipv6Range;
 
 use super::Refusal;
 use crate::watcher::PATIENCE;
-
-/// Owner for which the allocator records each address with its own text as the owner.
-const ANONYMOUS: &str = "_";
 
 /// Source of addresses and interfaces.
 pub(crate) trait Backend: Clone + Send + Sync + 'static {
