@@ -21,6 +21,9 @@ pub struct Namespace {
     cookie: u64,
     /// ID of the boot during which the namespace was made.
     boot: String,
+    /// Process that has described the namespace. A command may see a `path` that the daemon does not.
+    #[serde(default)]
+    seen_by: u32,
 }
 
 impl Namespace {
@@ -34,6 +37,7 @@ impl Namespace {
             inode: ns.id().ino,
             cookie: ns.cookie().await?,
             boot: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+            seen_by: std::process::id(),
         })
     }
 
@@ -62,12 +66,14 @@ impl Namespace {
 
     fn at_path(&self) -> Option<Netns> {
         let is_same = |ns: &Netns| ns.id().ino == self.inode;
-        let own = Netns::open(Path::new(&self.path)).ok().filter(is_same);
-        own.or_else(|| {
-            Netns::open_below(Path::new(HOST_ROOT), &self.path)
+        let below = |root: &str| {
+            Netns::open_below(Path::new(root), &self.path)
                 .ok()
                 .filter(is_same)
-        })
+        };
+        let own = Netns::open(Path::new(&self.path)).ok().filter(is_same);
+        own.or_else(|| below(HOST_ROOT))
+            .or_else(|| below(&format!("/proc/{}/root", self.seen_by)))
     }
 
     /// Opens the namespace, and corrects a path that is valid only in the mount or PID namespace of a command.
