@@ -281,49 +281,17 @@ async fn run_once(
     if let Some(settings) = options.kubernetes.clone() {
         tasks.spawn(crate::kubernetes::run(settings, handle.clone(), host.clone()));
     }
-    let reporter = Arc::new(Reporter {
+    let reporter = Reporter {
         options: options.clone(),
         started,
         restarts: initial.restarts,
         node: handle.clone(),
         host: host.clone(),
-        services: services.clone(),
+        services: services,
         docker: docker_status,
-        dns: dns_handle.clone(),
-    });
-    let report = move |detail| {
-        let reporter = Arc::clone(&reporter);
-        async move { reporter.report(detail).await }.boxed()
+        dns: dns_handle,
     };
-    let status = Status {
-        report: Arc::new(report),
-        is_ready: Arc::new(AtomicBool::new(false)),
-    };
-    let others = http::host_routes(&handle, &host, &services);
-    let control = http::control_router(
-        settings::control(&options, &handle, dns_handle),
-        status.clone(),
-        others,
-    );
-    let control = control.merge(http::endpoints::routes(
-        containers.endpoints.clone(),
-        containers.cni.clone(),
-    ));
-    let mut servers = JoinSet::new();
-    let routers = [
-        control,
-        http::status_router(status.clone()),
-        http::metrics_router(status.clone()),
-    ];
-    for (listeners, router) in listeners.http.into_iter().zip(routers) {
-        for listener in listeners {
-            servers.spawn(http::serve(
-                listener,
-                router.clone(),
-                reason(stopped.clone()).map(drop),
-            ));
-        }
-    }
+    let (is_ready, servers) = serve_http(listeners.http, reporter, &containers, &stopped);
     let launched = Launched {
         bridge: options.bridge.clone(),
         http_addr: Some(options.http_addr.clone()),
@@ -335,7 +303,7 @@ async fn run_once(
     if handle.ask::<()>(Request::Started).await.is_ok() {
         docker = Some(containers.start().await?);
         store.set_strict(true);
-        status.is_ready.store(true, Ordering::Release);
+        is_ready.store(true, Ordering::Release);
         // Ignored unless systemd is listening.
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         weave_docker::service::write_restart_sentinel();
@@ -377,6 +345,57 @@ async fn run_once(
     tracing::info!("*** exiting");
     passwords.clone_from(&greeting.borrow().passwords);
     host_stopped.map(|()| reason)
+}
+
+/// Starts the HTTP servers for control, status and metrics. Returns the flag that ends their code 503, and their tasks.
+fn serve_http(
+    listeners: [Vec<http::Listener>; 3],
+    reporter: Reporter,
+    containers: &Containers,
+    stopped: &watch::Receiver<Option<ExitReason>>,
+) -> (Arc<AtomicBool>, JoinSet<()>) {
+    let Reporter {
+        options,
+        node,
+        host,
+        services,
+        dns,
+        ..
+    } = &reporter;
+    let (control, others) = (
+        settings::control(options, node, dns.clone()),
+        http::host_routes(node, host, services),
+    );
+    let reporter = Arc::new(reporter);
+    let report = move |detail| {
+        let reporter = Arc::clone(&reporter);
+        async move { reporter.report(detail).await }.boxed()
+    };
+    let status = Status {
+        report: Arc::new(report),
+        is_ready: Arc::new(AtomicBool::new(false)),
+    };
+    let control = http::control_router(control, status.clone(), others);
+    let control = control.merge(http::endpoints::routes(
+        containers.endpoints.clone(),
+        containers.cni.clone(),
+    ));
+    let mut servers = JoinSet::new();
+    let routers = [
+        control,
+        http::status_router(status.clone()),
+        http::metrics_router(status.clone()),
+    ];
+    for (listeners, router) in listeners.into_iter().zip(routers) {
+        for listener in listeners {
+            servers.spawn(http::serve(
+                listener,
+                router.clone(),
+                reason(stopped.clone()).map(drop),
+            ));
+        }
+    }
+    (status.is_ready, servers)
 }
 
 /// Completes with the reason when the daemon has to stop.

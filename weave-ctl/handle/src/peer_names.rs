@@ -16,6 +16,19 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which the next address of a name is tried, while the previous attempt still runs (RFC 8305 section 8).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
+/// A peer cannot be dialled.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    #[error("invalid peer name \"{0}\", should be host[:port]")]
+    Invalid(String),
+    #[error("address {0}:0: too many colons in address")]
+    TooManyColons(String),
+    #[error("cannot connect to peer \"{0}\": a link-local address needs its interface, as in {1}%eth0")]
+    NoInterface(String, IpAddr),
+    #[error("cannot resolve peer \"{host}\": {why}")]
+    Unresolved { host: String, why: String },
+}
+
 /// Peers given by the user, by kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ParsedPeers {
@@ -34,15 +47,13 @@ impl ParsedPeers {
         for text in peers {
             let classified = split(text).and_then(|(host, port)| match parse_ip(host) {
                 None => Ok(None),
-                Some(ip) if is_link_local(ip) => Err(format!(
-                    "cannot connect to peer \"{text}\": a link-local address needs its interface, as in {ip}%eth0"
-                )),
+                Some(ip) if is_link_local(ip) => Err(PeerError::NoInterface(text.clone(), ip)),
                 Some(ip) => Ok(Some(resolved(text, ip, port, our_port))),
             });
             match classified {
                 Ok(Some(peer)) => parsed.known.push(peer),
                 Ok(None) => parsed.names.push(text.clone()),
-                Err(error) => parsed.errors.push(error),
+                Err(error) => parsed.errors.push(error.to_string()),
             }
         }
         parsed
@@ -74,10 +85,13 @@ fn resolved(text: &str, ip: IpAddr, port: Option<u16>, our_port: u16) -> Resolve
 /// Resolves a host name for the first time. `from` is the address from which this host dials, if given.
 ///
 /// # Errors
-/// A message for the user.
-pub async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<ResolvedPeer, String> {
+/// Fails if the text is invalid, or the name has no address.
+pub async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<ResolvedPeer, PeerError> {
     let (host, port) = split(text)?;
-    let failed = |why: String| format!("cannot resolve peer \"{host}\": {why}");
+    let failed = |why: String| PeerError::Unresolved {
+        host: host.to_owned(),
+        why,
+    };
     if let Some((ip, interface)) = split_zone(host) {
         let zone = interface
             .parse()
@@ -175,8 +189,8 @@ async fn first_to_answer(found: &[IpAddr], port: u16, from: Option<IpAddr>) -> O
 }
 
 /// Splits `host[:port]`. Port 0 counts as no port.
-fn split(text: &str) -> Result<(&str, Option<u16>), String> {
-    let invalid = || format!("invalid peer name \"{text}\", should be host[:port]");
+fn split(text: &str) -> Result<(&str, Option<u16>), PeerError> {
+    let invalid = || PeerError::Invalid(text.to_owned());
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
             let (host, rest) = rest.split_once(']').ok_or_else(invalid)?;
@@ -184,7 +198,7 @@ fn split(text: &str) -> Result<(&str, Option<u16>), String> {
         }
         None if parse_ip(text).is_some() || split_zone(text).is_some() => (text, None),
         None if text.matches(':').count() > 1 => {
-            return Err(format!("address {text}:0: too many colons in address"));
+            return Err(PeerError::TooManyColons(text.to_owned()));
         }
         None => text
             .split_once(':')

@@ -59,7 +59,7 @@ impl Shared {
 }
 
 /// Token of a port that waits for its rules. While it exists, no repair brings the port up.
-pub struct Admission(#[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>);
+pub struct PortHold(#[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>);
 
 impl HostHandle {
     /// Returns the settings in effect, which lack the IPv6 range if the host cannot use it.
@@ -111,7 +111,7 @@ impl HostHandle {
     ///
     /// # Errors
     /// Fails if the daemon stops.
-    pub async fn admit(&self, port: Link) -> Result<Admission, RequestError> {
+    pub async fn admit(&self, port: Link) -> Result<PortHold, RequestError> {
         self.0.ask(|answer| Command::Admit(Box::new(port), answer)).await
     }
 

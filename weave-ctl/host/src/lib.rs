@@ -31,7 +31,7 @@ use std::net::IpAddr;
 
 pub use driver::PathDriver;
 pub use firewall::traffic_rules::TrafficRules;
-pub use handle::{Admission, HostHandle};
+pub use handle::{HostHandle, PortHold};
 pub use repairs::{RepairLog, Repairs};
 pub use start::{Guarded, Prepared, Running};
 use weave_net::firewall::Traffic;

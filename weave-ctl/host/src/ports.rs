@@ -18,7 +18,7 @@ use weave_types::Now;
 
 use crate::handle::Shared;
 use crate::overlays::Overlays;
-use crate::{Admission, Config, Repairs};
+use crate::{Config, PortHold, Repairs};
 
 /// Time that a port may take to come up while its container is being attached.
 const GRACE: Duration = Duration::from_secs(1);
@@ -145,7 +145,7 @@ impl Ports {
     }
 
     /// Applies source validation to a port that is being attached or changed.
-    pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> Admission {
+    pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> PortHold {
         let port = info(link.index, &link.name, link.alias.as_deref(), link.peer_nsid);
         attach_program(&host.config, overlays.programs_mut(), &port);
         tell(host, PortChange::Seen(port)).await;
@@ -155,7 +155,7 @@ impl Ports {
             .and_then(Weak::upgrade)
             .unwrap_or_default();
         self.admitting.insert(link.index, Arc::downgrade(&token));
-        Admission(token)
+        PortHold(token)
     }
 
     /// Handles the deletion of any interface. Returns whether it was a port.

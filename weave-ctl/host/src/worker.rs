@@ -31,7 +31,7 @@ use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
-use crate::{Admission, Repairs};
+use crate::{PortHold, Repairs};
 
 /// Maximum number of changes that are handled before the next command.
 const MAX_CHANGES: usize = 64;
@@ -56,7 +56,7 @@ pub(crate) enum Command {
     Kernel(Box<KernelCommand>),
     Tables(NewTables),
     Policy(PolicyOutput),
-    Admit(Box<Link>, oneshot::Sender<Admission>),
+    Admit(Box<Link>, oneshot::Sender<PortHold>),
     Settle(oneshot::Sender<()>),
     Report(Arc<NodeReport>, oneshot::Sender<Report>),
     /// Ends the worker. With `true`, the kernel keeps forwarding.

@@ -155,7 +155,7 @@ impl Worker {
             .iter()
             .map(|watched| watched.service.clone())
             .collect();
-        requests::apply(&mut list, change, &host, self.host.config().port).map_err(RequestError::bad)?;
+        requests::apply(&mut list, change, &host, self.host.config().port)?;
         let new: Vec<Arc<WatchedService>> = list.iter().map(|service| self.watch(service.clone())).collect();
         // The old targets serve the clients until the new ones are known.
         let looked_up = futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));

@@ -5,6 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 
 use crate::ServiceChange;
 use weave_net::service::{Kind, Listen, ListenScope, Protocol, Service, Target};
+use weave_node::RequestError::{self, BadRequest};
 
 use super::plan::HostState;
 
@@ -13,22 +14,22 @@ const MAX_SERVICES: usize = 256;
 /// Maximum number of targets of one service.
 const MAX_TARGETS: usize = 64;
 
-/// Applies a change. Returns a message for the user if the change is refused.
+/// Applies a change. Fails with a message for the user if the change is refused.
 pub(super) fn apply(
     list: &mut Vec<Service>,
     change: ServiceChange,
     host: &HostState,
     mesh_port: u16,
-) -> Result<(), String> {
+) -> Result<(), RequestError> {
     match change {
         ServiceChange::Add(mut service) => {
             match (service.kind, &service.listen.place) {
                 (Kind::Import, ListenScope::Bridge) => {}
                 (Kind::Import, _) => {
-                    return Err(format!(
+                    return Err(BadRequest(format!(
                         "an import is at this host's address on the weave network: give only the port, {}",
                         service.listen.port
-                    ));
+                    )));
                 }
                 (_, ListenScope::Bridge) => service.listen.place = ListenScope::Everywhere,
                 _ => {}
@@ -37,7 +38,9 @@ pub(super) fn apply(
                 return Ok(());
             }
             if list.len() >= MAX_SERVICES {
-                return Err(format!("a host can have at most {MAX_SERVICES} services"));
+                return Err(BadRequest(format!(
+                    "a host can have at most {MAX_SERVICES} services"
+                )));
             }
             check_port(service.listen.port, mesh_port)?;
             check_targets(&service.targets, mesh_port)?;
@@ -60,7 +63,7 @@ pub(super) fn apply(
 }
 
 /// Finds the service that the user means. Address and protocol may be omitted if only one service matches.
-fn find(list: &[Service], wanted: &Listen) -> Result<Listen, String> {
+fn find(list: &[Service], wanted: &Listen) -> Result<Listen, RequestError> {
     // `ListenScope::Bridge` in `wanted` means that the user gave no address.
     let is_match = |listen: &&Listen| {
         listen.port == wanted.port
@@ -75,26 +78,28 @@ fn find(list: &[Service], wanted: &Listen) -> Result<Listen, String> {
     match found[..] {
         _ if found.contains(&wanted) => Ok(wanted.clone()),
         [only] => Ok(only.clone()),
-        [] => Err(format!(
+        [] => Err(BadRequest(format!(
             "this host has no service {wanted}; see 'weave service list'"
-        )),
-        [one, other, ..] => Err(format!(
+        ))),
+        [one, other, ..] => Err(BadRequest(format!(
             "{wanted} matches several services; name one, such as {one} or {other}"
-        )),
+        ))),
     }
 }
 
 /// Refuses weave's own ports, through which clients could act as this host, or as its root user.
-fn check_port(port: u16, mesh_port: u16) -> Result<(), String> {
+fn check_port(port: u16, mesh_port: u16) -> Result<(), RequestError> {
     if [mesh_port, mesh_port.saturating_add(1)].contains(&port) {
-        return Err(format!("port {port} belongs to weave itself; choose another one"));
+        return Err(BadRequest(format!(
+            "port {port} belongs to weave itself; choose another one"
+        )));
     }
     Ok(())
 }
 
-fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), String> {
+fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), RequestError> {
     if !(1..=MAX_TARGETS).contains(&targets.len()) {
-        return Err(format!("a service needs 1 to {MAX_TARGETS} targets"));
+        return Err(BadRequest(format!("a service needs 1 to {MAX_TARGETS} targets")));
     }
     targets
         .iter()
@@ -102,11 +107,13 @@ fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), String> {
 }
 
 /// Checks that the address or interface exists, and that no other service or program uses the port there.
-fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(), String> {
+fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(), RequestError> {
     let frontends = host.frontends(listen);
     let needs_address = !matches!(listen.place, ListenScope::Bridge | ListenScope::Everywhere);
     if frontends.is_empty() && needs_address {
-        return Err(format!("this host has no address for {listen}; see 'ip address'"));
+        return Err(BadRequest(format!(
+            "this host has no address for {listen}; see 'ip address'"
+        )));
     }
     for other in list
         .iter()
@@ -114,9 +121,9 @@ fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(),
         .filter(|other| other.shares_port(listen))
     {
         if other.place == listen.place || !host.frontends(other).is_disjoint(&frontends) {
-            return Err(format!(
+            return Err(BadRequest(format!(
                 "the service {other} exists already; set all its targets with 'weave service bind {other} TARGET ...', or remove it"
-            ));
+            )));
         }
     }
     for (address, protocol) in frontends {
@@ -125,9 +132,9 @@ fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(),
             Protocol::Udp => UdpSocket::bind(address).err(),
         };
         if error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse) {
-            return Err(format!(
+            return Err(BadRequest(format!(
                 "a program on this host uses {address}/{protocol} and would lose its clients; choose another port"
-            ));
+            )));
         }
     }
     Ok(())
