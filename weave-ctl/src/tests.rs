@@ -329,9 +329,12 @@ async fn targets_and_peers() {
     let node = start(config());
     let control = control(router(&node)).await;
     for (args, targets) in [
-        ("connect a b:1", &["a", "b:1"][..]),
-        ("connect --replace c d", &["c", "d"]),
-        ("forget c x", &["d"]),
+        ("connect 192.0.2.1 192.0.2.2:1", &["192.0.2.1", "192.0.2.2:1"][..]),
+        (
+            "connect --replace 192.0.2.3 192.0.2.4",
+            &["192.0.2.3", "192.0.2.4"],
+        ),
+        ("forget 192.0.2.3 x", &["192.0.2.4"]),
         ("connect --replace", &[]),
         ("rmpeer host3 x/y", &[]),
         ("prime", &[]),

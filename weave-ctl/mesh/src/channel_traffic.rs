@@ -115,7 +115,9 @@ mod tests {
     #[test]
     fn unknown_channels_share_one_counter() {
         let mut counters = ChannelCounters::default();
-        counters.0.entry("ours").or_default();
+        counters
+            .0
+            .extend(["ours", TOPOLOGY].map(|name| (name, ChannelTraffic::default())));
         for channel in ["ours", "theirs", "and theirs", TOPOLOGY] {
             let source = PeerName::from_bytes(&[1; 6]).unwrap();
             let payload = vec![0; 5];

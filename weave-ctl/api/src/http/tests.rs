@@ -166,7 +166,11 @@ async fn responses_match_weave_net() {
         let mut ours = ask(&server, method, path, &headers, &form.join("&")).await;
         // The error of a template also names the column.
         ours.body = ours.body.replace("format:1:3:", "format:1:");
-        assert_eq!(ours, Answer::parse(answer), "{request}");
+        // Weave Net lists owners in random order.
+        let [first, second] = [("c1", 1), ("x1", 2)]
+            .map(|(id, host)| format!(r#"{{"containerid":"{id}","addrs":["10.32.0.{host}/12"]}}"#));
+        let answer = answer.replace(&format!("{second},{first}"), &format!("{first},{second}"));
+        assert_eq!(ours, Answer::parse(&answer), "{request}");
         asked += 1;
     }
     assert_eq!(asked, 42);
