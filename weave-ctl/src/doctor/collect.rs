@@ -117,26 +117,22 @@ pub(super) async fn collect(context: &Context) -> Observations {
 
 async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
     let client = client.clone().without_waiting();
-    let asked = client.request_report();
-    match tokio::time::timeout(TIMEOUT, asked).await {
-        Err(_) => (None, Answer::Timeout),
+    let answer = match tokio::time::timeout(TIMEOUT, client.request_report()).await {
+        Err(_) => Answer::Timeout,
         Ok(Err(RequestError::Connect { source, .. })) if source.kind() == std::io::ErrorKind::TimedOut => {
-            (None, Answer::Timeout)
+            Answer::Timeout
         }
-        Ok(Err(error @ RequestError::Connect { .. })) => (None, Answer::NoConnection(error.to_string())),
-        Ok(Err(RequestError::Answer { reason, .. })) => (None, Answer::Other(reason)),
-        Ok(Ok(reply)) if reply.status / 100 != 2 => (
-            None,
-            Answer::Other(format!("the response has HTTP status {}", reply.status)),
-        ),
+        Ok(Err(error @ RequestError::Connect { .. })) => Answer::NoConnection(error.to_string()),
+        Ok(Err(RequestError::Answer { reason, .. })) => Answer::Other(reason),
+        Ok(Ok(reply)) if reply.status / 100 != 2 => {
+            Answer::Other(format!("the response has HTTP status {}", reply.status))
+        }
         Ok(Ok(reply)) => match serde_json::from_str(&reply.body) {
-            Ok(report) => (Some(report), Answer::Report),
-            Err(error) => (
-                None,
-                Answer::Other(format!("the response is not a report: {error}")),
-            ),
+            Ok(report) => return (Some(report), Answer::Report),
+            Err(error) => Answer::Other(format!("the response is not a report: {error}")),
         },
-    }
+    };
+    (None, answer)
 }
 
 /// Latest error in the log.

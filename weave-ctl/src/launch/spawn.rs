@@ -1,6 +1,6 @@
 //! Spawns the daemon process: directly, through the supervisor, or through systemd.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, PipeWriter};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -146,9 +146,8 @@ fn in_background(mut command: Command, paths: &Paths) -> Result<Child, Failure> 
         .map_err(|e| failed(&format!("create {}", paths.run_dir.display()), &e))?;
     // The previous log is kept, because it may explain a crash.
     let _ = fs::rename(&log_path, log_path.with_extension("log.old"));
-    let open = || File::options().create(true).append(true).open(&log_path);
-    let log = open().and_then(|log| Ok((log.try_clone()?, log)));
-    let (stdout, stderr) = log.map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
+    let (stdout, stderr) =
+        supervisor::log(&log_path).map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
     command.stdout(stdout).stderr(stderr);
     in_own_session(&mut command);
     command.spawn().map_err(|e| failed("start the daemon", &e))

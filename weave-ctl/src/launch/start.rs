@@ -327,18 +327,10 @@ async fn warn_blocking_chains(options: &LaunchOptions) {
 }
 
 async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client) -> bool {
-    // A response from another program says nothing about this daemon.
-    if starting.daemon(&options.paths.run_dir).is_none() {
-        return false;
-    }
-    if options.http_addr.is_empty()
-        || absent_addresses(options)
-            .iter()
-            .any(|line| line.contains("--http-addr"))
-    {
-        return true;
-    }
-    // Another program may have the port and never respond.
-    let answer = tokio::time::timeout(TIMEOUT, client.request("GET", "/status", &[])).await;
-    matches!(answer, Ok(Ok(reply)) if reply.status / 100 == 2)
+    // Without a control API that can be reached, the lock is the only sign.
+    let has_no_api = || {
+        let mut absent = absent_addresses(options).into_iter();
+        options.http_addr.is_empty() || absent.any(|line| line.contains("--http-addr"))
+    };
+    starting.daemon(&options.paths.run_dir).is_some() && (has_no_api() || daemon_responds(client).await)
 }

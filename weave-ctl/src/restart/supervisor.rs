@@ -150,7 +150,7 @@ fn backoff(failures: u32) -> Duration {
     FIRST_DELAY.saturating_mul(doubled).min(MAX_DELAY)
 }
 
-fn log(path: &Path) -> io::Result<(File, File)> {
+pub(crate) fn log(path: &Path) -> io::Result<(File, File)> {
     if fs::metadata(path).is_ok_and(|log| log.len() > MAX_LOG_LENGTH) {
         fs::rename(path, path.with_extension("log.old"))?;
     }

@@ -62,11 +62,14 @@ fn shares_namespace(kind: &str) -> bool {
 }
 
 fn systemctl(args: &[&str]) -> io::Result<Output> {
-    Command::new("systemctl")
-        .args(["--quiet", "--no-ask-password"])
-        .args(args)
-        .stdin(Stdio::null())
-        .output()
+    systemctl_command(args).output()
+}
+
+fn systemctl_command(args: &[&str]) -> Command {
+    let mut command = Command::new("systemctl");
+    command.args(["--quiet", "--no-ask-password"]).args(args);
+    command.stdin(Stdio::null());
+    command
 }
 
 /// Runs `systemctl` and returns an error if it fails.
@@ -143,17 +146,8 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, restarts: boo
         if !restarts {
             systemctl_or_fail(&["enable", SERVICE])?;
         }
-        Command::new("systemctl")
-            .args([
-                "--quiet",
-                "--no-ask-password",
-                if restarts { "restart" } else { "start" },
-                SERVICE,
-            ])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
+        let mut start = systemctl_command(&[if restarts { "restart" } else { "start" }, SERVICE]);
+        start.stdout(Stdio::null()).stderr(Stdio::null()).spawn()
     })();
     if started.is_err() && !restarts {
         remove_files();
