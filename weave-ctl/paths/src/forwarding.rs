@@ -166,11 +166,12 @@ impl Forwarding {
             let hop = view.routes.get(name).and_then(|via| next_hop(view, *via));
             tables.peers.insert(id.get().into(), hop.unwrap_or_default());
         }
-        let routed: BTreeSet<u32> = view
+        // Routes are computed with a delay, so one may lead over a new connection whose overlays do not work yet.
+        let routes = view
             .routes
-            .keys()
-            .filter_map(|name| view.short_id_of(name))
-            .collect();
+            .iter()
+            .filter(|(_, via)| view.overlays.contains_key(via));
+        let routed: BTreeSet<u32> = routes.filter_map(|(name, _)| view.short_id_of(name)).collect();
         let orphans = view.orphans.iter().filter_map(|name| view.short_id_of(name));
         let orphans: BTreeSet<u32> = orphans.filter(|id| self.was_direct(*id)).collect();
         // An orphan that was reached directly counts as vanished, even if a relay offers a route.

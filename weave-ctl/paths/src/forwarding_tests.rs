@@ -115,6 +115,18 @@ fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
 }
 
 #[test]
+fn next_hops_are_retained_while_a_connection_is_replaced() {
+    let mut forwarding = Forwarding::default();
+    let before = forwarding.update(at(0), &view());
+    let replaced = View {
+        overlays: BTreeMap::new(),
+        ..view()
+    };
+    let during = forwarding.update(at(1), &replaced);
+    assert_eq!((during.peers, during.floods), (before.peers, before.floods));
+}
+
+#[test]
 fn a_dead_path_is_not_retained_and_a_better_route_replaces_the_next_hop() {
     let mut forwarding = Forwarding::default();
     forwarding.update(at(0), &view());
