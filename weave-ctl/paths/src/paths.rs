@@ -342,6 +342,8 @@ impl Paths {
                 self.kernel(KernelCommand::Reroute(conn, remote));
                 self.is_stale = true;
             }
+            // This host's own reason stands, whether it is known before or after the peer's refusal.
+            Action::Esp(Message::Refused) if fastdp.is_none() => {}
             Action::Esp(Message::Refused) => {
                 self.give_up_esp(now, mesh, conn, "the peer cannot use ESP; its status shows why")
             }
@@ -454,16 +456,10 @@ impl Paths {
 
     /// Falls back to sleeve for the rest of the connection.
     fn give_up_esp(&mut self, now: Now, mesh: &Mesh, conn: ConnId, why: &str) {
-        if self
-            .neighbours
-            .get(&conn)
-            .is_some_and(|n| n.switch.fastdp().is_some())
-        {
-            self.send_esp(now, mesh, conn, &Message::Refused);
-            self.kernel(KernelCommand::Keys(conn, Message::Refused));
-            self.drive(now, mesh, conn, |switch| {
-                switch.disable_fastdp(now, cannot_encrypt(why))
-            });
-        }
+        self.send_esp(now, mesh, conn, &Message::Refused);
+        self.kernel(KernelCommand::Keys(conn, Message::Refused));
+        self.drive(now, mesh, conn, |switch| {
+            switch.disable_fastdp(now, cannot_encrypt(why))
+        });
     }
 }
