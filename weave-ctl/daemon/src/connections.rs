@@ -213,6 +213,11 @@ impl Shared {
         let _ = self.events.send(event.into()).await;
     }
 
+    /// Reports that a connection has failed.
+    async fn closed(&self, conn: ConnId, error: String) {
+        self.send(MeshInput::Closed { conn, error }).await;
+    }
+
     /// Returns the greeting for one connection.
     fn greeting_for(&self, remote: SocketAddr) -> Greeting {
         let mut greeting = self.greeting.borrow().clone();
@@ -322,14 +327,7 @@ async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip:
     loop {
         let message = match reader.next().await {
             Ok(message) => message,
-            Err(error) => {
-                return shared
-                    .send(MeshInput::Closed {
-                        conn,
-                        error: error.to_string(),
-                    })
-                    .await;
-            }
+            Err(error) => return shared.closed(conn, error.to_string()).await,
         };
         let micros = reader.round_trip().map_or(0, |time| time.as_micros());
         round_trip.store(u32::try_from(micros).unwrap_or(u32::MAX), Ordering::Relaxed);
@@ -350,12 +348,7 @@ async fn write(
 ) {
     while let Some(body) = bodies.recv().await {
         if let Err(error) = writer.send(&body).await {
-            return shared
-                .send(MeshInput::Closed {
-                    conn,
-                    error: error.to_string(),
-                })
-                .await;
+            return shared.closed(conn, error.to_string()).await;
         }
         shared.send(Event::Sent(conn)).await;
     }

@@ -39,10 +39,7 @@ where
             tracing::Level::INFO => "INFO",
             tracing::Level::DEBUG | tracing::Level::TRACE => "DEBU",
         };
-        let mut fields = Fields {
-            message: String::new(),
-            others: String::new(),
-        };
+        let mut fields = Fields::default();
         event.record(&mut fields);
         // Keeps each event on one line, even if a peer sent a text with line breaks.
         let line = format!(" {}{}", fields.message, fields.others).replace(['\n', '\r'], " | ");
@@ -64,6 +61,7 @@ where
     }
 }
 
+#[derive(Default)]
 struct Fields {
     message: String,
     others: String,

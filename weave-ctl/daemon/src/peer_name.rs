@@ -38,10 +38,7 @@ pub(crate) enum IdentityError {
 
 /// Determines the peer name. The caller saves the name, so that changes of hardware or image do not change it.
 pub(crate) fn peer_name(sources: &Sources<'_>, rng: &mut impl Rng) -> Result<PeerName, IdentityError> {
-    if let Some(name) = sources.given {
-        return Ok(name);
-    }
-    if let Some(name) = sources.persisted {
+    if let Some(name) = sources.given.or(sources.persisted) {
         return Ok(name);
     }
     if let Some(name) = sources.bridge.and_then(|mac| PeerName::from_bytes(&mac)) {

@@ -287,7 +287,7 @@ async fn run_once(
         restarts: initial.restarts,
         node: handle.clone(),
         host: host.clone(),
-        services: services,
+        services,
         docker: docker_status,
         dns: dns_handle,
     };
@@ -354,18 +354,8 @@ fn serve_http(
     containers: &Containers,
     stopped: &watch::Receiver<Option<ExitReason>>,
 ) -> (Arc<AtomicBool>, JoinSet<()>) {
-    let Reporter {
-        options,
-        node,
-        host,
-        services,
-        dns,
-        ..
-    } = &reporter;
-    let (control, others) = (
-        settings::control(options, node, dns.clone()),
-        http::host_routes(node, host, services),
-    );
+    let control = settings::control(&reporter.options, &reporter.node, reporter.dns.clone());
+    let others = http::host_routes(&reporter.node, &reporter.host, &reporter.services);
     let reporter = Arc::new(reporter);
     let report = move |detail| {
         let reporter = Arc::clone(&reporter);

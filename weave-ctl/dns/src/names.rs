@@ -296,13 +296,8 @@ impl Names {
             Some((_, stored)) if stored.state.is_live() => return Ok(()),
             Some((id, stored)) => {
                 let version = stored.state.next_version();
-                (
-                    id,
-                    State {
-                        version,
-                        tombstone: 0,
-                    },
-                )
+                let tombstone = 0;
+                (id, State { version, tombstone })
             }
             None if !self.make_room(out.now(), self.local_peer) => {
                 return Err(NameError::TooMany(MAX_PER_ORIGIN));
@@ -489,14 +484,11 @@ impl Names {
             if let Some((id, stored)) = stored {
                 let differs = state.tombstone != stored.state.tombstone;
                 if let Some(version) = correction(stored.state.version, state.version, differs, MAX_VERSION) {
-                    self.set(
-                        &id,
-                        State {
-                            version,
-                            ..stored.state
-                        },
-                        stored.expires,
-                    );
+                    let state = State {
+                        version,
+                        ..stored.state
+                    };
+                    self.set(&id, state, stored.expires);
                     result.corrected.insert(Arc::clone(&id));
                 }
                 result.present.insert(id);

@@ -2,13 +2,13 @@
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::upstream::IN_CONTAINER_ADDRESS;
+use super::upstream::{IN_CONTAINER_ADDRESS, lock};
 use weave_net::Netns;
 
 /// Time for which a socket may be reused. Reuse pays, because creating a socket costs more than the rest of a query.
@@ -75,7 +75,7 @@ impl SocketPool {
     }
 
     fn take(&self, server: SocketAddr) -> Option<PooledSocket> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         idle.retain(|known| known.created.elapsed() < MAX_AGE);
         let index = idle.iter().rposition(|known| known.server == server)?;
         Some(idle.swap_remove(index))
@@ -83,7 +83,7 @@ impl SocketPool {
 
     /// Returns a socket to the pool after use.
     pub(crate) fn put_back(&self, used: PooledSocket) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         if idle.len() < MAX_IDLE && used.created.elapsed() < MAX_AGE {
             idle.push(used);
         }

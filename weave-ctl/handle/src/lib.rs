@@ -58,14 +58,8 @@ pub fn channel() -> (NodeHandle, Inbox) {
         zone: zone.clone(),
         next_request: Arc::new(AtomicU64::new(1)),
     };
-    (
-        handle,
-        Inbox {
-            queue,
-            waiting: HashMap::new(),
-            zone,
-        },
-    )
+    let waiting = HashMap::new();
+    (handle, Inbox { queue, waiting, zone })
 }
 
 impl Inbox {

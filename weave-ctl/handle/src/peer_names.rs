@@ -264,7 +264,10 @@ mod tests {
     #[tokio::test]
     async fn an_unknown_host_name_is_an_error() {
         let error = resolve("no.such.host.invalid:7000", 6783, None).await;
-        let is_expected = |e: &String| e.starts_with("cannot resolve peer \"no.such.host.invalid\": ");
+        let is_expected = |e: &PeerError| {
+            e.to_string()
+                .starts_with("cannot resolve peer \"no.such.host.invalid\": ")
+        };
         assert!(error.as_ref().is_err_and(is_expected), "{error:?}");
         assert!(
             resolve("localhost", 6783, None)
@@ -275,6 +278,7 @@ mod tests {
 
     #[test]
     fn host_and_port_are_parsed() {
+        let split = |text| split(text).map_err(|error| error.to_string());
         assert_eq!(split("10.0.0.1"), Ok(("10.0.0.1", None)));
         assert_eq!(split("host:7783"), Ok(("host", Some(7783))));
         assert_eq!(split("[fd00::1]:7783"), Ok(("fd00::1", Some(7783))));

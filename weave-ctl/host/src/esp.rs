@@ -115,7 +115,7 @@ impl Esp {
                 Ok(offer) => {
                     // The keys are announced once the firewall refuses unencrypted VXLAN from the neighbour.
                     let (demanded, node) = (
-                        host.firewall.port_rules().demand_encryption(tunnels.remotes()),
+                        host.firewall.port_rules.demand_encryption(tunnels.remotes()),
                         host.node.clone(),
                     );
                     let missing =
@@ -168,18 +168,12 @@ impl Esp {
         let in_use = tunnels.connected().chain(encrypted.map(remote_of)).collect();
         let checked = tunnels.check(now, host.config.key_lifetime, &in_use)?;
         host.repairs.record(&checked.repairs);
-        tokio::spawn(host.firewall.port_rules().demand_encryption(tunnels.remotes()));
-        let offers = checked
-            .offers
-            .into_iter()
-            .map(|(conn, offer)| input(conn, TunnelEvent::Offer(offer)));
-        for input in offers.chain(
-            checked
-                .broken
-                .into_iter()
-                .map(|conn| input(conn, TunnelEvent::Deleted)),
-        ) {
-            host.node.tell(input).await;
+        tokio::spawn(host.firewall.port_rules.demand_encryption(tunnels.remotes()));
+        for (conn, offer) in checked.offers {
+            host.node.tell(input(conn, TunnelEvent::Offer(offer))).await;
+        }
+        for conn in checked.broken {
+            host.node.tell(input(conn, TunnelEvent::Deleted)).await;
         }
         Ok(())
     }

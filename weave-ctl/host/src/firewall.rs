@@ -28,8 +28,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Rules of the host, and what they are made from.
 pub(crate) struct Firewall {
-    port_rules: PortRules,
-    traffic_rules: TrafficRules,
+    pub(crate) port_rules: PortRules,
+    pub(crate) traffic_rules: TrafficRules,
     /// All interfaces, and the address ranges for which traffic from outside is not masqueraded.
     wanted: watch::Sender<(Arc<[Link]>, Vec<Cidr>)>,
     changed: watch::Sender<()>,
@@ -43,14 +43,6 @@ impl Firewall {
             wanted: watch::Sender::default(),
             changed: watch::Sender::default(),
         }
-    }
-
-    pub(crate) fn port_rules(&self) -> &PortRules {
-        &self.port_rules
-    }
-
-    pub(crate) fn traffic_rules(&self) -> &TrafficRules {
-        &self.traffic_rules
     }
 
     /// Returns a receiver that is notified when another program may have changed the firewall.
@@ -104,13 +96,8 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         let is_poll = subscription.is_some();
         if !is_poll {
             // Subscribed before the check, so that no change is missed.
-            subscription = match Subscription::subscribe(host.nl.ns()).await {
-                Ok(subscription) => Some(subscription),
-                Err(error) => {
-                    tracing::debug!("{error}");
-                    None
-                }
-            };
+            let subscribed = Subscription::subscribe(host.nl.ns()).await;
+            subscription = subscribed.inspect_err(|error| tracing::debug!("{error}")).ok();
         }
         let began = Instant::now();
         let mut repairs = Repairs::default();

@@ -83,7 +83,7 @@ impl HostHandle {
     /// Returns the rules that let container traffic pass the host's firewall.
     #[must_use]
     pub fn traffic_rules(&self) -> &TrafficRules {
-        self.0.firewall.traffic_rules()
+        &self.0.firewall.traffic_rules
     }
 
     /// Returns a receiver that is notified when another program may have changed the firewall.
@@ -158,14 +158,7 @@ impl HostHandle {
     /// # Errors
     /// Fails if the daemon stops.
     pub async fn complete(&self, report: NodeReport) -> Result<Report, RequestError> {
-        let (
-            Shared {
-                config,
-                policy: kernel,
-                ..
-            },
-            report,
-        ) = (&*self.0, Arc::new(report));
+        let (config, report) = (self.config(), Arc::new(report));
         let asked = self.0.ask(|answer| Command::Report(Arc::clone(&report), answer));
         let mut report = match time_limit::within(REPORT_LIMIT, "the kernel", asked).await {
             Ok(complete) => complete?,
@@ -175,7 +168,7 @@ impl HostHandle {
             },
         };
         if let Some(policy) = &mut report.policy {
-            policy.usage = kernel.usage().await;
+            policy.usage = self.policy().usage().await;
         }
         report.router.trusted_subnets = config.trusted_subnets.texts().collect();
         report.router.peers_behind = config.peers_behind.texts().collect();

@@ -11,6 +11,7 @@ use weave_net::link::Link;
 use weave_net::openvswitch::devices;
 use weave_net::{Mac, Netlink, migration};
 use weave_node::Input;
+use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
 use weave_overlay::fastdp::datapath::{Datapath, Underlay, vxlan_name};
 use weave_overlay::ovs::OpenVswitch;
@@ -121,6 +122,11 @@ impl Overlays {
         self.fastdp.map_or(Ok(()), |mut backend| backend.stop())
     }
 
+    /// Returns the back end of the fast path, if there is one.
+    pub(crate) fn backend(&self) -> Option<&dyn Backend> {
+        Some(self.fastdp.as_ref().ok()?.as_ref())
+    }
+
     /// Returns the BPF programs, if this host has them.
     pub(crate) fn programs(&self) -> Option<&Datapath> {
         self.fastdp.as_ref().ok()?.programs().ok()
@@ -221,22 +227,13 @@ impl Overlays {
 
     /// Creates the VXLAN device that receives on a UDP port, if missing (wire.md 8.2).
     pub(crate) async fn ensure_vxlan(&mut self, host: &Shared, port: u16) -> anyhow::Result<()> {
-        let Some(backend) = self
-            .fastdp
-            .as_mut()
-            .ok()
-            .filter(|backend| !backend.vxlans().contains_key(&port))
-        else {
-            return Ok(());
-        };
-        receive_vxlan(
-            backend.as_mut(),
-            &host.nl,
-            &host.nl.link(&host.config.bridge).await?,
-            &host.config,
-            port,
-        )
-        .await
+        if let Ok(backend) = &mut self.fastdp
+            && !backend.vxlans().contains_key(&port)
+        {
+            let bridge = host.nl.link(&host.config.bridge).await?;
+            receive_vxlan(backend.as_mut(), &host.nl, &bridge, &host.config, port).await?;
+        }
+        Ok(())
     }
 
     /// Restores the VXLAN devices. Returns whether any was broken, and may have another index now.
@@ -251,13 +248,11 @@ impl Overlays {
             return false;
         };
         for (port, index) in backend.vxlans().clone() {
-            let (found, flags) = (
-                find(links, index),
-                PortFlags {
-                    isolated: true,
-                    flood: port == host.config.vxlan_port(),
-                },
-            );
+            let found = find(links, index);
+            let flags = PortFlags {
+                isolated: true,
+                flood: port == host.config.vxlan_port(),
+            };
             let Some(fault) = port_fault(Some(backend.as_ref()), found, (bridge, flags), links) else {
                 continue;
             };
@@ -289,15 +284,8 @@ impl Overlays {
     ) {
         let Ok(sleeve) = &self.sleeve else { return };
         let found = find(links, sleeve.engine().ifindex());
-        let (fault, error) = (
-            port_fault(
-                self.fastdp.as_deref().ok(),
-                found,
-                (bridge, tap_flags(&self.fastdp)),
-                links,
-            ),
-            sleeve.engine().error(),
-        );
+        let fault = port_fault(self.backend(), found, (bridge, tap_flags(&self.fastdp)), links);
+        let error = sleeve.engine().error();
         let (fault, renew) = match (fault, error) {
             (Some(fault), _) if found.is_none() => (fault.to_owned(), true),
             (_, Some(error)) => (format!("did not work ({error})"), true),

@@ -8,7 +8,6 @@ use weave_net::bridge::{self, HOST_END, is_port};
 use weave_net::bridge_check::{self, NOT_IN_BRIDGE};
 use weave_net::identity::Identity;
 use weave_net::link::Link;
-use weave_net::watch::Change;
 use weave_net::{NetError, expose, ps};
 use weave_node::Input;
 use weave_node::policy::{PolicyInput, PortChange, PortInfo, Sender};
@@ -37,17 +36,19 @@ pub(crate) struct Ports {
     on_deleted: OnDeleted,
 }
 
-fn info(ifindex: u32, name: &str, alias: Option<&str>, netns_id: Option<i32>) -> PortInfo {
-    let sender = alias
+fn info(link: &Link) -> PortInfo {
+    let sender = link
+        .alias
+        .as_deref()
         .and_then(Identity::from_alias)
         .map(|Identity { mac, addrs }| Sender {
             mac,
             addresses: addrs,
         });
     PortInfo {
-        ifindex,
-        name: name.to_owned(),
-        netns_id,
+        ifindex: link.index,
+        name: link.name.clone(),
+        netns_id: link.peer_nsid,
         sender,
     }
 }
@@ -146,7 +147,7 @@ impl Ports {
 
     /// Applies source validation to a port that is being attached or changed.
     pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> PortHold {
-        let port = info(link.index, &link.name, link.alias.as_deref(), link.peer_nsid);
+        let port = info(link);
         attach_program(&host.config, overlays.programs_mut(), &port);
         tell(host, PortChange::Seen(port)).await;
         let token = self
@@ -185,30 +186,22 @@ impl Ports {
         host: &Shared,
         overlays: &mut Overlays,
         bridge: Option<u32>,
-        change: Change,
+        link: &Link,
     ) -> bool {
-        let Change::Link {
-            index,
-            name,
-            up,
-            master,
-            alias,
-            peer_nsid,
-            bandwidth,
-            ..
-        } = change
-        else {
-            return false;
-        };
+        let Link {
+            index, up, master, ..
+        } = *link;
         if master.is_none() || master != bridge {
             // The BPF program stays attached: traffic to known addresses does not need the bridge.
             return true;
         }
-        self.hairpin.entry(index).or_insert(name.starts_with(HOST_END));
-        set_limited(overlays.programs_mut(), index, bandwidth.is_set());
+        self.hairpin
+            .entry(index)
+            .or_insert(link.name.starts_with(HOST_END));
+        set_limited(overlays.programs_mut(), index, link.bandwidth.is_set());
         // This notification may be older than the admission of the port, and must not undo it.
-        if up || alias.is_some() {
-            let port = info(index, &name, alias.as_deref(), peer_nsid);
+        if up || link.alias.is_some() {
+            let port = info(link);
             attach_program(&host.config, overlays.programs_mut(), &port);
             tell(host, PortChange::Seen(port)).await;
         }
@@ -229,10 +222,7 @@ impl Ports {
                 .values()
                 .map(|link| (link.index, link.port.is_some_and(|port| port.hairpin))),
         );
-        let ports: Vec<PortInfo> = present
-            .values()
-            .map(|link| info(link.index, &link.name, link.alias.as_deref(), link.peer_nsid))
-            .collect();
+        let ports: Vec<PortInfo> = present.values().map(|link| info(link)).collect();
         overlays.set_container_macs(
             ports
                 .iter()

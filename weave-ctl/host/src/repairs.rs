@@ -177,21 +177,15 @@ impl History {
             .failures
             .iter()
             .filter(|(_, since)| now.saturating_sub(**since) < FORGET_AFTER);
+        let (at, latest) = self.latest.clone().unwrap_or((now, String::new()));
         let report = weave_report::Repairs {
             counts: self
                 .counts
                 .iter()
                 .map(|(kind, n)| ((*kind).to_owned(), *n))
                 .collect(),
-            latest: self
-                .latest
-                .as_ref()
-                .map(|(_, text)| text.clone())
-                .unwrap_or_default(),
-            seconds_ago: self
-                .latest
-                .as_ref()
-                .map_or(0, |(at, _)| now.saturating_sub(*at).as_secs()),
+            latest,
+            seconds_ago: now.saturating_sub(at).as_secs(),
             trouble: trouble.map(|(text, _)| text.clone()).collect(),
         };
         (!report.counts.is_empty() || !report.trouble.is_empty()).then_some(report)

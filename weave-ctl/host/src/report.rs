@@ -132,9 +132,7 @@ impl Peers<'_> {
 /// Returns the traffic counters of a neighbour, by overlay.
 fn traffic(overlays: &Overlays, path: ReportedPath) -> BTreeMap<String, Traffic> {
     let fastdp = overlays
-        .fastdp
-        .as_ref()
-        .ok()
+        .backend()
         .zip(path.fast_path)
         .and_then(|(backend, id)| backend.traffic(id.get()).ok());
     let sleeve = overlays

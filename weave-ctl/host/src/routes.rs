@@ -29,23 +29,14 @@ pub(crate) struct Routes(BTreeMap<ConnId, Followed>);
 
 impl Routes {
     pub(crate) fn add(&mut self, conn: ConnId, path: &NewPath) {
-        let NewPath {
-            local,
-            remote,
-            zone,
-            has_fast_path,
-            ..
-        } = *path;
-        self.0.insert(
-            conn,
-            Followed {
-                local,
-                remote,
-                zone,
-                has_fast_path,
-                route: None,
-            },
-        );
+        let followed = Followed {
+            local: path.local,
+            remote: path.remote,
+            zone: path.zone,
+            has_fast_path: path.has_fast_path,
+            route: None,
+        };
+        self.0.insert(conn, followed);
     }
 
     pub(crate) fn remove(&mut self, conn: ConnId, overlays: &mut Overlays) -> anyhow::Result<()> {
@@ -88,9 +79,7 @@ impl Routes {
             .range_mut(only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX))
         {
             let vxlan = overlays
-                .fastdp
-                .as_ref()
-                .ok()
+                .backend()
                 .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
             let input = match followed.look_up(&host.nl, vxlan).await {
                 Ok(found) if followed.route.as_ref() == Some(&found) => continue,

@@ -127,13 +127,8 @@ impl Guarded {
             set_guest_mtu(nl, &config.bridge, mtu.bytes());
         }
         let esp = Esp::adopt(nl).await;
-        let mut inherited = overlays
-            .fastdp
-            .as_ref()
-            .ok()
-            .map(|backend| backend.inherited_next_hops())
-            .transpose()?
-            .unwrap_or_default();
+        let inherited = overlays.backend().map(|backend| backend.inherited_next_hops());
+        let mut inherited = inherited.transpose()?.unwrap_or_default();
         if !inherited.is_empty() {
             tracing::info!("Adopted {} next hops of an earlier daemon", inherited.len());
         }
@@ -153,12 +148,8 @@ impl Guarded {
             mtu,
             inherited,
         };
-        let traffic_rules = TrafficRules::install(
-            nl,
-            &config,
-            gateway::subnets(&expose::complete(saved, config.ipv6)),
-        )
-        .await;
+        let subnets = gateway::subnets(&expose::complete(saved, config.ipv6));
+        let traffic_rules = TrafficRules::install(nl, &config, subnets).await;
         let exposed = self.find_exposed(&config, saved).await?;
         if exposed != saved {
             store.save_exposed(&exposed)?;
@@ -202,20 +193,12 @@ impl Guarded {
             None => Vec::new(),
         };
         let old = self.bridge.as_ref().and_then(ipv6::stored_range);
-        let exposed = expose::merge_exposed(
-            saved,
-            &on_bridge,
-            old,
-            &gateway::rules(self.nl.ns()).await.unwrap_or_default(),
-        );
+        let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
+        let exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
         // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
-        if let Err(error) = (RangeChange {
-            old,
-            new: config.ipv6,
-        })
-        .apply(&self.nl, &config.bridge)
-        .await
-        {
+        let new = config.ipv6;
+        let change = RangeChange { old, new };
+        if let Err(error) = change.apply(&self.nl, &config.bridge).await {
             tracing::warn!("cannot change the IPv6 addresses of all containers: {error}");
         }
         Ok(exposed)
@@ -246,13 +229,8 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     let narrowest = underlays.clone().map(|link| (link.mtu, link.name.as_str())).min();
     // With both families, IPv4 is assumed until a neighbour needs the longer headers of IPv6.
     let ipv6 = narrowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
-    Ok(Mtu::auto(
-        narrowest,
-        Headers {
-            ipv6,
-            sealed: config.has_password,
-        },
-    ))
+    let sealed = config.has_password;
+    Ok(Mtu::auto(narrowest, Headers { ipv6, sealed }))
 }
 
 /// Returns the reason why containers cannot have IPv6 addresses.

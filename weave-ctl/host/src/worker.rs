@@ -16,6 +16,7 @@ use weave_net::watch::{Change, Watcher};
 use weave_net::{NetError, bandwidth, underlay};
 use weave_node::policy::PolicyOutput;
 use weave_node::{Input, NodeReport};
+use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, PathInput};
@@ -269,22 +270,19 @@ impl Worker {
         let (host, overlays) = (&self.host, &mut self.overlays);
         let (mut is_broken, mut may_reach_more) = (true, false);
         match change {
-            Change::Link {
-                index,
-                name,
-                gone: true,
-                ..
-            } => {
+            Change::LinkDeleted(link) => {
+                let Link { index, name, .. } = *link;
                 is_broken = self.ports.on_deleted(host, overlays, index, &name).await
                     || self.devices.is_ours(host, overlays, index, &name);
             }
-            Change::Link { ref name, .. } if is_port(name) => {
+            Change::Link(link) if is_port(&link.name) => {
                 is_broken = self
                     .ports
-                    .on_change(host, overlays, self.devices.bridge(), change)
+                    .on_change(host, overlays, self.devices.bridge(), &link)
                     .await
             }
-            Change::Link { index, name, .. } => {
+            Change::Link(link) => {
+                let Link { index, name, .. } = *link;
                 is_broken = self.devices.is_ours(host, overlays, index, &name);
                 let is_underlay = overlays
                     .programs()
@@ -417,17 +415,9 @@ impl Worker {
 
     async fn check_tunnels(&mut self) -> anyhow::Result<()> {
         // The next hops are read from the kernel, because the last update of them may have failed.
-        let hops = self
-            .overlays
-            .fastdp
-            .as_ref()
-            .ok()
-            .map(|backend| backend.next_hops())
-            .transpose()?;
-        Ok(self
-            .esp
-            .check(&self.host, self.now(), &hops.unwrap_or_default())
-            .await?)
+        let hops = self.overlays.backend().map(Backend::next_hops);
+        let hops = hops.transpose()?.unwrap_or_default();
+        Ok(self.esp.check(&self.host, self.now(), &hops).await?)
     }
 
     /// Logs a failure, after which everything is written again. No failure of the host ends the daemon.

@@ -89,7 +89,7 @@ impl Allocator {
         };
         let addresses = self.addresses_in_range();
         self.orphans.requests.clear();
-        self.takeovers.automatic.taken.clear();
+        self.reclaim.taken.clear();
         self.rebuild();
         self.remove_resolved_conflicts();
         self.pending.adoptions.push(Adoption {

@@ -7,6 +7,8 @@
 //! other process has seen. If saving fails, [`Allocator::undo`] must be called before any result leaves the
 //! process.
 
+use super::reclaim::Reclaim;
+use super::removal::Removals;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tracing::{debug, info};
@@ -30,7 +32,6 @@ use super::persist::Saved;
 pub use super::persist::{Changes, Persisted};
 use super::ring::Ring;
 use super::space::{Space, merge_adjacent};
-use super::takeover::Takeovers;
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "IPallocation";
@@ -72,7 +73,10 @@ pub struct Allocator {
     pub(super) orphans: Orphans,
     pub(super) conflicts: Conflicts,
     pub(super) ownership: Ownership,
-    pub(super) takeovers: Takeovers,
+    /// Takeovers by `rmpeer`.
+    pub(super) removals: Removals,
+    /// Automatic takeovers (`--reclaim-after`).
+    pub(super) reclaim: Reclaim,
     pub(super) saved: Saved,
 }
 
@@ -110,7 +114,8 @@ impl Allocator {
             orphans: Orphans::default(),
             conflicts: Conflicts::default(),
             ownership: Ownership::default(),
-            takeovers: Takeovers::default(),
+            removals: Removals::default(),
+            reclaim: Reclaim::default(),
             saved: Saved::default(),
             config,
         };

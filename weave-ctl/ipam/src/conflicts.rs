@@ -199,10 +199,9 @@ impl Allocator {
     }
 
     pub(super) fn report_conflicts(&self, now: Now) -> Vec<weave_report::IpamConflict> {
-        let nickname = |peer| self.peers.nicknames.get(peer).cloned().unwrap_or_default();
         let rings = self.conflicts().map(|c| weave_report::IpamConflict {
             peer: c.peer.to_string(),
-            nickname: nickname(&c.peer),
+            nickname: self.peers.nickname(c.peer),
             text: c.text.clone(),
             remedy: c.remedy(),
             since_seconds: now.saturating_sub(c.since).as_secs(),

@@ -73,29 +73,22 @@ impl Allocator {
             let Some(ours) = self.owned.owner(addr).filter(|_| peer != self.config.name) else {
                 continue;
             };
-            let known = self
-                .conflicts
-                .duplicates
-                .found
-                .get(&addr)
-                .filter(|d| d.peer == peer);
+            let found = &self.conflicts.duplicates.found;
+            let known = found.get(&addr).filter(|d| d.peer == peer);
             if known.is_none() {
                 reply.push((address, display_id(ours)));
                 let (us, name) = (self.config.name, self.full_name(peer));
                 warn!("[allocator {us}] {address} is in use twice: by {ours} here, and by {id} on {name}");
             }
             let since = known.map_or(now, |d| d.since);
-            if self.conflicts.duplicates.found.len() < MAX_ADDRESSES || known.is_some() {
-                let seen = now;
-                self.conflicts.duplicates.found.insert(
-                    addr,
-                    Duplicate {
-                        peer,
-                        id,
-                        since,
-                        seen,
-                    },
-                );
+            if found.len() < MAX_ADDRESSES || known.is_some() {
+                let duplicate = Duplicate {
+                    peer,
+                    id,
+                    since,
+                    seen: now,
+                };
+                self.conflicts.duplicates.found.insert(addr, duplicate);
             }
         }
         // The other peer may not know of the conflict, and then does not announce its addresses.

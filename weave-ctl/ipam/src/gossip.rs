@@ -159,15 +159,12 @@ impl Allocator {
     /// 12.1).
     fn skip(&mut self, out: &dyn ChannelContext, why: &str) {
         let now = out.now();
-        self.gossip.skipped.messages += 1;
-        if self
-            .gossip
-            .skipped
-            .logged_at
-            .is_none_or(|logged_at| now.saturating_sub(logged_at) >= LOG_INTERVAL)
-        {
-            self.gossip.skipped.logged_at = Some(now);
-            let (us, count) = (self.config.name, self.gossip.skipped.messages);
+        let skipped = &mut self.gossip.skipped;
+        skipped.messages += 1;
+        let is_due = |logged_at| now.saturating_sub(logged_at) >= LOG_INTERVAL;
+        if skipped.logged_at.is_none_or(is_due) {
+            skipped.logged_at = Some(now);
+            let (us, count) = (self.config.name, skipped.messages);
             let from = out
                 .neighbour()
                 .map_or_else(|| "an unknown peer".to_owned(), |n| n.name.to_string());

@@ -61,13 +61,8 @@ impl Allocator {
 
     /// Retries the requests that waited for the neighbours.
     pub(super) fn check_initial_sync(&mut self, out: &mut dyn ChannelContext) {
-        if self
-            .gossip
-            .initial_sync
-            .next_check
-            .is_some_and(|at| at <= out.now())
-            && self.is_synchronised(out)
-        {
+        let next_check = self.gossip.initial_sync.next_check;
+        if next_check.is_some_and(|at| at <= out.now()) && self.is_synchronised(out) {
             self.retry_pending(out);
         }
     }

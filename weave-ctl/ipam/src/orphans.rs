@@ -121,16 +121,13 @@ impl Allocator {
         );
         self.owned.remove(&id, addr);
         if self.orphans.lost.len() < MAX_LOST {
-            let since = now;
-            self.orphans.lost.insert(
-                addr,
-                LostAddress {
-                    id,
-                    cidr,
-                    owner,
-                    since,
-                },
-            );
+            let lost = LostAddress {
+                id,
+                cidr,
+                owner,
+                since: now,
+            };
+            self.orphans.lost.insert(addr, lost);
         }
     }
 

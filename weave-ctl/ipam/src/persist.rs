@@ -69,14 +69,11 @@ impl Persisted {
     /// from other peers.
     #[must_use]
     pub fn renamed(self, peer: PeerName) -> Self {
-        let head = Head {
-            peer,
-            range: self.ring.range,
-            seeds: Vec::new(),
-        };
         Self {
+            peer,
+            ring: Ring::new(self.ring.range, peer),
             owned: self.owned,
-            ..Self::new(head)
+            voter: None,
         }
     }
 
@@ -102,11 +99,7 @@ impl Changes {
     pub fn all(state: Persisted) -> Self {
         Self {
             replaces_all: true,
-            head: Some(Head {
-                peer: state.peer,
-                range: state.ring.range,
-                seeds: state.ring.seeds,
-            }),
+            head: Some(head(state.peer, &state.ring)),
             entries: state.ring.entries.iter().map(|e| (e.token, Some(*e))).collect(),
             owned: state.owned.into_iter().map(|(n, r)| (n, Some(r))).collect(),
             voter: Some(state.voter),

@@ -25,7 +25,8 @@ impl Allocator {
             peers: take(&mut self.peers),
             gossip: take(&mut self.gossip),
             conflicts: take(&mut self.conflicts),
-            takeovers: take(&mut self.takeovers),
+            removals: take(&mut self.removals),
+            reclaim: take(&mut self.reclaim),
             lifecycle: Lifecycle {
                 read_only: self.lifecycle.read_only,
                 ..Lifecycle::default()

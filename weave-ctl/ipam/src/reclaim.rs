@@ -43,7 +43,7 @@ const RESUME_DELAY_AT_START: Duration = Duration::from_secs(10);
 /// State of the automatic takeover: unreachable owners, votes, and the pause of allocation.
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
-    after: Option<Duration>,
+    pub(crate) after: Option<Duration>,
     /// Ring owners unknown to the mesh, with the start of their absence.
     absent: BTreeMap<PeerName, Now>,
     /// Time since which a majority of ring owners has been reachable without a break.
@@ -79,10 +79,10 @@ impl Reclaim {
 impl Allocator {
     /// Sets `--reclaim-after`; `None` disables the automatic takeover.
     pub fn set_reclaim_after(&mut self, after: Option<Duration>) {
-        self.takeovers.automatic.after = after.map(|after| after.max(MIN_RECLAIM_AFTER));
+        self.reclaim.after = after.map(|after| after.max(MIN_RECLAIM_AFTER));
         // Allocation starts paused, because others may have taken this peer's space while it was down.
         let alone = self.ring.owners().iter().all(|p| *p == self.config.name);
-        self.takeovers.automatic.paused = after.is_some() && !alone;
+        self.reclaim.paused = after.is_some() && !alone;
         // The entry version identifies ranges taken over before a restart. Ordinary updates can raise a
         // version as high; such ranges are merely allocated last.
         let us = self.config.name;
@@ -90,27 +90,22 @@ impl Allocator {
             .ring
             .ranges()
             .filter(|(_, e)| e.peer == us && e.version >= TAKEOVER_VERSION_STEP);
-        self.takeovers.automatic.taken = owned
+        self.reclaim.taken = owned
             .map(|(range, _)| range)
             .filter(|_| after.is_some())
             .collect();
-        self.takeovers.automatic.resume_delay = RESUME_DELAY_AT_START;
-    }
-
-    #[must_use]
-    pub(crate) fn reclaim_after(&self) -> Option<Duration> {
-        self.takeovers.automatic.after
+        self.reclaim.resume_delay = RESUME_DELAY_AT_START;
     }
 
     /// Returns whether allocation is paused because other peers may be taking over this peer's space.
     #[must_use]
     pub(crate) fn is_paused(&self) -> bool {
-        self.takeovers.automatic.paused
+        self.reclaim.paused
     }
 
     /// Returns how long a ring owner has been unknown to the mesh.
     pub(super) fn absent_for(&self, now: Now, peer: PeerName) -> Option<Duration> {
-        let since = self.takeovers.automatic.absent.get(&peer)?;
+        let since = self.reclaim.absent.get(&peer)?;
         Some(now.saturating_sub(*since))
     }
 
@@ -120,7 +115,7 @@ impl Allocator {
         self.track_returning_owners(out);
         let (now, us) = (out.now(), self.config.name);
         let owners = self.ring.owners();
-        let reclaim = &mut self.takeovers.automatic;
+        let reclaim = &mut self.reclaim;
         reclaim
             .absent
             .retain(|peer, _| owners.contains(peer) && !out.is_known(*peer));
@@ -144,7 +139,7 @@ impl Allocator {
     }
 
     fn update_pause(&mut self, now: Now) {
-        let reclaim = &mut self.takeovers.automatic;
+        let reclaim = &mut self.reclaim;
         let Some(after) = reclaim.after else {
             return;
         };
@@ -168,15 +163,15 @@ impl Allocator {
     /// Returns by how much the absence of `peer` exceeds `--reclaim-after`; `None` if it is shorter. Only time in which
     /// this peer was in contact with a majority of the owners counts.
     fn excess_absence(&self, now: Now, peer: PeerName) -> Option<Duration> {
-        let after = self.takeovers.automatic.after?;
-        let since = self.takeovers.automatic.majority_since?;
+        let after = self.reclaim.after?;
+        let since = self.reclaim.majority_since?;
         let absent = self.absent_for(now, peer)?;
         absent.min(now.saturating_sub(since)).checked_sub(after)
     }
 
     fn propose_takeover(&mut self, out: &mut dyn ChannelContext, owners: &BTreeSet<PeerName>) {
         let (now, us) = (out.now(), self.config.name);
-        if self.takeovers.automatic.proposal.is_some()
+        if self.reclaim.proposal.is_some()
             || self.lifecycle.stopping
             || self.lifecycle.read_only
             || self.lifecycle.departed
@@ -187,7 +182,7 @@ impl Allocator {
         let rank = owners.iter().filter(|p| **p < us && out.is_known(**p)).count();
         let wait = DETECTION_DELAY + CANDIDATE_DELAY * u32::try_from(rank.min(60)).unwrap_or(60);
         let due = |peer: &&PeerName| {
-            let free = match self.takeovers.automatic.votes.get(peer) {
+            let free = match self.reclaim.votes.get(peer) {
                 Some((by, at)) => *by == us && now.saturating_sub(*at) >= RETRY_DELAY,
                 None => true,
             };
@@ -195,13 +190,13 @@ impl Allocator {
                 .excess_absence(now, **peer)
                 .is_some_and(|excess| excess >= wait)
         };
-        let Some(peer) = self.takeovers.automatic.absent.keys().find(due).copied() else {
+        let Some(peer) = self.reclaim.absent.keys().find(due).copied() else {
             return;
         };
         let number = self.rng.random();
         let entries = self.fingerprint_of(peer);
-        self.takeovers.automatic.votes.insert(peer, (us, now));
-        self.takeovers.automatic.proposal = Some(Proposal {
+        self.reclaim.votes.insert(peer, (us, now));
+        self.reclaim.proposal = Some(Proposal {
             peer,
             number,
             votes: BTreeSet::from([us]),
@@ -259,13 +254,13 @@ impl Allocator {
     ) {
         let (now, us) = (out.now(), self.config.name);
         let other = |(by, at): &(PeerName, Now)| *by != from && now.saturating_sub(*at) < VOTE_VALIDITY;
-        let bound = self.takeovers.automatic.votes.get(&peer).is_some_and(other);
+        let bound = self.reclaim.votes.get(&peer).is_some_and(other);
         let agreed = !out.is_known(peer)
             && self.excess_absence(now, peer).is_some()
             && self.fingerprint_of(peer) == entries
             && self.ring.owns(us);
         if agreed && !bound && from != us {
-            self.takeovers.automatic.votes.insert(peer, (from, now));
+            self.reclaim.votes.insert(peer, (from, now));
             self.outbox.send(from, TakeoverMessage::Vote { peer, number });
         }
     }
@@ -273,7 +268,7 @@ impl Allocator {
     fn on_vote(&mut self, out: &mut dyn ChannelContext, from: PeerName, peer: PeerName, number: u64) {
         let owners = self.ring.owners();
         let now = out.now();
-        let proposal = self.takeovers.automatic.proposal.as_mut();
+        let proposal = self.reclaim.proposal.as_mut();
         let Some(proposal) = proposal.filter(|p| p.peer == peer && p.number == number && p.until > now)
         else {
             return;
@@ -285,7 +280,7 @@ impl Allocator {
         if votes * 2 <= owners.len() || self.lifecycle.read_only {
             return;
         }
-        self.takeovers.automatic.proposal = None;
+        self.reclaim.proposal = None;
         if out.is_known(peer) || self.excess_absence(now, peer).is_none() {
             return;
         }
@@ -297,8 +292,8 @@ impl Allocator {
             owners.len()
         );
         // Before the takeover, so that these ranges are allocated last from the start.
-        self.takeovers.automatic.taken.extend(moved);
-        self.takeovers.manual.record_completed(now, peer);
+        self.reclaim.taken.extend(moved);
+        self.removals.record_completed(now, peer);
         self.take_over(out, peer);
     }
 
@@ -330,12 +325,7 @@ impl Allocator {
             start: r.start.max(range.start),
             end: r.end.min(range.end),
         };
-        let taken = self
-            .takeovers
-            .automatic
-            .taken
-            .iter()
-            .filter(|r| r.overlaps(range));
+        let taken = self.reclaim.taken.iter().filter(|r| r.overlaps(range));
         let mut taken: Vec<Range> = taken.map(clip).collect();
         taken.sort_unstable();
         let (mut rest, mut start) = (Vec::new(), range.start);

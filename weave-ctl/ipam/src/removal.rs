@@ -93,7 +93,7 @@ impl Allocator {
             Ok(Some(_)) if self.lifecycle.read_only => self.outbox.fail(request, IpamError::NotSaved),
             Ok(Some(peer)) => {
                 let until = out.now() + OBJECTION_TIME;
-                self.takeovers.manual.ours.push(Removal { request, peer, until });
+                self.removals.ours.push(Removal { request, peer, until });
                 self.outbox.announce(TakeoverMessage::Intend { peer });
             }
             Ok(None) => {
@@ -122,8 +122,8 @@ impl Allocator {
         if out.is_known(peer) && !forced {
             return Err(IpamError::StillConnected(self.full_name(peer)));
         }
-        self.takeovers.manual.forget_old(out.now());
-        let removals = &self.takeovers.manual;
+        self.removals.forget_old(out.now());
+        let removals = &self.removals;
         let has_priority = |other: &&Announcement| other.peer == peer && other.by < us;
         if let Some(other) = removals.others.iter().find(has_priority) {
             return Err(IpamError::TakenOverBy(
@@ -146,7 +146,7 @@ impl Allocator {
             self.accept_takeover(out.now(), by);
         }
         let received = out.now();
-        let removals = &mut self.takeovers.manual;
+        let removals = &mut self.removals;
         removals.forget_old(received);
         if removals.others.len() < MAX_REMEMBERED {
             removals.others.push(Announcement { by, peer, received });
@@ -159,12 +159,12 @@ impl Allocator {
             self.on_objection(by, peer);
         }
         // A takeover by an administrator has priority over an automatic one.
-        self.takeovers.automatic.cancel_proposal(peer);
+        self.reclaim.cancel_proposal(peer);
     }
 
     /// Abandons this peer's takeover of `peer` in favour of the one by the peer `by`.
     pub(super) fn on_objection(&mut self, by: PeerName, peer: PeerName) {
-        for removal in self.takeovers.manual.take(|r| r.peer == peer) {
+        for removal in self.removals.take(|r| r.peer == peer) {
             let error = IpamError::TakenOverBy(self.full_name(peer), self.full_name(by));
             self.outbox.fail(removal.request, error);
         }
@@ -176,7 +176,7 @@ impl Allocator {
         let deadlines = [
             self.bootstrap.next_deadline(),
             self.gossip.initial_sync.next_deadline(),
-            self.takeovers.manual.next_deadline(),
+            self.removals.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -192,16 +192,16 @@ impl Allocator {
     /// Completes the takeovers to which no peer has objected in time.
     fn finish_removals(&mut self, out: &mut dyn ChannelContext) {
         let now = out.now();
-        for Removal { request, peer, .. } in self.takeovers.manual.take(|r| r.until <= now) {
+        for Removal { request, peer, .. } in self.removals.take(|r| r.until <= now) {
             let gained = self.take_over(out, peer);
             self.outbox.reply(request, Reply::Removed(gained));
             self.outbox.announce(TakeoverMessage::Left { peer });
-            self.takeovers.manual.record_completed(now, peer);
+            self.removals.record_completed(now, peer);
         }
     }
 
     pub(super) fn cancel_removals(&mut self, which: impl Fn(RequestId) -> bool) -> Vec<RequestId> {
-        let cancelled = self.takeovers.manual.take(|r| which(r.request));
+        let cancelled = self.removals.take(|r| which(r.request));
         cancelled.into_iter().map(|r| r.request).collect()
     }
 }

@@ -281,13 +281,8 @@ impl Ring {
         let middle = part.start + part.size() / 2;
         let (left, right) = peers.split_at(peers.len() / 2);
         self.divide_part(Range { end: middle, ..part }, left);
-        self.divide_part(
-            Range {
-                start: middle,
-                ..part
-            },
-            right,
-        );
+        let (start, end) = (middle, part.end);
+        self.divide_part(Range { start, end }, right);
     }
 
     /// Assigns `range`, a non-empty range of this peer, to another peer.

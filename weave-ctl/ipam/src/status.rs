@@ -63,15 +63,12 @@ impl Allocator {
                 },
             });
         let allocates = self.pending.allocates.iter();
+        let paxos = self.bootstrap.paxos.as_ref();
         weave_report::Ipam {
             paxos: self.bootstrap.ring_needed.then(|| weave_report::Paxos {
-                elector: self.bootstrap.paxos.is_some(),
-                known_nodes: self
-                    .bootstrap
-                    .paxos
-                    .as_ref()
-                    .map_or(0, |p| p.nodes().len() as u64),
-                quorum: self.bootstrap.paxos.as_ref().map_or(0, Paxos::votes_needed) as u64,
+                elector: paxos.is_some(),
+                known_nodes: paxos.map_or(0, |p| p.nodes().len() as u64),
+                quorum: paxos.map_or(0, Paxos::votes_needed) as u64,
             }),
             range: self.config.allocation_range.to_string(),
             range_num_ips: self.config.allocation_range.size(),
@@ -87,7 +84,7 @@ impl Allocator {
                 .allocates_since
                 .map(|since| out.now().saturating_sub(since).as_secs())
                 .filter(|seconds| *seconds > 0),
-            reclaim_after_seconds: self.reclaim_after().map(|after| after.as_secs()),
+            reclaim_after_seconds: self.reclaim.after.map(|after| after.as_secs()),
             unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
             withheld: self.is_paused(),
             conflicts: self.report_conflicts(out.now()),

@@ -9,18 +9,7 @@ use weave_types::name::PeerName;
 use super::allocator::Allocator;
 use super::gossip::broadcast;
 use super::message::Unicast;
-use super::reclaim::Reclaim;
-use super::removal::Removals;
 use super::takeover_channel::TakeoverMessage;
-
-/// Takeovers of other peers' address space.
-#[derive(Debug, Default)]
-pub(super) struct Takeovers {
-    /// Requested by an administrator: `rmpeer`.
-    pub(crate) manual: Removals,
-    /// Decided by the peers: `--reclaim-after`.
-    pub(crate) automatic: Reclaim,
-}
 
 impl Allocator {
     /// Takes over all ranges of `peer`. Returns the number of free addresses gained.

@@ -1,6 +1,6 @@
 //! Lists and aborts the TCP and UDP connections of containers, through `sock_diag(7)`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,8 +8,8 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use weave_common::policy::{FIRST_CLIENT_PORT, TCP, UDP};
 
+use super::raw_netlink;
 use super::raw_netlink::ignore_errno;
-use super::{NetError, Netlink, Netns, namespaces, raw_netlink};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
@@ -37,15 +37,6 @@ pub struct Connection {
     id: SocketId,
 }
 
-/// Returns the network namespaces that have a name or a process, by their ID in the namespace of `nl`.
-pub async fn namespaces_by_id(nl: &Netlink) -> Result<BTreeMap<i32, Netns>, NetError> {
-    Ok(namespaces::by_nsid(nl)
-        .await
-        .into_iter()
-        .map(|(id, found)| (id, found.ns))
-        .collect())
-}
-
 /// Aborts connections in the namespace of the calling thread. Their processes get `ECONNABORTED`, and the remote ends of
 /// TCP connections get a reset.
 ///
@@ -54,13 +45,8 @@ pub async fn namespaces_by_id(nl: &Netlink) -> Result<BTreeMap<i32, Netns>, NetE
 pub fn abort(connections: &[Connection]) -> io::Result<()> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     connections.iter().try_for_each(|one| {
-        exchange(
-            &socket,
-            (SOCK_DESTROY, NLM_F_ACK),
-            [one.family, one.protocol],
-            &one.id,
-        )
-        .map(drop)
+        let request = (SOCK_DESTROY, NLM_F_ACK);
+        exchange(&socket, request, [one.family, one.protocol], &one.id).map(drop)
     })
 }
 
@@ -78,12 +64,8 @@ pub fn list() -> io::Result<Vec<Connection>> {
     for protocol in [TCP, UDP] {
         let mut sockets = Vec::new();
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
-            let ids = exchange(
-                &socket,
-                (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP),
-                [family, protocol],
-                &[0; _],
-            )?;
+            let request = (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP);
+            let ids = exchange(&socket, request, [family, protocol], &[0; _])?;
             sockets.extend(
                 ids.into_iter()
                     .map(|(id, is_accepted)| (ends(family, &id), family, id, is_accepted)),

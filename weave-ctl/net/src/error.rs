@@ -13,9 +13,6 @@ pub enum NetError {
         /// Cause.
         source: io::Error,
     },
-    /// The container may not be attached, for this reason.
-    #[error("{0}")]
-    NotAdmitted(String),
     /// An address cannot be stored for source validation.
     #[error("a container cannot have the reserved address {0}")]
     ReservedAddress(std::net::IpAddr),
@@ -162,10 +159,8 @@ fn lines(errors: &[NetError]) -> String {
 impl NetError {
     /// Creates the error for a device that is not of the `wanted` kind.
     pub(crate) fn wrong_kind(link: &crate::link::Link, wanted: &'static str) -> Self {
-        let (name, found) = (
-            link.name.clone(),
-            link.kind.as_deref().unwrap_or("hardware").to_owned(),
-        );
+        let name = link.name.clone();
+        let found = link.kind.as_deref().unwrap_or("hardware").to_owned();
         Self::WrongKind { name, found, wanted }
     }
 

@@ -3,7 +3,6 @@
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{TcHandle, TcHeader, TcMessage};
 
-use super::netlink::RequestKind;
 use super::{NetError, Netlink};
 
 impl Netlink {
@@ -21,11 +20,7 @@ impl Netlink {
             ..TcHeader::default()
         };
         let answers = self
-            .request(
-                "list filters",
-                RequestKind::Dump,
-                Message::GetTrafficFilter(message),
-            )
+            .dump("list filters", Message::GetTrafficFilter(message))
             .await?;
         Ok(answers.iter().any(|answer| match answer {
             // The upper 16 bits are the priority, the lower 16 bits the protocol.

@@ -71,10 +71,8 @@ pub struct Subnet {
 pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
     let mut subnets = BTreeMap::new();
     for one in exposed {
-        let (Some(&access), Ok(network)) = (
-            one.uses.last(),
-            IpNetwork::new(one.cidr.network(), one.cidr.prefix()),
-        ) else {
+        let network = IpNetwork::new(one.cidr.network(), one.cidr.prefix());
+        let (Some(&access), Ok(network)) = (one.uses.last(), network) else {
             continue;
         };
         let masquerade = access == Use::Gateway || access == Use::Expose && one.masquerade;
@@ -192,14 +190,8 @@ struct Table<'a> {
 impl Table<'_> {
     /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues with `rest`.
     fn each(&self, field: &str, rest: impl Fn(Use) -> String) -> String {
-        let rule = |subnet: &Subnet| {
-            format!(
-                "{} {field} {} {}\n",
-                self.family,
-                subnet.network,
-                rest(subnet.access)
-            )
-        };
+        let ip = self.family;
+        let rule = |subnet: &Subnet| format!("{ip} {field} {} {}\n", subnet.network, rest(subnet.access));
         self.subnets.iter().map(rule).collect()
     }
 

@@ -25,9 +25,7 @@ const TABLE: &str = "weave_joined";
 /// [`NetError::NoBridge`] if the weave bridge is missing; also if `other` is missing or not a bridge, or if the kernel
 /// refuses.
 pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<(), NetError> {
-    let ours = nl.find_link(weave).await?;
-    let ours = ours.ok_or_else(|| NetError::NoBridge(weave.to_owned()))?;
-    bridge::check_kind(&ours)?;
+    let ours = bridge::find(nl, weave).await?;
     let other = nl.link(other).await?;
     if !other.is(&InfoKind::Bridge) || other.index == ours.index {
         let found = if other.index == ours.index {

@@ -250,20 +250,14 @@ impl Netlink {
     /// Returns all devices.
     pub async fn links(&self) -> Result<Vec<Link>, NetError> {
         let request = Message::GetLink(LinkMessage::default());
-        Ok(links(
-            self.request("list network devices", RequestKind::Dump, request)
-                .await?,
-        )
-        .collect())
+        Ok(links(self.dump("list network devices", request).await?).collect())
     }
 
     /// Returns the ports of the bridge with this index.
     pub(crate) async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::Controller(bridge));
-        let answers = self
-            .request("list bridge ports", RequestKind::Dump, Message::GetLink(message))
-            .await?;
+        let answers = self.dump("list bridge ports", Message::GetLink(message)).await?;
         Ok(links(answers).filter(|l| l.master == Some(bridge)).collect())
     }
 
@@ -323,10 +317,7 @@ impl Netlink {
         message
             .attributes
             .extend(nsid.map(AddressAttribute::TargetNetNsId));
-        let answers = match self
-            .request("list addresses", RequestKind::Dump, Message::GetAddress(message))
-            .await
-        {
+        let answers = match self.dump("list addresses", Message::GetAddress(message)).await {
             // The device was deleted in the meantime.
             Err(e) if e.errno() == Some(libc::ENODEV) => return Ok(Vec::new()),
             answers => answers?,
@@ -390,10 +381,8 @@ impl Netlink {
     pub async fn delete(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).build();
         let action = format!("delete {}", link.name);
-        ignore_errno(
-            self.change(&action, Message::DelLink(message)).await,
-            libc::ENODEV,
-        )
+        let deleted = self.change(&action, Message::DelLink(message)).await;
+        ignore_errno(deleted, libc::ENODEV)
     }
 
     pub(crate) async fn change_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {

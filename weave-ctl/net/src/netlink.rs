@@ -10,7 +10,7 @@ use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
     NetlinkPayload,
 };
-use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use netlink_packet_route::route::RouteMessage;
 use rtnetlink::Handle;
@@ -51,15 +51,18 @@ pub struct Netlink {
 
 impl Netlink {
     /// Creates an object, unless it exists.
-    pub(crate) async fn create(&self, action: &str, message: RouteNetlinkMessage) -> Result<(), NetError> {
-        ignore_errno(
-            self.request(action, RequestKind::Create, message).await,
-            libc::EEXIST,
-        )
+    pub(crate) async fn create(&self, action: &str, message: Message) -> Result<(), NetError> {
+        let created = self.request(action, RequestKind::Create, message).await;
+        ignore_errno(created, libc::EEXIST)
+    }
+
+    /// Asks for all objects of a kind.
+    pub(crate) async fn dump(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
+        self.request(action, RequestKind::Dump, message).await
     }
 
     /// Changes or deletes an object.
-    pub(crate) async fn change(&self, action: &str, message: RouteNetlinkMessage) -> Result<(), NetError> {
+    pub(crate) async fn change(&self, action: &str, message: Message) -> Result<(), NetError> {
         self.request(action, RequestKind::Change, message).await.map(drop)
     }
 
@@ -67,13 +70,9 @@ impl Netlink {
     pub(crate) async fn routes(&self, like: IpAddr, table: u8) -> Result<Vec<RouteMessage>, NetError> {
         let mut message = RouteMessage::default();
         (message.header.address_family, message.header.table) = (crate::underlay::family(like), table);
-        let answers = self.request(
-            "list routes",
-            RequestKind::Dump,
-            RouteNetlinkMessage::GetRoute(message),
-        );
+        let answers = self.dump("list routes", Message::GetRoute(message));
         let route = |answer| match answer {
-            RouteNetlinkMessage::NewRoute(route) if [0, route.header.table].contains(&table) => Some(route),
+            Message::NewRoute(route) if [0, route.header.table].contains(&table) => Some(route),
             _ => None,
         };
         Ok(answers.await?.into_iter().filter_map(route).collect())
@@ -120,8 +119,8 @@ impl Netlink {
         &self,
         action: &str,
         kind: RequestKind,
-        message: RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, NetError> {
+        message: Message,
+    ) -> Result<Vec<Message>, NetError> {
         let flags = NLM_F_REQUEST
             | match kind {
                 RequestKind::Get => 0,
@@ -149,8 +148,8 @@ impl Netlink {
     async fn exchange(
         &self,
         action: &str,
-        request: NetlinkMessage<RouteNetlinkMessage>,
-    ) -> Result<(Vec<RouteNetlinkMessage>, bool), NetError> {
+        request: NetlinkMessage<Message>,
+    ) -> Result<(Vec<Message>, bool), NetError> {
         let closed = || NetError::kernel(action, io::Error::other("the netlink connection is closed"));
         let mut handle = self.handle.clone();
         let mut stream = handle.request(request).map_err(|_| closed())?;
@@ -174,15 +173,12 @@ impl Netlink {
         let fd = u32::try_from(other.as_fd().as_raw_fd()).unwrap_or_default();
         let mut message = NsidMessage::default();
         message.attributes.push(NsidAttribute::Fd(fd));
+        let action = "look up a network namespace";
         let answers = self
-            .request(
-                "look up a network namespace",
-                RequestKind::Get,
-                RouteNetlinkMessage::GetNsId(message),
-            )
+            .request(action, RequestKind::Get, Message::GetNsId(message))
             .await?;
         Ok(answers.into_iter().find_map(|answer| match answer {
-            RouteNetlinkMessage::NewNsId(found) => found.attributes.into_iter().find_map(|a| match a {
+            Message::NewNsId(found) => found.attributes.into_iter().find_map(|a| match a {
                 NsidAttribute::Id(id) if id >= 0 => Some(id),
                 _ => None,
             }),

@@ -174,14 +174,22 @@ impl Netns {
         Fut: Future<Output = T>,
         T: Send + 'static,
     {
-        self.run(move || {
+        self.try_run("start a runtime in a network namespace", move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
             Ok(runtime.block_on(async { make().await }))
         })
-        .await?
-        .map_err(|e: io::Error| NetError::kernel("start a runtime in a network namespace", e))
+        .await
+    }
+
+    /// Like [`Self::run`], for work that can fail. The error names `action`.
+    pub(crate) async fn try_run<T: Send + 'static>(
+        &self,
+        action: &str,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, NetError> {
+        self.run(work).await?.map_err(|e| NetError::kernel(action, e))
     }
 
     /// Returns a number that no other namespace has had since the boot, unlike the inode number; 0 before Linux 5.14.
@@ -189,9 +197,9 @@ impl Netns {
     /// # Errors
     /// If the namespace cannot be entered.
     pub async fn cookie(&self) -> Result<u64, NetError> {
-        let socket = self.run(UnixDatagram::unbound).await?;
-        let socket =
-            socket.map_err(|error| NetError::kernel("open a socket in a network namespace", error))?;
+        let socket = self
+            .try_run("open a socket in a network namespace", UnixDatagram::unbound)
+            .await?;
         let (mut cookie, mut length) = (0_u64, 8);
         let (fd, value) = (socket.as_raw_fd(), (&raw mut cookie).cast());
         // SAFETY: the descriptor is open, and `length` is the size of `cookie`. A failure leaves both unchanged.

@@ -45,10 +45,8 @@ pub async fn create(
     let (bridge, guest_end) = (bridge::find(nl, bridge).await?, guest_end(port));
     let guest = LinkUnspec::new_with_name(&guest_end).mtu(bridge.mtu);
     pair::create(nl, &bridge, (port, &guest_end), guest, Some(mac)).await?;
-    let (host, addrs) = (
-        nl.link(port).await?,
-        ipv6::complete(ipv6::range_of(&bridge), addrs),
-    );
+    let host = nl.link(port).await?;
+    let addrs = ipv6::complete(ipv6::range_of(&bridge), addrs);
     let prepare = async {
         nl.ns()
             .sysctl(vec![(format!("net/ipv6/conf/{port}/accept_ra"), "0")])

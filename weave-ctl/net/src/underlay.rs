@@ -144,15 +144,9 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
     // `Create` fails for an existing entry, which is then updated with `Change`.
     let action = format!("resolve neighbour {address}");
     // An entry that exists already is only changed by the second request.
-    match nl
-        .request(
-            &action,
-            RequestKind::Create,
-            Message::NewNeighbour(message.clone()),
-        )
-        .await
-    {
-        Err(e) if e.errno() == Some(libc::EEXIST) => nl.change(&action, Message::NewNeighbour(message)).await,
+    let message = Message::NewNeighbour(message);
+    match nl.request(&action, RequestKind::Create, message.clone()).await {
+        Err(e) if e.errno() == Some(libc::EEXIST) => nl.change(&action, message).await,
         result => result.map(drop),
     }
 }
@@ -161,7 +155,7 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
 pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError> {
     // `Unspec` lists IPv4 and IPv6.
     let request = Message::GetAddress(AddressMessage::default());
-    let answers = nl.request("list addresses", RequestKind::Dump, request).await?;
+    let answers = nl.dump("list addresses", request).await?;
     let found = answers.iter().filter_map(|answer| match answer {
         Message::NewAddress(message) => Some((message.header.index, address(message)?)),
         _ => None,

@@ -15,7 +15,6 @@ use rtnetlink::MulticastGroup;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 
-use super::bandwidth::Limits;
 use super::link::Link;
 use super::{Mac, NetError, Netns, underlay};
 use crate::raw_netlink;
@@ -40,25 +39,10 @@ const MAX_DATAGRAM: usize = 1 << 16;
 /// Change of the network configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A device was created, changed or deleted.
-    Link {
-        /// Interface index.
-        index: u32,
-        /// Device name.
-        name: String,
-        /// Administratively up.
-        up: bool,
-        /// Whether the device was deleted or moved to another namespace.
-        gone: bool,
-        /// Index of the bridge that the device belongs to.
-        master: Option<u32>,
-        /// Alias of the interface; see [`super::identity`].
-        alias: Option<String>,
-        /// ID of the namespace with the other end of a veth pair.
-        peer_nsid: Option<i32>,
-        /// Bandwidth limits of the interface.
-        bandwidth: Limits,
-    },
+    /// A device was created or changed.
+    Link(Box<Link>),
+    /// A device was deleted or moved to another namespace.
+    LinkDeleted(Box<Link>),
     /// IP addresses changed.
     Address,
     /// IP routes changed.
@@ -153,23 +137,13 @@ fn read(datagram: &[u8], into: &mut VecDeque<Change>) {
 
 fn change(message: &Message) -> Option<Change> {
     match message {
-        Message::NewLink(link) | Message::DelLink(link) => {
-            if link.header.interface_family != AddressFamily::Unspec {
-                return None;
-            }
-            let gone = matches!(message, Message::DelLink(_));
-            let link = Link::from_message(link);
-            Some(Change::Link {
-                index: link.index,
-                name: link.name,
-                up: link.up,
-                gone,
-                master: link.master,
-                alias: link.alias,
-                peer_nsid: link.peer_nsid,
-                bandwidth: link.bandwidth,
-            })
+        Message::NewLink(link) | Message::DelLink(link)
+            if link.header.interface_family != AddressFamily::Unspec =>
+        {
+            None
         }
+        Message::NewLink(link) => Some(Change::Link(Box::new(Link::from_message(link)))),
+        Message::DelLink(link) => Some(Change::LinkDeleted(Box::new(Link::from_message(link)))),
         // Link-local addresses and their routes are ignored, because each new interface gets them.
         Message::NewAddress(address) | Message::DelAddress(address) => (!underlay::address(address)
             .is_some_and(weave_types::socket_address::is_link_local))
@@ -234,18 +208,15 @@ mod tests {
         ip(nl.ns(), "link add eth0 type veth peer name x").await;
         let (br, eth) = (nl.link("br0").await.unwrap(), nl.link("eth0").await.unwrap());
         ip(nl.ns(), "link set eth0 up master br0").await;
-        let port = |c: &Change| {
-            matches!(c, Change::Link { name, up: true, gone: false, master, .. }
-                if name == "eth0" && *master == Some(br.index))
-        };
+        let port = |c: &Change| matches!(c, Change::Link(link) if link.up && link.name == "eth0" && link.master == Some(br.index));
         expect(&mut watcher, port, "a port").await;
 
         // A port that leaves the bridge is not a deleted device.
         ip(nl.ns(), "link set eth0 nomaster").await;
         ip(nl.ns(), "link set x up").await;
         let free = |c: &Change| {
-            assert!(!matches!(c, Change::Link { name, gone: true, .. } if name == "eth0"));
-            matches!(c, Change::Link { name, master: None, .. } if name == "eth0")
+            assert!(!matches!(c, Change::LinkDeleted(link) if link.name == "eth0"));
+            matches!(c, Change::Link(link) | Change::LinkDeleted(link) if link.master.is_none() && link.name == "eth0")
         };
         expect(&mut watcher, free, "out of the bridge").await;
 
@@ -267,7 +238,7 @@ mod tests {
         expect(&mut watcher, |c| *c == neighbour(None), "no neighbour").await;
 
         ip(nl.ns(), "link del eth0").await;
-        let gone = |c: &Change| matches!(c, Change::Link { index, gone: true, .. } if *index == eth.index);
+        let gone = |c: &Change| matches!(c, Change::LinkDeleted(link) if link.index == eth.index);
         expect(&mut watcher, gone, "gone").await;
     }
 

@@ -72,14 +72,12 @@ impl Policy {
             None => (selector(Direction::In, self.remote), XFRM_POLICY_IN),
             Some(sport) => {
                 let sport_mask = LANES as u16 - 1;
-                (
-                    Selector {
-                        sport,
-                        sport_mask,
-                        ..selector(Direction::Out, self.remote)
-                    },
-                    XFRM_POLICY_OUT,
-                )
+                let lane = Selector {
+                    sport,
+                    sport_mask,
+                    ..selector(Direction::Out, self.remote)
+                };
+                (lane, XFRM_POLICY_OUT)
             }
         };
         UserPolicyInfo {
@@ -99,10 +97,8 @@ impl Xfrm {
     /// # Errors
     /// If the kernel has no IPsec.
     pub async fn open(ns: &Netns) -> Result<Self, NetError> {
-        let socket = ns.run(|| Socket::new(NETLINK_XFRM)).await?;
-        socket
-            .map(Self)
-            .map_err(|e| NetError::kernel("configure IPsec", e))
+        let open = || Socket::new(NETLINK_XFRM).map(Self);
+        ns.try_run("configure IPsec", open).await
     }
 
     /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Packets that the state decrypts get
@@ -211,15 +207,13 @@ impl Xfrm {
                 info.saddr
             };
             let (local, spi) = (ip(info.family, local), info.id.spi);
-            (
-                State {
-                    direction,
-                    local,
-                    remote,
-                    spi,
-                },
-                info.lifetime_cur.packets,
-            )
+            let state = State {
+                direction,
+                local,
+                remote,
+                spi,
+            };
+            (state, info.lifetime_cur.packets)
         };
         Ok(ours.map(state).collect())
     }
@@ -239,9 +233,9 @@ impl Xfrm {
     /// Deletes all states and policies of weave. The caller must have stopped VXLAN to their neighbours, which would
     /// otherwise leave unencrypted.
     pub fn clear(&self) -> Result<(), NetError> {
-        self.states()?
-            .into_iter()
-            .try_for_each(|(state, _)| self.delete_state(state))?;
+        for (state, _) in self.states()? {
+            self.delete_state(state)?;
+        }
         self.policies()?
             .into_iter()
             .try_for_each(|(policy, _)| self.delete_policy(policy))
@@ -344,10 +338,8 @@ fn ip(family: u16, address: Address) -> IpAddr {
 
 /// Returns the selector of VXLAN packets from or to a neighbour.
 fn selector(direction: Direction, remote: SocketAddr) -> Selector {
-    let (address, bits) = (
-        Address::from_ip(&remote.ip()),
-        if remote.is_ipv4() { 32 } else { 128 },
-    );
+    let address = Address::from_ip(&remote.ip());
+    let bits = if remote.is_ipv4() { 32 } else { 128 };
     let vxlan = Selector {
         family: family(remote.ip()),
         proto: UDP,

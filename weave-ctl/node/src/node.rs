@@ -608,13 +608,10 @@ impl Node {
     }
 
     fn announce_own_ranges(&mut self) {
-        let ranges = self
-            .gossip
-            .parts
-            .addresses
-            .as_mut()
-            .and_then(Addresses::take_own_ranges);
-        self.out.extend(ranges.map(Output::OwnRanges));
+        if let Some(addresses) = &mut self.gossip.parts.addresses {
+            self.out
+                .extend(addresses.take_own_ranges().map(Output::OwnRanges));
+        }
     }
 
     fn announce_known_peers(&mut self) {
@@ -729,13 +726,9 @@ impl Node {
             open.extend(delayed.into_iter().map(|(id, _)| id));
         }
         self.save_known_peers(time);
-        self.saving.update(
-            self.gossip
-                .parts
-                .names
-                .iter_mut()
-                .flat_map(NameTable::take_unsaved),
-        );
+        if let Some(names) = &mut self.gossip.parts.names {
+            self.saving.update(names.take_unsaved());
+        }
         self.saving.update(self.gossip.parts.policy.take_unsaved(time));
         if !will_restart {
             self.out.extend(

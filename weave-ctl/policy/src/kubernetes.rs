@@ -76,20 +76,12 @@ impl Update {
             });
             (key, object)
         };
-        match change {
-            Change::ReplaceAll(values) => Self {
-                replaces: Some(kind),
-                objects: values.iter().map(read).collect(),
-            },
-            Change::Upsert(value) => Self {
-                replaces: None,
-                objects: [read(value)].into(),
-            },
-            Change::Delete(value) => Self {
-                replaces: None,
-                objects: [(key(value), Ok(None))].into(),
-            },
-        }
+        let (replaces, objects) = match change {
+            Change::ReplaceAll(values) => (Some(kind), values.iter().map(read).collect()),
+            Change::Upsert(value) => (None, [read(value)].into()),
+            Change::Delete(value) => (None, [(key(value), Ok(None))].into()),
+        };
+        Self { replaces, objects }
     }
 }
 
@@ -129,13 +121,8 @@ impl Cluster {
     }
 
     /// Applies an event. Returns a line for each object in it that cannot be read.
-    pub fn update(
-        &mut self,
-        Update {
-            replaces,
-            mut objects,
-        }: Update,
-    ) -> Vec<String> {
+    pub fn update(&mut self, update: Update) -> Vec<String> {
+        let mut objects = update.objects;
         let problems = objects
             .values()
             .filter_map(|object| object.as_ref().err().map(ToString::to_string))
@@ -146,7 +133,7 @@ impl Cluster {
         } else {
             &mut self.staged
         };
-        if let Some(kind) = replaces {
+        if let Some(kind) = update.replaces {
             for key in target
                 .keys()
                 .chain(self.problems.keys())
@@ -303,13 +290,8 @@ impl Cluster {
                     workload: workload.cloned(),
                 };
                 let at_host = world.host.iter().filter_map(|host| {
-                    Some((
-                        host,
-                        Port {
-                            number: (*node_port)?,
-                            ..*port
-                        },
-                    ))
+                    let number = (*node_port)?;
+                    Some((host, Port { number, ..*port }))
                 });
                 let frontends = service
                     .addresses

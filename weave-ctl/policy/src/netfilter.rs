@@ -13,7 +13,7 @@ use weave_common::policy::stamp::{DENIED, TRUSTED, Text};
 
 use crate::Direction;
 use crate::block::Block;
-use crate::document::{Action, Peer, Ports, join};
+use crate::document::{Action, Peer, join};
 use crate::rules::{ALL_PORTS, PlacedRule, RuleSet};
 use crate::selector::Match;
 use crate::workload::{Port, has_ports};
@@ -159,11 +159,7 @@ fn conditions(
     }
     ends.retain(|_| is_wanted(&Remote::outside(Block::IPV6)));
     // A named port depends on the container at the other end, also where a block of addresses has matched it.
-    let has_names = placed
-        .rule
-        .ports
-        .iter()
-        .any(|ports| matches!(ports, Ports::Named(..)));
+    let has_names = placed.has_named_ports();
     let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
     for address in world.holders.keys() {
         let remote = world.remote(*address);

@@ -200,18 +200,11 @@ impl Store {
         }
         let old: Option<OneValue> = self.get(KEY_IPAM)?;
         let changes = old.map(|old| {
-            let OneValue {
-                peer,
-                ring,
-                owned,
-                voter,
-            } = old;
-            let owned = (0..).zip(owned).collect();
             Changes::all(Persisted {
-                peer,
-                ring,
-                owned,
-                voter,
+                peer: old.peer,
+                ring: old.ring,
+                owned: (0..).zip(old.owned).collect(),
+                voter: old.voter,
             })
         });
         let mut writes = changes

@@ -28,13 +28,10 @@ pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u3
     if ports.is_empty() {
         return Vec::new();
     }
-    let namespaces = connections::namespaces_by_id(nl).await.unwrap_or_else(|error| {
-        tracing::warn!("cannot apply network policy to existing connections: {error}");
-        BTreeMap::new()
-    });
+    let namespaces = weave_net::namespaces::by_nsid(nl).await;
     let find = |ifindex| {
         let port = world.ports.get(&ifindex)?;
-        let ns = namespaces.get(&port.netns_id?)?.clone();
+        let ns = namespaces.get(&port.netns_id?)?.ns.clone();
         Some(Container { ifindex, port, ns })
     };
     ports.into_iter().filter_map(find).collect()

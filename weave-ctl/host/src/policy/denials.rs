@@ -120,20 +120,14 @@ impl State {
         }
     }
 
-    fn report(
-        &mut self,
-        Denial {
-            flow,
-            verdict,
-            direction,
-        }: &Denial,
-    ) {
+    fn report(&mut self, denial: &Denial) {
+        let Denial { flow, verdict, .. } = denial;
         let end = |address, port| SocketAddr::new(ip_addr(address), u16::from_be(port));
         let mut ends = [
             end(flow.local, flow.local_port),
             end(flow.remote, flow.remote_port),
         ];
-        if *direction == Direction::Ingress as u64 {
+        if denial.direction == Direction::Ingress as u64 {
             ends.reverse();
         }
         let protocol = flow.protocol as u8;

@@ -13,12 +13,10 @@ mod limits;
 mod tc;
 
 pub use limits::{InvalidLimit, Limit, Limits};
-use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, Prop};
 use rtnetlink::LinkUnspec;
 
 use super::link::Link;
-use super::netlink::RequestKind;
 use super::{NetError, Netlink};
 
 /// Name prefix of the IFB devices, followed by the hexadecimal index of their port.
@@ -58,10 +56,8 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
         return Ok(());
     }
     let name = |limits: Limits| {
-        let name = Prop::AltIfName(format!("{}{SEPARATOR}{}", ifb_name(port), limits.encode()));
-        LinkUnspec::new_with_index(port.index)
-            .append_extra_attribute(LinkAttribute::PropList(vec![name]))
-            .build()
+        let name = format!("{}{SEPARATOR}{}", ifb_name(port), limits.encode());
+        vec![Prop::AltIfName(name)]
     };
     let action = format!("store the bandwidth limit of {}", port.name);
     // The daemon repairs what the name describes, so the name may exist only while its qdiscs and filters do.
@@ -71,16 +67,11 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
             let _ = install(nl, port, port.bandwidth).await;
             return Err(error);
         }
-        nl.request(&action, RequestKind::Create, Message::NewLinkProp(name(limits)))
-            .await?;
+        nl.set_names(&action, port.index, name(limits), true).await?;
     }
     if port.bandwidth.is_set() {
-        nl.request(
-            &action,
-            RequestKind::Change,
-            Message::DelLinkProp(name(port.bandwidth)),
-        )
-        .await?;
+        nl.set_names(&action, port.index, name(port.bandwidth), false)
+            .await?;
     }
     if !limits.is_set() {
         install(nl, port, limits).await?;

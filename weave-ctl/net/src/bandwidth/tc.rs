@@ -10,7 +10,7 @@ use netlink_packet_route::tc::{
 };
 
 use super::Limit;
-use crate::link::{Link, ignore_errno};
+use crate::link::Link;
 use crate::netlink::RequestKind;
 use crate::{NetError, Netlink};
 
@@ -87,13 +87,13 @@ pub(super) async fn remove_bucket(nl: &Netlink, link: &Link) -> Result<(), NetEr
     }
     let request = Message::DelQueueDiscipline(message(link, TcHandle::ROOT, HANDLE));
     let action = format!("remove the rate limit of {}", link.name);
-    nl.request(&action, RequestKind::Change, request).await.map(drop)
+    nl.change(&action, request).await
 }
 
 /// Returns the indices of the devices that [`set_bucket`] has limited.
 pub(super) async fn devices_with_bucket(nl: &Netlink) -> Result<Vec<u32>, NetError> {
     let request = Message::GetQueueDiscipline(TcMessage::default());
-    let answers = nl.request("list qdiscs", RequestKind::Dump, request).await?;
+    let answers = nl.dump("list qdiscs", request).await?;
     let ours = answers.into_iter().filter_map(|answer| match answer {
         Message::NewQueueDiscipline(qdisc) if qdisc.header.handle == HANDLE => {
             Some(qdisc.header.index.cast_unsigned())
@@ -124,17 +124,13 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
         "redirect the frames of {} (needs the kernel modules cls_u32 and act_mirred)",
         port.name
     );
-    let mut clsact = message(
-        port,
-        TcHandle::CLSACT,
-        TcHandle {
-            minor: 0,
-            ..TcHandle::CLSACT
-        },
-    );
+    let handle = TcHandle {
+        minor: 0,
+        ..TcHandle::CLSACT
+    };
+    let mut clsact = message(port, TcHandle::CLSACT, handle);
     clsact.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-    let added = nl.request(&action, RequestKind::Create, Message::NewQueueDiscipline(clsact));
-    ignore_errno(added.await, libc::EEXIST)?;
+    nl.create(&action, Message::NewQueueDiscipline(clsact)).await?;
 
     let mut match_all = TcU32Selector::default();
     match_all.flags = TcU32SelectorFlags::Terminal;
@@ -169,11 +165,5 @@ pub(super) async fn remove_redirection(nl: &Netlink, port: &Link) -> Result<(), 
         return Ok(());
     }
     let action = format!("remove the redirection of {}", port.name);
-    nl.request(
-        &action,
-        RequestKind::Change,
-        Message::DelTrafficFilter(filter(port)),
-    )
-    .await
-    .map(drop)
+    nl.change(&action, Message::DelTrafficFilter(filter(port))).await
 }

@@ -2,7 +2,6 @@
 //! condition that cannot be evaluated counts as not matching.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -17,7 +16,8 @@ use weave_types::address::IpNetwork;
 const MAX_DEPTH: usize = 16;
 
 /// Firewall chain that drops weave traffic.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("The firewall's chain '{chain}' drops {traffic}. To accept this traffic, run: {remedy}")]
 pub struct BlockingChain {
     /// Description of the dropped traffic.
     pub traffic: &'static str,
@@ -27,21 +27,6 @@ pub struct BlockingChain {
     pub remedy: String,
     /// Whether the traffic is between exposed subnets and other machines. A firewall may drop such traffic on purpose.
     pub routed: bool,
-}
-
-impl fmt::Display for BlockingChain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            traffic,
-            chain,
-            remedy,
-            ..
-        } = self;
-        write!(
-            f,
-            "The firewall's chain '{chain}' drops {traffic}. To accept this traffic, run: {remedy}"
-        )
-    }
 }
 
 /// Returns the chains that drop weave traffic. Returns none if `nft` is missing or has no JSON support.
@@ -110,7 +95,7 @@ fn is_forwarded(device: &str, subnet: IpNetwork) -> bool {
 }
 
 /// Sample packet that opens a connection, with the properties that are known.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Packet<'a> {
     /// Netfilter hook that the packet passes.
     hook: &'static str,
@@ -267,13 +252,10 @@ impl<'a> Ruleset<'a> {
 fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
     let bridged = Packet {
         hook: "forward",
-        ipv6: false,
         from: &traffic.bridge,
         to: Some(&traffic.bridge),
-        port: None,
-        source: None,
-        destination: None,
         traffic: "packets between containers on the weave bridge",
+        ..Packet::default()
     };
     let routed = routes.external.iter().flat_map(|(device, subnet)| {
         let ipv6 = subnet.is_ipv6();
@@ -307,13 +289,10 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
     let routed: Vec<Packet<'_>> = routed.collect();
     let dns_query = |(port, bridge)| Packet {
         hook: "input",
-        ipv6: false,
         from: bridge,
-        to: None,
         port: Some(port),
-        source: None,
-        destination: None,
         traffic: "queries of containers to WeaveDNS",
+        ..Packet::default()
     };
     let dns_bridges = traffic.dns_bridges.iter().map(String::as_str);
     let dns_sources = traffic

@@ -19,7 +19,7 @@ const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
 /// Parts of the messages with which `ip6tables` says that the kernel lacks IPv6 or its table.
 const NO_TABLE: [&str; 2] = ["not supported", "does not exist"];
 /// Options that make iptables wait up to five seconds for its lock.
-pub(super) const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
+const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
 
 /// Address family and back end of a `filter` table, with the programs that access it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ pub(crate) async fn clear(ns: &Netns) -> Result<(), NetError> {
             if let Some((programs, rules)) = table.rules(ns).await?
                 && let Some(script) = rules.removal_script()
             {
-                restore(ns, programs, script).await?;
+                restore(ns, programs.restore, script).await?;
             }
             Ok(())
         };
@@ -113,11 +113,9 @@ pub(crate) async fn clear(ns: &Netns) -> Result<(), NetError> {
     failed.map_or(Ok(()), Err)
 }
 
-async fn restore(ns: &Netns, programs: Programs, script: String) -> Result<(), NetError> {
+pub(super) async fn restore(ns: &Netns, program: &'static str, script: String) -> Result<(), NetError> {
     let args = [&WAIT_FOR_LOCK[..], &["--noflush"]].concat();
-    nft::run_program(ns, programs.restore, &args, script)
-        .await
-        .map(drop)
+    nft::run_program(ns, program, &args, script).await.map(drop)
 }
 
 impl Table {
@@ -158,7 +156,8 @@ impl Table {
             *installed = known;
             return Ok(false);
         }
-        restore(ns, programs, format!("*filter\n{chains}{missing}COMMIT\n")).await?;
+        let script = format!("*filter\n{chains}{missing}COMMIT\n");
+        restore(ns, programs.restore, script).await?;
         let now = self.rules(ns).await?;
         *installed = Some(Installed {
             script: chains,
@@ -183,15 +182,13 @@ impl Table {
         let (programs, listed) = match list(self.programs).await {
             Err(NetError::NoProgram(_)) => {
                 // Some distributions have only the programs without a suffix, of either kind.
-                let plain = match self.ipv6 {
-                    true => Programs {
-                        list: "ip6tables",
-                        restore: "ip6tables-restore",
-                    },
-                    false => Programs {
-                        list: "iptables",
-                        restore: "iptables-restore",
-                    },
+                let (list_program, restore) = match self.ipv6 {
+                    true => ("ip6tables", "ip6tables-restore"),
+                    false => ("iptables", "iptables-restore"),
+                };
+                let plain = Programs {
+                    list: list_program,
+                    restore,
                 };
                 let version = nft::run_program(ns, plain.list, &["-V"], String::new()).await;
                 let is_ours = |version: &String| version.contains("nf_tables") != self.legacy;
@@ -379,13 +376,15 @@ mod tests {
         let Some(ns) = new_netns() else { return };
         for table in TABLES {
             let programs = table.programs;
-            if restore(&ns, programs, FIREWALL.to_owned()).await.is_err() {
+            if restore(&ns, programs.restore, FIREWALL.to_owned()).await.is_err() {
                 let _ = writeln!(std::io::stderr(), "skipped: {programs:?} does not work here");
                 continue;
             }
             let listed = || async { table.rules(&ns).await.unwrap().unwrap().1.0 };
             let before = listed().await;
-            restore(&ns, programs, WEAVE_NET_RULES.to_owned()).await.unwrap();
+            restore(&ns, programs.restore, WEAVE_NET_RULES.to_owned())
+                .await
+                .unwrap();
             let mut installed = None;
             for exposed in [
                 &[][..],
@@ -425,14 +424,14 @@ mod tests {
                 "*filter\n-D INPUT -j WEAVE-INPUT\nCOMMIT\n",
             ] {
                 let good = listed().await;
-                restore(&ns, programs, damage.to_owned()).await.unwrap();
+                restore(&ns, programs.restore, damage.to_owned()).await.unwrap();
                 assert!(
                     table
                         .reconcile(&ns, &traffic(&BOTH), &mut installed)
                         .await
                         .is_ok()
                 );
-                restore(&ns, programs, damage.to_owned()).await.unwrap();
+                restore(&ns, programs.restore, damage.to_owned()).await.unwrap();
                 assert!(
                     table
                         .reconcile(&ns, &traffic(&BOTH), &mut installed)

@@ -73,13 +73,9 @@ pub async fn apply(ns: &Netns, script: String) -> Result<(), NetError> {
 /// Returns the table in the format of `nft list`, with or without packet counters; `None` if the table or `nft` is
 /// missing.
 pub async fn list(ns: &Netns, counters: bool) -> Option<String> {
-    let list = ["list", "table", "inet", "weave"];
-    let args = if counters {
-        list.to_vec()
-    } else {
-        [&["-s"], &list[..]].concat()
-    };
-    nft::run_program(ns, "nft", &args, String::new()).await.ok()
+    let args = ["-s", "list", "table", FAMILY, TABLE];
+    let args = if counters { &args[1..] } else { &args };
+    nft::run_program(ns, "nft", args, String::new()).await.ok()
 }
 
 /// Returns the number of dropped packets from the output of [`list`] with counters.

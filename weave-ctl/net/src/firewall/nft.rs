@@ -125,10 +125,8 @@ pub(crate) fn is_safe_name(name: &str) -> bool {
 
 /// Writes the input of a program and returns its output. At the time limit, the program is killed with its children.
 async fn output(program: &str, mut child: Child, input: &str) -> io::Result<String> {
-    let (group, stdin) = (
-        child.id().map(|id| Pid::from_raw(id.cast_signed())),
-        child.stdin.take(),
-    );
+    let group = child.id().map(|id| Pid::from_raw(id.cast_signed()));
+    let stdin = child.stdin.take();
     let write = async {
         // A program that ends before it has read everything explains that on its error output.
         let _ = stdin?.write_all(input.as_bytes()).await;

@@ -16,10 +16,8 @@ impl Subscription {
     /// Subscribes to changes. Each change after the return is noticed.
     pub async fn subscribe(ns: &Netns) -> Result<Self, NetError> {
         let failed = |e| NetError::kernel("watch the packet filter", e);
-        let socket = ns
-            .run(|| raw_netlink::subscribe(NETLINK_NETFILTER, &[NFTABLES]))
-            .await?
-            .map_err(failed)?;
+        let subscribe = || raw_netlink::subscribe(NETLINK_NETFILTER, &[NFTABLES]);
+        let socket = ns.run(subscribe).await?.map_err(failed)?;
         // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is dropped together
         // with the registration.
         let socket = unsafe { AsyncFd::register(socket) }.map_err(|e| failed(e.into()))?;

@@ -1,7 +1,7 @@
 //! Removal of the iptables rules and ipsets that Weave Net and its policy controller leave on a Kubernetes node
 //! (control.md 5.6). Nobody updates them any more, so they would block new pods and hide the addresses of clients.
 
-use super::iptables::{self, WAIT_FOR_LOCK};
+use super::iptables;
 use super::nft::run_program;
 use crate::{NetError, Netns};
 
@@ -35,13 +35,7 @@ pub async fn remove(ns: &Netns) -> Result<(), NetError> {
             .filter_map(script)
             .collect();
         if !script.is_empty() {
-            run_program(
-                ns,
-                restore,
-                &[&WAIT_FOR_LOCK[..], &["--noflush"]].concat(),
-                script,
-            )
-            .await?;
+            iptables::restore(ns, restore, script).await?;
             tracing::info!("removed the iptables rules of Weave Net");
         }
     }

@@ -42,7 +42,7 @@ pub struct Flow {
 /// # Errors
 /// If the kernel refuses to list the flows.
 pub async fn translated(ns: &Netns) -> Result<Vec<Flow>, NetError> {
-    let listed = ns.run(|| {
+    let list = || {
         let mut flows = Vec::new();
         sweep(|flow| {
             let is_translated = (flow.client, flow.frontend.0) != (flow.seen_as, flow.destination);
@@ -50,10 +50,8 @@ pub async fn translated(ns: &Netns) -> Result<Vec<Flow>, NetError> {
             false
         })
         .map(|()| flows)
-    });
-    listed
-        .await?
-        .map_err(|error| NetError::kernel("list tracked connections", error))
+    };
+    ns.try_run("list tracked connections", list).await
 }
 
 /// Deletes the flows for which `is_stale` returns true. Their next packet passes the NAT rules again.
@@ -61,16 +59,14 @@ pub async fn translated(ns: &Netns) -> Result<Vec<Flow>, NetError> {
 /// # Errors
 /// If the kernel refuses to list the flows.
 pub async fn delete(ns: &Netns, is_stale: impl Fn(Flow) -> bool + Send + 'static) -> Result<(), NetError> {
-    let done = ns.run(move || sweep(is_stale)).await?;
-    done.map_err(|error| NetError::kernel("delete tracked connections", error))
+    ns.try_run("delete tracked connections", move || sweep(is_stale))
+        .await
 }
 
 fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
     let (lister, deleter) = (Socket::new(NETLINK_NETFILTER)?, Socket::new(NETLINK_NETFILTER)?);
-    let (request, mut deleted) = (
-        raw_netlink::request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, &ALL_FAMILIES),
-        Ok(0),
-    );
+    let request = raw_netlink::request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, &ALL_FAMILIES);
+    let mut deleted = Ok(0);
     raw_netlink::exchange(&lister, &request, |entry| {
         if deleted.is_ok() && flow(entry.body).is_some_and(&mut is_stale) {
             // The entry identifies itself. Errors of the kernel, such as for an expired flow, stay unread.
@@ -94,10 +90,8 @@ fn flow(entry: &[u8]) -> Option<Flow> {
 
 /// Returns protocol, source and destination of one direction.
 fn tuple(attributes: &[u8]) -> Option<(Protocol, SocketAddr, SocketAddr)> {
-    let (ips, ports) = (
-        find(attributes, CTA_TUPLE_IP)?,
-        find(attributes, CTA_TUPLE_PROTO)?,
-    );
+    let ips = find(attributes, CTA_TUPLE_IP)?;
+    let ports = find(attributes, CTA_TUPLE_PROTO)?;
     let number = find(ports, CTA_PROTO_NUM)?;
     let protocol = Protocol::ALL
         .into_iter()

@@ -166,35 +166,20 @@ pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
     );
     let stamp = "ct status dnat ct direction original jump stamp\n".to_owned();
     // The relay takes a client with an address of this host for one of its processes.
-    let borrowed = format!(
-        "meta priority {} iifname != \"lo\" fib saddr type local drop\n",
-        Text(SERVICE)
-    );
+    let service = Text(SERVICE);
+    let borrowed = format!("meta priority {service} iifname != \"lo\" fib saddr type local drop\n");
     // IP_FREEBIND lets any user send from the IPv6 address of a container.
-    let forged = format!(
-        "meta priority {} meta skuid != 0 fib saddr type != local drop\n",
-        Text(SERVICE)
-    );
+    let forged = format!("meta priority {service} meta skuid != 0 fib saddr type != local drop\n");
     // The first chain that translates a connection decides. These run just before those of iptables and `weave expose`.
+    let input = format!("{stamp}{borrowed}{}", chains.input);
+    let sent = format!("{stamp}{forged}{}", chains.sent);
     for (name, kind, hook, priority, rules) in [
         ("prerouting", "nat", "prerouting", -101, chains.prerouting),
         ("output", "nat", "output", -101, chains.output),
         ("postrouting", "nat", "postrouting", 99, chains.postrouting),
-        (
-            "input",
-            "filter",
-            "input",
-            -2,
-            format!("{stamp}{borrowed}{}", chains.input),
-        ),
+        ("input", "filter", "input", -2, input),
         ("forward", "filter", "forward", -2, stamp.clone()),
-        (
-            "sent",
-            "filter",
-            "output",
-            -2,
-            format!("{stamp}{forged}{}", chains.sent),
-        ),
+        ("sent", "filter", "output", -2, sent),
     ] {
         let _ = writeln!(
             script,

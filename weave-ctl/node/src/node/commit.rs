@@ -168,12 +168,8 @@ impl Node {
 
     /// Pauses the allocator while nothing can be saved. All of its changes must be on disk.
     fn pause_allocator(&mut self) {
-        if let Some(addresses) = self
-            .gossip
-            .parts
-            .addresses
-            .as_mut()
-            .filter(|_| self.saving.failure().is_some())
+        if self.saving.failure().is_some()
+            && let Some(addresses) = &mut self.gossip.parts.addresses
         {
             addresses.allocator_mut().set_read_only(true);
         }

@@ -69,24 +69,14 @@ impl Node {
                 is_container,
                 early,
             } => self.ask_allocator(time, (id, early), |allocator, out| {
-                allocator.allocate(
-                    out,
-                    id,
-                    &owner,
-                    subnet.unwrap_or(allocator.default_subnet()),
-                    is_container,
-                );
+                let subnet = subnet.unwrap_or(allocator.default_subnet());
+                allocator.allocate(out, id, &owner, subnet, is_container);
             }),
             Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
                 // An address that the owner had already may be recorded with another prefix length.
-                match allocator
-                    .addresses_of(&owner)
-                    .iter()
-                    .any(|own| own.addr == cidr.addr)
-                {
-                    true => Ok(()),
-                    false => Err(IpamError::NotSaved),
-                }
+                let owned = allocator.addresses_of(&owner);
+                let is_owned = owned.iter().any(|own| own.addr == cidr.addr);
+                is_owned.then_some(()).ok_or(IpamError::NotSaved)
             }),
             Request::Claim { owner, cidr, options } => {
                 self.ask_allocator(time, (id, false), |allocator, out| {

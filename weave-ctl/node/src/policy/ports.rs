@@ -207,13 +207,9 @@ impl Ports {
     /// Returns the containers to publish to other hosts, with their interface indices.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = (u32, Endpoint)> {
         self.iter().filter_map(|(ifindex, port)| {
-            Some((
-                ifindex,
-                Endpoint {
-                    addresses: port.addresses(),
-                    ..port.endpoint.clone()?
-                },
-            ))
+            let mut endpoint = port.endpoint.clone()?;
+            endpoint.addresses = port.addresses();
+            Some((ifindex, endpoint))
         })
     }
 }

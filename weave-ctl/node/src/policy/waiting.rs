@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use weave_policy::gossip::Delivery;
 use weave_types::Now;
-use weave_types::name::PeerName;
 
 use super::{Context, Policy};
 use crate::{Output, Reply, RequestError, RequestId};
@@ -132,26 +131,14 @@ impl Policy {
         if !waiter.delivery.missing.is_empty() && waited < timeout {
             return Ok(None);
         }
-        let warn = |host: &PeerName, what| {
-            Some(format!(
-                "host {} {what}: run 'weave doctor' there",
-                context.mesh.peer(*host)?.nickname
-            ))
-        };
-        warnings.extend(
-            waiter
-                .delivery
-                .missing
-                .iter()
-                .filter_map(|host| warn(host, "has not confirmed the change")),
-        );
-        warnings.extend(
-            waiter
-                .delivery
-                .failed
-                .iter()
-                .filter_map(|host| warn(host, "cannot enforce network policy")),
-        );
+        for (hosts, what) in [
+            (&waiter.delivery.missing, "has not confirmed the change"),
+            (&waiter.delivery.failed, "cannot enforce network policy"),
+        ] {
+            for peer in hosts.iter().filter_map(|host| context.mesh.peer(*host)) {
+                warnings.push(format!("host {} {what}: run 'weave doctor' there", peer.nickname));
+            }
+        }
         Ok(Some(warnings))
     }
 }
