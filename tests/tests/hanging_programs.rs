@@ -57,15 +57,14 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
     })?;
 
     wait_for("the status names the program", LIMIT, || {
-        Ok(host
-            .page("/status")?
-            .contains("has not answered within 30 s")
-            .then_some(()))
+        let status = host.weave(&["status"])?.stdout;
+        let is_named =
+            |line: &str| line.contains("Trouble: ") && line.ends_with("has not answered within 30 s");
+        ensure!(status.lines().any(is_named), "{status}");
+        Ok(Some(()))
     })?;
     wait_for("the program is killed", LIMIT, || {
         Ok((!fs::exists(format!("/proc/{first}"))?).then_some(()))
     })?;
-    let findings = host.weave(&["doctor"])?.stdout;
-    ensure!(findings.contains("has not answered"), "{findings}");
     Ok(fs::remove_file(dir.join("hang"))?)
 }
