@@ -18,7 +18,7 @@ use super::firewall::nft::{self, FAMILIES};
 use super::{NetError, Netns};
 
 /// Name of the nftables tables.
-const TABLE: &str = "weave";
+pub(crate) const TABLE: &str = "weave";
 
 /// Purpose of an address of the bridge. Each admits all that those before it admit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

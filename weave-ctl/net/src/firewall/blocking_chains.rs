@@ -138,8 +138,11 @@ impl<'a> Ruleset<'a> {
         for item in listed["nftables"].as_array().into_iter().flatten() {
             if let Some(chain) = item.get("chain").filter(|chain| chain["type"] == "filter") {
                 let name = [text(chain, "family"), text(chain, "table"), text(chain, "name")];
-                all.hooks
-                    .push((name, text(chain, "hook"), chain["policy"] == "drop"));
+                // Our own table drops on purpose what nobody has exposed, so no remedy may open it.
+                if name[1] != gateway::TABLE {
+                    all.hooks
+                        .push((name, text(chain, "hook"), chain["policy"] == "drop"));
+                }
             }
             if let Some(rule) = item.get("rule")
                 && let Some(parts) = rule["expr"].as_array()

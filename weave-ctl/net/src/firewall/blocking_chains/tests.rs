@@ -72,6 +72,23 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
     }
 }
 
+#[tokio::test]
+async fn only_chains_of_other_programs_are_reported() {
+    let Some(nl) = new_host().await else { return };
+    let traffic = Traffic {
+        bridge: "weave".to_owned(),
+        ..Traffic::default()
+    };
+    let table =
+        |name| format!("table ip {name} {{ chain c {{ type filter hook forward priority 0; drop; }}; }}\n");
+    match nft::run_script(nl.ns(), table(gateway::TABLE) + &table("other")).await {
+        Err(NetError::NoProgram(_)) => return,
+        result => result.unwrap(),
+    }
+    let found = find(&nl, &traffic).await;
+    assert_eq!(Vec::from_iter(found.iter().map(|one| &one.chain)), ["ip other c"]);
+}
+
 /// Rules of a forward chain with the policy "drop", and the directions in which the chain drops traffic between an
 /// exposed subnet and another machine.
 const ROUTED: [(&str, &[&str]); 9] = [
