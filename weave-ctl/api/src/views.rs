@@ -36,6 +36,14 @@ fn summary(report: &Report) -> Value {
     add("Version", Some(json!(report.version)));
     add("VersionCheck", Some(json!(report.version_check)));
     add("Router", Some(router(&report.router)));
+    if let Some(process) = &report.process {
+        let unsaved = process
+            .unsaved
+            .iter()
+            .map(|why| format!("nothing can be saved: {why}"));
+        let trouble = Vec::from_iter(unsaved.chain(process.trouble.iter().cloned()));
+        add("Trouble", (!trouble.is_empty()).then(|| json!(trouble)));
+    }
     add("IPAM", report.ipam.as_ref().map(ipam_summary));
     add("DNS", report.dns.as_ref().map(dns_summary));
     let connections = &report.router.connections;
