@@ -68,11 +68,7 @@ impl ControlPlane {
     ) -> Result<Allocated, RequestError> {
         let node = self.node.clone();
         let cidr = node.allocate(owner, Some(subnet), is_container, true).await?;
-        let owner = match owner {
-            // The allocator records such an address with its own text as the owner.
-            ANONYMOUS => cidr.ip().to_string(),
-            owner => owner.to_owned(),
-        };
+        let owner = owner.to_owned();
         let saved = Box::pin(async move {
             node.insist(|| Request::Confirm {
                 owner: owner.clone(),

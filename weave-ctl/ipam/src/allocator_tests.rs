@@ -180,6 +180,10 @@ fn example_of_the_specification() {
     assert_eq!(net.allocate(0, ANONYMOUS, "10.2.0.0/16"), some("10.2.0.2/16"));
     let owned = net.allocators[0].owned();
     assert_eq!(owned[2], ("10.2.0.2".to_owned(), vec![cidr("10.2.0.2/16")]));
+    let holders =
+        |address| ["foo", ANONYMOUS].map(|id| net.allocators[0].has_address(id, cidr(address).addr));
+    assert_eq!(holders("10.2.0.1/16"), [true, false]);
+    assert_eq!(holders("10.2.0.2/16"), [false, true]);
     assert_eq!(net.claim(0, "remote", "10.2.200.1/16"), some("done"));
     let expected = ["10.2.0.0 1", "10.2.128.0 2", "10.2.200.1 1", "10.2.200.2 2"];
     assert_eq!(net.tokens(0), expected);

@@ -149,6 +149,14 @@ impl Pending {
     }
 }
 
+/// Returns the owner ID under which an address is recorded for the caller `id`; see [`ANONYMOUS`].
+fn recorded_id(id: &str, addr: Address) -> String {
+    match id {
+        ANONYMOUS => Ipv4Addr::from(addr).to_string(),
+        id => id.to_owned(),
+    }
+}
+
 impl Allocator {
     /// Returns whether a request may start; otherwise replies with the refusal.
     fn admit(&mut self, request: RequestId) -> bool {
@@ -261,11 +269,17 @@ impl Allocator {
     }
 
     fn record(&mut self, id: &str, is_container: bool, cidr: Cidr) {
-        let address = Ipv4Addr::from(cidr.addr).to_string();
-        let id = if id == ANONYMOUS { &address } else { id };
-        self.owned.add(id, is_container, cidr);
-        self.containers.dead.remove(id);
+        let id = recorded_id(id, cidr.addr);
+        self.owned.add(&id, is_container, cidr);
+        self.containers.dead.remove(&id);
         self.orphans.lost.remove(&cidr.addr);
+    }
+
+    /// Returns whether `addr` is recorded for the `id` that asked for it, with any prefix length.
+    #[must_use]
+    pub fn has_address(&self, id: &str, addr: Address) -> bool {
+        let owned = self.owned.addresses_of(&recorded_id(id, addr));
+        owned.iter().any(|own| own.addr == addr)
     }
 
     /// Assigns the address `cidr` to `id`. The request stays pending until the owner of the address is known.

@@ -73,9 +73,7 @@ impl Node {
                 allocator.allocate(out, id, &owner, subnet, is_container);
             }),
             Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
-                // An address that the owner had already may be recorded with another prefix length.
-                let owned = allocator.addresses_of(&owner);
-                let is_owned = owned.iter().any(|own| own.addr == cidr.addr);
+                let is_owned = allocator.has_address(&owner, cidr.addr);
                 is_owned.then_some(()).ok_or(IpamError::NotSaved)
             }),
             Request::Claim { owner, cidr, options } => {
