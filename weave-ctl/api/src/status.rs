@@ -191,8 +191,12 @@ fn router(out: &mut String, report: &Report) {
     if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
         line(out, "Restarts", &process.restarted());
     }
-    if let Some(why) = report.process.as_ref().and_then(|p| p.unsaved.as_ref()) {
-        line(out, "Disk", &format!("nothing can be saved: {why}"));
+    if let Some(failure) = report
+        .process
+        .as_ref()
+        .and_then(weave_report::Process::disk_failure)
+    {
+        line(out, "Disk", &failure);
     }
     line(out, "Encryption", on(router.encryption));
     for step in router.password_change.iter().flat_map(PasswordChange::steps) {

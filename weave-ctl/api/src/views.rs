@@ -37,11 +37,12 @@ fn summary(report: &Report) -> Value {
     add("VersionCheck", Some(json!(report.version_check)));
     add("Router", Some(router(&report.router)));
     if let Some(process) = &report.process {
-        let unsaved = process
-            .unsaved
-            .iter()
-            .map(|why| format!("nothing can be saved: {why}"));
-        let trouble = Vec::from_iter(unsaved.chain(process.trouble.iter().cloned()));
+        let trouble = Vec::from_iter(
+            process
+                .disk_failure()
+                .into_iter()
+                .chain(process.trouble.iter().cloned()),
+        );
         add("Trouble", (!trouble.is_empty()).then(|| json!(trouble)));
     }
     add("IPAM", report.ipam.as_ref().map(ipam_summary));

@@ -64,9 +64,13 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         ),
         Some(_) => {}
     }
-    if let Some(why) = report.process.as_ref().and_then(|p| p.unsaved.as_ref()) {
+    if let Some(failure) = report
+        .process
+        .as_ref()
+        .and_then(weave_report::Process::disk_failure)
+    {
         found.push(
-            Finding::problem("not-saved", format!("nothing can be saved: {why}"))
+            Finding::problem("not-saved", failure)
                 .why("addresses cannot be allocated, released or exposed, and peers cannot be added; everything else works")
                 .run("fix the error above; the daemon then continues without a restart"),
         );

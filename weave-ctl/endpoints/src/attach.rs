@@ -15,6 +15,7 @@ use weave_net::routes::Route;
 use weave_net::{NetError, Netns, bandwidth, plugin_pair, underlay};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::name::local_unicast;
 
 use crate::control::Pending;
 use crate::{Assigned, Endpoints, Error, Record, Runtime, Slot, State, locked};
@@ -171,11 +172,7 @@ impl Attaching {
         }
         check_name(&record.interface.name)?;
         // The address is chosen here, so that the record can be saved while the interface is made.
-        let [a, b, c, d, e, f]: [u8; 6] = rand::random();
-        record
-            .interface
-            .mac
-            .get_or_insert([a & 0xfe | 0x02, b, c, d, e, f]);
+        record.interface.mac.get_or_insert(local_unicast(rand::random()));
         if let (Runtime::Plugin, Some(port), Some(ns)) = (record.runtime, &port, &ns) {
             state.read_interface(record, port, Some(ns)).await?;
         }

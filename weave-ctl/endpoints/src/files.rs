@@ -7,11 +7,11 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use weave_net::gateway::Use;
 use weave_net::hosts_file::{self, StaticHost};
+use weave_net::netns::HOST_ROOT;
 use weave_net::resolv_conf::{self, Addition};
 use weave_net::{NetError, Netlink, Netns, expose, underlay};
 use weave_types::address::{IpNetwork, ipv4};
 
-use crate::namespace::HOST_ROOT;
 use crate::{Record, State};
 
 /// Files on the host that are mounted into a container, and what its runtime has written into them.

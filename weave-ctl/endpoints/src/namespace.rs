@@ -4,12 +4,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use weave_net::container::Container;
+use weave_net::netns::HOST_ROOT;
 use weave_net::{NetError, Netns, namespaces};
 
 use crate::Error;
-
-/// Root directory of the host, for a daemon that runs in a container.
-pub(crate) const HOST_ROOT: &str = "/proc/1/root";
 
 /// Network namespace of a container. Paths, process IDs and inode numbers are all used again, so none of them alone
 /// shows that a namespace is the one that was attached.

@@ -46,8 +46,7 @@ pub(crate) async fn update_addresses(server: &Handle, config: &Config, nl: &Netl
 
 /// Converts addresses with prefix lengths to addresses with netmasks.
 fn subnets(cidrs: &[Cidr]) -> Vec<(Ipv4Addr, Ipv4Addr)> {
-    let mask = |length: u8| u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0);
-    let subnet = |cidr: &Cidr| (cidr.addr.into(), mask(cidr.prefix_len).into());
+    let subnet = |cidr: &Cidr| (cidr.addr.into(), cidr.netmask().into());
     cidrs.iter().map(subnet).collect()
 }
 

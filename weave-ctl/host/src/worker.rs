@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot};
+use weave_mesh::ConnId;
 use weave_mesh::core::Input as MeshInput;
 use weave_mesh::targets::Families;
 use weave_net::bridge::is_port;
@@ -227,15 +228,11 @@ impl Worker {
                     tracing::warn!("{error}");
                 }
                 self.routes.add(conn, &path);
-                self.routes
-                    .resolve(host, &mut self.overlays, self.esp.has_tunnels(), Some(conn))
-                    .await?;
+                self.resolve_routes(Some(conn)).await?;
             }
             KernelCommand::Reroute(conn, remote) => {
                 self.routes.set_remote(conn, remote);
-                self.routes
-                    .resolve(host, &mut self.overlays, self.esp.has_tunnels(), Some(conn))
-                    .await?;
+                self.resolve_routes(Some(conn)).await?;
             }
             KernelCommand::Keys(conn, message) => self.esp.on_message(host, now, conn, &message).await,
             KernelCommand::Close(conn) => {
@@ -399,11 +396,17 @@ impl Worker {
             self.reconcile().await;
         }
         if is_due(&mut self.due.resolve, RESOLVE) {
-            self.routes
-                .resolve(&self.host, &mut self.overlays, self.esp.has_tunnels(), None)
-                .await?;
+            self.resolve_routes(None).await?;
         }
         Ok(())
+    }
+
+    /// Looks up the underlay route of one connection (`Some`) or of all.
+    async fn resolve_routes(&mut self, only: Option<ConnId>) -> anyhow::Result<()> {
+        let has_tunnels = self.esp.has_tunnels();
+        self.routes
+            .resolve(&self.host, &mut self.overlays, has_tunnels, only)
+            .await
     }
 
     async fn report_traffic(&mut self, ends_period: bool) -> anyhow::Result<()> {

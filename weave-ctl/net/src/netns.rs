@@ -16,6 +16,9 @@ use tokio::sync::oneshot;
 
 use super::NetError;
 
+/// Root directory of the host, for a daemon that runs in a container.
+pub const HOST_ROOT: &str = "/proc/1/root";
+
 /// Directories in which `ip netns add` creates names.
 pub(crate) const NAME_DIRS: [&str; 2] = ["/run/netns", "/var/run/netns"];
 

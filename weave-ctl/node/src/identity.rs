@@ -3,7 +3,7 @@
 use rand::{Rng, RngExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weave_types::name::{PeerName, ShortId};
+use weave_types::name::{PeerName, ShortId, local_unicast};
 
 /// Minimum time between two changes of name, in seconds, so that other peers cannot force repeated changes.
 const MIN_RENAME_INTERVAL: u64 = 3600;
@@ -93,8 +93,8 @@ impl PeerIdentity {
 
     /// Converts a MAC address to a peer name that is a unicast, locally administered address.
     #[must_use]
-    pub fn name_of(mut mac: [u8; 6]) -> PeerName {
-        mac[0] = mac[0] & 0xfe | 0x02;
+    pub fn name_of(mac: [u8; 6]) -> PeerName {
+        let mac = local_unicast(mac);
         match PeerName::from_bytes(&mac) {
             Some(name) => name,
             None => unreachable!("bit 1 of {mac:x?} is set"),

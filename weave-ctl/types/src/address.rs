@@ -109,12 +109,17 @@ impl Cidr {
         1 << (32 - u32::from(self.prefix_len))
     }
 
+    /// Returns the netmask, in which the first `prefix_len` bits are set.
+    #[must_use]
+    pub fn netmask(self) -> Address {
+        u32::MAX.checked_shl(32 - u32::from(self.prefix_len)).unwrap_or(0)
+    }
+
     /// Returns the CIDR with all host bits set to zero.
     #[must_use]
     pub fn network(self) -> Self {
-        let mask = u32::MAX.checked_shl(32 - u32::from(self.prefix_len)).unwrap_or(0);
         Self {
-            addr: self.addr & mask,
+            addr: self.addr & self.netmask(),
             ..self
         }
     }

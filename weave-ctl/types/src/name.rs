@@ -5,6 +5,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// Returns the MAC address with the bits of a locally administered unicast address (RFC 9542 section 2.1.1).
+#[must_use]
+pub fn local_unicast(mut mac: [u8; 6]) -> [u8; 6] {
+    mac[0] = mac[0] & 0xfe | 0x02;
+    mac
+}
+
 /// Name of a peer: 48 bits, never zero, displayed like a MAC address (wire.md 1.1).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerName(u64);

@@ -112,20 +112,14 @@ fn without_ring() -> Control {
     start(config)
 }
 
+/// Returns the current report of a node.
+async fn report_of(control: &Control) -> Report {
+    control.node.report(Detail::All).await.unwrap().report
+}
+
 /// Waits until this number of requests for addresses is pending.
 async fn wait_for_pending(control: &Control, count: usize) {
-    let pending = async || {
-        control
-            .node
-            .report(Detail::All)
-            .await
-            .unwrap()
-            .report
-            .ipam
-            .unwrap()
-            .pending_allocates
-            .len()
-    };
+    let pending = async || report_of(control).await.ipam.unwrap().pending_allocates.len();
     let reached = async {
         while pending().await != count {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -193,14 +187,7 @@ async fn new_password_is_the_body_byte_for_byte() {
         ("DELETE", "", false),
     ] {
         assert_eq!(ask(&server, method, "/password", "", body).await.status, 200);
-        let change = control
-            .node
-            .report(Detail::All)
-            .await
-            .unwrap()
-            .report
-            .router
-            .password_change;
+        let change = report_of(&control).await.router.password_change;
         assert_eq!(change.is_some(), is_changing, "{method} {body:?}");
     }
     assert_eq!(ask(&server, "POST", "/password", "", "").await.status, 400);
@@ -249,16 +236,7 @@ async fn names_are_registered_and_removed() {
 async fn parameters_come_from_query_and_form() {
     let control = start(config());
     let server = server(router(&control)).await;
-    let targets = async || {
-        control
-            .node
-            .report(Detail::All)
-            .await
-            .unwrap()
-            .report
-            .router
-            .targets
-    };
+    let targets = async || report_of(&control).await.router.targets;
     ask(&server, "POST", "/connect?peer=replaced", "", "peer=not-a-form").await;
     assert_eq!(targets().await, ["replaced"]);
     let answer = ask(

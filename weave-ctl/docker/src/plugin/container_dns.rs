@@ -19,7 +19,7 @@ use std::time::Duration;
 use weave_dns::server::{Handle, Server, Sockets};
 use weave_dns::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_net::Netns;
-use weave_net::netns::NetnsId;
+use weave_net::netns::{HOST_ROOT, NetnsId};
 use weave_net::redirect::Redirect;
 
 /// Interval at which the container's network namespace is looked for. The namespace appears about 0.1 s after Docker
@@ -84,7 +84,7 @@ impl ContainerDns {
                     return;
                 }
                 // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
-                if let Ok(ns) = Netns::open_below(Path::new("/proc/1/root"), &sandbox) {
+                if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &sandbox) {
                     return this.serve(&endpoint, ns);
                 }
             }
