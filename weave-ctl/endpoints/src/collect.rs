@@ -71,11 +71,10 @@ impl Endpoints {
                 .as_ref()
                 .is_some_and(|own| !own.may_exist())
         });
-        let all = if hidden.is_empty() {
+        if hidden.is_empty() {
             return;
-        } else {
-            namespaces::all().await
-        };
+        }
+        let all = namespaces::all().await;
         for slot in hidden.iter().filter_map(|record| self.try_lock(record.key())) {
             if let Some(mut record) = slot.record()
                 && record
@@ -124,6 +123,8 @@ impl Endpoints {
     /// interface has asked for them. Only those are released whose name shows when they are no longer needed.
     async fn check_owners(&self, missing: &mut Missing) -> Result<(), Error> {
         let recorded = BTreeSet::from_iter(crate::locked(&self.0.records).keys().cloned());
+        // Listing the namespaces reads all of `/proc`, so it is done at most once, and only if an owner needs it.
+        let listed = tokio::sync::OnceCell::new();
         for (owner, _) in self.control().owners().await? {
             let limit = match owner.as_str() {
                 _ if recorded.contains(&owner) => None,
@@ -132,7 +133,8 @@ impl Endpoints {
                     container::resolve(name).and_then(Result::err).map(|_| GRACE)
                 }
                 name if name.starts_with("netns-") => {
-                    let exists = namespaces::all()
+                    let exists = listed
+                        .get_or_init(namespaces::all)
                         .await
                         .iter()
                         .any(|found| container::anonymous_id(&found.ns) == name);
