@@ -1,40 +1,36 @@
 //! Composition of the parts: where each input goes, and the order in which changes leave the node.
 
 mod commit;
+mod connections;
+mod greeting;
 mod requests;
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use weave_ipam::allocator::{self, Allocator, Changes};
 use weave_ipam::mode::InitMode;
-use weave_mesh::channel::FEATURE_IMPLEMENTATION;
 use weave_mesh::core::{self as mesh, Mesh};
-use weave_mesh::handshake::Features;
 use weave_mesh::message::Message;
-use weave_mesh::name_claim::{Claim, Stake};
+use weave_mesh::name_claim::Claim;
 use weave_mesh::passwords::Passwords;
-use weave_mesh::{ConnId, reconcile};
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
-use weave_types::socket_address::is_link_local;
 
 use crate::addresses::Addresses;
 use crate::links::Links;
 use crate::names::{self, NameTable};
 use crate::parts::{Gossip, Parts};
-use crate::passwords::{Keyring, REVOKED};
+use crate::passwords::Keyring;
 use crate::policy::{self, Policy, PolicyInput};
 use crate::saving::{Held, Saving, TargetChange, Then};
 use crate::{
-    ConnectionCommand, Greeting, Handshake, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity,
-    Request, RequestError, RequestId, Save, Saved, Targets, Time,
+    ConnectionCommand, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity, Request, RequestError,
+    RequestId, Save, Saved, Targets, Time,
 };
 
 /// Interval of the periodic tasks (control.md 1.10).
@@ -42,9 +38,6 @@ const TICK: Duration = Duration::from_secs(5);
 /// Maximum time for which requests wait for the first connection attempts. They wait because a peer with the same name
 /// may force this host to restart under another name.
 const MAX_CONNECT_TIME: Duration = Duration::from_secs(2);
-
-/// Minimum interval between writes of the addresses of peers: many appear when a cluster starts.
-const SAVE_PEERS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Settings of a node.
 #[derive(Debug, Clone)]
@@ -104,7 +97,7 @@ enum Stage {
 pub struct Node {
     config: Config,
     identity: PeerIdentity,
-    /// Claim to the name as announced last; `None` before the first [`Greeting`].
+    /// Claim to the name as announced last; `None` before the first [`Greeting`](crate::Greeting).
     claim: Option<Claim>,
     rng: SmallRng,
     stage: Stage,
@@ -525,110 +518,10 @@ impl Node {
         }
     }
 
-    fn on_connected(&mut self, time: Time, handshake: Handshake) {
-        let Handshake {
-            mesh: done,
-            local,
-            session,
-            proofs,
-            is_trusted,
-        } = handshake;
-        if !self.keyring.admit(done.conn, &done.features, proofs) {
-            self.connection(ConnectionCommand::Close(done.conn));
-            let error = REVOKED.to_owned();
-            let failed = match done.dialled {
-                None => mesh::Input::AcceptFailed {
-                    remote: done.remote,
-                    error,
-                },
-                Some(target) => mesh::Input::DialFailed {
-                    target,
-                    error,
-                    connected: true,
-                },
-            };
-            return self.gossip.handle(time, failed);
-        }
-        // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
-        let key = session.filter(|_| !(is_trusted && done.features.trusted));
-        self.links.add(done.conn, local, done.remote, key);
-        self.gossip
-            .handle(time, mesh::Input::HandshakeDone(Box::new(done)));
-    }
-
-    /// Closes a connection, and tells the mesh why.
-    fn close(&mut self, time: Time, conn: ConnId, error: String) {
-        self.disconnect(conn);
-        self.gossip.handle(time, mesh::Input::Closed { conn, error });
-    }
-
-    fn disconnect(&mut self, conn: ConnId) {
-        self.keyring.remove(conn);
-        if self.links.remove(conn) {
-            self.connection(ConnectionCommand::Close(conn));
-        }
-    }
-
-    fn prove_password(&mut self, time: Time, conn: ConnId) {
-        if let Some(proof) = self.keyring.take_proof(conn) {
-            self.gossip.handle(time, mesh::Input::Password { conn, proof });
-        }
-    }
-
-    /// Closes connections whose local address has gone. The peers are dialled again from another address, without
-    /// waiting for a TCP timeout.
-    fn on_host_addresses(&mut self, time: Time, addresses: BTreeSet<IpAddr>) {
-        let is_gone = |(_, local): &(ConnId, IpAddr)| !addresses.contains(local) && !is_link_local(*local);
-        for (conn, local) in Vec::from_iter(self.links.local_addresses().filter(is_gone)) {
-            self.close(time, conn, format!("this host no longer has the address {local}"));
-        }
-        self.gossip.parts.policy.set_host_addresses(addresses);
-    }
-
-    fn retarget(&mut self, time: Time, change: TargetChange) {
-        match change {
-            TargetChange::Forget(peers) => self.gossip.handle(time, mesh::Input::Forget { peers }),
-            TargetChange::Connect(Targets {
-                known,
-                names,
-                replace,
-            }) => {
-                self.gossip.handle(
-                    time,
-                    mesh::Input::Connect {
-                        peers: known,
-                        replace,
-                    },
-                );
-                self.gossip.handle(time, mesh::Input::ConnectByName { names });
-                self.announce_known_peers();
-                self.update_claim();
-            }
-        }
-    }
-
     fn announce_own_ranges(&mut self) {
         if let Some(addresses) = &mut self.gossip.parts.addresses {
             self.out
                 .extend(addresses.take_own_ranges().map(Output::OwnRanges));
-        }
-    }
-
-    fn announce_known_peers(&mut self) {
-        // Without a password anybody could announce addresses.
-        let addresses = self
-            .gossip
-            .mesh
-            .peer_addresses(self.keyring.passwords().is_some())
-            .collect();
-        self.connection(ConnectionCommand::KnownPeers(addresses));
-    }
-
-    fn save_known_peers(&mut self, time: Time) {
-        if let Some(peers) = self.gossip.mesh.take_known_peers() {
-            self.saving
-                .update([(KNOWN_PEERS_KEY.to_owned(), Some(serde_json::json!(peers)))]);
-            self.save_peers_at = time.now + SAVE_PEERS_INTERVAL;
         }
     }
 
@@ -639,85 +532,6 @@ impl Node {
                 .allocator_mut()
                 .set_attached_addresses(parts.policy.ports().ipv4_addresses().collect());
         }
-    }
-
-    /// Updates the claim to the peer name in the mesh and in handshakes.
-    fn update_claim(&mut self) {
-        let owns_space = |allocator: &Allocator| allocator.ring().owns(self.identity.name);
-        let claim = Claim {
-            standing: self.gossip.mesh.standing(),
-            stake: match () {
-                () if self.config.is_name_given => Stake::Chosen,
-                () if self.gossip.parts.policy.ports().iter().next().is_some() => Stake::Containers,
-                () if self.gossip.allocator().is_some_and(owns_space) => Stake::Space,
-                () => Stake::Nothing,
-            },
-            since: self.identity.since,
-            instance: self.identity.instance,
-            uid: self.gossip.mesh.own().map_or(0, |own| own.uid),
-        };
-        if self.claim.replace(claim) != Some(claim) {
-            self.gossip.mesh.set_claim(claim);
-            self.greet();
-        }
-    }
-
-    /// Outputs this host's part of future handshakes.
-    fn greet(&mut self) {
-        self.connection(ConnectionCommand::Greeting(Box::new(self.greeting())));
-    }
-
-    /// Returns this host's part of handshakes, until [`ConnectionCommand::Greeting`] replaces it.
-    #[must_use]
-    pub fn greeting(&self) -> Greeting {
-        let implementation = format!("weave-ctl {}", weave_types::VERSION);
-        let extra = [
-            (reconcile::FEATURE, reconcile::FEATURE_VALUE.to_owned()),
-            (FEATURE_IMPLEMENTATION, implementation),
-        ];
-        let ipv6 = self
-            .config
-            .ipv6
-            .map(|range| (weave_paths::feature::IPV6_PREFIX, range.prefix().to_string()));
-        let mut features = Features {
-            name: self.identity.name,
-            nickname: self.config.nickname.clone(),
-            uid: self.claim.map_or(0, |claim| claim.uid),
-            conn_id: 0,
-            short_id: self.identity.short_id(),
-            trusted: false,
-            overlays: None,
-            extra: extra
-                .into_iter()
-                .chain(ipv6)
-                .map(|(key, value)| (key.to_owned(), value))
-                .collect(),
-        };
-        features
-            .extra
-            .extend(self.claim.iter().flat_map(|claim| claim.features()));
-        self.paths.features(&mut features);
-        Greeting {
-            features,
-            passwords: self.keyring.passwords().cloned(),
-        }
-    }
-
-    /// Saves a random name, because another live peer keeps the current one.
-    fn take_new_name(&mut self, time: Time, why: &str) {
-        if matches!(self.stage, Stage::Renamed | Stage::Stopped) {
-            return;
-        }
-        let Some(mut next) = self.identity.successor(why, time.unix_ms / 1000, &mut self.rng) else {
-            return tracing::warn!(
-                "{why}. This host took its name less than an hour ago and keeps it for now; choose one with --name"
-            );
-        };
-        next.had_ring |= self.gossip.allocator().is_some_and(Allocator::has_ring);
-        tracing::warn!("This host takes the peer name {}: {why}", next.name);
-        self.saving.update([next.update()]);
-        self.stage = Stage::Renamed;
-        self.out.push(Output::Renamed);
     }
 
     fn stop(&mut self, time: Time, will_restart: bool) {

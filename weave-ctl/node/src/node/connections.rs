@@ -1,0 +1,119 @@
+//! Connections: their admission and their end, and the peers to dial.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use weave_mesh::ConnId;
+use weave_mesh::core as mesh;
+use weave_types::socket_address::is_link_local;
+
+use super::Node;
+use crate::passwords::REVOKED;
+use crate::saving::TargetChange;
+use crate::{ConnectionCommand, Handshake, KNOWN_PEERS_KEY, Targets, Time};
+
+/// Minimum interval between writes of the addresses of peers: many appear when a cluster starts.
+const SAVE_PEERS_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Node {
+    pub(super) fn on_connected(&mut self, time: Time, handshake: Handshake) {
+        let Handshake {
+            mesh: done,
+            local,
+            session,
+            proofs,
+            is_trusted,
+        } = handshake;
+        if !self.keyring.admit(done.conn, &done.features, proofs) {
+            self.connection(ConnectionCommand::Close(done.conn));
+            let error = REVOKED.to_owned();
+            let failed = match done.dialled {
+                None => mesh::Input::AcceptFailed {
+                    remote: done.remote,
+                    error,
+                },
+                Some(target) => mesh::Input::DialFailed {
+                    target,
+                    error,
+                    connected: true,
+                },
+            };
+            return self.gossip.handle(time, failed);
+        }
+        // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
+        let key = session.filter(|_| !(is_trusted && done.features.trusted));
+        self.links.add(done.conn, local, done.remote, key);
+        self.gossip
+            .handle(time, mesh::Input::HandshakeDone(Box::new(done)));
+    }
+
+    /// Closes a connection, and tells the mesh why.
+    pub(super) fn close(&mut self, time: Time, conn: ConnId, error: String) {
+        self.disconnect(conn);
+        self.gossip.handle(time, mesh::Input::Closed { conn, error });
+    }
+
+    pub(super) fn disconnect(&mut self, conn: ConnId) {
+        self.keyring.remove(conn);
+        if self.links.remove(conn) {
+            self.connection(ConnectionCommand::Close(conn));
+        }
+    }
+
+    pub(super) fn prove_password(&mut self, time: Time, conn: ConnId) {
+        if let Some(proof) = self.keyring.take_proof(conn) {
+            self.gossip.handle(time, mesh::Input::Password { conn, proof });
+        }
+    }
+
+    /// Closes connections whose local address has gone. The peers are dialled again from another address, without
+    /// waiting for a TCP timeout.
+    pub(super) fn on_host_addresses(&mut self, time: Time, addresses: BTreeSet<IpAddr>) {
+        let is_gone = |(_, local): &(ConnId, IpAddr)| !addresses.contains(local) && !is_link_local(*local);
+        for (conn, local) in Vec::from_iter(self.links.local_addresses().filter(is_gone)) {
+            self.close(time, conn, format!("this host no longer has the address {local}"));
+        }
+        self.gossip.parts.policy.set_host_addresses(addresses);
+    }
+
+    pub(super) fn retarget(&mut self, time: Time, change: TargetChange) {
+        match change {
+            TargetChange::Forget(peers) => self.gossip.handle(time, mesh::Input::Forget { peers }),
+            TargetChange::Connect(Targets {
+                known,
+                names,
+                replace,
+            }) => {
+                self.gossip.handle(
+                    time,
+                    mesh::Input::Connect {
+                        peers: known,
+                        replace,
+                    },
+                );
+                self.gossip.handle(time, mesh::Input::ConnectByName { names });
+                self.announce_known_peers();
+                self.update_claim();
+            }
+        }
+    }
+
+    pub(super) fn announce_known_peers(&mut self) {
+        // Without a password anybody could announce addresses.
+        let addresses = self
+            .gossip
+            .mesh
+            .peer_addresses(self.keyring.passwords().is_some())
+            .collect();
+        self.connection(ConnectionCommand::KnownPeers(addresses));
+    }
+
+    pub(super) fn save_known_peers(&mut self, time: Time) {
+        if let Some(peers) = self.gossip.mesh.take_known_peers() {
+            self.saving
+                .update([(KNOWN_PEERS_KEY.to_owned(), Some(serde_json::json!(peers)))]);
+            self.save_peers_at = time.now + SAVE_PEERS_INTERVAL;
+        }
+    }
+}

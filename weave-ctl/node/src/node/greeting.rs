@@ -1,0 +1,91 @@
+//! This host's part of handshakes, and its claim to the peer name.
+
+use weave_ipam::allocator::Allocator;
+use weave_mesh::channel::FEATURE_IMPLEMENTATION;
+use weave_mesh::handshake::Features;
+use weave_mesh::name_claim::{Claim, Stake};
+use weave_mesh::reconcile;
+
+use super::{Node, Stage};
+use crate::{ConnectionCommand, Greeting, Output, Time};
+
+impl Node {
+    /// Updates the claim to the peer name in the mesh and in handshakes.
+    pub(super) fn update_claim(&mut self) {
+        let owns_space = |allocator: &Allocator| allocator.ring().owns(self.identity.name);
+        let claim = Claim {
+            standing: self.gossip.mesh.standing(),
+            stake: match () {
+                () if self.config.is_name_given => Stake::Chosen,
+                () if self.gossip.parts.policy.ports().iter().next().is_some() => Stake::Containers,
+                () if self.gossip.allocator().is_some_and(owns_space) => Stake::Space,
+                () => Stake::Nothing,
+            },
+            since: self.identity.since,
+            instance: self.identity.instance,
+            uid: self.gossip.mesh.own().map_or(0, |own| own.uid),
+        };
+        if self.claim.replace(claim) != Some(claim) {
+            self.gossip.mesh.set_claim(claim);
+            self.greet();
+        }
+    }
+
+    /// Outputs this host's part of future handshakes.
+    pub(super) fn greet(&mut self) {
+        self.connection(ConnectionCommand::Greeting(Box::new(self.greeting())));
+    }
+
+    /// Returns this host's part of handshakes, until [`ConnectionCommand::Greeting`] replaces it.
+    #[must_use]
+    pub fn greeting(&self) -> Greeting {
+        let implementation = format!("weave-ctl {}", weave_types::VERSION);
+        let extra = [
+            (reconcile::FEATURE, reconcile::FEATURE_VALUE.to_owned()),
+            (FEATURE_IMPLEMENTATION, implementation),
+        ];
+        let ipv6 = self
+            .config
+            .ipv6
+            .map(|range| (weave_paths::feature::IPV6_PREFIX, range.prefix().to_string()));
+        let mut features = Features {
+            name: self.identity.name,
+            nickname: self.config.nickname.clone(),
+            uid: self.claim.map_or(0, |claim| claim.uid),
+            conn_id: 0,
+            short_id: self.identity.short_id(),
+            trusted: false,
+            overlays: None,
+            extra: extra
+                .into_iter()
+                .chain(ipv6)
+                .map(|(key, value)| (key.to_owned(), value))
+                .collect(),
+        };
+        features
+            .extra
+            .extend(self.claim.iter().flat_map(|claim| claim.features()));
+        self.paths.features(&mut features);
+        Greeting {
+            features,
+            passwords: self.keyring.passwords().cloned(),
+        }
+    }
+
+    /// Saves a random name, because another live peer keeps the current one.
+    pub(super) fn take_new_name(&mut self, time: Time, why: &str) {
+        if matches!(self.stage, Stage::Renamed | Stage::Stopped) {
+            return;
+        }
+        let Some(mut next) = self.identity.successor(why, time.unix_ms / 1000, &mut self.rng) else {
+            return tracing::warn!(
+                "{why}. This host took its name less than an hour ago and keeps it for now; choose one with --name"
+            );
+        };
+        next.had_ring |= self.gossip.allocator().is_some_and(Allocator::has_ring);
+        tracing::warn!("This host takes the peer name {}: {why}", next.name);
+        self.saving.update([next.update()]);
+        self.stage = Stage::Renamed;
+        self.out.push(Output::Renamed);
+    }
+}
