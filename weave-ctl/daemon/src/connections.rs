@@ -45,7 +45,7 @@ impl From<MeshInput> for Event {
     }
 }
 
-/// What the tasks share.
+/// State shared by the tasks that dial, accept, read and write connections.
 struct Shared {
     events: mpsc::Sender<Event>,
     greeting: watch::Sender<Greeting>,

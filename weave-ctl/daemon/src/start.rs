@@ -126,7 +126,7 @@ impl Signals {
     }
 }
 
-/// Everything whose creation may fail.
+/// Sockets and devices of the daemon, whose creation may fail.
 struct Resources {
     listeners: Listeners,
     docker: weave_docker::service::Prepared,

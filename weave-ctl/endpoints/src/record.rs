@@ -18,7 +18,7 @@ use crate::{Error, Files, Namespace};
 /// Shortest beginning of an ID that counts as a name of its container.
 const SHORT_ID: usize = 12;
 
-/// Everything that is needed to make an interface again, and to find it by its container's name.
+/// Saved description of an interface: enough to make it again, and to find it by its container's name.
 ///
 /// The version before saved only `addresses` and `options`, of Docker containers that `weave attach` had attached. With
 /// the defaults, such a record is that of a stopped container.
@@ -27,7 +27,7 @@ const SHORT_ID: usize = 12;
 pub struct Record {
     /// Owner of the addresses and of the names in WeaveDNS.
     pub owner: String,
-    /// Who has asked for the interface.
+    /// Runtime or command that has requested the interface.
     pub runtime: Runtime,
     /// Name of the host end; empty for a Docker container that has stopped.
     pub port: String,

@@ -1,4 +1,4 @@
-//! What WeaveDNS has to know of the host: where it listens, who may ask it, and which IPv6 addresses containers have.
+//! Addresses for WeaveDNS: its listen addresses, the networks of its clients, and the IPv6 addresses of containers.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

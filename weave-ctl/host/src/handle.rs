@@ -27,7 +27,7 @@ const REPORT_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct HostHandle(pub(crate) Arc<Shared>);
 
-/// What all tasks of the host use. Each field is constant or guards its own state.
+/// State shared by all tasks of the host. Each field is constant or guards its own state.
 pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) nl: Netlink,

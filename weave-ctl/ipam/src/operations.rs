@@ -94,7 +94,7 @@ pub enum IpamError {
     /// There is no ring to adopt, or none of this peer.
     #[error("there is no conflict{with}; see 'weave status ipam'", with = .0.as_ref().map_or(String::new(), |peer| format!(" with {peer}")))]
     NoConflict(Option<String>),
-    /// It is unclear which ring to adopt.
+    /// Several rings conflict with this peer's, and the request names none of them.
     #[error("there are several conflicts; name the peer whose ring to adopt")]
     SeveralConflicts,
     /// Change refused because the disk cannot be written.

@@ -68,7 +68,7 @@ pub struct Config {
     pub is_enabled: bool,
 }
 
-/// What network policy reads of the other parts.
+/// State of the other parts that network policy reads.
 pub(crate) struct Context<'a> {
     pub(crate) time: Time,
     pub(crate) mesh: &'a Mesh,

@@ -39,7 +39,7 @@ pub enum Save {
     Passwords(Passwords),
     /// Evidence, outside the store, that the host with this name has an address ring.
     Membership(PeerName),
-    /// Everything that could not be saved so far.
+    /// Repetition of the writes that have failed so far.
     Retry,
 }
 
@@ -102,7 +102,7 @@ pub(crate) enum TargetChange {
     Forget(Vec<String>),
 }
 
-/// What follows a save.
+/// Action at the end of a save.
 pub(crate) enum Then {
     /// Releases the output, or rolls the allocator back.
     Release(Held),
@@ -124,7 +124,7 @@ pub(crate) enum Then {
 pub(crate) struct Saving {
     /// Saves that the node has not output yet.
     new: Vec<Save>,
-    /// What follows each save in progress, oldest first.
+    /// Action at the end of each save in progress, oldest first.
     started: VecDeque<Then>,
     /// Updates for the next [`Save::Updates`], and the requests that wait for it.
     updates: (Updates, Vec<RequestId>),
@@ -142,7 +142,7 @@ impl Saving {
         self.started.push_back(then);
     }
 
-    /// Returns what follows the oldest save, which has ended.
+    /// Returns the action for the oldest save, which has ended.
     pub(crate) fn finish(&mut self) -> Then {
         self.started.pop_front().unwrap_or(Then::Nothing)
     }

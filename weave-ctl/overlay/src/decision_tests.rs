@@ -44,7 +44,7 @@ pub(crate) enum Origin {
     Neighbour(u8, u8, u8),
 }
 
-/// What happens to a frame.
+/// Forwarding decision for a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
     /// The frame goes to a container of this host only.

@@ -68,7 +68,7 @@ pub struct UnderlayRoute {
     pub vxlan_ifindex: Option<u32>,
 }
 
-/// What the host must provide for a new neighbour.
+/// Addresses and key of a new neighbour, for which the host sets up a route and a tunnel.
 #[derive(Clone)]
 pub struct NewPath {
     pub peer: PeerName,

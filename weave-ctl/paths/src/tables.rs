@@ -13,7 +13,7 @@ use crate::forwarding::{Overlay, SleevePath, View};
 use crate::neighbour::Neighbour;
 use crate::sleeve::{FloodTree, NextHop, Tables};
 
-/// Everything that the tables depend on.
+/// Input from which the tables are computed.
 pub(crate) struct Sources<'a> {
     pub(crate) config: &'a Config,
     pub(crate) mesh: &'a Mesh,

@@ -1,4 +1,4 @@
-//! What leaves the node when: changes of the allocator are saved before anybody hears of them.
+//! Commit order: changes of the allocator are saved before the answers and messages that depend on them are sent.
 
 use weave_ipam::allocator::{CHANNEL, Persisted};
 use weave_ipam::operations::IpamError;

@@ -85,7 +85,7 @@ pub enum PolicyOutput {
     Unused,
 }
 
-/// Everything that the kernel's rules are made from.
+/// Input from which the kernel's rules are made.
 #[derive(Debug)]
 pub struct Snapshot {
     pub world: Arc<World>,

@@ -16,7 +16,7 @@ pub struct PortInfo {
     pub name: String,
     /// ID that the host has for the container's network namespace.
     pub netns_id: Option<i32>,
-    /// What the container may send from; `None` if the port does not say.
+    /// Source addresses that the container may use; `None` if the port's alias has none.
     pub sender: Option<Sender>,
 }
 
