@@ -271,23 +271,26 @@ impl Neighbour {
         })
     }
 
-    /// Returns the fast path for the forwarding tables, if its route is known. `local_mtu` is this host's overlay MTU.
+    /// Returns the fast path for the forwarding tables. Without a route it is not usable, but the neighbour may already
+    /// send on it. `local_mtu` is this host's overlay MTU.
     pub(crate) fn fast_path(&self, local_mtu: u32) -> Option<FastPath> {
-        let (path, route) = (self.switch.fastdp()?, self.route.as_ref()?);
+        let (path, route) = (self.switch.fastdp()?, self.route.as_ref());
+        let devices = route.and_then(|route| Some((route.ifindex, route.vxlan_ifindex?)));
+        let (ifindex, vxlan_ifindex) = devices.unwrap_or_default();
         Some(FastPath {
             remote: path.remote(),
             local: self.addrs.0,
             port: self.port,
-            ifindex: route.ifindex,
-            vxlan_ifindex: route.vxlan_ifindex?,
+            ifindex,
+            vxlan_ifindex,
             mtu: self.mtu(local_mtu),
             // The VXLAN device does not fragment IPv6 packets.
             narrow: self.switch.sleeve().is_some()
                 && (path.remote().is_ipv6() || !self.vxlan_limit(local_mtu).1),
             encrypted: self.is_encrypted(),
-            macs: route.dst_mac.zip(route.src_mac),
+            macs: route.and_then(|route| route.dst_mac.zip(route.src_mac)),
             // The switch may keep a path that has been silent for a moment.
-            usable: self.switch.overlay() == Some(Overlay::Fastdp),
+            usable: devices.is_some() && self.switch.overlay() == Some(Overlay::Fastdp),
         })
     }
 

@@ -227,8 +227,13 @@ impl Paths {
             }
             PathInput::Traffic(used) => self.on_traffic(now, mesh, &used),
             PathInput::Route(conn, route) => {
-                self.neighbours.entry(conn).and_modify(|n| n.route = Some(route));
+                let Some(neighbour) = self.neighbours.get_mut(&conn) else {
+                    return;
+                };
                 self.is_stale = true;
+                if neighbour.route.replace(route).is_none() {
+                    self.drive(now, mesh, conn, |switch| switch.fastdp_heartbeat());
+                }
             }
             PathInput::NoRoute(conn, why) => {
                 self.neighbours
@@ -314,6 +319,8 @@ impl Paths {
         };
         let fastdp = neighbour.switch.fastdp().map(heartbeat::Path::remote);
         match action {
+            // An acknowledged heartbeat moves frames to the path, and their next hop needs the route.
+            Action::FastdpHeartbeat if neighbour.route.is_none() => {}
             Action::FastdpHeartbeat => match (
                 fastdp,
                 mesh.short_id_of(neighbour.remote),

@@ -243,6 +243,12 @@ impl Switch {
         Vec::from_iter(std::mem::take(&mut self.awaits_keys).then_some(Action::FastdpHeartbeat))
     }
 
+    /// Returns a heartbeat ahead of its time, if the fast path may send one.
+    #[must_use]
+    pub fn fastdp_heartbeat(&self) -> Vec<Action> {
+        Vec::from_iter((!self.awaits_keys).then_some(Action::FastdpHeartbeat))
+    }
+
     /// Gives up the fast path of this connection.
     pub fn disable_fastdp(&mut self, now: Now, why: String) -> Vec<Action> {
         (self.fastdp, self.fastdp_unavailable, self.overlay) = (None, Some(why), None);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::RngExt;
-use weave_common::{Heartbeat, NextHop, host_ip};
+use weave_common::{Heartbeat, Ipv6, NextHop, host_ip};
 use weave_mesh::ConnId;
 use weave_node::Input;
 use weave_paths::esp::{self, KeyParameters};
@@ -66,6 +66,10 @@ struct SleevePath {
 pub(crate) struct DataPath {
     /// Forwarding table in the kernel, by short ID. It outlives the daemon.
     pub(super) next_hops: BTreeMap<u32, NextHop>,
+    /// Addresses from which the kernel accepts VXLAN. They outlive the daemon.
+    senders: BTreeSet<Ipv6>,
+    /// Time that each change in the kernel takes in addition to [`KERNEL_TIME`].
+    kernel_delay: Duration,
     /// Hosts to which packets of the fast path are dropped.
     pub(crate) fast_path_blocked: BTreeSet<usize>,
     /// Hosts to which packets of sleeve are dropped.
@@ -101,6 +105,8 @@ impl World<Daemon> {
         let path = &mut self.nodes[node].data_path;
         *path = DataPath {
             next_hops: std::mem::take(&mut path.next_hops),
+            senders: std::mem::take(&mut path.senders),
+            kernel_delay: path.kernel_delay,
             fast_path_blocked: std::mem::take(&mut path.fast_path_blocked),
             sleeve_blocked: std::mem::take(&mut path.sleeve_blocked),
             ..DataPath::default()
@@ -130,6 +136,20 @@ impl World<Daemon> {
         (!host.launch.has_fast_path || self.next_hop(from, to).is_some_and(agrees)).then_some(overlay)
     }
 
+    /// Makes each change in the kernel of a host take longer, as it does under load.
+    pub fn delay_kernel(&mut self, node: usize, delay: Duration) {
+        self.nodes[node].data_path.kernel_delay = delay;
+    }
+
+    /// Returns whether the kernel of one host has a next hop for its neighbour's frames, and the neighbour accepts them.
+    #[must_use]
+    pub fn forwards(&self, from: usize, to: usize) -> bool {
+        let sender = host_ip(address(from).ip());
+        self.next_hop(from, to).is_some_and(|hop| {
+            hop.flags & NextHop::SLEEVE != 0 || self.nodes[to].data_path.senders.contains(&sender)
+        })
+    }
+
     fn next_hop(&self, from: usize, to: usize) -> Option<&NextHop> {
         let id = self.nodes[to].node().mesh().own()?.short_id?;
         let hop = self.nodes[from].data_path.next_hops.get(&id.get().into());
@@ -155,7 +175,8 @@ impl World<Daemon> {
             }
             PathCommand::Sleeve(command) => self.command_sleeve(node, command),
             PathCommand::Kernel(command) => {
-                let done = self.nodes[node].data_path.busy_until.max(self.now) + self.delay(KERNEL_TIME);
+                let path = &self.nodes[node].data_path;
+                let done = path.busy_until.max(self.now) + path.kernel_delay + self.delay(KERNEL_TIME);
                 self.nodes[node].data_path.busy_until = done;
                 self.post_path(node, done - self.now, Event::Kernel(Box::new(command)));
             }
@@ -352,7 +373,9 @@ impl World<Daemon> {
             KernelCommand::Keys(conn, esp::Message::Refused) | KernelCommand::Close(conn) => {
                 path.tunnels.remove(&conn);
             }
-            KernelCommand::Tables(tables) => path.next_hops = tables.peers,
+            KernelCommand::Tables(tables) => {
+                (path.next_hops, path.senders) = (tables.peers, tables.senders.into_keys().collect())
+            }
             KernelCommand::Keys(_, esp::Message::InUse)
             | KernelCommand::Mtu(_)
             | KernelCommand::ShortId(_) => {}
