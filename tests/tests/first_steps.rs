@@ -236,6 +236,17 @@ fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
         ))?;
         wait_for_other_than(old)?;
 
+        // The rest of an interrupted restart keeps other changes waiting, as it would save the old options over them.
+        // The suspended daemon holds the restart up.
+        let (old, lock) = (daemon()?, "$WEAVE_RUN_DIR/weave-restart.lock");
+        host.sh(&format!(
+            "flock {lock} true; kill -STOP {old}; setsid weave-ctl restart &
+             until pgrep -P $! -f replace; do :; done
+             kill -KILL -$!; wait $! || true
+             is_free=$(flock -n {lock} echo yes || true); kill -CONT {old}; flock {lock} test -z \"$is_free\""
+        ))?;
+        ensure!(daemon()? != old);
+
         // A port that is in use for a while stops the new daemon only for that time.
         let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
         let old = daemon()?;

@@ -36,10 +36,10 @@ enum Change {
 pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
     need_root()?;
     let paths = &context.env.paths;
-    let _lock = args.change.as_ref().map(|_| restart::lock(context)).transpose()?;
+    let lock = args.change.as_ref().map(|_| restart::lock(context)).transpose()?;
     let old = saved::read(paths)?
         .ok_or_else(|| Failure::error("no options are saved, because this host has not been launched"))?;
-    let Some(change) = args.change else {
+    let Some((change, lock)) = args.change.zip(lock) else {
         out(&words(&old).map(|word| word + "\n").collect::<String>());
         return Ok(());
     };
@@ -54,7 +54,7 @@ pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
     let apply = |values| {
         saved::write(paths, values)
             .map_err(|error| Failure::error(format!("cannot save the options: {error}")))?;
-        running.replace(context)
+        running.replace(context, &lock)
     };
     if let Err(failure) = apply(&new) {
         failure.print();

@@ -45,8 +45,8 @@ pub(crate) fn restart(args: &RestartArgs, context: &Context) -> Outcome {
         );
         return Err(Failure::error(text));
     }
-    let _lock = lock(context)?;
-    Running::find(context)?.replace(context)?;
+    let lock = lock(context)?;
+    Running::find(context)?.replace(context, &lock)?;
     if Terminal::from_process().is_terminal {
         out(&format!("weave {} has restarted.\n", weave_types::VERSION));
     }
@@ -117,11 +117,11 @@ impl Running {
         }
     }
 
-    /// Ends the daemon, if it still runs, and starts a new one with the saved options.
-    pub(crate) fn replace(&self, context: &Context) -> Outcome {
+    /// Ends the daemon, if it still runs, and starts a new one with the saved options. `lock` comes from [`lock`].
+    pub(crate) fn replace(&self, context: &Context, lock: &fs::File) -> Outcome {
         wording(None, Some("Restarting the daemon...")).map(note);
         match self {
-            Self::Launched(environment) => resume(environment),
+            Self::Launched(environment) => resume(environment, lock),
             Self::Service => {
                 block_on(stop::before_restart(context, systemd::restart_keeps_traffic()))?;
                 let failed = |_| {
@@ -137,7 +137,7 @@ impl Running {
 }
 
 /// Runs `weave launch --resume` in the environment of the old daemon, which may differ from that of this shell.
-fn resume(environment: &[(OsString, OsString)]) -> Outcome {
+fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
     // These variables are among the saved options, which may have been changed since.
     let is_option = |name: &OsString| saved::VARIABLES.iter().any(|(variable, _)| name == variable);
     let is_kept = |name: &OsString| {
@@ -151,7 +151,8 @@ fn resume(environment: &[(OsString, OsString)]) -> Outcome {
         launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
         // An interruption between the end of the old daemon and the start of the new one would leave none.
         in_own_session(&mut launch);
-        launch.stdout(Stdio::null()).status()
+        // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.
+        launch.stdin(lock.try_clone()?).stdout(Stdio::null()).status()
     });
     match status
         .map_err(|error| Failure::error(format!("cannot start the daemon: {error}")))?
