@@ -63,6 +63,8 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
         ensure!(status.lines().any(is_named), "{status}");
         Ok(Some(()))
     })?;
+    let findings = host.weave(&["doctor"])?.stdout;
+    ensure!(findings.contains("the firewall was not checked"), "{findings}");
     let json = host.page("/status")?;
     ensure!(json.contains("has not answered within 30 s"), "{json}");
     wait_for("the program is killed", LIMIT, || {

@@ -78,6 +78,8 @@ pub enum PortRules {
     /// Unknown, because no daemon runs or root is needed.
     #[default]
     Unknown,
+    /// The firewall's rules could not be listed in time, for this reason.
+    Unchecked(String),
     Absent,
     /// The table exists and has dropped this number of packets.
     Dropped(u64),

@@ -98,6 +98,11 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
 fn port_rules(rules: &PortRules) -> Option<Finding> {
     match rules {
         PortRules::Unknown | PortRules::Dropped(0) => None,
+        PortRules::Unchecked(why) => Some(
+            Finding::warning("firewall-unchecked", format!("the firewall was not checked: {why}"))
+                .why("the daemon cannot change or repair its rules while the program hangs")
+                .run("nft list ruleset, to see whether it answers now"),
+        ),
         PortRules::Absent => Some(
             Finding::warning(
                 "no-fence",

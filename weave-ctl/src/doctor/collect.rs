@@ -17,7 +17,7 @@ use weave_net::bridge::HOST_END;
 use weave_net::bridge::TAP;
 use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_net::link::Link;
-use weave_net::{Netlink, Netns, overlap, ps};
+use weave_net::{Netlink, Netns, overlap, ps, time_limit};
 use weave_overlay::fastdp::attach::{self, Hook};
 use weave_report::Report;
 use weave_types::address::Cidr;
@@ -26,7 +26,7 @@ use crate::client::{Client, RequestError};
 use crate::owner::Owners;
 use crate::{Context, Paths, restart};
 
-/// Time limit for the daemon's report.
+/// Time limit for the daemon's report, and for the firewall's rules.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for resolving the name of a target.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,23 +78,10 @@ pub(super) async fn collect(context: &Context) -> Observations {
         }
         // A report without `process` comes from Weave Net, which does not create these firewall rules.
         if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
-            facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
-                Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
-                None => PortRules::Absent,
-            };
-            let dns = report.as_ref().and_then(|report| report.dns.as_ref());
-            let port = dns.map(|dns| {
-                dns.address
-                    .rsplit_once(':')
-                    .and_then(|(_, port)| port.parse().ok())
-            });
-            let mut traffic = Traffic {
-                bridge: env.bridge.clone(),
-                dns: port.map(|port| port.unwrap_or(PORT)),
-                ..Traffic::default()
-            };
-            traffic.set_dns_bridges(&links, &env.docker_bridge);
-            facts.blocking_chains = blocking_chains::find(&nl, &traffic).await;
+            let checked = firewall(&mut facts, context, &nl, &links, report.as_ref());
+            if let Err(late) = time_limit::within(TIMEOUT, "nft", checked).await {
+                facts.port_rules = PortRules::Unchecked(late.to_string());
+            }
         }
         if no_daemon {
             let stale = attach::stale_pins(&env.paths.bpf_dir, |index| {
@@ -113,6 +100,26 @@ pub(super) async fn collect(context: &Context) -> Observations {
         }
     }
     Observations { report, facts }
+}
+
+async fn firewall(facts: &mut HostFacts, context: &Context, nl: &Netlink, links: &[Link], report: Option<&Report>) {
+    facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
+        Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
+        None => PortRules::Absent,
+    };
+    let dns = report.and_then(|report| report.dns.as_ref());
+    let mut traffic = Traffic {
+        bridge: context.env.bridge.clone(),
+        dns: dns.map(|dns| port_of(&dns.address).unwrap_or(PORT)),
+        ..Traffic::default()
+    };
+    traffic.set_dns_bridges(links, &context.env.docker_bridge);
+    facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
+}
+
+/// Returns the port of an address `HOST:PORT`.
+fn port_of(address: &str) -> Option<u16> {
+    address.rsplit_once(':')?.1.parse().ok()
 }
 
 async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
@@ -195,7 +202,6 @@ fn data(dir: &Path) -> Data {
 
 /// Resolves the targets that are given by name, so that failed connection attempts can be matched with their targets.
 /// Empty if no attempt has failed.
-/// Returns the addresses of the targets that were given by name, if a connection has failed.
 pub(crate) async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
     let mut resolved = BTreeMap::new();
     let Some(router) = report.map(|report| &report.router) else {
@@ -302,11 +308,6 @@ fn port_users(context: &Context) -> Vec<PortUser> {
         .as_ref()
         .and_then(|port| port.parse().ok())
         .unwrap_or(6783);
-    let port_of = |address: &str| {
-        address
-            .rsplit_once(':')
-            .and_then(|(_, port)| port.parse::<u16>().ok())
-    };
     let tcp = [Some(mesh), port_of(&env.http_addr), port_of(&env.status_addr)];
     let held = super::listeners::tcp(tcp.iter().flatten().copied());
     let udp = super::listeners::udp([mesh]);
