@@ -167,6 +167,10 @@ impl Overlays {
 
     /// Makes the fast path forward by these tables.
     pub(crate) fn set_tables(&mut self, tables: Tables) -> anyhow::Result<()> {
+        // Most changes of the topology leave this host's tables as they are.
+        if self.tables.as_ref() == Some(&tables) {
+            return Ok(());
+        }
         let tables = self.tables.insert(tables);
         self.fastdp
             .as_mut()

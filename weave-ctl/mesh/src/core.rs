@@ -40,8 +40,8 @@ pub(crate) const GARBAGE_DELAY: Duration = Duration::from_secs(1);
 const UPDATE_DELAY_PER_PEER: Duration = Duration::from_millis(10);
 /// Delay between the first topology change and the recalculation of routes (wire.md 4.4) and dial targets.
 pub(crate) const ROUTES_DELAY: Duration = Duration::from_millis(100);
-/// Number of peers beyond which each further peer adds one millisecond to the delay.
-const MANY_PEERS: usize = 300;
+/// Delay for each peer, in meshes where that is longer.
+const ROUTES_DELAY_PER_PEER: Duration = Duration::from_millis(6);
 /// Longest delay of the recalculation.
 const MAX_ROUTES_DELAY: Duration = Duration::from_secs(1);
 
@@ -348,10 +348,13 @@ impl Mesh {
         self.timers.dial.get_or_insert(now + delay);
     }
 
-    /// Delay before routes are recalculated. Large meshes change more often, and each recalculation costs more.
+    /// Delay before routes are recalculated. Large meshes change more often, and each recalculation costs more. Gossip
+    /// waits as long, so the records that all peers change for a new one travel together in a few messages.
     pub(super) fn routes_delay(&self) -> Duration {
-        let beyond = self.peers.len().saturating_sub(MANY_PEERS) as u64;
-        (ROUTES_DELAY + Duration::from_millis(beyond)).min(MAX_ROUTES_DELAY)
+        let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
+        ROUTES_DELAY_PER_PEER
+            .saturating_mul(peers)
+            .clamp(ROUTES_DELAY, MAX_ROUTES_DELAY)
     }
 
     /// Schedules a topology update after a change of the local record.

@@ -45,6 +45,12 @@ impl PendingGossip {
         self.items.len()
     }
 
+    /// Returns whether gossip of this channel waits to be sent to random neighbours.
+    fn has_gossip(&self, channel: &str) -> bool {
+        let mut keys = self.items.keys();
+        keys.any(|(name, relay)| **name == *channel && matches!(relay, Relay::Gossip { .. }))
+    }
+
     /// Merges an item with pending ones of the same channel and forwarding rule. Returns true if the maximum size is
     /// exceeded.
     fn add(&mut self, key: (Arc<str>, Relay), item: Item, channels: &mut dyn Channels) -> bool {
@@ -514,6 +520,16 @@ impl Mesh {
             self.relay_now(call, &channel, relay, item);
             return;
         }
+        // After a peer has joined, news of the topology comes from all neighbours. It goes on to one choice of neighbours,
+        // and not to another choice for each sender.
+        let relay = match relay {
+            Relay::Gossip { .. } if *channel == *TOPOLOGY && self.pending_gossip.has_gossip(&channel) => {
+                Relay::Gossip {
+                    except: self.config.name,
+                }
+            }
+            relay => relay,
+        };
         let is_full = self.pending_gossip.add((channel, relay), item, call.channels);
         if is_full {
             self.recalculate(call);
