@@ -30,6 +30,8 @@ const MAX_RECORDS_BYTES: usize = 256 << 10;
 pub(crate) struct Request {
     stamp: Stamp,
     until: Now,
+    /// Connection on which the record was requested.
+    asked: ConnId,
     /// Originator of the broadcast tree along which the record is forwarded.
     origin: Option<PeerName>,
     /// Another neighbour that has the record.
@@ -420,9 +422,12 @@ impl Mesh {
             let entry = (Arc::clone(channel), key);
             if let Some(request) = self.requests.table.get_mut(&entry)
                 && request.until > call.now
+                && self.connections.contains(request.asked)
                 && !stamp.is_newer_than(Some(request.stamp), rules.max_version)
             {
-                request.other.get_or_insert(conn);
+                if request.other.is_none_or(|other| other == request.asked) {
+                    request.other = Some(conn);
+                }
                 continue;
             }
             if self.requests.table.len() >= MAX_REQUESTS || wanted.len() >= MAX_KEYS {
@@ -432,6 +437,7 @@ impl Mesh {
             let request = Request {
                 stamp,
                 until: call.now + REQUEST_TIMEOUT,
+                asked: conn,
                 origin,
                 other: None,
             };
