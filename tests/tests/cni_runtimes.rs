@@ -176,7 +176,14 @@ fn podman_attaches_containers() {
             podman(&format!(
                 "run --rm --cap-add net_raw {rest} ping -c 1 -W 60 {far_address}"
             ))?;
-            podman("rm --force --time 0 web").map(drop)
+
+            // Commands ask podman for names that the daemon does not know.
+            podman("rename web shop")?;
+            let mut ps = namespaces.command("weave-ctl")?;
+            ps.env("CONTAINERS_CONF", &file).env("STORAGE_DRIVER", "vfs");
+            let listed = run(ps.args(["ps", "shop"]), LIMIT)?.ok()?;
+            ensure!(listed.contains(&format!(" {CHOSEN}/")), "{listed}");
+            podman("rm --force --time 0 shop").map(drop)
         },
     );
 }

@@ -41,7 +41,7 @@ const WAYS: [Way; 7] = [
 type Case = fn(&Site<'_>, &Subject) -> Result<()>;
 
 /// Cases in the order in which they run. Each leaves its container as it has found it, but for the limit.
-const CASES: [(&str, Case); 10] = [
+const CASES: [(&str, Case); 11] = [
     ("its labels and its limit apply", labels_and_limit_apply),
     ("it has its names in WeaveDNS", has_dns_names),
     ("commands accept its names", commands_accept_its_names),
@@ -56,6 +56,7 @@ const CASES: [(&str, Case); 10] = [
         commands_accept_its_names(site, subject)
     }),
     ("its deleted interface is restored", deleted_interface_is_restored),
+    ("its renamed port gets its name back", renamed_port_is_restored),
     ("a chosen limit outlasts its restart", limit_outlasts_restart),
     ("its removal leaves nothing", removal_leaves_nothing),
 ];
@@ -158,14 +159,18 @@ impl<'a> Site<'a> {
     /// Calls the plugin as containerd or netavark does, to add or to remove an interface.
     fn call_plugin(&self, way: Way, netns: &str, adds: bool) -> Result<Value> {
         if way == Way::Netavark {
+            let labels = json!({"app": "web", "weave.namespace": "shop"});
             let network = self
                 .runtime
-                .netavark(&["create"], &json!({"name": "weave", "driver": "weave"}))?
+                .netavark(
+                    &["create"],
+                    &json!({"name": "weave", "driver": "weave", "labels": labels}),
+                )?
                 .ok()?;
             ensure!(network["ipam_options"]["driver"] == "none", "{network}");
             let input = json!({
                 "container_id": "7".repeat(64), "container_name": "podman5", "port_mappings": null, "network": network,
-                "network_options": {"interface_name": "eth0", "aliases": ["7".repeat(12), "five"], "static_ips": ["10.32.0.50"]},
+                "network_options": {"interface_name": "eth0", "aliases": ["7".repeat(12), "five", "full.weave.local"], "static_ips": ["10.32.0.50"]},
             });
             return self
                 .runtime
@@ -246,9 +251,13 @@ impl<'a> Site<'a> {
                     "{status}"
                 );
                 names = vec!["podman5".to_owned(), "five".to_owned()];
-                self.weave(&format!("{by_hand} podman5"))?.ok()?;
+                let limited = self.weave("attach --rate=5mbit podman5")?;
+                ensure!(
+                    limited.success() && limited.stderr.contains("only until"),
+                    "{limited}"
+                );
                 ensure!(self.weave("ps")?.ok()?.contains("\npodman5 "));
-                vec!["five", "podman5"]
+                vec!["five", "full", "podman5"]
             }
         };
         if own.is_none() {
@@ -376,6 +385,23 @@ fn deleted_interface_is_restored(site: &Site<'_>, subject: &Subject) -> Result<(
             .contains(&format!("{} had lost its interface", subject.names[0]))
             .then_some(()))
     })?;
+    site.wait_reaches_db(subject)
+}
+
+fn renamed_port_is_restored(site: &Site<'_>, subject: &Subject) -> Result<()> {
+    let find = format!(
+        "grep -lE '{}($|[^0-9])' /sys/class/net/*/ifalias | cut -d/ -f5",
+        subject.address
+    );
+    let port = site.host().sh(&find)?;
+    let name = port.trim();
+    site.host().sh(&format!(
+        "ip -batch - <<EOF\nlink set {name} down\nlink set {name} name other\nEOF"
+    ))?;
+    // A command does not wait for the next periodic check.
+    site.weave(&format!("attach --rate=9mbit {}", subject.names[0]))?
+        .ok()?;
+    ensure!(site.host().sh(&find)? == port);
     site.wait_reaches_db(subject)
 }
 

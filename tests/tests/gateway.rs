@@ -145,6 +145,11 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
         }
         let accepted = host.sh("iptables -S WEAVE-EXPOSE")?;
         ensure!(accepted.contains("--ctstate DNAT -j ACCEPT"), "{accepted}");
+
+        // The pod goes on sending to a hidden gateway, so nobody else may get that address.
+        let (gateway, other) = (host.weave(&["hide"])?.ok()?, host.container("other")?);
+        host.weave(&["attach", &format!("{}/12", gateway.trim()), &other.id()])?
+            .fails_with(1)?;
         Ok(())
     });
 }

@@ -1,12 +1,14 @@
-//! A firewall program that hangs delays only what needs a firewall rule, and `weave status` names it.
+//! A program that hangs delays only what needs it, and `weave status` names it.
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Lab, Options, Plan};
-use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::process::{LIMIT, run, wait_for};
 
 /// Stands in for a program while the file `hang` exists beside it, and notes its process ID in `hanging`.
 const WRAPPER: &str = r#"#!/bin/sh
@@ -17,6 +19,57 @@ PATH=${PATH#*:} exec "${0##*/}" "$@"
 
 #[test]
 fn the_daemon_works_while_firewall_programs_hang() -> Result<()> {
+    with_wrappers("hanging", hang)
+}
+
+/// The multicast filter is the last step before the interface comes up, so a hanging `nft` stops the attachment there.
+#[test]
+fn an_attachment_that_a_crash_interrupts_is_not_left_half_done() -> Result<()> {
+    with_wrappers("halfway", |lab, dir| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let ((near, _), late) = (host.attached("near")?, host.container("late")?);
+        fs::write(dir.join("hang"), "")?;
+        let _attaching = host.spawn(&["weave-ctl", "attach", "10.32.0.77/12", &late.id()])?;
+        wait_for("the port", LIMIT, || {
+            host.sh("grep 10.32.0.77 /sys/class/net/*/ifalias").map(Some)
+        })?;
+        // Requests are saved in order, so the record is on the disk after this one.
+        host.weave(&["connect", "127.0.0.9"])?.ok()?;
+        host.kill_daemon()?;
+        fs::remove_file(dir.join("hang"))?;
+        host.launch(&[])?;
+        near.wait_ping(Ipv4Addr::new(10, 32, 0, 77))
+    })
+}
+
+#[test]
+fn the_status_names_a_docker_that_hangs() {
+    Plan::mesh(1).test("hung-docker", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        let signal = |name| {
+            let pid = fs::read_to_string(engine::folder(host)?.join("pid"))?;
+            run(engine.command("kill")?.args([name, pid.trim()]), LIMIT)?.ok()
+        };
+        let wait_status = |is_named| {
+            wait_for("the status", LIMIT, || {
+                Ok((host.page("/status")?.contains("Docker has not answered") == is_named).then_some(()))
+            })
+        };
+        wait_for("the daemon follows Docker", LIMIT, || {
+            Ok(host.log().contains("watching 0 running").then_some(()))
+        })?;
+        signal("-STOP")?;
+        let named = wait_status(true);
+        signal("-CONT")?;
+        named.and_then(|()| wait_status(false))
+    });
+}
+
+/// Runs a test on two hosts, of which the first has [`WRAPPER`]s in the given folder.
+fn with_wrappers(name: &str, test: fn(&Lab, &Path) -> Result<()>) -> Result<()> {
     let dir = tempfile::tempdir()?;
     for program in [
         "nft",
@@ -32,7 +85,7 @@ fn the_daemon_works_while_firewall_programs_hang() -> Result<()> {
     let path = format!("{}:/usr/sbin:/sbin:/usr/bin:/bin", dir.path().display());
     Plan::mesh(2)
         .host_options(1, Options::new().env("PATH", &path))
-        .test("hanging", |lab| hang(lab, dir.path()));
+        .test(name, |lab| test(lab, dir.path()));
     Ok(())
 }
 
@@ -67,6 +120,10 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
     ensure!(findings.contains("the firewall was not checked"), "{findings}");
     let json = host.page("/status")?;
     ensure!(json.contains("has not answered within 30 s"), "{json}");
+    wait_for("further programs get less time", LIMIT, || {
+        let refused = host.weave(&["expose"])?.fails_with(1)?;
+        Ok(refused.contains("nft does not answer").then_some(()))
+    })?;
     wait_for("the program is killed", LIMIT, || {
         Ok((!fs::exists(format!("/proc/{first}"))?).then_some(()))
     })?;

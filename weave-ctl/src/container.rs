@@ -1,5 +1,5 @@
-//! Finds the container that a user names: by `netns:` or `pid:`, through Docker, or in the daemon's records, which know
-//! the names of podman, Compose and Kubernetes (cli.md 4.8).
+//! Finds the container that a user names: by `netns:` or `pid:`, through Docker, in the daemon's records, which know
+//! the names of Compose and Kubernetes, or through podman (cli.md 4.8).
 
 use serde::de::DeserializeOwned;
 use weave_docker::DockerContainer;
@@ -9,6 +9,7 @@ use weave_net::NetError;
 use weave_net::container::{self, Container};
 
 use super::client::Client;
+use super::relocate::podman;
 use super::{Context, Failure};
 
 /// Running container.
@@ -80,6 +81,13 @@ pub(super) async fn find(text: &str, context: &Context) -> Result<Result<Running
         // Docker accepts any beginning of an ID, so a name like `db` may match another container by chance.
         guess => guess,
     };
+    let by_path = |path: String| {
+        let opened = Container {
+            display: text.to_owned(),
+            ..container::resolve(&path)?.ok()?
+        };
+        Some(Running { opened, docker: None })
+    };
     let client = context.env.client();
     let records = match client.request_json("/endpoints/find", &named(text)).await {
         Ok(reply) if reply.status == 400 => return Err(Failure::new(1, reply.body)),
@@ -95,16 +103,15 @@ pub(super) async fn find(text: &str, context: &Context) -> Result<Result<Running
         }
         if let Some(namespace) = known.namespace
             && namespace.open().await.is_some()
-            && let Some(Ok(opened)) = container::resolve(&format!("netns:{}", namespace.path))
+            && let Some(running) = by_path(format!("netns:{}", namespace.path))
         {
-            let opened = Container {
-                display: text.to_owned(),
-                ..opened
-            };
-            return Ok(Ok(Running { opened, docker: None }));
+            return Ok(Ok(running));
         }
     }
-    Ok(guess.and_then(of_docker))
+    let of_podman = podman::process_of(text)
+        .await
+        .and_then(|pid| by_path(format!("pid:{pid}")));
+    Ok(of_podman.map_or_else(|| guess.and_then(of_docker), Ok))
 }
 
 /// Returns the records of a running container; none if it does not run, or without a daemon.

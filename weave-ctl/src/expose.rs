@@ -153,7 +153,7 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
             }
             if has(Use::Gateway) {
                 note(&format!(
-                    "WARNING: containers with the gateway {address} reach no other network until they are restarted."
+                    "WARNING: containers with the gateway {address} reach no other network, and those of podman no nameserver, until they are restarted."
                 ));
             }
         }
@@ -180,6 +180,13 @@ pub(super) async fn remove(
         .unwrap_or_default();
     // An address is removed with its prefix length on the bridge, whatever the argument says.
     exposed.retain(|found| addrs.iter().any(|cidr| cidr.ip() == found.ip()));
+    let known = client.report().await.unwrap_or_default().host_addresses;
+    let is_gateway = |cidr: &IpNetwork| {
+        let mut same = known
+            .iter()
+            .filter(|one| one.address.starts_with(&format!("{}/", cidr.ip())));
+        same.any(|one| one.uses.iter().any(|name| name == Use::Gateway.name()))
+    };
     if !exposed.is_empty() {
         client.call("DELETE", &(path(&exposed) + &query), &[]).await?;
     }
@@ -190,7 +197,8 @@ pub(super) async fn remove(
             continue;
         }
         super::names::warn(names.remove(Some(cidr.ip()), None).await);
-        for cidr in ipv4(&[*cidr]) {
+        // Containers go on sending to their gateway, so no other container may get its address.
+        for cidr in ipv4(&[*cidr]).filter(|_| !is_gateway(cidr)) {
             owner(context).free(cidr).await?;
         }
     }

@@ -50,6 +50,19 @@ fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<ValidAttachment
 }
 
 impl Config {
+    /// Returns a configuration that has only these labels.
+    pub(crate) fn with_labels(labels: BTreeMap<String, String>) -> Self {
+        let labels = labels.into_iter().map(|(key, value)| Label { key, value });
+        let cni = Some(CniArgs {
+            labels: Some(labels.collect()),
+            ..CniArgs::default()
+        });
+        Self {
+            args: Some(Args { cni }),
+            ..Self::default()
+        }
+    }
+
     /// Returns the labels in `args.cni.labels` (CNI's CONVENTIONS.md), for network policy.
     #[must_use]
     pub fn labels(&self) -> BTreeMap<String, String> {
@@ -150,7 +163,7 @@ pub(crate) struct CniArgs {
     pub(crate) mac: Option<String>,
 }
 
-/// InterfaceId that a runtime still knows.
+/// Interface that a runtime still knows.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ValidAttachment {
     #[serde(rename = "containerID")]

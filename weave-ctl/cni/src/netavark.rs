@@ -1,5 +1,6 @@
 //! Requests from netavark, which calls plugins for podman 5 (<https://github.com/containers/netavark>, plugin-API.md).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Deserialize;
@@ -39,6 +40,8 @@ struct Input {
 struct Network {
     name: String,
     internal: Option<bool>,
+    /// Labels of the network, which its containers get. Netavark does not pass those of containers.
+    labels: Option<BTreeMap<String, String>>,
     subnets: Option<Vec<Subnet>>,
 }
 
@@ -136,7 +139,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         version: Version::V1_1_0,
         config: Config {
             ipam: Some(ipam),
-            ..Config::default()
+            ..Config::with_labels(input.network.labels.unwrap_or_default())
         },
     })
 }

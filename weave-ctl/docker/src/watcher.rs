@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::Method;
 use tokio::sync::{Mutex, Semaphore};
-use weave_endpoints::{Endpoints, Error, Options, Record, Request, Runtime, Slot, Wanted};
+use weave_endpoints::{Endpoints, Error, Options, Record, Request, Runtime, Slot, Wanted, qualify};
 use weave_net::container::Container;
 use weave_net::{NetError, plugin_pair};
 use weave_node::ContainerLife;
@@ -18,9 +19,9 @@ use crate::lookup::{self, ContainerState};
 use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::network;
-use crate::process;
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::tracker::{Tracker, Turn};
+use crate::{client, process};
 
 /// Maximum number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
@@ -31,6 +32,8 @@ const OVERTIME: Duration = Duration::from_secs(1);
 /// First and longest delay before containers are tried again.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
 const MAX_DELAY: Duration = Duration::from_secs(60);
+/// Pause between checks whether the engine answers.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Watcher of one Docker engine.
 pub(crate) struct Watcher {
@@ -99,7 +102,14 @@ impl Watcher {
         let events = events::watch(&self.docker, &self.tracker.events_needed, |event| {
             self.clone().on_event(event)
         });
-        tokio::join!(events, turns, retries);
+        // A silent stream of events does not show that Docker hangs, but the time limit of a request does.
+        let pings = async {
+            loop {
+                tokio::time::sleep(PING_INTERVAL).await;
+                let _ = client::send(&self.docker, Method::GET, "/_ping", None).await;
+            }
+        };
+        tokio::join!(events, turns, retries, pings);
     }
 
     async fn on_event(self: Arc<Self>, event: ContainerEvent) {
@@ -344,11 +354,6 @@ impl Watcher {
 
 /// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.
 fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) -> BTreeSet<String> {
-    let suffix = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
-    let qualify = |name: &String| match name.trim_end_matches('.').to_ascii_lowercase().ends_with(&suffix) {
-        true => name.clone(),
-        false => format!("{name}.{domain}"),
-    };
     let hostname = container.hostname.iter().filter(|_| container.fqdn().is_none());
     // Docker makes the short ID the host name and an alias; users did not ask for that name.
     let is_chosen = |name: &&String| !name.is_empty() && container.id.get(..12) != Some(name);
@@ -358,7 +363,7 @@ fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) 
         .flatten()
         .chain(hostname)
         .chain([&container.name]);
-    all.filter(is_chosen).map(qualify).collect()
+    all.filter(is_chosen).map(|name| qualify(name, domain)).collect()
 }
 
 #[cfg(test)]

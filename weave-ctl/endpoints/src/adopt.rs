@@ -22,6 +22,10 @@ impl Endpoints {
         let (state, owners) = (&self.0, self.control().owners().await?);
         let mut ports = state.nl.links().await?;
         ports.retain(|link| link.is_pair() && is_port(&link.name));
+        // The earlier daemon has ended while it attached these. Those whose records it has saved are made again.
+        for port in Vec::from_iter(ports.extract_if(.., |port| port.is_unfinished)) {
+            state.deleter.delete(&port).await?;
+        }
         let known = state.select(|_| true);
         let record_of = |port: &Link| known.iter().find(|record| record.has(port));
         let containers = match ports.iter().all(|port| record_of(port).is_some()) {
@@ -215,6 +219,9 @@ impl State {
             })
             .collect();
         interface.name = inside.ifname;
+        if inside.mtu < self.nl.link(&self.settings.bridge).await?.mtu {
+            interface.mtu = inside.mtu;
+        }
         if let Some(ns) = ns {
             interface.routes = routes::list(ns, port.peer).await?;
             record.options.multicast_route = interface.routes.contains(&Route::MULTICAST);

@@ -61,9 +61,12 @@ impl Endpoints {
         }
     }
 
-    /// Names the namespaces of a runtime with its own mounts after their processes, which start after the attachment.
+    /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after the attachment, and the
+    /// process of `pid:N` may end before the others.
     async fn find_hidden(&self) {
-        let mut hidden = self.0.select(|record| record.runtime == Runtime::Cni);
+        let mut hidden = self
+            .0
+            .select(|record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace));
         hidden.retain(|record| {
             record
                 .container

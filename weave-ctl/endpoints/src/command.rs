@@ -10,6 +10,10 @@ use weave_types::address::IpNetwork;
 use crate::record::is_runtime_id;
 use crate::{Endpoints, Error, Options, Record, Request, Runtime, Wanted};
 
+/// Warning about labels and limits of a container whose runtime makes a new interface for each run.
+const TEMPORARY: &str = "WARNING: --label and --rate last only until the container restarts, because its runtime attaches it \
+                         anew. See docs/policy.md and docs/services.md for ways that last.";
+
 /// Container that a user has named.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -143,6 +147,8 @@ impl Endpoints {
             record.container.labels = record.container.labels.or(other.container.labels.clone());
             record.container.limits = record.container.limits.or(Some(other.limits()));
         }
+        let is_temporary = (labels.is_some() || record.options.bandwidth.is_some())
+            && present.iter().any(|other| other.runtime.owns_interface());
         let mut requests = Vec::new();
         if !wanted.is_empty() || !present.iter().any(|other| other.runtime.owns_interface()) {
             wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
@@ -178,7 +184,9 @@ impl Endpoints {
                     .set_labels(labels.clone(), &BTreeSet::new())?;
             }
         }
-        self.attach_all(requests).await
+        let mut changed = self.attach_all(requests).await?;
+        changed.notes.extend(is_temporary.then(|| TEMPORARY.to_owned()));
+        Ok(changed)
     }
 
     /// Executes requests for several interfaces, of which only the first may want addresses. That one comes last, so

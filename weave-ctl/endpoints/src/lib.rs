@@ -54,6 +54,16 @@ pub struct Settings {
     pub follows_docker: bool,
 }
 
+/// Returns a container's name in `domain`, in which it may be already.
+#[must_use]
+pub fn qualify(name: &str, domain: &str) -> String {
+    let suffix = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
+    match name.trim_end_matches('.').to_ascii_lowercase().ends_with(&suffix) {
+        true => name.to_owned(),
+        false => format!("{name}.{domain}"),
+    }
+}
+
 /// Interfaces of this host's containers. Clones share their state.
 #[derive(Clone)]
 pub struct Endpoints(Arc<State>);
@@ -205,7 +215,8 @@ impl Slot {
         locked(&self.state.records).get(&self.key).cloned()
     }
 
-    /// Returns the port of the record; `None` if either does not exist.
+    /// Returns the port of the record; `None` if either does not exist. A port that another program has renamed gets its
+    /// name back, as it still connects the container.
     ///
     /// # Errors
     /// If the kernel refuses.
@@ -213,12 +224,26 @@ impl Slot {
         let Some(record) = self.record().filter(|record| !record.port.is_empty()) else {
             return Ok(None);
         };
-        Ok(self
-            .state
-            .nl
-            .find_link(&record.port)
+        let nl = &self.state.nl;
+        if let Some(port) = nl.find_link(&record.port).await? {
+            return Ok(Some(port).filter(|port| record.has(port)));
+        }
+        let Some(renamed) = nl
+            .links()
             .await?
-            .filter(|port| record.has(port)))
+            .into_iter()
+            .find(|link| record.had_as_port(link))
+        else {
+            return Ok(None);
+        };
+        nl.rename(&renamed, &record.port).await?;
+        let fault = format!("{} had been renamed to {}", record.port, renamed.name);
+        self.state
+            .control
+            .host
+            .repairs()
+            .add("container", &fault, Ok::<_, NetError>(()));
+        nl.find_link(&record.port).await
     }
 
     /// Replaces or removes the record. If the disk fails, the change holds nevertheless, and is saved later.

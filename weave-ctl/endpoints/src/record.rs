@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weave_net::attach::Interface;
 use weave_net::bandwidth::Limits;
+use weave_net::bridge::is_port;
 use weave_net::identity::Identity;
 use weave_net::link::Link;
 use weave_net::{NetError, container};
@@ -224,6 +225,12 @@ impl Record {
     pub(crate) fn has(&self, port: &Link) -> bool {
         let identity = port.alias.as_deref().and_then(Identity::from_alias);
         port.name == self.port && identity.is_none_or(|identity| Some(identity.mac) == self.interface.mac)
+    }
+
+    /// Returns whether a link is the port of this record under a name that weave has not given.
+    pub(crate) fn had_as_port(&self, link: &Link) -> bool {
+        let identity = link.alias.as_deref().and_then(Identity::from_alias);
+        !is_port(&link.name) && identity.is_some_and(|identity| Some(identity.mac) == self.interface.mac)
     }
 
     /// Adds an address, unless the record has it.

@@ -170,7 +170,11 @@ impl Exposure {
             if cidr.is_ipv6() && bridge.mtu < ipv6::MIN_MTU {
                 continue;
             }
-            if !present.contains(&cidr) {
+            // An interface has an IPv6 address only once, but an IPv4 address with several prefix lengths.
+            if !present
+                .iter()
+                .any(|one| *one == cidr || cidr.is_ipv6() && one.ip() == cidr.ip())
+            {
                 let what = format!("{name} had lost its address {cidr}");
                 repairs.add("exposed", what, expose::add_address(nl, name, cidr).await);
                 continue;

@@ -21,6 +21,8 @@ use traffic_rules::TrafficRules;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Minimum pause after a check, as a multiple of its duration: listing the rules of thousands of services is slow.
 const PAUSE_FACTOR: u32 = 20;
+/// Maximum pause after a check, which may have waited for a hanging program.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Minimum delay after a repair, so that a conflict with another program does not cause a busy loop.
 const REPAIR_DELAY: Duration = Duration::from_secs(5);
 /// Interval between checks without a notification.
@@ -107,7 +109,7 @@ pub(crate) async fn repair(host: Arc<Shared>) {
             host.exposure.repair_rules(&mut repairs).await;
             port_rules.repair(&mut repairs).await;
         }
-        let mut pause = PAUSE.max(began.elapsed() * PAUSE_FACTOR);
+        let mut pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE, MAX_PAUSE);
         if !repairs.is_empty() {
             pause = pause.max(REPAIR_DELAY);
             host.repairs.record(&repairs);

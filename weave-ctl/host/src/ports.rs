@@ -261,7 +261,7 @@ impl Ports {
         let (mut misconfigured, mut any_restored) = (std::mem::take(&mut self.misconfigured), false);
         for link in links
             .iter()
-            .filter(|link| !self.admitting.contains_key(&link.index))
+            .filter(|link| !link.is_unfinished && !self.admitting.contains_key(&link.index))
         {
             let known = self.hairpin.get(&link.index).copied();
             let is_ours = known.is_some()

@@ -12,7 +12,7 @@ use weave_types::address::IpNetwork;
 use super::bandwidth::{self, Limits};
 use super::bridge::{self, HOST_END};
 use super::identity::Identity;
-use super::link::{Link, check_name};
+use super::link::{Link, UNFINISHED_GROUP, check_name};
 use super::routes::{self, Route};
 use super::{Mac, NetError, Netlink, Netns, arp, ipv6, multicast, pair, underlay};
 
@@ -140,8 +140,8 @@ impl Pair {
     }
 }
 
-/// Creates the pair. The container end is created in the container's namespace under its final name, so that a crash
-/// leaves no partial state.
+/// Creates the pair, with the container end in its namespace under its final name. The host end counts as unfinished until
+/// it is configured, so that nothing else brings it up, and the daemon after a crash deletes it.
 async fn create_pair(nl: &Netlink, request: &AttachRequest<'_>, bridge: &Link) -> Result<(), NetError> {
     let (port, Interface { name, mac, mtu, .. }) = (request.port, &request.interface);
     let guest = LinkUnspec::new_with_name(name)
@@ -153,6 +153,7 @@ async fn create_pair(nl: &Netlink, request: &AttachRequest<'_>, bridge: &Link) -
         (port, &port.replace(HOST_END, GUEST_END)),
         guest,
         *mac,
+        UNFINISHED_GROUP,
     )
     .await
 }
@@ -257,6 +258,11 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     if request.multicast_route {
         // Added last, because programs that wait for the network wait for this route.
         routes::add(guest, link, Route::MULTICAST).await?;
+    }
+    if created {
+        let finish = LinkUnspec::new_with_index(host.index).append_extra_attribute(LinkAttribute::Group(0));
+        nl.change_link(&format!("finish {}", host.name), finish.build())
+            .await?;
     }
     Ok(())
 }

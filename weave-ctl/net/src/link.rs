@@ -58,7 +58,13 @@ pub struct Link {
     pub bandwidth: Limits,
     /// Marks that weave has put on the device.
     pub marks: Vec<Mark>,
+    /// Whether the device is a port whose attachment has not ended yet, or was interrupted.
+    pub is_unfinished: bool,
 }
+
+/// Link group of ports that [`Link::is_unfinished`]. The kernel takes a group when it creates a device, but neither an
+/// alias nor an alternative name.
+pub(crate) const UNFINISHED_GROUP: u32 = 0x7765;
 
 /// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge whose name
 /// is given in `docker`.
@@ -110,6 +116,7 @@ impl Link {
                 LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
                 LinkAttribute::Controller(master) => link.master = Some(*master),
                 LinkAttribute::Link(peer) => link.peer = Some(*peer),
+                LinkAttribute::Group(group) => link.is_unfinished = *group == UNFINISHED_GROUP,
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(*nsid),
                 LinkAttribute::PropList(names) => {
@@ -359,6 +366,15 @@ impl Netlink {
     pub(crate) async fn set_up(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).up().build();
         self.change_link(&format!("set {} up", link.name), message).await
+    }
+
+    /// Gives a device another name, and sets it up. Before Linux 6.2 it has to be down for that.
+    pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
+        let (action, change) = (format!("rename {} to {name}", link.name), || {
+            LinkUnspec::new_with_index(link.index)
+        });
+        self.change_link(&action, change().down().build()).await?;
+        self.change_link(&action, change().name(name).up().build()).await
     }
 
     /// Sets the MTU of a device, in bytes.

@@ -62,13 +62,15 @@ pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
 
 /// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and has the maximum MTU:
 /// packets too big for the overlay must reach the BPF program, which replies with ICMP, instead of being dropped within
-/// the pair. `names` are those of the host end and, for error messages, of the container end.
+/// the pair. The names are those of the host end and, for error messages, of the container end. `group` is the link group
+/// of the host end.
 pub(crate) async fn create(
     nl: &Netlink,
     bridge: &Link,
     (host_end, guest_end): (&str, &str),
     mut guest: LinkMessageBuilder<LinkUnspec>,
     mac: Option<Mac>,
+    group: u32,
 ) -> Result<(), NetError> {
     check_name(host_end)?;
     if let Some(mac) = mac {
@@ -86,6 +88,7 @@ pub(crate) async fn create(
         .name(host_end)
         .mtu(MAX_MTU)
         .controller(bridge.index)
+        .append_extra_attribute(LinkAttribute::Group(group))
         .set_info_data(data);
     let created = nl.create_link("create it", with_one_queue(host)).await;
     created.map_err(|error| NetError::VethPair {

@@ -44,7 +44,7 @@ pub async fn create(
 ) -> Result<(), NetError> {
     let (bridge, guest_end) = (bridge::find(nl, bridge).await?, guest_end(port));
     let guest = LinkUnspec::new_with_name(&guest_end).mtu(bridge.mtu);
-    pair::create(nl, &bridge, (port, &guest_end), guest, Some(mac)).await?;
+    pair::create(nl, &bridge, (port, &guest_end), guest, Some(mac), 0).await?;
     let host = nl.link(port).await?;
     let addrs = ipv6::complete(ipv6::range_of(&bridge), addrs);
     let prepare = async {

@@ -15,6 +15,8 @@ use super::{Mac, NetError, Netlink, Netns, bridge, ipv6, namespaces};
 pub struct AttachedInterface {
     /// Name of the interface in the container.
     pub ifname: String,
+    /// MTU in bytes.
+    pub mtu: u32,
     /// Ethernet address.
     pub mac: Mac,
     /// IPv4 addresses.
@@ -206,6 +208,7 @@ async fn interface(
     let ours: Vec<IpNetwork> = ours.collect();
     Ok(Some(AttachedInterface {
         ifname: link.name,
+        mtu: link.mtu,
         mac: link.mac.unwrap_or_default(),
         cidrs: ipv4(&ours).collect(),
         ipv6: ipv6(&ours).collect(),

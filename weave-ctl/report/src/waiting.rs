@@ -60,6 +60,9 @@ impl Report {
                 format!("the host that owns {} has not handed it over", claim.cidr.addr),
                 false,
             ),
+            _ if ipam.pending_allocates.is_empty() => {
+                ("addresses are free, but another step is slow".to_owned(), false)
+            }
             _ if unreachable.is_empty() => ("no address of the subnet is free".to_owned(), false),
             _ => (
                 format!(

@@ -102,7 +102,13 @@ pub(super) async fn collect(context: &Context) -> Observations {
     Observations { report, facts }
 }
 
-async fn firewall(facts: &mut HostFacts, context: &Context, nl: &Netlink, links: &[Link], report: Option<&Report>) {
+async fn firewall(
+    facts: &mut HostFacts,
+    context: &Context,
+    nl: &Netlink,
+    links: &[Link],
+    report: Option<&Report>,
+) {
     facts.port_rules = match mesh_ports::list(nl.ns(), true).await {
         Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
         None => PortRules::Absent,
@@ -277,7 +283,19 @@ async fn detached(client: &Client, nl: &Netlink, bridge: &str) -> Vec<(String, V
     let Ok(attached) = ps::list_attached(nl, bridge).await else {
         return Vec::new();
     };
-    owning.retain(|id| attached.iter().all(|container| container.id != *id));
+    // A namespace may be listed under another of its names, so the addresses are compared.
+    let in_use = Vec::from_iter(
+        attached
+            .iter()
+            .flat_map(|container| &container.cidrs)
+            .map(|cidr| cidr.addr),
+    );
+    owning.retain(|id| {
+        owners
+            .addresses_of(id)
+            .iter()
+            .all(|own| !in_use.contains(&own.addr))
+    });
     let addresses = |id| owners.addresses_of(id).iter().map(Cidr::to_string).collect();
     owning
         .into_iter()

@@ -14,7 +14,7 @@
 //! After a failure the container is restored where it was. It never runs twice: only one host can own its addresses.
 
 mod destination;
-mod podman;
+pub(crate) mod podman;
 
 use std::fs::OpenOptions;
 use std::io;

@@ -1,7 +1,9 @@
-//! Runs podman and CRIU for `weave move`.
+//! Runs podman and CRIU, mainly for `weave move`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -9,6 +11,13 @@ use tokio::process::Command;
 
 use crate::container::{self, Running};
 use crate::{Context, Failure, Outcome};
+
+/// Folder that exists once podman has run as root since the boot.
+const RUN_DIR: &str = "/run/libpod";
+/// Time limit of [`process_of`].
+const TIME_LIMIT: Duration = Duration::from_secs(10);
+/// Shortest beginning of an ID that counts. podman accepts any, so a name like `db` may match by chance.
+const SHORT_ID: usize = 4;
 
 /// Container as podman describes it.
 #[derive(Deserialize)]
@@ -45,14 +54,29 @@ pub(super) struct NetworkSettings {
 
 /// Returns a running container with its network namespace.
 pub(super) async fn inspect(name: &str, context: &Context) -> Result<(PodmanContainer, Running), Failure> {
+    let found = describe(name).await?;
+    let resolved = container::find(&format!("pid:{}", found.state.pid), context).await??;
+    Ok((found, resolved))
+}
+
+/// Returns the first process of the running container with this name or ID, if podman is in use and has one.
+pub(crate) async fn process_of(name: &str) -> Option<u32> {
+    Path::new(RUN_DIR).exists().then_some(())?;
+    let found = tokio::time::timeout(TIME_LIMIT, describe(name))
+        .await
+        .ok()?
+        .ok()?;
+    (found.name == name || name.len() >= SHORT_ID).then_some(found.state.pid)
+}
+
+async fn describe(name: &str) -> Result<PodmanContainer, Failure> {
     let text = podman(&["container", "inspect", "--", name]).await?;
     let [found]: [PodmanContainer; 1] = serde_json::from_str(&text)
         .map_err(|e| Failure::new(1, format!("cannot read podman's description of {name}: {e}")))?;
-    if found.state.pid == 0 {
-        return Err(Failure::new(1, format!("container {name} is not running")));
+    match found.state.pid {
+        0 => Err(Failure::new(1, format!("container {name} is not running"))),
+        _ => Ok(found),
     }
-    let resolved = container::find(&format!("pid:{}", found.state.pid), context).await??;
-    Ok((found, resolved))
 }
 
 /// Runs podman and returns its output.

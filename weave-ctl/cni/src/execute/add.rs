@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use weave_endpoints::{Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted};
+use weave_endpoints::{Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, qualify};
 use weave_net::bandwidth::{Limit, Limits};
 use weave_net::gateway::Use;
 use weave_net::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard};
@@ -165,7 +165,7 @@ impl Cni {
                 .aliases
                 .iter()
                 .chain([name])
-                .map(|name| format!("{name}.{domain}"))
+                .map(|name| qualify(name, domain))
                 .collect();
         }
         Ok(Record {

@@ -2,7 +2,8 @@
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::Socket;
@@ -16,6 +17,13 @@ use crate::{NetError, Netns, nfnetlink, raw_netlink, time_limit};
 
 /// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes several seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
+/// Time limit for a while after a program has reached [`TIME_LIMIT`]. The programs share the kernel's locks and so hang
+/// together, and a start of the daemon runs a dozen of them.
+const SHORT_LIMIT: Duration = Duration::from_secs(3);
+const SHORT_LIMIT_LASTS: Duration = Duration::from_secs(60);
+
+/// Time at which a program has last reached [`TIME_LIMIT`].
+static HUNG_AT: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Families of nftables, with their multicast addresses.
 pub(crate) const FAMILIES: [(&str, &str); 2] = [("ip", "224.0.0.0/4"), ("ip6", "ff00::/8")];
@@ -133,13 +141,22 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
         Some(())
     };
     let mut run = std::pin::pin!(async { tokio::join!(write, child.wait_with_output()).1 });
-    let out = time_limit::within(TIME_LIMIT, program, &mut run)
-        .await
-        .map_err(|error| {
-            // The process has not been waited for, so the ID is still its own.
-            let _ = group.map(|group| killpg(group, Signal::SIGKILL));
-            io::Error::new(ErrorKind::TimedOut, error)
-        })??;
+    let hung_at = || HUNG_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_hurried = hung_at().is_some_and(|at| at.elapsed() < SHORT_LIMIT_LASTS);
+    let limit = if is_hurried { SHORT_LIMIT } else { Duration::MAX };
+    let out = match tokio::time::timeout(limit, time_limit::within(TIME_LIMIT, program, &mut run)).await {
+        Ok(Ok(out)) => Ok(out),
+        Ok(Err(late)) => {
+            *hung_at() = Some(Instant::now());
+            Err(late.to_string())
+        }
+        Err(_) => Err(format!("{program} does not answer")),
+    };
+    let out = out.map_err(|why| {
+        // The process has not been waited for, so the ID is still its own.
+        let _ = group.map(|group| killpg(group, Signal::SIGKILL));
+        io::Error::new(ErrorKind::TimedOut, why)
+    })??;
     if out.status.success() {
         return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
     }
