@@ -159,12 +159,12 @@ impl<'a> Site<'a> {
     /// Calls the plugin as containerd or netavark does, to add or to remove an interface.
     fn call_plugin(&self, way: Way, netns: &str, adds: bool) -> Result<Value> {
         if way == Way::Netavark {
-            let labels = json!({"app": "web", "weave.namespace": "shop"});
+            let options = json!({"label.app": "web", "label.weave.namespace": "shop"});
             let network = self
                 .runtime
                 .netavark(
                     &["create"],
-                    &json!({"name": "weave", "driver": "weave", "labels": labels}),
+                    &json!({"name": "weave", "driver": "weave", "options": options}),
                 )?
                 .ok()?;
             ensure!(network["ipam_options"]["driver"] == "none", "{network}");
@@ -390,7 +390,7 @@ fn deleted_interface_is_restored(site: &Site<'_>, subject: &Subject) -> Result<(
 
 fn renamed_port_is_restored(site: &Site<'_>, subject: &Subject) -> Result<()> {
     let find = format!(
-        "grep -lE '{}($|[^0-9])' /sys/class/net/*/ifalias | cut -d/ -f5",
+        "ip -o link | grep -Fw {} | cut -d' ' -f2 | cut -d@ -f1",
         subject.address
     );
     let port = site.host().sh(&find)?;

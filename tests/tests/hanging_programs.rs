@@ -32,7 +32,7 @@ fn an_attachment_that_a_crash_interrupts_is_not_left_half_done() -> Result<()> {
         fs::write(dir.join("hang"), "")?;
         let _attaching = host.spawn(&["weave-ctl", "attach", "10.32.0.77/12", &late.id()])?;
         wait_for("the port", LIMIT, || {
-            host.sh("grep 10.32.0.77 /sys/class/net/*/ifalias").map(Some)
+            host.sh("ip link | grep 10.32.0.77").map(Some)
         })?;
         // Requests are saved in order, so the record is on the disk after this one.
         host.weave(&["connect", "127.0.0.9"])?.ok()?;
@@ -116,7 +116,7 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
         ensure!(status.lines().any(is_named), "{status}");
         Ok(Some(()))
     })?;
-    let findings = host.weave(&["doctor"])?.stdout;
+    let findings = host.sh(&format!("! PATH={}:$PATH weave-ctl doctor", dir.display()))?;
     ensure!(findings.contains("the firewall was not checked"), "{findings}");
     let json = host.page("/status")?;
     ensure!(json.contains("has not answered within 30 s"), "{json}");

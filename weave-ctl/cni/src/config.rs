@@ -51,8 +51,8 @@ fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<ValidAttachment
 
 impl Config {
     /// Returns a configuration that has only these labels.
-    pub(crate) fn with_labels(labels: BTreeMap<String, String>) -> Self {
-        let labels = labels.into_iter().map(|(key, value)| Label { key, value });
+    pub(crate) fn with_labels(labels: impl Iterator<Item = (String, String)>) -> Self {
+        let labels = labels.map(|(key, value)| Label { key, value });
         let cni = Some(CniArgs {
             labels: Some(labels.collect()),
             ..CniArgs::default()

@@ -16,6 +16,8 @@ use super::version::Version;
 
 /// Version of the interface between netavark and its plugins.
 const API_VERSION: &str = "1.0.0";
+/// Beginning of the options that give a label to all containers of a network.
+const LABEL: &str = "label.";
 
 /// Call from netavark.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,8 +42,8 @@ struct Input {
 struct Network {
     name: String,
     internal: Option<bool>,
-    /// Labels of the network, which its containers get. Netavark does not pass those of containers.
-    labels: Option<BTreeMap<String, String>>,
+    /// Options of `podman network create -o`. Netavark passes the labels of neither networks nor containers.
+    options: Option<BTreeMap<String, String>>,
     subnets: Option<Vec<Subnet>>,
 }
 
@@ -121,6 +123,8 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         routes: is_internal.then(Vec::new),
         ..Ipam::default()
     };
+    let options = input.network.options.into_iter().flatten();
+    let labels = options.filter_map(|(key, value)| Some((key.strip_prefix(LABEL)?.to_owned(), value)));
     let chosen = |ip| ChosenAddress { ip, prefix: None };
     let addresses = input.network_options.static_ips.into_iter().flatten();
     Ok(Request {
@@ -139,7 +143,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         version: Version::V1_1_0,
         config: Config {
             ipam: Some(ipam),
-            ..Config::with_labels(input.network.labels.unwrap_or_default())
+            ..Config::with_labels(labels)
         },
     })
 }

@@ -1,6 +1,8 @@
 //! Tests of the gossip about peers and their short IDs.
 
 use super::*;
+use crate::reconcile::wire::{Body, Packet};
+use crate::reconcile::{FEATURE, FEATURE_VALUE, Stamp, Stamps};
 
 #[test]
 fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
@@ -185,4 +187,40 @@ fn a_large_topology_is_sent_in_several_messages() {
     }
     assert_eq!(peers, b.mesh.peers().count());
     assert!(messages > 1);
+}
+
+#[test]
+fn news_from_many_neighbours_goes_on_together() {
+    let mut b = Fixture::with_neighbours(15);
+    for peer in 1..=10 {
+        b.receive(peer, topology(&[summary(peer, peer, 2, &[OWN])]));
+    }
+    b.wait_until(4000);
+    // The news of the first sender has its own choice of neighbours, which leaves that sender out.
+    let sent = Vec::from_iter((1..=15).map(|conn| b.sent_as_text(conn).concat()));
+    let has = |record| Vec::from_iter(sent.iter().map(|text| text.contains(record)));
+    assert!(has(" 2v2").contains(&true), "{sent:?}");
+    assert_eq!([has(" 5v2"), has(" 9v2")], [has(" 2v2"), has(" 2v2")], "{sent:?}");
+}
+
+#[test]
+fn a_record_is_requested_again_when_its_connection_is_replaced() {
+    let mut b = Fixture::new();
+    let stamps = Stamps::from([(7, Stamp { version: 3, tag: 0 })]);
+    let announcement = Packet {
+        channel: "topology".to_owned(),
+        scope: 0,
+        body: Body::Announce { origin: None, stamps },
+    };
+    for (conn, conn_uid) in [(1, 9), (2, 5)] {
+        let mut handshake = Fixture::handshake(conn, 1, 1, conn_uid);
+        handshake
+            .features
+            .extra
+            .insert(FEATURE.to_owned(), FEATURE_VALUE.to_owned());
+        b.input(Input::HandshakeDone(Box::new(handshake)));
+        b.receive(conn, Message::Reconcile(announcement.encode()));
+        let is_request = |message: &Message| matches!(message, Message::Reconcile(bytes) if matches!(Packet::decode(bytes).unwrap().body, Body::Request(_)));
+        assert!(b.sent(conn).iter().any(is_request), "connection {conn}");
+    }
 }
