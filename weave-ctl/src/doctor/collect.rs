@@ -283,7 +283,8 @@ async fn detached(client: &Client, nl: &Netlink, bridge: &str) -> Vec<(String, V
     let Ok(attached) = ps::list_attached(nl, bridge).await else {
         return Vec::new();
     };
-    // A namespace may be listed under another of its names, so the addresses are compared.
+    owning.retain(|id| attached.iter().all(|container| container.id != *id));
+    // A namespace may be listed under another of its names, so the addresses are compared too.
     let in_use = Vec::from_iter(
         attached
             .iter()
