@@ -9,7 +9,7 @@ use weave_tests::endpoints::{both_families, implied_ipv6};
 use weave_tests::engine::{Engine, GATEWAY, need};
 use weave_tests::lab::firewalld::Firewalld;
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, Underlay, host_firewall, netns};
-use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::process::{LIMIT, run, wait_for};
 
 const PORT: u16 = 5997;
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 9, 9, 9);
@@ -350,8 +350,9 @@ fn firewall_with_firewalld() {
         site.check_routed(machine, "after a reload")?;
         site.check("after a reload")?;
 
-        // `reset` removes weave's rules, and its policies from firewalld's permanent configuration.
-        host.weave(&["reset"])?.ok()?;
+        // `reset` removes weave's rules, and its policies from firewalld's permanent configuration. That takes a dozen
+        // runs of `firewall-cmd`, each with a second of processor time.
+        run(host.command("weave-ctl")?.arg("reset"), 3 * LIMIT)?.ok()?;
         let after = rules(host)?;
         ensure!(after == before, "before: {before}\nafter: {after}");
         let left = first.run(&["--permanent", "--list-all-policies"])?.ok()?;
