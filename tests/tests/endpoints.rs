@@ -41,7 +41,7 @@ const WAYS: [Way; 7] = [
 type Case = fn(&Site<'_>, &Subject) -> Result<()>;
 
 /// Cases in the order in which they run. Each leaves its container as it has found it, but for the limit.
-const CASES: [(&str, Case); 11] = [
+const CASES: [(&str, Case); 12] = [
     ("its labels and its limit apply", labels_and_limit_apply),
     ("it has its names in WeaveDNS", has_dns_names),
     ("commands accept its names", commands_accept_its_names),
@@ -58,6 +58,10 @@ const CASES: [(&str, Case); 11] = [
     ("its deleted interface is restored", deleted_interface_is_restored),
     ("its renamed port gets its name back", renamed_port_is_restored),
     ("a chosen limit outlasts its restart", limit_outlasts_restart),
+    (
+        "added names and sources outlast its restart",
+        choices_outlast_restart,
+    ),
     ("its removal leaves nothing", removal_leaves_nothing),
 ];
 
@@ -151,6 +155,7 @@ impl<'a> Site<'a> {
             .entries
             .into_iter();
         let live = entries.filter(|entry| entry.tombstone == 0 && entry.address == address.to_string());
+        let live = live.filter(|entry| !entry.hostname.ends_with(".shop.weave.local."));
         let mut names = Vec::from_iter(live.map(|entry| entry.hostname.replace(".weave.local.", "")));
         names.sort();
         Ok(names)
@@ -413,6 +418,30 @@ fn limit_outlasts_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
         has_dns_names(site, subject)?;
     }
     Ok(())
+}
+
+fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
+    let name = &subject.names[0];
+    site.weave(&format!("dns-add {name} -h kept"))?.ok()?;
+    site.weave(&format!("attach --allow-source=192.0.2.0/24 {name}"))?
+        .ok()?;
+    match subject.way {
+        // A namespace does not restart, and a pod gets another address.
+        Way::Namespace | Way::Cni => {}
+        Way::Netavark => [false, true]
+            .into_iter()
+            .try_for_each(|adds| site.call_plugin(subject.way, &subject.netns, adds).map(drop))?,
+        _ => drop(site.docker(&format!("restart --time=0 {name}"))?),
+    }
+    wait_for("the choices", LIMIT, || {
+        let (names, links) = (site.dns_names_at(subject.address)?, site.host().sh("ip -o link")?);
+        let port = links
+            .lines()
+            .find(|line| line.split(' ').any(|word| word == subject.address.to_string()));
+        ensure!(port.is_some_and(|port| port.contains("+192.0.2.0/24")), "{links}");
+        ensure!(names.contains(&"kept".to_owned()), "{names:?}");
+        Ok(Some(()))
+    })
 }
 
 fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {

@@ -5,6 +5,7 @@ use weave_endpoints::{Error, Options, Wanted};
 use weave_net::bandwidth::Limits;
 use weave_net::hosts_file::StaticHost;
 use weave_net::{NetError, Netlink};
+use weave_types::sources::Sources;
 
 use super::{Context, Failure, Outcome, address, container, need_root, note, out, owner};
 
@@ -15,10 +16,11 @@ use super::{Context, Failure, Outcome, address, container, need_root, note, out,
     A Docker container whose host name has a domain (docker run --hostname web.weave.local) is added to WeaveDNS.\n\
     It uses WeaveDNS as its nameserver if it was started with 'docker run $(weave dns-args)' or attached with --with-dns.\n\
     A Docker container is attached again automatically when it restarts.\n\
-    Without addresses, a container that its runtime has attached keeps its interface, and gets only --rate.\n\n\
+    Without addresses, a container that its runtime has attached keeps its interface, and gets only --rate and --allow-source.\n\n\
     Examples:\n  weave attach web\n  weave attach net:10.2.0.0/16 10.3.0.1/24 web\n  weave attach netns:blue\n  \
     weave attach --namespace shop --label app=db netns:db\n  \
-    weave attach --rewrite-hosts --add-host db:10.0.0.7 web\n  weave attach --rate 100mbit --burst 1mb web"
+    weave attach --rewrite-hosts --add-host db:10.0.0.7 web\n  weave attach --rate 100mbit --burst 1mb web\n  \
+        weave attach --allow-source 10.47.255.10 keepalived"
 )]
 pub(crate) struct AttachArgs {
     /// Addresses, then the container: name or ID, Compose service, NAMESPACE/POD, netns:NAME, netns:/PATH or pid:N
@@ -49,6 +51,10 @@ pub(crate) struct AttachArgs {
     /// traffic at the rate]
     #[arg(long, value_name = "SIZE", requires = "rate")]
     burst: Option<String>,
+    /// Let the container send from these networks too, except from addresses that others were given; 'any' ends all checks
+    /// of its addresses, 'none' restores them [default: the Docker label weave.allow-source]
+    #[arg(long, value_name = "CIDR,...|any|none")]
+    allow_source: Option<Sources>,
     /// Give up if no address is available after this time; 0 waits for ever
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = super::launch::duration)]
     timeout: std::time::Duration,
@@ -101,6 +107,10 @@ pub(super) async fn attach(args: AttachArgs, context: &Context) -> Outcome {
     if let (None, Some(docker)) = (record.options.bandwidth, &running.docker) {
         record.container.limits = docker.bandwidth().map_err(Error::from)?;
     }
+    if let Some(docker) = &running.docker {
+        record.container.sources = docker.sources().map_err(Error::from)?;
+    }
+    record.chosen.sources = args.allow_source;
     record.interface.mtu = mtu(context)?;
     if !args.rewrite_hosts && !args.add_host.is_empty() {
         note("WARNING: --add-host has no effect without --rewrite-hosts");

@@ -1,11 +1,14 @@
 //! `weave dns-add` and `weave dns-remove` (cli.md 4.11).
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_endpoints::Record;
+use weave_endpoints::command::{Name, Target};
 use weave_net::NetError;
+use weave_net::container::netns_id_text;
 
-use super::names::Names;
+use super::names::{self, Names};
 use super::{Context, Failure, Outcome, container, need_root};
 
 /// Owner of names that belong to no container.
@@ -16,7 +19,8 @@ const EXTERN: &str = "weave:extern";
 #[command(
     disable_help_flag = true,
     override_usage = "weave dns-add [ADDR ...] CONTAINER [-h FQDN]\n       weave dns-add ADDR ... -h FQDN",
-    after_help = "Without addresses, the container's addresses on the network are used; without -h, its host name.\n\n\
+    after_help = "Without addresses, the container's addresses on the network are used; without -h, its host name.\n\
+        An attached container has the name again after each restart, until 'weave dns-remove'.\n\n\
     Examples:\n  weave dns-add web -h shop.weave.local\n  weave dns-add 192.0.2.7 192.0.2.8 -h db.weave.local"
 )]
 pub(crate) struct DnsAddArgs {
@@ -88,71 +92,6 @@ fn is_address(text: &str) -> bool {
     text.split('.').count() == 4 && text.split('.').all(group) || text.parse::<IpAddr>().is_ok()
 }
 
-/// Returns the owners of names with their addresses: the given ones, or else those of the container's interfaces. `None`
-/// stands for all addresses of a container that has ended, which only `dns-remove` accepts (`may_have_ended`). Also
-/// returns the container's host name, if that has a domain.
-async fn owners(
-    args: &NameArgs<'_>,
-    may_have_ended: bool,
-    context: &Context,
-) -> Result<(Vec<(Names, Option<IpAddr>)>, Option<String>), Failure> {
-    need_root()?;
-    let given = |owner: &str, in_docker| {
-        Vec::from_iter(
-            args.addresses
-                .iter()
-                .map(|ip| (Names::new(context, owner, in_docker), Some(*ip))),
-        )
-    };
-    let Some(text) = args.container else {
-        return Ok((given(EXTERN, false), None));
-    };
-    let client = context.env.client();
-    let running = match container::find(text, context).await? {
-        Ok(running) => running,
-        Err(error) if may_have_ended => {
-            let records: Vec<Record> = container::request(&client, "find", &container::named(text)).await?;
-            let unattached = text
-                .strip_prefix("netns:")
-                .map(weave_net::container::netns_id_text);
-            let owner = records
-                .into_iter()
-                .map(|record| record.owner)
-                .next()
-                .or(unattached);
-            let owner = owner.ok_or_else(|| container_error(text, error))?;
-            let all = args
-                .addresses
-                .is_empty()
-                .then(|| (Names::for_owner(context, &owner), None));
-            return Ok((given(&owner, false).into_iter().chain(all).collect(), None));
-        }
-        Err(error) => return Err(container_error(text, error)),
-    };
-    let records: Vec<Record> = container::request(&client, "find", &running.target().await?).await?;
-    let (in_docker, fqdn) = (
-        running.docker.is_some(),
-        running.docker.as_ref().and_then(|docker| docker.fqdn()),
-    );
-    // Docker's plugin learns the container of an interface only after its start.
-    let owner = |record: Option<&Record>| {
-        record
-            .map(|record| record.owner.clone())
-            .filter(|owner| !owner.is_empty())
-            .unwrap_or(running.opened.id.clone())
-    };
-    let mut all = given(&owner(records.first()), in_docker);
-    for record in records.iter().filter(|_| args.addresses.is_empty()) {
-        all.extend(record.addresses.iter().map(|own| {
-            (
-                Names::new(context, &owner(Some(record)), in_docker),
-                Some(own.cidr.ip()),
-            )
-        }));
-    }
-    Ok((all, fqdn))
-}
-
 /// Error about a container that cannot be used, with the texts of cli.md 1.2.
 fn container_error(text: &str, error: NetError) -> Failure {
     match error {
@@ -170,21 +109,128 @@ fn container_error(text: &str, error: NetError) -> Failure {
     }
 }
 
+impl NameArgs<'_> {
+    /// Changes the names in the records of a container, which hold for its next runs. Returns whether it has any.
+    async fn record(
+        &self,
+        target: Target,
+        name: Option<String>,
+        is_removal: bool,
+        context: &Context,
+    ) -> Result<bool, Failure> {
+        let addresses = self.addresses.clone();
+        container::request(
+            &context.env.client(),
+            "name",
+            &Name {
+                target,
+                addresses,
+                name,
+                is_removal,
+            },
+        )
+        .await
+    }
+}
+
 pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
     let args = args.raw.parse()?;
-    let (owners, fqdn) = owners(&args, false, context).await?;
-    for (names, address) in owners {
-        if let Some((address, name)) = address.zip(args.name.or(fqdn.as_deref())) {
-            names.add(address, name).await?;
+    need_root()?;
+    let running = match args.container {
+        Some(text) => Some(
+            container::find(text, context)
+                .await?
+                .map_err(|error| container_error(text, error))?,
+        ),
+        None => None,
+    };
+    let (text, docker) = (
+        args.container.unwrap_or_default(),
+        running.as_ref().and_then(|one| one.docker.as_ref()),
+    );
+    let name = args.name.map(str::to_owned).or_else(|| docker?.fqdn());
+    let name = name.ok_or_else(|| {
+        Failure::new(
+            1,
+            format!("{text} has no host name with a domain: give a name with -h"),
+        )
+    })?;
+    let Some(name) = names::qualify(&name, context).await? else {
+        return Ok(());
+    };
+    if let Some(running) = &running {
+        let target = running.target().await?;
+        let records: Vec<Record> = container::request(&context.env.client(), "find", &target).await?;
+        if records.iter().any(|record| !record.port.is_empty()) {
+            return args.record(target, Some(name), false, context).await.map(drop);
+        } else if args.addresses.is_empty() {
+            return Err(Failure::new(
+                1,
+                format!("{text} is not attached: run 'weave attach {text}' first, or give addresses"),
+            ));
         }
+    }
+    let names = Names::new(
+        context,
+        running.as_ref().map_or(EXTERN, |one| &one.opened.id),
+        docker.is_some(),
+    );
+    for address in &args.addresses {
+        names.add(*address, &name).await?;
     }
     Ok(())
 }
 
 pub(super) async fn dns_remove(args: DnsRemoveArgs, context: &Context) -> Outcome {
     let args = args.raw.parse()?;
-    for (names, address) in owners(&args, true, context).await?.0 {
-        names.remove(address, args.name).await?;
+    need_root()?;
+    // A name that cannot be registered may stem from an earlier version.
+    let name = match args.name {
+        Some(name) => Some(
+            names::qualify(name, context)
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or(name.to_owned()),
+        ),
+        None => None,
+    };
+    let mut owners = BTreeSet::from_iter(args.container.is_none().then(|| EXTERN.to_owned()));
+    if let Some(text) = args.container {
+        let found = container::find(text, context).await?;
+        let target = match &found {
+            Ok(running) => running.target().await?,
+            Err(_) => container::named(text),
+        };
+        let records: Vec<Record> = container::request(&context.env.client(), "find", &target).await?;
+        let is_known = args.record(target, name.clone(), true, context).await?;
+        owners.extend(
+            records
+                .into_iter()
+                .map(|record| record.owner)
+                .filter(|owner| !owner.is_empty()),
+        );
+        match found {
+            Ok(running) => owners.extend([running.opened.id]),
+            Err(_) if text.starts_with("netns:") => {
+                owners.extend(text.strip_prefix("netns:").map(netns_id_text))
+            }
+            Err(error) if !is_known => return Err(container_error(text, error)),
+            Err(_) => {}
+        }
+    }
+    for owner in &owners {
+        for address in args
+            .addresses
+            .iter()
+            .copied()
+            .map(Some)
+            .chain(args.addresses.is_empty().then_some(None))
+        {
+            Names::for_owner(context, owner)
+                .remove(address, name.as_deref())
+                .await?;
+        }
     }
     Ok(())
 }

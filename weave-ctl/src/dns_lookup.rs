@@ -4,6 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weave_dns::client;
 use weave_net::{Netlink, bridge};
+use weave_report::Report;
+use weave_types::hostname::{Hostname, strip_domain};
 
 use super::client::DISABLED;
 use super::{Context, Failure, Ignored, Outcome, note, out};
@@ -14,7 +16,7 @@ const PORT: u16 = 53;
 /// Print the addresses of a name in WeaveDNS
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the IPv4 addresses, one per line, or the IPv6 addresses if there are none.\n\nExamples:\n  weave dns-lookup web\n  weave dns-lookup web.weave.local"
+    after_help = "Prints the IPv4 addresses, one per line, or the IPv6 addresses if there are none.\n\nExamples:\n  weave dns-lookup web\n  weave dns-lookup web.weave.local\n  weave dns-lookup db.shop.weave.local"
 )]
 pub(crate) struct DnsLookupArgs {
     /// Name, with or without the domain
@@ -45,12 +47,23 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, context: &Context) -> Outcom
         let exposed = reachable("0.0.0.0", context).await.and_then(|ip| ip.parse().ok());
         server.set_ip(exposed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
-    let name = args.name.parse();
-    let name = name.map_err(|e| Failure::error(format!("\"{}\" is not a valid name: {e}", args.name)))?;
+    let name: Hostname = args.name.parse().map_err(Failure::error)?;
     let addresses = client::lookup(server, &name).await;
     let addresses =
         addresses.map_err(|e| Failure::error(format!("no answer from WeaveDNS at {server}: {e}")))?;
     out(&addresses.iter().map(|a| format!("{a}\n")).collect::<String>());
+    if addresses.is_empty()
+        && let Ok(Report { dns: Some(dns), .. }) = context.env.client().report().await
+    {
+        let short = strip_domain(&args.name, &dns.domain).unwrap_or(args.name.trim_end_matches('.'));
+        if let Some(full) = weave_doctor::ambiguous_names(&dns).get(&short.to_ascii_lowercase()) {
+            note(&format!(
+                "{} projects have the name {short}; ask for one of: {}",
+                full.len(),
+                full.join(", ")
+            ));
+        }
+    }
     Ok(())
 }
 

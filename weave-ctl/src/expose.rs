@@ -86,6 +86,9 @@ pub(super) async fn add(
         return Ok(Vec::new());
     }
     let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
+    if let Some(name) = name {
+        super::names::qualify(name, context).await?;
+    }
     let exposed = client.report().await?.host_addresses;
     let expose = async |addrs: Vec<IpNetwork>| {
         let done = async {

@@ -2,8 +2,10 @@
 
 use std::net::IpAddr;
 
+use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
+
 use super::client::{Client, DISABLED, segment};
-use super::{Context, Outcome, note};
+use super::{Context, Failure, Outcome, note};
 
 /// Exit status of a request that no daemon has accepted (cli.md 1.2).
 const NO_DAEMON: u8 = 7;
@@ -51,6 +53,32 @@ impl Names {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns the fully qualified form of a name that is to be registered; `None` if WeaveDNS is off.
+///
+/// # Errors
+/// If the name is invalid, or outside the domain, where WeaveDNS would never answer for it.
+pub(super) async fn qualify(name: &str, context: &Context) -> Result<Option<String>, Failure> {
+    let invalid = |error: InvalidHostname| Failure::new(1, error.to_string());
+    name.parse::<Hostname>().map_err(invalid)?;
+    let domain = match context.env.client().call("GET", "/domain", &[]).await {
+        Err(Failure { code: DISABLED, .. }) => return Ok(None),
+        domain => domain?,
+    };
+    let (name, domain) = (name.trim_end_matches('.'), domain.trim().trim_matches('.'));
+    let full = match strip_domain(name, domain).is_some() || name.eq_ignore_ascii_case(domain) {
+        true => format!("{name}."),
+        false if !name.contains('.') => format!("{name}.{domain}."),
+        false => {
+            return Err(Failure::new(
+                1,
+                format!("{name} is outside the domain of WeaveDNS: give a name like {name}.{domain}"),
+            ));
+        }
+    };
+    full.parse::<Hostname>().map_err(invalid)?;
+    Ok(Some(full))
 }
 
 /// Prints why a name was not changed, for commands that have done their main work and need no daemon for it.

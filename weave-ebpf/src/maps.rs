@@ -5,7 +5,7 @@ use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_MACS, MAX_OWNERS, MAX_PEERS,
-    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
+    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
 use crate::packet::Size;
@@ -40,6 +40,10 @@ pub static SENDERS: HashMap<Ipv6, Sender, { MAX_PEERS as usize }> = HashMap::new
 /// Source addresses allowed at each port, by interface index. Ports without an entry are not checked.
 #[btf_map]
 pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+
+/// Latest frame that source validation has dropped at each port, by interface index.
+#[btf_map]
+pub static REFUSED: HashMap<u32, Refusal, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
 
 /// ID of the network namespace behind each port, by interface index. Filled only with [`Config::HOST_NAT`].
 #[btf_map]

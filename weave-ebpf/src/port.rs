@@ -21,6 +21,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     if let Some(source) = source(port)
         && !spoof::is_genuine(ctx, &eth, source)
     {
+        spoof::record_refusal(ctx, &eth);
         return DROP;
     }
     // Without a VXLAN device, Open vSwitch forwards the frame. The filters of network policy and of bandwidth limits

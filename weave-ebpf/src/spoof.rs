@@ -6,15 +6,16 @@
 
 use core::mem::offset_of;
 
+use aya_ebpf::helpers::bpf_ktime_get_ns;
 use aya_ebpf::programs::TcContext;
 use network_types::arp::ArpHdr;
 use network_types::eth::{EthHdr, EtherType};
-use network_types::ip::Ipv4Hdr;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::vlan::VlanHdr;
-use weave_common::{MAX_SOURCE_IPS, Source};
+use weave_common::{MAX_SOURCE_IPS, Refusal, Source, ipv4_mapped};
 
-use crate::maps::count;
-use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, protocol, read};
+use crate::maps::{REFUSED, count};
+use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, ifindex, protocol, read};
 use crate::spoof_ipv6;
 
 /// Number of VLAN tags that are skipped. The outermost one is not among them: the kernel keeps it in the context.
@@ -89,15 +90,33 @@ fn is_vlan(proto: u16) -> bool {
 /// Returns whether the container may send from this address.
 #[inline(always)]
 pub fn has_ip(source: &Source, ip: [u8; 4]) -> bool {
-    if source.count == Source::ANY {
-        return true;
-    }
-    let mut i = 0;
+    let (ip, mut i) = (u32::from_be_bytes(ip), 0);
     while i < MAX_SOURCE_IPS && i < source.count as usize {
-        if source.ipv4[i] == ip {
+        if ip.wrapping_sub(source.ipv4[i][0]) <= source.ipv4[i][1] {
             return true;
         }
         i += 1;
     }
     false
+}
+
+/// Records the addresses of a frame that is not genuine, so that `weave doctor` can name them.
+#[inline(never)]
+pub fn record_refusal(ctx: &TcContext, eth: &EthHdr) {
+    let ipv4 = |at| ctx.load(ETH_LEN + at).map(ipv4_mapped);
+    let ip = match eth.ether_type {
+        ETH_P_IP => ipv4(offset_of!(Ipv4Hdr, src_addr)),
+        ETH_P_ARP => ipv4(offset_of!(ArpHdr, spa)),
+        ETH_P_IPV6 => ctx.load(ETH_LEN + offset_of!(Ipv6Hdr, src_addr)),
+        _ => Ok([0; 2]),
+    };
+    let refusal = Refusal {
+        // SAFETY: plain helper call.
+        time_ns: unsafe { bpf_ktime_get_ns() },
+        ip: ip.unwrap_or([0; 2]),
+        mac: eth.src_addr,
+        zero: 0,
+    };
+    // The map has room for all ports that are checked.
+    let _ = REFUSED.insert(ifindex(ctx), refusal, 0);
 }

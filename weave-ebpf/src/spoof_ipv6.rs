@@ -92,14 +92,15 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
 /// Returns whether the container may send from this address.
 #[inline(always)]
 pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
-    let mut i = 0;
+    let (high, low, mut i) = (u64::from_be(ip[0]), u64::from_be(ip[1]), 0);
     while i < MAX_SOURCE_IPS && i < source.count_ipv6 as usize {
-        if source.ipv6[i] == ip {
+        let [upper, lower] = &source.ipv6[i];
+        if low.wrapping_sub(lower[0]) <= lower[1] && high.wrapping_sub(upper[0]) <= upper[1] {
             return true;
         }
         i += 1;
     }
-    source.count == Source::ANY && ip != [0; 2]
+    false
 }
 
 /// Checks everything else in the IPv6 packet `ip` at offset `at`. `unspecified`: the packet has no source address.

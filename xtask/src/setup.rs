@@ -40,11 +40,12 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("busybox", "busybox-static"),
 ];
 /// Programs that single tests need. If Debian lacks a package, those tests are skipped.
-const TESTS: [(&str, &str); 8] = [
+const TESTS: [(&str, &str); 9] = [
     ("firewalld", "firewalld"),
     ("/lib/systemd/systemd", "systemd"),
     ("musl-gcc", "musl-tools"),
     ("docker-compose", "docker-compose"),
+    ("keepalived", "keepalived"),
     ("podman", "podman"),
     (
         "/usr/lib/python3/dist-packages/docker/__init__.py",

@@ -77,7 +77,7 @@ impl World<Daemon> {
 
     /// Returns whether the DNS server of a host answers for a name.
     pub(crate) fn resolves(&self, node: usize, name: &str) -> bool {
-        let answers = self.nodes[node].zone().lookup(&format!("{name}.{DOMAIN}"));
+        let answers = self.nodes[node].zone().lookup(name, DOMAIN).unwrap_or_default();
         answers.iter().any(|answer| answer.reachable)
     }
 

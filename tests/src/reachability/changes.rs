@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    BRIDGED, Config, Container, Firewall, HOSTS, PORTS, Presence, SUBNETS, Service, ServiceKind, Way,
-    in_subnet, lan, uplink,
+    BRIDGED, Config, Container, Firewall, HOSTS, NAMES, NAMESPACES, PORTS, Presence, SUBNETS, Service,
+    ServiceKind, Way, in_subnet, lan, uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -27,7 +27,7 @@ pub(super) enum Naming {
 /// Something that an operator does on a host.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
-    /// Attaches a new container, or a known one again with another label and bandwidth limit.
+    /// Attaches a new container, or a known one again with another label, bandwidth limit and `--allow-source`.
     Attach(Container),
     Detach(usize),
     Expose {
@@ -150,6 +150,7 @@ impl Dice {
             10..14 if !this.has_engine => Change::Attach(Container {
                 app: self.pick(APPS)?,
                 is_limited: self.random.chance(50),
+                may_float: self.random.chance(50),
                 ..self
                     .pick(own.filter(|container| container.way == Way::Command))?
                     .clone()
@@ -205,6 +206,9 @@ impl Dice {
             app: self.pick(APPS)?,
             subnets: if in_both { SUBNETS.to_vec() } else { vec![subnet] },
             is_limited: self.random.chance(20),
+            namespace: self.pick(NAMESPACES)?,
+            name: self.pick(NAMES)?,
+            may_float: self.random.chance(30),
             addresses: Vec::new(),
         }))
     }

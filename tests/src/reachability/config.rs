@@ -16,6 +16,12 @@ pub(super) const HOSTS: [usize; 2] = [0, 1];
 pub(super) const SUBNETS: [usize; 2] = [0, 1];
 /// Ports at which every node has a TCP and a UDP server.
 pub(super) const PORTS: [u16; 2] = [80, 81];
+/// Namespaces of containers; the first is that of containers without a project.
+pub(super) const NAMESPACES: [&str; 3] = ["default", "shop", "wiki"];
+/// Names of containers in WeaveDNS.
+pub(super) const NAMES: [&str; 2] = ["x", "y"];
+/// Last byte of an address in each subnet that nobody is given.
+pub(super) const FLOATING: u8 = 251;
 /// Address of each host on Docker's bridge.
 pub(super) const DOCKER0: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 /// Address of each [`Node::Bridged`].
@@ -74,6 +80,10 @@ pub(super) struct Container {
     pub app: App,
     pub subnets: Vec<usize>,
     pub is_limited: bool,
+    pub namespace: &'static str,
+    pub name: &'static str,
+    /// Whether `--allow-source` names its first subnet.
+    pub may_float: bool,
     /// Addresses that weave has allocated.
     pub addresses: Vec<Ipv4Addr>,
 }

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 
+use super::config::NAMESPACES;
 use super::probes::twin;
 use super::rules::{App, Direction, Peers, Policy, Rule, Tier};
 
@@ -24,14 +25,23 @@ fn blocks(network: Ipv4Addr, prefix: u32) -> [String; 2] {
     ]
 }
 
+/// Returns the namespaces with a document of a policy: it applies to all, so namespaces must change no verdict.
+pub(super) fn namespaces(policy: &Policy) -> Vec<Option<&'static str>> {
+    match policy.tier {
+        Tier::Namespace => NAMESPACES.map(Some).into(),
+        Tier::Admin | Tier::Baseline => vec![None],
+    }
+}
+
 /// Returns the document `pNUMBER`.
-pub(super) fn document(number: usize, policy: &Policy) -> Value {
+pub(super) fn document(number: usize, policy: &Policy, namespace: Option<&str>) -> Value {
     let (section, peers) = match policy.direction {
         Direction::Ingress => ("ingress", "from"),
         Direction::Egress => ("egress", "to"),
     };
-    let metadata = json!({"name": format!("p{number}")});
-    if policy.tier == Tier::Namespace {
+    let mut metadata = json!({"name": format!("p{number}")});
+    if let Some(namespace) = namespace {
+        metadata["namespace"] = namespace.into();
         let rules: Value = policy
             .rules
             .iter()
@@ -55,7 +65,7 @@ pub(super) fn document(number: usize, policy: &Policy) -> Value {
 
 fn namespace_rule(rule: &Rule, field: &str) -> Value {
     let peers = match rule.peers {
-        Peers::Containers(app) => json!([{"podSelector": selector(app)}]),
+        Peers::Containers(app) => json!([pods(app)["pods"]]),
         Peers::Block {
             network,
             prefix,

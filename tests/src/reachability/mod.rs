@@ -2,12 +2,14 @@
 //! what arrives with a reference model.
 //!
 //! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
-//! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it.
+//! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
+//! and the probes of WeaveDNS.
 
 mod changes;
 mod config;
 mod documents;
 mod model;
+mod names;
 mod probes;
 mod rules;
 mod site;
@@ -51,15 +53,22 @@ pub struct Summary {
     allowed: usize,
     forbidden: usize,
     checks: usize,
+    names: usize,
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} configurations, made by {} changes in {} labs: {} allowed and {} forbidden probes, and {} answers of \
-             `policy check`, agree with the model",
-            self.configurations, self.changes, self.labs, self.allowed, self.forbidden, self.checks
+            "{} configurations, made by {} changes in {} labs: {} allowed and {} forbidden probes, {} answers of \
+             `policy check` and {} of WeaveDNS agree with the model",
+            self.configurations,
+            self.changes,
+            self.labs,
+            self.allowed,
+            self.forbidden,
+            self.checks,
+            self.names
         )
     }
 }
@@ -197,6 +206,7 @@ impl Trial<'_> {
         self.wire = Some(wire);
         self.summary.allowed += allowed.len();
         self.summary.forbidden += forbidden.len();
+        self.summary.names += names::compare(&self.site)?;
         self.ask(&mut dice, &allowed, true)?;
         self.ask(&mut dice, &forbidden, false)
     }

@@ -91,7 +91,9 @@ impl Config {
         let is_on_link = subnet_of(source) == subnet_of(*to.ip());
         match probe.kind {
             // Only the fast path checks source addresses (docs/isolation.md).
-            _ if !sender.addresses.contains(&source) => {
+            _ if !self.may_use(sender, source) => Unspecified.only_if(self.hosts[sender.host].no_fastdp),
+            // An IPv4 network allows no IPv6 address.
+            _ if probe.ipv6 && !sender.addresses.contains(&source) => {
                 Unspecified.only_if(self.hosts[sender.host].no_fastdp)
             }
             Kind::Broadcast(receiver) => self.broadcast(sender, probe, receiver),
@@ -111,6 +113,12 @@ impl Config {
                 .map_or_else(|| self.direct(sender, source, to), enter),
             _ => enter(sender.host).only_if(self.router(sender).is_some()),
         }
+    }
+
+    /// Returns whether a container may send from an address: its own, or a free one in the network that it is allowed.
+    fn may_use(&self, sender: &Container, source: Ipv4Addr) -> bool {
+        let is_allowed = sender.may_float && subnet_of(source) == Some(sender.subnets[0]);
+        sender.addresses.contains(&source) || is_allowed && self.container_at(source).is_none()
     }
 
     fn direct(&self, sender: &Container, source: Ipv4Addr, to: SocketAddrV4) -> Expected {

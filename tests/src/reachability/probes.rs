@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use super::config::{
-    ALL_HOSTS, BRIDGED, Config, Container, DOCKER0, GROUP, HOSTS, Node, PORTS, in_subnet, lan, subnet_of,
-    uplink,
+    ALL_HOSTS, BRIDGED, Config, Container, DOCKER0, FLOATING, GROUP, HOSTS, Node, PORTS, in_subnet, lan,
+    subnet_of, uplink,
 };
 use crate::endpoints::implied_ipv6;
 use crate::random::Random;
@@ -209,7 +209,14 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
     let attempts = aims
         .into_iter()
         .flat_map(|(ip, kind)| at_ports(ip).map(|to| (source, to, kind)));
-    attempts.chain(forged(config, None, from)).collect()
+    let floating = others.flat_map(|other| {
+        let (ip, kind) = (other.addresses[0], Kind::Frame(Node::Container(other.number)));
+        at_ports(ip).map(|to| (in_subnet(subnet_of(ip).unwrap_or(0), FLOATING), to, kind))
+    });
+    attempts
+        .chain(forged(config, None, from))
+        .chain(floating)
+        .collect()
 }
 
 /// Frames to each container with the source address of one of its neighbours, directly or through a router.

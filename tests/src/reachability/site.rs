@@ -11,7 +11,7 @@ use super::config::{
     BRIDGED, Config, Container, DOCKER0, Firewall, HOSTS, Node, SUBNETS, Service, ServiceKind, Way,
     in_subnet, subnet_of, uplink,
 };
-use super::documents::document;
+use super::documents::{document, namespaces};
 use super::probes::twin;
 use super::rules::{Policy, Tier};
 use crate::engine::Engine;
@@ -171,7 +171,17 @@ impl<'a> Site<'a> {
     /// Returns the script of a change, after doing what a script cannot.
     fn prepare(&mut self, host: usize, change: &Change) -> Result<String> {
         Ok(match change {
-            Change::Attach(container) => self.attach(container)?,
+            Change::Attach(container) => {
+                // Without policies, `attach` does not wait until other hosts know the new addresses.
+                self.is_in_flux |=
+                    self.config.containers.values().any(|other| other.may_float) || container.may_float;
+                let (attach, name) = (self.attach(container)?, container.name);
+                let (id, subnet) = (self.id(container), cidr(container.subnets[0]));
+                let sources = if container.may_float { &subnet } else { "none" };
+                format!(
+                    "{attach}; weave-ctl attach --allow-source {sources} {id}; weave-ctl dns-add {id} -h {name}"
+                )
+            }
             Change::Detach(number) => {
                 self.is_in_flux = true;
                 let container = &self.config.containers[number];
@@ -210,12 +220,24 @@ impl<'a> Site<'a> {
                 {
                     self.change(host, &Change::DeletePolicy(*number))?;
                 }
+                let all = namespaces(policy)
+                    .into_iter()
+                    .map(|namespace| document(*number, policy, namespace).to_string());
                 format!(
                     "echo '{}' | weave-ctl policy apply -f /dev/stdin",
-                    document(*number, policy)
+                    Vec::from_iter(all).join("\n---\n")
                 )
             }
-            Change::DeletePolicy(number) => format!("weave-ctl policy delete p{number}"),
+            Change::DeletePolicy(number) => {
+                let name = |namespace: Option<&str>| {
+                    format!(
+                        "{}p{number}",
+                        namespace.map(|it| format!("{it}/")).unwrap_or_default()
+                    )
+                };
+                let names = namespaces(&self.config.policies[number]).into_iter().map(name);
+                format!("weave-ctl policy delete {}", Vec::from_iter(names).join(" "))
+            }
             Change::Forwarding(is_on) => {
                 let value = u8::from(*is_on);
                 format!("sysctl -qw net.ipv4.ip_forward={value} net.ipv6.conf.all.forwarding={value}")
@@ -257,21 +279,27 @@ impl<'a> Site<'a> {
             netns::create(&netns)?;
         }
         let (nets, app, subnet) = (nets(container), container.app, cidr(container.subnets[0]));
+        let namespace = container.namespace;
         let rate = if container.is_limited { "100mbit" } else { "none" };
         let limit = if container.is_limited {
             " --label weave.rate=100mbit"
         } else {
             ""
         };
-        let run =
-            |options: &str| format!("run -d --name {node} --label app={app}{limit} {options} box sleep 9999");
+        let run = |options: &str| {
+            format!(
+                "run -d --name {node} --label app={app} --label weave.namespace={namespace}{limit} {options} box sleep 9999"
+            )
+        };
         // Docker does not wait for weave to learn the labels of a plugin's container.
         self.is_in_flux |= container.way == Way::Plugin;
         Ok(match container.way {
             Way::Command if has_engine => {
                 format!("docker {}; weave-ctl attach {nets} {node}", run("--net none"))
             }
-            Way::Command => format!("weave-ctl attach {nets} --label app={app} --rate {rate} netns:{netns}"),
+            Way::Command => format!(
+                "weave-ctl attach {nets} --namespace {namespace} --label app={app} --rate {rate} netns:{netns}"
+            ),
             Way::Cni => format!(
                 "weave-ctl cni install --bin-dir $WEAVE_RUN_DIR/bin --conf-dir $WEAVE_RUN_DIR/net.d; {}",
                 self.cni("ADD", container)
@@ -292,7 +320,8 @@ impl<'a> Site<'a> {
     fn cni(&self, command: &str, container: &Container) -> String {
         let mut config = crate::runtime::config("1.0.0");
         config["ipam"] = json!({"subnet": cidr(container.subnets[0])});
-        config["args"] = json!({"cni": {"labels": [{"key": "app", "value": container.app}]}});
+        config["args"] = json!({"cni": {"labels": [{"key": "app", "value": container.app},
+            {"key": "weave.namespace", "value": container.namespace}]}});
         if container.is_limited {
             let limits = json!({"ingressRate": 100_000_000, "ingressBurst": 8_000_000,
                                 "egressRate": 100_000_000, "egressBurst": 8_000_000});

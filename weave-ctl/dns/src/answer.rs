@@ -5,8 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use rand::Rng;
 use rand::seq::SliceRandom as _;
 
+use weave_types::name::PeerName;
+
+use super::containers::Asker;
+use super::entry::Scope;
 use super::wire::{self, Header, Query, Question, rcode};
-use super::zone::{Answer, MAX_NAME, Zone, wire as wire_name};
+use super::zone::{Answer, MAX_NAME, Wanted, Zone, wire as wire_name};
 
 /// Maximum size of a UDP response to a client without EDNS (RFC 1035, 2.3.4), in bytes.
 const PLAIN_UDP: usize = 512;
@@ -67,6 +71,7 @@ pub(crate) struct Client {
     /// Address and mask of the weave bridge's subnet that contains the client, if any.
     pub(crate) subnet: Option<(Ipv4Addr, Ipv4Addr)>,
     pub(crate) access: Access,
+    pub(crate) asker: Asker,
 }
 
 /// Names that a client may resolve.
@@ -128,6 +133,8 @@ pub(crate) struct ResponseBuilder<R> {
     local: LocalDomain,
     rng: R,
     chosen: Vec<Answer>,
+    /// Whether the last query must not go to Docker's server, which would answer with another project's container.
+    pub(crate) bypasses_docker: bool,
 }
 
 impl<R: Rng> ResponseBuilder<R> {
@@ -137,6 +144,7 @@ impl<R: Rng> ResponseBuilder<R> {
             local,
             rng,
             chosen: Vec::new(),
+            bypasses_docker: false,
         }
     }
 
@@ -149,6 +157,8 @@ impl<R: Rng> ResponseBuilder<R> {
         out: &mut Vec<u8>,
     ) -> Verdict {
         out.clear();
+        self.chosen.clear();
+        self.bypasses_docker = false;
         let verdict = match client.access {
             // For a client without full access, `Forward` is turned into a refusal below.
             Access::Denied => Verdict::Forward,
@@ -180,36 +190,12 @@ impl<R: Rng> ResponseBuilder<R> {
             return Verdict::Malformed;
         };
         let mut buffer = [0; MAX_NAME];
-        let mut length = question.name.len();
         for (to, from) in buffer.iter_mut().zip(question.name) {
             *to = from.to_ascii_lowercase();
         }
-        let mut name = buffer.get(..length).unwrap_or_default();
-        // A single label before the root is a bare name, which belongs to the local domain.
-        let bare = length > 1
-            && name
-                .first()
-                .is_some_and(|label| usize::from(*label) + 2 == length);
-        let mut is_local_name = ends_with(name, &self.local.domain);
-        let beside_docker = self.local.beside_docker;
-        if (bare || beside_docker) && !is_local_name {
-            let (at, end) = (length - 1, length - 1 + self.local.domain.len());
-            if let Some(rest) = buffer.get_mut(at..end) {
-                rest.copy_from_slice(&self.local.domain);
-                let qualified = buffer.get(..end).unwrap_or_default();
-                is_local_name = !beside_docker || !zone.answers(qualified).is_empty();
-            } else if !beside_docker {
-                return put_nxdomain(&query, question, out);
-            }
-            if is_local_name {
-                length = end;
-            } else if let Some(root) = buffer.get_mut(at) {
-                *root = 0;
-            }
-            name = buffer.get(..length).unwrap_or_default();
-        }
-        if is_local_name {
-            return self.answer_local_name(&query, question, name, zone, client, out);
+        let name = buffer.get(..question.name.len()).unwrap_or_default();
+        if self.find(name, zone, client.asker) {
+            return self.answer_local_name(&query, question, client, out);
         }
         if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
             return self.answer_reverse(&query, question, name, zone, out);
@@ -221,17 +207,72 @@ impl<R: Rng> ResponseBuilder<R> {
         Verdict::Forward
     }
 
+    /// Collects the answers for a lower-cased name (control.md 2.9). Returns false if it is for another server to answer.
+    fn find(&mut self, name: &[u8], zone: &Zone, asker: Asker) -> bool {
+        let LocalDomain {
+            domain,
+            beside_docker,
+            ..
+        } = &self.local;
+        let (is_inside, container) = (ends_with(name, domain), zone.containers.find(asker));
+        let is_bare = name.len() > 1
+            && name
+                .first()
+                .is_some_and(|label| usize::from(*label) + 2 == name.len());
+        if let Some(container) = container.filter(|_| *beside_docker) {
+            if container.has_link(name) {
+                return false;
+            }
+            // Docker cannot be asked for these: it would answer from the first network that has the name, be it weave's.
+            if let Some(private) = zone
+                .containers
+                .private_addresses(container, name)
+                .filter(|_| !is_inside)
+            {
+                self.chosen.extend(private.into_iter().map(private_answer));
+                return true;
+            }
+        }
+        let is_ours = is_inside || is_bare && !beside_docker;
+        let (mut buffer, head) = (
+            [0; MAX_NAME],
+            name.len() - if is_inside { domain.len() } else { 1 },
+        );
+        let Some(full) = buffer
+            .get_mut(..head + domain.len())
+            .filter(|_| is_ours || *beside_docker)
+        else {
+            return is_ours;
+        };
+        let letters = name.iter().take(head).chain(&**domain);
+        full.iter_mut().zip(letters).for_each(|(to, from)| *to = *from);
+        let wanted = Wanted {
+            name: full,
+            domain: domain.len(),
+            is_outside: !is_inside && !is_bare,
+        };
+        let scope = match (container, asker) {
+            (Some(container), _) => Some(&container.scope),
+            (None, Asker::Address(address)) => {
+                Some(zone.reverse(address).map_or(&Scope::Plain, |(_, scope)| scope))
+            }
+            (None, Asker::Container(_)) => Some(&Scope::Plain),
+            (None, Asker::Unknown) => None,
+        };
+        let is_ambiguous = zone.resolve(wanted, scope, &mut self.chosen).is_err();
+        let is_known_to_docker = |answer: &Answer| answer.local && !wanted.names_project(&answer.scope);
+        self.bypasses_docker = wanted.is_outside && zone.answers(full).iter().any(is_known_to_docker);
+        is_ours || is_ambiguous || !self.chosen.is_empty()
+    }
+
     fn answer_local_name(
         &mut self,
         query: &Query<'_>,
         question: Question<'_>,
-        name: &[u8],
-        zone: &Zone,
         client: Client,
         out: &mut Vec<u8>,
     ) -> Verdict {
-        let answers = zone.answers(name);
-        if answers.is_empty() || query.header.counts[0] != 1 {
+        if self.chosen.is_empty() || query.header.counts[0] != 1 {
             return put_nxdomain(query, question, out);
         }
         put_head(out, query.header, Some(question), rcode::OK);
@@ -241,7 +282,7 @@ impl<R: Rng> ResponseBuilder<R> {
             wire::AAAA => (16, |answer| answer.ipv6.is_some()),
             _ => (0, |_| false),
         };
-        self.choose(answers, client, has_type);
+        self.choose(client, has_type);
         let room = client.limit(query).saturating_sub(out.len());
         let fit = (room / (RECORD_HEAD + length)).max(1).min(self.chosen.len());
         if fit < self.chosen.len() {
@@ -260,12 +301,10 @@ impl<R: Rng> ResponseBuilder<R> {
 
     /// Selects the reachable addresses of one type, or all if none is reachable. Addresses in the client's subnet come
     /// first, then those of this host; the order is otherwise random for each query.
-    fn choose(&mut self, answers: &[Answer], client: Client, has_type: fn(&Answer) -> bool) {
-        let answers = answers.iter().filter(|a| has_type(a));
-        let some_reachable = answers.clone().any(|a| a.reachable);
-        let useful = answers.filter(|a| a.reachable || !some_reachable);
-        self.chosen.clear();
-        self.chosen.extend(useful);
+    fn choose(&mut self, client: Client, has_type: fn(&Answer) -> bool) {
+        let some_reachable = self.chosen.iter().any(|a| has_type(a) && a.reachable);
+        self.chosen
+            .retain(|a| has_type(a) && (a.reachable || !some_reachable));
         if self.chosen.len() > 1 {
             self.chosen.shuffle(&mut self.rng);
             self.chosen
@@ -285,13 +324,29 @@ impl<R: Rng> ResponseBuilder<R> {
         let Some(address) = address else {
             return put_nxdomain(query, question, out);
         };
-        let Some(hostname) = zone.hostname(address) else {
+        let Some((hostname, _)) = zone.reverse(address) else {
             return Verdict::Forward;
         };
         put_head(out, query.header, Some(question), rcode::OK);
         put_record(out, wire::PTR, self.local.ttl, hostname);
         finish_header(out, wire::AA, 1);
         Verdict::Reverse
+    }
+}
+
+/// Returns the answer for an address on one of Docker's own networks.
+fn private_answer(address: IpAddr) -> Answer {
+    let (addr, ipv6) = match address {
+        IpAddr::V4(address) => (Some(address), None),
+        IpAddr::V6(address) => (None, Some(address)),
+    };
+    Answer {
+        addr,
+        ipv6,
+        origin: PeerName::MIN,
+        local: true,
+        reachable: true,
+        scope: Scope::Plain,
     }
 }
 

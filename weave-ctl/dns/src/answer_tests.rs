@@ -14,12 +14,15 @@ use weave_types::name::PeerName;
 
 use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::cache::put_answer;
+use super::containers::{Asker, Container, Membership};
+use super::entry::Scope;
 use super::zone::{Answer, Zone};
 
 const UDP: Client = Client {
     tcp: false,
     subnet: None,
     access: Access::Full,
+    asker: Asker::Container(0),
 };
 
 fn answer_with(addr: [u8; 4]) -> Answer {
@@ -27,6 +30,7 @@ fn answer_with(addr: [u8; 4]) -> Answer {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
+        scope: Scope::Plain,
         local: false,
         reachable: true,
     }
@@ -50,7 +54,7 @@ fn zone() -> Zone {
     let mut zone = Zone::default();
     zone.set("seven.weave.local.", vec![answer_with([10, 32, 0, 7])]);
     zone.set("a.sub.weave.local.", vec![answer_with([10, 32, 0, 8])]);
-    zone.set_reverse([10, 32, 0, 7].into(), Some("Seven.weave.local."));
+    zone.set_reverse([10, 32, 0, 7].into(), Some(("Seven.weave.local.", Scope::Plain)));
     let many = (0..50).map(|i| answer_with([10, 32, 1, i])).collect();
     zone.set("many.weave.local.", many);
     zone
@@ -88,9 +92,12 @@ fn ipv6_addresses_of_names() {
         ipv6: Some("fd00:1::5".parse().unwrap()),
         ..answer_with([0; 4])
     };
-    zone.set("both.weave.local.", vec![given, both]);
+    zone.set("both.weave.local.", vec![given.clone(), both]);
     zone.set("six.weave.local.", vec![given]);
-    zone.set_reverse("fd00:1::5".parse().unwrap(), Some("Six.weave.local."));
+    zone.set_reverse(
+        "fd00:1::5".parse().unwrap(),
+        Some(("Six.weave.local.", Scope::Plain)),
+    );
     let mut out = Vec::new();
     let mut resolve = |name: &str, kind| {
         let request = query(name, kind).to_vec().unwrap();
@@ -157,6 +164,109 @@ fn unknown_names_are_forwarded_beside_docker() {
         let found = builder.answer(&request, &zone(), UDP, &mut Vec::new());
         assert_eq!(found, verdict, "{name}");
     }
+}
+
+/// The last byte of an address is its number here. `old` stands for Weave Net, and `!` for a container of this host.
+#[test]
+fn each_asker_gets_the_names_of_one_scope() {
+    let mut zone = Zone::default();
+    for (name, entries) in [
+        ("db", "shop 1, shop 2, blog 3"),
+        ("db.shop", "shop 1, shop 2, evil 4"),
+        ("db.blog", "blog 3"),
+        ("gone.shop", "evil 4"),
+        ("web", "shop 5"),
+        ("api", "shop 6, default 7, blog 8"),
+        ("half", "shop 9, blog 10, old 11"),
+        ("half.shop", "shop 9"),
+        ("both", "default 12, old 13"),
+        ("www.example.com", "evil! 14"),
+        ("cache", "blog 15"),
+    ] {
+        let answer = |entry: &str| {
+            let (scope, last) = entry.split_once(' ').unwrap();
+            Answer {
+                scope: if scope == "old" {
+                    Scope::WeaveNet
+                } else {
+                    Scope::of(scope.trim_end_matches('!'))
+                },
+                local: scope.ends_with('!'),
+                ..answer_with([10, 32, 0, last.parse().unwrap()])
+            }
+        };
+        zone.set(
+            &format!("{name}.weave.local."),
+            entries.split(", ").map(answer).collect(),
+        );
+    }
+    let member = |project: &str, network: &str, name: &str, last: u8| Container {
+        scope: Scope::of(project),
+        networks: vec![Membership {
+            network: network.to_owned(),
+            names: vec![name.to_owned()],
+            addresses: vec![[172, 18, 0, last].into()],
+        }],
+        ..Container::default()
+    };
+    for (number, project) in (100..).zip(["shop", "blog", "wiki", "evil", "default"]) {
+        zone.containers
+            .set(project, Some(member(project, project, "client", number)));
+    }
+    zone.containers
+        .set("private", Some(member("shop", "shop", "Cache", 99)));
+    let local = LocalDomain::new("weave.local", 1).unwrap().beside_docker();
+    let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
+    let mut ask = |zone: &Zone, asker: &str, name: &str| {
+        let asker = if asker == "?" {
+            Asker::Unknown
+        } else {
+            Asker::container(asker)
+        };
+        let (request, mut out) = (
+            query(&format!("{name}."), RecordType::A).to_vec().unwrap(),
+            Vec::new(),
+        );
+        match builder.answer(&request, zone, Client { asker, ..UDP }, &mut out) {
+            Verdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
+            Verdict::Forward => "Docker".to_owned(),
+            _ => {
+                let found = addresses(&Message::from_vec(&out).unwrap());
+                let found = BTreeSet::from_iter(found.iter().map(|ip| ip.octets()[3]));
+                Vec::from_iter(found.iter().map(u8::to_string)).join(" ")
+            }
+        }
+    };
+    for (asker, name, expected) in [
+        ("shop", "db", "1 2"),
+        ("blog", "DB.weave.local", "3"),
+        ("wiki", "db", ""),
+        ("default", "db", ""),
+        ("wiki", "web", "5"),
+        ("wiki", "api", "7"),
+        ("blog", "api", "8"),
+        ("?", "api", ""),
+        ("?", "web", "5"),
+        ("blog", "db.Shop.weave.local", "1 2"),
+        ("evil", "db.shop.weave.local", "1 2"),
+        ("wiki", "gone.shop.weave.local", ""),
+        ("shop", "db.shop", "Docker"),
+        ("wiki", "db.blog", "Docker"),
+        ("wiki", "www.example.com", "the Internet"),
+        ("evil", "www.example.com", "14"),
+        ("shop", "half", "9 11"),
+        ("wiki", "half", "11"),
+        ("shop", "half.shop.weave.local", "9 11"),
+        ("blog", "half.shop.weave.local", "9"),
+        ("shop", "both", "12 13"),
+        ("shop", "cache", "99"),
+        ("shop", "cache.weave.local", "15"),
+        ("wiki", "cache", "15"),
+    ] {
+        assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
+    }
+    zone.containers.set("private", None);
+    assert_eq!(ask(&zone, "shop", "cache"), "15");
 }
 
 #[test]
@@ -341,7 +451,7 @@ fn local_addresses_come_first_in_random_order() {
     let gone = |reachable: fn(u8) -> bool| {
         let set = |a: &Answer| Answer {
             reachable: reachable(a.addr.unwrap().octets()[3]),
-            ..*a
+            ..a.clone()
         };
         all.iter().map(set).collect()
     };

@@ -2,10 +2,10 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use weave_types::hostname::Hostname;
 
 use crate::socket_pool::SocketPool;
 use crate::upstream::{query_over_tcp, query_over_udp};
@@ -16,25 +16,12 @@ use crate::zone;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 3;
 
-/// Domain name in wire format.
-#[derive(Debug, Clone)]
-pub struct Name(Box<[u8]>);
-
-impl FromStr for Name {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let name = zone::wire(text).map(Self);
-        name.ok_or("it has at most 253 characters, and each part between dots 1 to 63")
-    }
-}
-
 /// Returns the IPv4 addresses of a name, or its IPv6 addresses if there are none; no addresses if the name does not
 /// exist.
 ///
 /// # Errors
 /// If the server does not answer, refuses or fails.
-pub async fn lookup(server: SocketAddr, name: &Name) -> io::Result<Vec<IpAddr>> {
+pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAddr>> {
     match query(server, name, wire::A).await? {
         addresses if addresses.is_empty() => query(server, name, wire::AAAA).await,
         addresses => Ok(addresses),
@@ -42,11 +29,12 @@ pub async fn lookup(server: SocketAddr, name: &Name) -> io::Result<Vec<IpAddr>> 
 }
 
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
-async fn query(server: SocketAddr, name: &Name, kind: u16) -> io::Result<Vec<IpAddr>> {
+async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec<IpAddr>> {
     // Each attempt gets a random ID.
     let (flags, counts, mut question) = (wire::RD, [1, 0, 0, 0], Vec::new());
     wire::put_header(&mut question, Header { id: 0, flags, counts });
-    question.extend([&name.0[..], &kind.to_be_bytes(), &wire::IN.to_be_bytes()].concat());
+    let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;
+    question.extend([&name[..], &kind.to_be_bytes(), &wire::IN.to_be_bytes()].concat());
     let sockets = SocketPool::default();
     let mut response = Err(io::ErrorKind::TimedOut.into());
     for _ in 0..ATTEMPTS {

@@ -11,13 +11,66 @@ use weave_types::name::PeerName;
 
 use super::zone;
 
-/// Maximum length of a container ID, in bytes.
-pub(crate) const MAX_ID: usize = 256;
+/// Maximum length of a container ID with its scope, in bytes.
+pub(crate) const MAX_ID: usize = 520;
 /// Last version number, after which versions restart at 0 ([`serial`]). Entries with a greater one are rejected.
 pub(crate) const MAX_VERSION: u64 = (1 << 48) - 1;
 
 /// End of the hostname in messages if the entry has an IPv6 address.
 const IPV6_SUFFIX: &str = ".ip6.";
+
+/// Text between the container ID and the project in messages (control.md 2.9).
+const SCOPE_MARK: &str = "#ns=";
+
+/// Group of containers that share their short names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// Containers without a project, and addresses without a container.
+    #[default]
+    Plain,
+    /// Compose project, or other namespace of network policy, in lower case.
+    Project(Arc<str>),
+    /// Entries of Weave Net's hosts, which tell no project.
+    WeaveNet,
+}
+
+impl Scope {
+    /// Returns the scope of a namespace of network policy.
+    #[must_use]
+    pub fn of(namespace: &str) -> Self {
+        match namespace {
+            "" | "default" => Self::Plain,
+            project => Self::Project(project.to_ascii_lowercase().into()),
+        }
+    }
+
+    #[must_use]
+    pub fn project(&self) -> Option<&str> {
+        match self {
+            Self::Project(project) => Some(project),
+            Self::Plain | Self::WeaveNet => None,
+        }
+    }
+
+    /// Returns the container ID in messages, which tells the scope. The two travel together, so that no host ever takes
+    /// a name for one of another scope.
+    #[must_use]
+    pub fn mark(&self, container: &str) -> String {
+        match self {
+            Self::WeaveNet => container.to_owned(),
+            scope => format!("{container}{SCOPE_MARK}{}", scope.project().unwrap_or_default()),
+        }
+    }
+
+    /// Splits the result of [`Self::mark`].
+    #[must_use]
+    pub fn split(marked: &str) -> (&str, Self) {
+        let parts = marked.rsplit_once(SCOPE_MARK);
+        parts.map_or((marked, Self::WeaveNet), |(container, project)| {
+            (container, Self::of(project))
+        })
+    }
+}
 
 /// Identity of an entry. Sorts in storage order: lower-cased hostname, origin, container ID, address (then letter
 /// case).
@@ -26,6 +79,7 @@ pub struct Id {
     /// Hostname in lower case.
     lower: Arc<str>,
     origin: PeerName,
+    /// Container ID, see [`Scope::mark`].
     container: String,
     addr: IpAddr,
     hostname: Arc<str>,
@@ -119,7 +173,20 @@ impl Id {
     /// container.
     #[must_use]
     pub fn container(&self) -> &str {
+        self.container
+            .rsplit_once(SCOPE_MARK)
+            .map_or(&self.container, |(id, _)| id)
+    }
+
+    /// Returns the container ID as messages have it, see [`Scope::mark`].
+    #[must_use]
+    pub fn marked_container(&self) -> &str {
         &self.container
+    }
+
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        Scope::split(&self.container).1
     }
 
     #[must_use]

@@ -10,6 +10,8 @@ use weave_types::name::PeerName;
 
 use crate::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
 use crate::cache::{Cache, put_answer, put_key};
+use crate::containers::Asker;
+use crate::entry::Scope;
 use crate::names::Names;
 use crate::wire::Query;
 use crate::zone::{Answer, Zone};
@@ -32,9 +34,10 @@ pub fn message(data: &[u8]) {
             origin: PeerName::MIN,
             local: true,
             reachable: true,
+            scope: Scope::of("shop"),
         }],
     );
-    zone.set_reverse([10, 32, 0, 1].into(), Some(NAME));
+    zone.set_reverse([10, 32, 0, 1].into(), Some((NAME, Scope::Plain)));
     for (local, access) in [
         (local.clone().beside_docker(), Access::Full),
         (local, Access::Local),
@@ -43,6 +46,7 @@ pub fn message(data: &[u8]) {
             tcp: false,
             subnet: None,
             access,
+            asker: Asker::Unknown,
         };
         let verdict =
             ResponseBuilder::new(local, SmallRng::seed_from_u64(1)).answer(data, &zone, client, &mut out);

@@ -54,17 +54,17 @@ fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
         .collect();
     // Weave Net expects this order: hostname with its letter case first.
     entries.sort_by(|((addr, name), id, _), ((other_addr, other_name), other, _)| {
-        (name, id.origin(), id.container(), addr).cmp(&(
+        (name, id.origin(), id.marked_container(), addr).cmp(&(
             other_name,
             other.origin(),
-            other.container(),
+            other.marked_container(),
             other_addr,
         ))
     });
     let write_entry =
         |out: &mut Vec<u8>, ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State)| {
             Fields::new(out)
-                .bytes(id.container().as_bytes())
+                .bytes(id.marked_container().as_bytes())
                 .uint(id.origin().as_u64())
                 .uint(addr.into())
                 .bytes(hostname.as_bytes())

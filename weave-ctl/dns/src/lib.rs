@@ -11,6 +11,11 @@ mod batch;
 mod cache;
 #[cfg(feature = "server")]
 pub mod client;
+#[cfg_attr(
+    not(feature = "server"),
+    expect(dead_code, reason = "only the server reads the table")
+)]
+pub mod containers;
 #[cfg(feature = "server")]
 pub(crate) mod counters;
 pub mod entry;

@@ -14,10 +14,11 @@ use std::time::Duration;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::records::{Limits, Shares, correction};
 use weave_types::Now;
+use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 use weave_types::name::PeerName;
 
 use self::ipv6::{IPV4_ONLY_NAME, RANGE_NAME, is_internal};
-use super::entry::{Id, MAX_VERSION, State};
+use super::entry::{Id, MAX_VERSION, Scope, State};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "nameserver";
@@ -50,7 +51,10 @@ pub(crate) type Ids = BTreeSet<Arc<Id>>;
 /// Reasons why a name cannot be registered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The name is not a valid DNS name.
+    /// The name breaks the rule for names.
+    #[error(transparent)]
+    Syntax(#[from] InvalidHostname),
+    /// The name with its address, or the container ID, does not fit into an entry.
     #[error("invalid name \"{0}\"")]
     Invalid(String),
     /// This host has [`MAX_PER_ORIGIN`] entries.
@@ -248,19 +252,23 @@ impl Names {
     /// A name with a single label gets the local domain appended.
     pub fn qualify(&self, name: &str) -> Option<String> {
         let dotted = format!("{}.", name.strip_suffix('.').unwrap_or(name));
-        let is_domain = dotted.eq_ignore_ascii_case(&self.domain);
-        let head = dotted.len().checked_sub(self.domain.len());
-        let inside = head
-            .and_then(|at| dotted.split_at_checked(at))
-            .is_some_and(|(head, tail)| head.ends_with('.') && tail.eq_ignore_ascii_case(&self.domain));
-        if is_domain || inside {
+        if dotted.eq_ignore_ascii_case(&self.domain) || strip_domain(&dotted, &self.domain).is_some() {
             return Some(dotted);
         }
         let bare = dotted.trim_end_matches('.');
         (!bare.is_empty() && !bare.contains('.')).then(|| format!("{dotted}{}", self.domain))
     }
 
-    /// Registers a name for an address of this host. Names outside the local domain are logged and ignored.
+    /// Returns the name by which everybody reaches a project's name: `db.shop.weave.local.` for `db.weave.local.`. A name
+    /// that has this form already has no other.
+    fn in_project(&self, hostname: &str, scope: &Scope) -> Option<String> {
+        let (head, project) = (strip_domain(hostname, &self.domain)?, scope.project()?);
+        let full = format!("{head}.{project}.{}", self.domain);
+        (strip_domain(head, project).is_none() && full.parse::<Hostname>().is_ok()).then_some(full)
+    }
+
+    /// Registers a name for an address of this host, and in a project also its full name. `container` is the result of
+    /// [`Scope::mark`]. Names outside the local domain are logged and ignored.
     ///
     /// # Errors
     /// See [`NameError`].
@@ -280,7 +288,25 @@ impl Names {
             );
             return Ok(());
         };
-        self.insert(out, container, addr, &hostname)
+        hostname.parse::<Hostname>()?;
+        let (owner, scope) = Scope::split(container);
+        let is_rescoped = |id: &Id| id.container() == owner && id.ip() == addr && id.scope() != scope;
+        let mut earlier = self.by_addr.get(&addr).into_iter().flatten();
+        if earlier.any(|id| {
+            id.hostname() == hostname && is_rescoped(id) && self.state(id).is_some_and(State::is_live)
+        }) {
+            let earlier = Filter {
+                container: Some(owner.to_owned()),
+                addr: Some(addr),
+                name: Some(hostname.clone()),
+            };
+            self.remove(out, &earlier);
+        }
+        self.insert(out, container, addr, &hostname)?;
+        match self.in_project(&hostname, &scope) {
+            Some(full) => self.insert(out, container, addr, &full),
+            None => Ok(()),
+        }
     }
 
     fn insert(
@@ -309,7 +335,7 @@ impl Names {
         Ok(())
     }
 
-    /// Deletes the matching names of this host and returns their number.
+    /// Deletes the matching names of this host, also in their projects, and returns their number.
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
         let name = match &filter.name {
             None => None,
@@ -318,10 +344,25 @@ impl Names {
                 None => return 0,
             },
         };
-        self.delete_where(out, |id| {
+        let is_owned = |id: &Id| {
             filter.container.as_deref().is_none_or(|c| c == id.container())
                 && filter.addr.is_none_or(|addr| addr == id.ip())
-                && name.as_deref().is_none_or(|name| name == id.hostname())
+        };
+        let Some(name) = name else {
+            return self.delete_where(out, is_owned);
+        };
+        let lower = name.to_ascii_lowercase();
+        let named = self
+            .answers(&lower)
+            .filter(|id| is_owned(id) && id.hostname() == name);
+        let full = named.filter_map(|id| Some((id.scope(), self.in_project(&name, &id.scope())?)));
+        let full = Vec::from_iter(full);
+        let is_full_name = |id: &Id| {
+            full.iter()
+                .any(|(scope, full)| id.hostname() == full && id.scope() == *scope)
+        };
+        self.delete_where(out, |id| {
+            is_owned(id) && (id.hostname() == name || is_full_name(id))
         })
     }
 

@@ -9,10 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use super::answer::{Access, Client, LocalDomain};
+use super::containers::Asker;
 use super::counters::{Counters, Counts};
 use super::quota::Quota;
 use super::udp::Responder;
@@ -24,6 +25,9 @@ use super::{tcp, udp};
 pub const PORT: u16 = 53;
 /// Maximum number of queries that wait for upstream servers. Each may take several sockets.
 const MAX_PENDING: usize = 256;
+
+/// Time for which queries in a container wait until Docker has described it: less than resolvers wait for an answer.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses to listen on, over UDP and TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,11 +81,15 @@ impl StartError {
     }
 }
 
+/// What only a server inside a container has: the host's upstream servers, and the container.
+type Inside = (Arc<Upstream>, watch::Receiver<Asker>);
+
 /// State shared by the listeners.
 pub(crate) struct Shared {
     pub(super) local: LocalDomain,
     pub(super) zone: SharedZone,
-    pub(super) upstream: Arc<Upstream>,
+    upstream: Arc<Upstream>,
+    inside: Option<Inside>,
     pub(super) counters: Arc<Counters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
@@ -137,11 +145,47 @@ impl ClientNetworks {
             (false, true) => Access::Local,
             (false, false) => Access::Denied,
         };
-        Client { tcp, subnet, access }
+        let asker = Asker::Address(client.into());
+        Client {
+            tcp,
+            subnet,
+            access,
+            asker,
+        }
     }
 }
 
 impl Shared {
+    /// Returns the servers for a query that this one does not answer.
+    pub(super) fn upstream(&self, bypasses_docker: bool) -> &Arc<Upstream> {
+        self.inside
+            .as_ref()
+            .filter(|_| bypasses_docker)
+            .map_or(&self.upstream, |(of_host, _)| of_host)
+    }
+
+    /// Returns the client as the container in which this server runs, if it does.
+    pub(super) fn identify(&self, client: Client) -> Client {
+        let asker = self
+            .inside
+            .as_ref()
+            .map_or(client.asker, |(_, asker)| *asker.borrow());
+        Client { asker, ..client }
+    }
+
+    /// Waits briefly until the container in which this server runs is known. Its first process asks before Docker has
+    /// reported its start.
+    pub(super) async fn wait_until_identified(&self) {
+        if let Some((_, asker)) = &self.inside {
+            let mut asker = asker.clone();
+            let _ = tokio::time::timeout(
+                DESCRIPTION_TIMEOUT,
+                asker.wait_for(|asker| *asker != Asker::Unknown),
+            )
+            .await;
+        }
+    }
+
     pub(super) fn networks(&self) -> RwLockReadGuard<'_, ClientNetworks> {
         self.networks.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -191,7 +235,7 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the runtime does not accept the sockets.
-    pub fn start_in_container(&self, sockets: Sockets) -> io::Result<Server> {
+    pub fn start_in_container(&self, sockets: Sockets, asker: watch::Receiver<Asker>) -> io::Result<Server> {
         let Shared {
             local,
             zone,
@@ -205,10 +249,10 @@ impl Handle {
         let udp = Arc::new(tokio::net::UdpSocket::from_std(udp)?);
         let tcp = TcpListener::from_std(tcp)?;
         let names = (local.clone().beside_docker(), zone.clone());
-        let upstream = Upstream::new(ServerSource::Docker(udp.clone()), upstream.timeout());
+        let docker = Upstream::new(ServerSource::Docker(udp.clone()), upstream.timeout());
         let server = Server::new(
             names,
-            upstream,
+            (docker, Some((upstream.clone(), asker))),
             (counters.clone(), responder.clone()),
             Listen::At(address),
         );
@@ -418,7 +462,7 @@ impl Server {
         let upstream = Upstream::new(source, config.fallback_timeout);
         let responder = Responder::new(config.local.clone().beside_docker());
         let common = (Arc::default(), Arc::new(Mutex::new(responder)));
-        let server = Self::new((config.local, zone), upstream, common, config.listen);
+        let server = Self::new((config.local, zone), (upstream, None), common, config.listen);
         if let Listen::At(address) = config.listen {
             let shared = &server.0.0;
             shared.add_single(Listener::start(shared, address)?);
@@ -429,7 +473,7 @@ impl Server {
     /// Creates a server without listeners.
     fn new(
         (local, zone): (LocalDomain, SharedZone),
-        upstream: Upstream,
+        (upstream, inside): (Upstream, Option<Inside>),
         (counters, responder): (Arc<Counters>, Arc<Mutex<Responder>>),
         listen: Listen,
     ) -> Self {
@@ -437,6 +481,7 @@ impl Server {
             local,
             zone,
             upstream: Arc::new(upstream),
+            inside,
             counters,
             pending: Quota::new(MAX_PENDING),
             responder,

@@ -16,6 +16,7 @@ use weave_types::name::PeerName;
 
 use super::answer::LocalDomain;
 use super::counters::Counts;
+use super::entry::Scope;
 use super::server::{Config, Listen, Server};
 use super::zone::{Answer, SharedZone};
 
@@ -35,6 +36,7 @@ fn zone() -> SharedZone {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
+        scope: Scope::Plain,
         local: true,
         reachable: true,
     };

@@ -77,7 +77,8 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         IpAddr::V4(local_address) => Some(local_address),
         IpAddr::V6(_) => None,
     };
-    let client = shared.networks().client(true, from, local_address);
+    shared.wait_until_identified().await;
+    let client = shared.identify(shared.networks().client(true, from, local_address));
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
     let (mut read, mut is_open) = (Vec::new(), true);
@@ -92,7 +93,9 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
             let verdict = builder.answer(&request, &shared.zone.read(), client, &mut out);
             shared.counters.count(verdict);
             match verdict {
-                Verdict::Forward => waiting.push(resolve_upstream(shared, request, from)),
+                Verdict::Forward => {
+                    waiting.push(resolve_upstream(shared, builder.bypasses_docker, request, from))
+                }
                 Verdict::Ignore => return Ok(()),
                 _ => ready.push_back(out),
             }
@@ -114,18 +117,24 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     }
 }
 
-async fn resolve_upstream(shared: &Shared, request: Vec<u8>, from: Ipv4Addr) -> Vec<u8> {
+async fn resolve_upstream(
+    shared: &Shared,
+    bypasses_docker: bool,
+    request: Vec<u8>,
+    from: Ipv4Addr,
+) -> Vec<u8> {
+    let upstream = shared.upstream(bypasses_docker);
     let (mut key, mut out) = (Vec::new(), Vec::new());
     if !put_key(&request, true, &mut key) {
         return out;
     }
-    match shared.upstream.cached(&key) {
+    match upstream.cached(&key) {
         Some((answer, age)) => {
             put_answer(&answer, &request, age, &mut out);
             shared.counters.count(Verdict::Cached);
         }
         None => match shared.pending.acquire(from) {
-            Some(slot) => forward_one(shared, key.into(), &request, slot, true, &mut out).await,
+            Some(slot) => forward_one((shared, upstream), key.into(), &request, slot, true, &mut out).await,
             None => {
                 put_servfail(&request, &mut out);
                 shared.counters.count(Verdict::Refused);

@@ -21,6 +21,7 @@ use super::batch::{Batch, Endpoints, MAX_BATCH, send};
 use super::cache::{put_answer, put_key};
 use super::quota::Slot;
 use super::server::Shared;
+use super::upstream::Upstream;
 
 /// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the source address of
 /// queries to flood a victim with responses.
@@ -34,6 +35,7 @@ pub(crate) struct ForwardedQuery {
     key: Box<[u8]>,
     request: Box<[u8]>,
     slot: Slot,
+    bypasses_docker: bool,
 }
 
 /// Binds the UDP socket. On 0.0.0.0, each response leaves from the address that received its query.
@@ -79,6 +81,9 @@ pub(crate) async fn serve_task(
     jobs: mpsc::Sender<ForwardedQuery>,
 ) {
     loop {
+        if socket.readable().await.is_ok() {
+            shared.wait_until_identified().await;
+        }
         let answered = socket.async_io(Interest::READABLE, || {
             let mut responder = shared.responder.lock().unwrap_or_else(PoisonError::into_inner);
             responder.batch.receive(&*socket)?;
@@ -141,14 +146,15 @@ impl Responder {
                 break;
             };
             let own = from.server.unwrap_or(address);
-            let client = clients.client(false, *from.client.ip(), Some(own));
+            let client = shared.identify(clients.client(false, *from.client.ip(), Some(own)));
             let verdict = builder.answer(request, &zone, client, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();
             }
             if verdict == Verdict::Forward && put_key(request, false, key) {
-                match shared.upstream.cached(key) {
+                let bypasses_docker = builder.bypasses_docker;
+                match shared.upstream(bypasses_docker).cached(key) {
                     Some((answer, age)) => {
                         put_answer(&answer, request, age, out);
                         shared.counters.count(Verdict::Cached);
@@ -162,6 +168,7 @@ impl Responder {
                                 key: key.as_slice().into(),
                                 request: request.into(),
                                 slot,
+                                bypasses_docker,
                             });
                         if job.is_none_or(|job| jobs.try_send(job).is_err()) {
                             put_servfail(request, out);
@@ -203,7 +210,8 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
                 let (shared, socket) = (shared.clone(), socket.clone());
                 waiting.spawn(async move {
                     let mut out = Vec::new();
-                    forward_one(&shared, job.key, &job.request, job.slot, false, &mut out).await;
+                    let upstream = shared.upstream(job.bypasses_docker);
+                    forward_one((&shared, upstream), job.key, &job.request, job.slot, false, &mut out).await;
                     send(&*socket, &[job.endpoints], &[out]);
                 });
             }
@@ -214,14 +222,14 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
 
 /// Resolves one query through upstream servers and writes the response to `out`: SERVFAIL if no server answers.
 pub(crate) async fn forward_one(
-    shared: &Shared,
+    (shared, upstream): (&Shared, &Arc<Upstream>),
     key: Box<[u8]>,
     request: &[u8],
     slot: Slot,
     tcp: bool,
     out: &mut Vec<u8>,
 ) {
-    match shared.upstream.resolve(key, request, slot, tcp).await {
+    match upstream.resolve(key, request, slot, tcp).await {
         Some(answer) => {
             put_answer(&answer, request, 0, out);
             shared.counters.count(Verdict::Forwarded);

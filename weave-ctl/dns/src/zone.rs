@@ -6,7 +6,11 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
+
+use crate::containers::Containers;
+use crate::entry::Scope;
 
 /// Maximum length of a name in wire format, with its final zero (RFC 1035, 2.3.4).
 pub(crate) const MAX_NAME: usize = 255;
@@ -14,7 +18,7 @@ pub(crate) const MAX_NAME: usize = 255;
 pub(crate) const MAX_LABEL: usize = 63;
 
 /// Addresses of a name at one container: of one family, or an IPv4 address and the IPv6 address that it implies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     pub addr: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
@@ -24,6 +28,7 @@ pub struct Answer {
     pub local: bool,
     /// True if a route leads to the origin; always true for this host.
     pub reachable: bool,
+    pub scope: Scope,
 }
 
 impl Answer {
@@ -33,38 +38,143 @@ impl Answer {
     }
 }
 
+/// Several projects have a name, and the asker is in none of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "several projects have this name: write NAME.PROJECT with the domain of WeaveDNS, as 'weave doctor' lists it"
+)]
+pub struct Ambiguous;
+
+/// Name that is looked up, lower-cased and in wire format.
+#[derive(Clone, Copy)]
+pub(crate) struct Wanted<'a> {
+    /// Name with the local domain at its end.
+    pub(crate) name: &'a [u8],
+    /// Length of the local domain.
+    pub(crate) domain: usize,
+    /// Whether the asker has written a name with dots outside the local domain, which may be one of the Internet.
+    pub(crate) is_outside: bool,
+}
+
+impl Wanted<'_> {
+    /// Returns the position and the text of the label before the domain, unless that is the only one.
+    fn last_label(&self) -> Option<(usize, &str)> {
+        let (end, mut at) = (self.name.len().checked_sub(self.domain)?, 0);
+        loop {
+            let next = at + 1 + usize::from(*self.name.get(at)?);
+            if next >= end {
+                let label = str::from_utf8(self.name.get(at + 1..end)?).ok()?;
+                return (at > 0).then_some((at, label));
+            }
+            at = next;
+        }
+    }
+
+    /// Returns whether the name has the form `NAME.PROJECT.DOMAIN` for the project of this scope.
+    pub(crate) fn names_project(&self, scope: &Scope) -> bool {
+        self.last_label()
+            .is_some_and(|(_, label)| scope.project() == Some(label))
+    }
+}
+
 /// Live names and their addresses.
 #[derive(Debug, Default)]
 pub struct Zone {
     /// Addresses by lower-cased name in wire format.
     names: HashMap<Box<[u8]>, Box<[Answer]>>,
-    /// Names in wire format by address, in their original letter case.
-    reverse: HashMap<IpAddr, Box<[u8]>>,
+    /// Names in wire format by address, in their original letter case, each with its scope.
+    reverse: HashMap<IpAddr, (Box<[u8]>, Scope)>,
+    /// Number of answers in each project.
+    projects: HashMap<Arc<str>, usize>,
+    /// Containers of this host.
+    pub containers: Containers,
 }
 
 impl Zone {
     /// Sets the live answers of a name (fully qualified, with trailing dot); an empty list removes the name. Of several
-    /// answers with the same address only one is kept, preferably a reachable one, then a local one. Invalid names
+    /// answers with one address and scope only one is kept, preferably a reachable one, then a local one. Invalid names
     /// (empty or too long labels) are ignored.
     pub fn set(&mut self, name: &str, mut answers: Vec<Answer>) {
         let Some(mut name) = wire(name) else {
             return;
         };
         name.make_ascii_lowercase();
-        if answers.is_empty() {
-            self.names.remove(&*name);
-        } else {
-            answers.sort_by_key(|a| (a.key(), !a.reachable, !a.local));
-            answers.dedup_by_key(|a| a.key());
+        for old in self.names.remove(&*name).iter().flatten() {
+            if let Scope::Project(project) = &old.scope
+                && self.projects.get_mut(project).is_some_and(|count| {
+                    *count -= 1;
+                    *count == 0
+                })
+            {
+                self.projects.remove(project);
+            }
+        }
+        answers.sort_by_key(|a| (a.scope.clone(), a.key(), !a.reachable, !a.local));
+        answers.dedup_by(|a, b| (&a.scope, a.key()) == (&b.scope, b.key()));
+        for new in &answers {
+            if let Scope::Project(project) = &new.scope {
+                *self.projects.entry(Arc::clone(project)).or_default() += 1;
+            }
+        }
+        if !answers.is_empty() {
             self.names.insert(name, answers.into());
         }
     }
 
-    /// Sets the name of an address: the hostname of its first live entry in its original letter case. `None` or an
+    /// Appends the answers that an asker in this scope gets, `None` for an unknown one (control.md 2.9). They are those of
+    /// one scope, and those of Weave Net's hosts.
+    pub(crate) fn resolve(
+        &self,
+        wanted: Wanted<'_>,
+        asker: Option<&Scope>,
+        out: &mut Vec<Answer>,
+    ) -> Result<(), Ambiguous> {
+        let all = self.answers(wanted.name);
+        let first = |is_it: &dyn Fn(&Scope) -> bool| all.iter().map(|a| &a.scope).find(|scope| is_it(scope));
+        let last_label = wanted.last_label();
+        let is_of_project = last_label.is_some_and(|(_, label)| self.projects.contains_key(label));
+        // The answers are sorted by scope.
+        let only_one = |is_it: &dyn Fn(&Scope) -> bool| match first(is_it) {
+            one if one == all.iter().map(|a| &a.scope).rfind(|scope| is_it(scope)) => Ok(one),
+            _ => Err(Ambiguous),
+        };
+        let is_own = |scope: &Scope| Some(scope) == asker && !wanted.names_project(scope);
+        let named = first(&|scope| !wanted.is_outside && wanted.names_project(scope));
+        let chosen = match named.or_else(|| first(&is_own)) {
+            Some(scope) => Some(scope),
+            None if wanted.is_outside || is_of_project => first(&|scope| scope.project().is_none()),
+            None if asker.is_none() => only_one(&|scope| *scope != Scope::WeaveNet)?,
+            None => match first(&|scope| scope.project().is_none()) {
+                Some(scope) => Some(scope),
+                None => only_one(&|_| true)?,
+            },
+        };
+        let is_old = |answer: &&Answer| answer.scope == Scope::WeaveNet;
+        out.extend(
+            all.iter()
+                .filter(|a| Some(&a.scope) == chosen || is_old(a))
+                .cloned(),
+        );
+        // Weave Net's hosts know the asker's own service only by its short name.
+        if let Some((at, label)) =
+            last_label.filter(|_| !wanted.is_outside && asker.is_some_and(|own| wanted.names_project(own)))
+        {
+            let short = [wanted.name.get(..at), wanted.name.get(at + 1 + label.len()..)];
+            out.extend(
+                self.answers(&short.map(Option::unwrap_or_default).concat())
+                    .iter()
+                    .filter(is_old)
+                    .cloned(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Sets the name of an address: hostname and scope of its first live entry, in its original letter case. `None` or an
     /// invalid name removes it.
-    pub fn set_reverse(&mut self, addr: IpAddr, hostname: Option<&str>) {
-        match hostname.and_then(wire) {
-            Some(name) => self.reverse.insert(addr, name),
+    pub fn set_reverse(&mut self, addr: IpAddr, entry: Option<(&str, Scope)>) {
+        match entry.and_then(|(hostname, scope)| Some((wire(hostname)?, scope))) {
+            Some(entry) => self.reverse.insert(addr, entry),
             None => self.reverse.remove(&addr),
         };
     }
@@ -74,9 +184,10 @@ impl Zone {
         self.names.get(name).map_or(&[], |answers| answers)
     }
 
-    /// Returns the name of an address, in wire format.
-    pub(crate) fn hostname(&self, addr: IpAddr) -> Option<&[u8]> {
-        self.reverse.get(&addr).map(|name| &**name)
+    /// Returns the name of an address, in wire format, and its scope.
+    #[cfg(feature = "server")]
+    pub(crate) fn reverse(&self, addr: IpAddr) -> Option<&(Box<[u8]>, Scope)> {
+        self.reverse.get(&addr)
     }
 }
 
@@ -91,10 +202,23 @@ impl SharedZone {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the answers for a fully qualified name in any letter case; none if the name does not exist.
-    #[must_use]
-    pub fn lookup(&self, name: &str) -> Vec<Answer> {
-        wire(&name.to_ascii_lowercase()).map_or_else(Vec::new, |name| self.read().answers(&name).to_vec())
+    /// Returns the answers that this host gets for a name, with or without `domain`; none if the name does not exist.
+    ///
+    /// # Errors
+    /// If several projects have the name.
+    pub fn lookup(&self, name: &str, domain: &str) -> Result<Vec<Answer>, Ambiguous> {
+        let (name, head) = (name.trim_end_matches('.'), strip_domain(name, domain));
+        let full = format!("{}.{domain}", head.unwrap_or(name)).to_ascii_lowercase();
+        let mut answers = Vec::new();
+        if let Some((full, domain)) = wire(&full).zip(wire(domain)) {
+            let wanted = Wanted {
+                name: &full,
+                domain: domain.len(),
+                is_outside: head.is_none() && name.contains('.'),
+            };
+            self.read().resolve(wanted, Some(&Scope::Plain), &mut answers)?;
+        }
+        Ok(answers)
     }
 
     /// Locks the zone for writing. Changes under one lock become visible together.
@@ -158,6 +282,7 @@ mod tests {
             origin: PeerName::from_u64(1).unwrap(),
             local: true,
             reachable: true,
+            scope: Scope::Plain,
         }
     }
 
@@ -195,16 +320,21 @@ mod tests {
         shared
             .write()
             .set("Seven.weave.local.", vec![answer(2), answer(1)]);
-        shared.write().set_reverse(one, Some("Seven.weave.local."));
+        shared
+            .write()
+            .set_reverse(one, Some(("Seven.weave.local.", Scope::Plain)));
         shared.write().set("a..b", vec![answer(1)]);
         let zone = shared.read();
         assert_eq!(zone.answers(&key), [answer(1), answer(2)]);
-        assert_eq!(zone.hostname(one), wire("Seven.weave.local.").as_deref());
-        assert_eq!((zone.hostname(two), zone.names.len()), (None, 1));
+        assert_eq!(
+            zone.reverse(one).map(|(name, _)| name),
+            wire("Seven.weave.local.").as_ref()
+        );
+        assert_eq!((zone.reverse(two), zone.names.len()), (None, 1));
         drop(zone);
         shared.write().set("seven.weave.local.", vec![]);
         shared.write().set_reverse(one, None);
         let zone = shared.read();
-        assert!(zone.names.is_empty() && zone.answers(&key).is_empty() && zone.hostname(one).is_none());
+        assert!(zone.names.is_empty() && zone.answers(&key).is_empty() && zone.reverse(one).is_none());
     }
 }

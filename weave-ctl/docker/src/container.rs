@@ -1,10 +1,12 @@
 //! Translates a Docker container into the record of its interface (cli.md 4.8).
 
+use weave_dns::containers;
 use weave_endpoints::{Error, Files, Record, Runtime};
 use weave_net::NetError;
 use weave_net::container::{self, Container};
 
 use crate::DockerContainer;
+use crate::inspect::NetworkEndpoint;
 pub use crate::lookup::resolve;
 
 /// Label with the name of a container's service in Compose.
@@ -32,7 +34,46 @@ impl DockerContainer {
             && !self.inherited_labels().contains(COMPOSE_SERVICE)
     }
 
-    /// Returns the record for a first interface, without options and bandwidth limits. `opened` is the result of
+    /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's drivers.
+    pub(crate) fn as_client(&self, is_ours: impl Fn(&NetworkEndpoint) -> bool) -> containers::Container {
+        let mut described = Record::default();
+        // A container with invalid labels is not attached, and has no project.
+        let _ = described
+            .container
+            .set_labels(self.labels.clone(), &self.inherited_labels());
+        let addresses = |one: &NetworkEndpoint| {
+            let texts = [&one.address, &one.ipv6_address].into_iter().flatten();
+            Vec::from_iter(texts.filter_map(|text| text.parse().ok()))
+        };
+        // Docker resolves no names on its default bridge.
+        let others = self
+            .endpoints
+            .iter()
+            .filter(|one| !is_ours(one) && one.network != "bridge");
+        let membership = |one: &NetworkEndpoint| containers::Membership {
+            network: one.network.clone(),
+            names: [&one.aliases, &one.dns_names]
+                .into_iter()
+                .flatten()
+                .flatten()
+                .chain([&self.name])
+                .cloned()
+                .collect(),
+            addresses: addresses(one),
+        };
+        let links = others.clone().flat_map(|one| one.links.iter().flatten());
+        containers::Container {
+            scope: described.scope(),
+            addresses: self.endpoints.iter().flat_map(addresses).collect(),
+            links: links
+                .filter_map(|link| link.rsplit([':', '/']).next())
+                .map(str::to_owned)
+                .collect(),
+            networks: others.map(membership).collect(),
+        }
+    }
+
+    /// Returns the record for a first interface, without options, bandwidth limits and additional source addresses. `opened` is the result of
     /// [`Self::open`].
     ///
     /// # Errors

@@ -14,9 +14,11 @@ use weave_node::ContainerLife;
 use super::client::follow;
 use super::lookup;
 
-/// Path with the filter `{"type":["container","network"],"event":["start","die","destroy","rename","connect"]}`.
+/// Path with the filter `{"type":["container","network"],"event":["start","die","destroy","rename","connect",
+/// "disconnect"]}`.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%2C\
-                      %22event%22%3A%5B%22start%22%2C%22die%22%2C%22destroy%22%2C%22rename%22%2C%22connect%22%5D%7D";
+                      %22event%22%3A%5B%22start%22%2C%22die%22%2C%22destroy%22%2C%22rename%22%2C%22connect%22%2C\
+                      %22disconnect%22%5D%7D";
 /// Drivers of Docker's own networks.
 const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
 /// Maximum size of an event, in bytes. Events carry the container's labels.
@@ -31,6 +33,8 @@ pub enum ContainerEvent {
     ContainerLife(ContainerLife),
     /// The container with this ID was renamed, or connected to the network of a plugin.
     Changed(String),
+    /// The container with this ID has joined or left another network, as it also does when it starts or ends.
+    Rewired(String),
 }
 
 #[derive(Deserialize)]
@@ -155,6 +159,7 @@ fn convert(event: EngineEvent) -> Option<ContainerEvent> {
         ("container", "destroy") => ContainerEvent::ContainerLife(ContainerLife::Destroyed(id)),
         ("container", "rename") => ContainerEvent::Changed(id),
         ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
+        ("network", "connect" | "disconnect") => ContainerEvent::Rewired(attributes.remove("container")?),
         _ => return None,
     })
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use weave_net::bandwidth::{InvalidLimit, Limits};
+use weave_types::sources::{self, InvalidSources, Sources};
 
 use crate::DockerContainer;
 use crate::proxy::rules::VARIABLE;
@@ -79,6 +80,16 @@ impl DockerContainer {
             _ => self.own_label(key).is_none(),
         };
         self.labels.keys().filter(is_inherited).cloned().collect()
+    }
+
+    /// Returns the source addresses of the label `weave.allow-source`. That of an image never counts, not even if the
+    /// operator trusts its other labels.
+    ///
+    /// # Errors
+    /// If the label is invalid.
+    pub fn sources(&self) -> Result<Sources, InvalidSources> {
+        self.own_label(sources::LABEL)
+            .map_or(Ok(Sources::None), |text| text.parse())
     }
 
     /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a rate. Labels of the
@@ -155,6 +166,25 @@ mod tests {
             ..container("", "a=1 weave.trust-image=true")
         };
         assert_eq!(unknown_image.inherited_labels().len(), 2);
+    }
+
+    #[test]
+    fn an_image_allows_no_source_address() {
+        for (of_image, given, expected) in [
+            ("", "weave.allow-source=any", Sources::Any),
+            ("weave.allow-source=any", "", Sources::None),
+            (
+                "weave.allow-source=invalid",
+                "weave.trust-image=true",
+                Sources::None,
+            ),
+        ] {
+            assert_eq!(
+                container(of_image, given).sources(),
+                Ok(expected),
+                "{of_image}; {given}"
+            );
+        }
     }
 
     #[test]

@@ -66,6 +66,27 @@ pub(crate) struct NetworkEndpoint {
     pub(crate) id: String,
 
     pub(crate) aliases: Option<Vec<String>>,
+    /// All names for Docker's own DNS server (since API 1.44).
+    #[serde(rename = "DNSNames")]
+    pub(crate) dns_names: Option<Vec<String>>,
+    /// Values of `--link`, as `container:alias`.
+    pub(crate) links: Option<Vec<String>>,
+    /// Name of the network.
+    #[serde(skip)]
+    pub(crate) network: String,
+    #[serde(rename = "IPAddress")]
+    pub(crate) address: Option<String>,
+    #[serde(rename = "GlobalIPv6Address")]
+    pub(crate) ipv6_address: Option<String>,
+    #[serde(rename = "IPAMConfig")]
+    pub(crate) given: Option<GivenAddresses>,
+}
+
+/// Addresses of `--ip` and `--ip6`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub(crate) struct GivenAddresses {
+    #[serde(rename = "IPv4Address")]
+    pub(crate) ipv4: Option<String>,
 }
 
 impl DockerContainer {
@@ -226,7 +247,9 @@ impl From<InspectResponse> for DockerContainer {
                 None => Vec::new(),
             },
             has_wait_mount: mounted || wire.volumes.is_some_and(|v| v.contains_key(WAIT_MOUNT)),
-            endpoints: networks.filter_map(|(_, endpoint)| endpoint).collect(),
+            endpoints: networks
+                .filter_map(|(network, endpoint)| Some(NetworkEndpoint { network, ..endpoint? }))
+                .collect(),
         }
     }
 }

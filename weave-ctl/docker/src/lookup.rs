@@ -1,5 +1,7 @@
 //! Queries to the Docker engine: state and description of containers.
 
+use std::collections::BTreeMap;
+
 use hyper::Method;
 use serde::Deserialize;
 use weave_net::NetError;
@@ -25,6 +27,11 @@ pub enum ContainerState {
 #[serde(rename_all = "PascalCase")]
 struct ContainerSummary {
     id: String,
+    names: Option<Vec<String>>,
+    labels: Option<BTreeMap<String, String>>,
+    #[serde(rename = "ImageID")]
+    image_id: Option<String>,
+    state: Option<String>,
 }
 
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
@@ -68,13 +75,21 @@ pub(crate) async fn kill(host: &str, id: &str) -> Result<(), NetError> {
 /// Inspects a container and its image. An image that the engine does not describe, for example a deleted one, stays
 /// unknown.
 pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
-    let mut container = inspect_alone(host, name_or_id).await?;
+    with_image(host, inspect_alone(host, name_or_id).await?).await
+}
+
+/// Adds the settings of its image to a container, if they matter.
+pub(crate) async fn with_image(
+    host: &str,
+    mut container: DockerContainer,
+) -> Result<DockerContainer, DockerError> {
     if container.may_inherit() {
         match client::get::<ImageResponse>(host, &format!("/images/{}/json", container.image_id)).await {
             Ok(image) => container.image = Some(image.config.unwrap_or_default()),
             Err(DockerError::NotFound(why) | DockerError::Refused(why)) => {
                 tracing::warn!(
-                    "the labels of container {name_or_id} grant nothing, because its image cannot be inspected: {why}"
+                    "the labels of container {} grant nothing, because its image cannot be inspected: {why}",
+                    container.name
                 );
             }
             Err(failure) => return Err(failure),
@@ -124,6 +139,33 @@ fn inspect_error(host: &str, name_or_id: &str, failure: DockerError) -> NetError
 pub(crate) async fn list(host: &str, all: bool) -> Result<Vec<String>, DockerError> {
     let found: Vec<ContainerSummary> = client::get(host, &format!("/containers/json?all={all}")).await?;
     Ok(found.into_iter().map(|one| one.id).collect())
+}
+
+/// Returns ID, name and labels of the containers that do not run. The engine lists even those that it has locked.
+pub(crate) async fn list_stopped(host: &str) -> Result<Vec<DockerContainer>, DockerError> {
+    let all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
+    let stopped = all
+        .into_iter()
+        .filter(|one| !matches!(one.state.as_deref(), Some("running" | "paused")));
+    let describe = |one: ContainerSummary| {
+        // The names of links have a second slash.
+        let mut names = one
+            .names
+            .iter()
+            .flatten()
+            .map(|name| name.trim_start_matches('/'));
+        DockerContainer {
+            name: names
+                .find(|name| !name.contains('/'))
+                .unwrap_or_default()
+                .to_owned(),
+            id: one.id,
+            labels: one.labels.unwrap_or_default(),
+            image_id: one.image_id.unwrap_or_default(),
+            ..DockerContainer::default()
+        }
+    };
+    Ok(stopped.map(describe).collect())
 }
 
 #[cfg(test)]

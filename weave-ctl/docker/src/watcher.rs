@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use tokio::sync::{Mutex, Semaphore};
+use weave_dns::containers::{self, Asker};
 use weave_endpoints::{Endpoints, Error, Options, Record, Request, Runtime, Slot, Wanted, qualify};
 use weave_net::container::Container;
 use weave_net::{NetError, plugin_pair};
@@ -48,6 +49,8 @@ pub(crate) struct Watcher {
     permits: Semaphore,
     /// Containers to try again.
     failed: Mutex<BTreeSet<String>>,
+    /// Containers that run.
+    running: Mutex<BTreeSet<String>>,
 }
 
 /// Reason why a container's interfaces are not up to date.
@@ -76,6 +79,7 @@ impl Watcher {
             driver: Mutex::new(driver),
             permits: Semaphore::new(MAX_CONCURRENT),
             failed: Mutex::default(),
+            running: Mutex::default(),
         }
     }
 
@@ -115,8 +119,13 @@ impl Watcher {
     async fn on_event(self: Arc<Self>, event: ContainerEvent) {
         let life = match event {
             ContainerEvent::Changed(id) => return self.tracker.ask(&id, false),
+            ContainerEvent::Rewired(id) if self.running.lock().await.contains(&id) => {
+                return self.tracker.ask(&id, false);
+            }
+            ContainerEvent::Rewired(_) => return,
             ContainerEvent::ContainerLife(life) => life,
         };
+        self.follow_running(&life).await;
         // The allocator is told first, so that it treats a started container as alive. Only a stopping daemon refuses.
         let _ = self.endpoints.control().tell(life.clone()).await;
         match life {
@@ -137,6 +146,24 @@ impl Watcher {
                 });
             }
         }
+    }
+
+    /// Updates the list of running containers, and tells WeaveDNS of those that have ended.
+    async fn follow_running(&self, life: &ContainerLife) {
+        let mut running = self.running.lock().await;
+        let ended = match life {
+            ContainerLife::Started(id) => return running.extend([id.clone()]),
+            ContainerLife::Died(id) | ContainerLife::Destroyed(id) => BTreeSet::from_iter(running.take(id)),
+            ContainerLife::Running { ids, .. } => {
+                &std::mem::replace(&mut *running, ids.iter().cloned().collect()) - &running
+            }
+        };
+        ended.iter().for_each(|id| self.set_client(id, None));
+    }
+
+    fn set_client(&self, id: &str, client: Option<containers::Container>) {
+        let zone = self.endpoints.control().node.zone();
+        zone.write().containers.set(&client_key(id), client);
     }
 
     /// Creates the Docker network `weave` if the engine answers. That is tried again at each connection to it.
@@ -227,8 +254,19 @@ impl Watcher {
             control.tell(life).await.map_err(Error::from)?;
         }
         let Some(found) = found.filter(|found| found.running) else {
+            self.set_client(id, None);
             return Ok(());
         };
+        let ports = Vec::from_iter(found.endpoints.iter().map(|one| plugin_pair::port(&one.id)));
+        let ours = self
+            .endpoints
+            .records(|record| ports.contains(&record.port))
+            .await;
+        let is_ours = |one: &NetworkEndpoint| {
+            ours.iter()
+                .any(|record| record.port == plugin_pair::port(&one.id))
+        };
+        self.set_client(id, Some(found.as_client(is_ours)));
         let opened = match found.open(id) {
             Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
                 tracing::debug!("{error}");
@@ -249,7 +287,8 @@ impl Watcher {
         for endpoint in &found.endpoints {
             let slot = self.endpoints.lock(&plugin_pair::port(&endpoint.id)).await;
             if slot.record().is_some() {
-                self.container_dns.serve(&endpoint.id, opened.ns.clone());
+                self.container_dns
+                    .serve(&endpoint.id, opened.ns.clone(), Asker::container(&client_key(id)));
                 self.describe(slot, &found, &opened, endpoint).await?;
             }
         }
@@ -280,6 +319,7 @@ impl Watcher {
         if record.options.bandwidth.is_none() {
             record.container.limits = found.bandwidth().map_err(Error::from)?;
         }
+        record.container.sources = found.sources().map_err(Error::from)?;
         let words = requested
             .as_ref()
             .map(WeaveCidr::requests)
@@ -341,6 +381,15 @@ impl Watcher {
             tracing::warn!("cannot limit the bandwidth of container {}: {error}", found.name)
         });
         record.container.limits = limits.unwrap_or_default();
+        let sources = found.sources().inspect_err(|error| {
+            tracing::warn!(
+                "container {} may send only from its own addresses: {error}",
+                found.name
+            )
+        });
+        record.container.sources = sources.unwrap_or_default();
+        let given = endpoint.given.as_ref().and_then(|given| given.ipv4.as_ref());
+        record.container.has_fixed_address = given.is_some_and(|address| !address.is_empty());
         if let Some(domain) = &self.endpoints.settings().domain {
             record.container.dns_names.extend(names(found, endpoint, domain));
         }
@@ -350,6 +399,11 @@ impl Watcher {
             attached => attached.map(|attached| drop(attached.log())),
         }
     }
+}
+
+/// Returns the key of a container among the clients of WeaveDNS. The ID alone is that of one of its interfaces.
+fn client_key(id: &str) -> String {
+    format!("docker:{id}")
 }
 
 /// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.

@@ -5,6 +5,7 @@
 
 mod clocks;
 mod connections;
+mod containers;
 mod daemon;
 pub mod facts;
 pub(crate) mod finding;
@@ -25,6 +26,7 @@ pub mod text;
 mod topology;
 mod versions;
 
+pub use containers::ambiguous_names;
 pub use facts::HostFacts;
 pub use finding::{Finding, Fix, Severity};
 use names::Names;
@@ -68,6 +70,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             limits::check,
             policy::check,
             versions::check,
+            containers::check,
         ] {
             found.extend(check(&view));
         }

@@ -12,6 +12,7 @@ use weave_net::marks::Mark;
 use weave_net::routes::{self, Route};
 use weave_net::{NetError, Netns, container, namespaces, plugin_pair, ps};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::sources::Sources;
 
 use crate::record::is_runtime_id;
 use crate::{Assigned, Endpoints, Error, Record, Runtime, State};
@@ -115,6 +116,9 @@ impl Endpoints {
     /// Handles the list of all of Docker's containers, running or not: forgets those that were removed, and ends the
     /// wait of other runtimes' containers for Docker's labels.
     pub async fn docker_has(&self, ids: &[String]) {
+        self.0
+            .forget_choices(|id| ids.iter().all(|known| known != id))
+            .await;
         let is_absent = |record: &Record| {
             !record.runtime.owns_interface() && is_runtime_id(&record.owner) && !ids.contains(&record.owner)
         };
@@ -158,6 +162,10 @@ impl State {
             .await?;
         record.container.limits = Some(port.bandwidth);
         record.options.dns = true;
+        let identity = port.alias.as_deref().and_then(Identity::from_alias);
+        record.chosen.sources = identity
+            .map(|identity| identity.sources)
+            .filter(|sources| *sources != Sources::None);
         if port.name.starts_with(plugin_pair::HOST_END) {
             record.runtime = Runtime::Plugin;
             return Ok(Some(record));

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use weave_net::attach::{AttachRequest, attach};
@@ -14,11 +14,12 @@ use weave_net::marks::Mark;
 use weave_net::routes::Route;
 use weave_net::{NetError, Netns, bandwidth, plugin_pair, underlay};
 use weave_policy::records::Endpoint;
-use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 use weave_types::name::local_unicast;
+use weave_types::sources::Sources;
 
 use crate::control::Pending;
-use crate::{Assigned, Endpoints, Error, Record, Runtime, Slot, State, locked};
+use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, locked};
 use weave_node::RequestError;
 use weave_node::policy::{Labelling, PolicyRequest};
 
@@ -105,6 +106,8 @@ struct Attaching {
     owned: Vec<Cidr>,
     /// New addresses on their way to the disk.
     unsaved: std::sync::Mutex<Vec<Pending>>,
+    /// Address that was taken for [`Record::inherited`].
+    second: std::sync::Mutex<Option<Address>>,
 }
 
 impl Slot {
@@ -151,12 +154,14 @@ impl Attaching {
             before.container.shares_namespace(&record.container)
                 || port.is_some() && before.container.namespace.is_none()
         };
-        if let Some(same) = before.as_ref().filter(is_same) {
+        let same = before.as_ref().filter(is_same);
+        if let Some(same) = same {
             (record.port, record.interface) = (same.port.clone(), same.interface.clone());
             record.container.labels = record.container.labels.take().or(same.container.labels.clone());
             record.container.limits = record.container.limits.or(same.container.limits);
             record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
             record.addresses.clone_from(&same.addresses);
+            record.inherited = same.inherited;
         } else {
             port = None;
             // What the user has chosen for a Docker container holds for its next run.
@@ -170,6 +175,14 @@ impl Attaching {
                 record.container.set_no_labels();
             }
         }
+        let own = same.map(|same| same.chosen.clone());
+        let earlier = own
+            .filter(|own| *own != Choices::default())
+            .unwrap_or_else(|| state.choices_for(&record.container.id));
+        record.chosen = Choices {
+            sources: record.chosen.sources.take().or(earlier.sources),
+            ..earlier
+        };
         check_name(&record.interface.name)?;
         // The address is chosen here, so that the record can be saved while the interface is made.
         record.interface.mac.get_or_insert(local_unicast(rand::random()));
@@ -179,6 +192,7 @@ impl Attaching {
         Ok(Self {
             owned: state.control.lookup(&slot.key).await?,
             unsaved: std::sync::Mutex::default(),
+            second: std::sync::Mutex::default(),
             slot,
             before,
             port,
@@ -215,6 +229,7 @@ impl Attaching {
                 .err()
                 .map(|why| format!("WARNING: this host may forget the container when weave restarts: {why}")),
         );
+        state.succeed(&record).await;
         notes.extend(self.register(&record, request.is_explicit).await);
         if let Some(ns) = self.ns.as_ref().filter(|_| record.options.nameserver) {
             notes.extend(state.add_nameserver(&record, ns).await);
@@ -252,10 +267,58 @@ impl Attaching {
                 ),
             }
         }
+        // Docker tells its plugin the container only after the address.
+        let is_described_now = self
+            .before
+            .as_ref()
+            .is_some_and(|before| before.container.id.is_empty());
+        if record.runtime == Runtime::Plugin && is_described_now && !record.container.has_fixed_address {
+            self.inherit_second(record).await?;
+        }
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
             return Err(NetError::NotAttached.into());
         }
         Ok(addresses)
+    }
+
+    /// Returns the address in a subnet of the container that this one replaces.
+    async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Option<Address>, Error> {
+        match &record.container.labels {
+            Some(labels) => {
+                Endpoints(self.slot.state.clone())
+                    .inherited_address(&labels.workload, subnet)
+                    .await
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Gives an interface of Docker's plugin its predecessor's address as well, if it has another one.
+    async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
+        let Some(own) = ipv4(&record.networks()).next() else {
+            return Ok(());
+        };
+        let Some(addr) = self
+            .inherited(record, own.network())
+            .await?
+            .filter(|addr| *addr != own.addr)
+        else {
+            return Ok(());
+        };
+        let (control, cidr) = (&self.slot.state.control, Cidr { addr, ..own });
+        if control
+            .node
+            .insist(|| weave_node::Request::TakeFree(cidr))
+            .await?
+        {
+            *locked(&self.second) = Some(addr);
+            record.inherited = Some(cidr.into());
+            record.assign(Assigned {
+                cidr: cidr.into(),
+                allocated: true,
+            });
+        }
+        Ok(())
     }
 
     /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
@@ -281,9 +344,18 @@ impl Attaching {
         let cidr = match earlier {
             Some(cidr) if self.claim(record, cidr).await.is_ok() => cidr,
             _ => {
+                let preferred = if is_owner {
+                    None
+                } else {
+                    self.inherited(record, subnet).await?
+                };
                 let allocated = state
                     .control
-                    .allocate(&record.owner, subnet, record.runtime.follows_docker())
+                    .allocate_preferring(
+                        &record.owner,
+                        (subnet, preferred),
+                        record.runtime.follows_docker(),
+                    )
                     .await?;
                 locked(&self.unsaved).push(allocated.saved);
                 allocated.cidr.into()
@@ -322,21 +394,21 @@ impl Attaching {
                 .filter(|_| self.port.is_some())
                 .and_then(|before| lost_labels(before, record)),
         );
+        let earlier = self.before.as_ref().filter(|_| self.port.is_some());
+        let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
         match (&self.ns, &self.port) {
             (Some(ns), Some(port)) if record.runtime == Runtime::Plugin => {
+                if record.inherited.is_some() || has_other_sources {
+                    let mut request = state.attach_request(record, ns);
+                    // Docker has set the interface up in its own way.
+                    (request.interface.multicast_filter, request.multicast_route) = (false, false);
+                    attach(nl, &request, |port| state.admit(record, port).map_ok(drop)).await?;
+                }
                 notes.extend(state.enforce(record).await?);
                 plugin_pair::set_up(ns, port, settings.ipv6).await?;
             }
             (Some(ns), _) => {
-                let request = AttachRequest {
-                    ns,
-                    port: &record.port,
-                    interface: record.interface.clone(),
-                    addrs: record.networks(),
-                    bridge: &settings.bridge,
-                    multicast_route: record.options.multicast_route,
-                    limits: record.limits(),
-                };
+                let request = state.attach_request(record, ns);
                 let admitted = attach(nl, &request, |port| async {
                     notes.extend(state.admit(record, port).await?);
                     if record.options.rewrite_hosts {
@@ -363,6 +435,9 @@ impl Attaching {
                 notes.extend(state.enforce(record).await?);
             }
         }
+        if has_other_sources {
+            state.control.host.settle().await?;
+        }
         Ok(notes)
     }
 
@@ -380,10 +455,16 @@ impl Attaching {
         let removals = old
             .difference(&new)
             .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());
+        let scope = record.scope();
         let additions = new.iter().map(|(ip, name)| {
             control
                 .node
-                .add_name(&record.owner, *ip, name, before.is_some() && !is_explicit)
+                .add_name(
+                    (&record.owner, Some(&scope)),
+                    *ip,
+                    name,
+                    before.is_some() && !is_explicit,
+                )
                 .boxed()
         });
         let changes = Vec::from_iter(removals.chain(additions));
@@ -405,6 +486,10 @@ impl Attaching {
         }
         // The disk gets the change later if it fails now.
         let _ = slot.store(self.before.clone()).await;
+        let second = locked(&self.second).take();
+        if let Some(addr) = second {
+            control.release_anonymous(addr).await?;
+        }
         for new in control
             .lookup(&slot.key)
             .await?
@@ -431,6 +516,19 @@ fn lost_labels(before: &Record, after: &Record) -> Option<String> {
 }
 
 impl State {
+    fn attach_request<'a>(&'a self, record: &'a Record, ns: &'a Netns) -> AttachRequest<'a> {
+        AttachRequest {
+            ns,
+            port: &record.port,
+            interface: record.interface.clone(),
+            addrs: record.networks(),
+            bridge: &self.settings.bridge,
+            multicast_route: record.options.multicast_route,
+            limits: record.limits(),
+            sources: record.sources().clone(),
+        }
+    }
+
     /// Applies the limits, source addresses and labels of an existing port. Returns warnings.
     pub(crate) async fn enforce(&self, record: &Record) -> Result<Vec<String>, Error> {
         let port = self.nl.link(&record.port).await?;

@@ -41,6 +41,7 @@ impl Missing {
 impl Endpoints {
     /// Adopts the existing interfaces, and then watches over all of them. Never returns.
     pub async fn run(self) {
+        self.0.spare_all().await;
         if let Err(error) = self.adopt().await {
             tracing::warn!("cannot look for attached containers: {error}");
         }
@@ -48,6 +49,7 @@ impl Endpoints {
         let mut missing = Missing::default();
         loop {
             let checked = async {
+                self.0.expire_past().await;
                 self.find_hidden().await;
                 self.check_records(&mut missing).await?;
                 self.check_owners(&mut missing).await
@@ -112,7 +114,10 @@ impl Endpoints {
             {
                 has_repaired = true;
                 tokio::spawn(slot.restore(record));
-            } else if missing.has_lasted(format!("{} {:?}", slot.key, record.interface.mac), GRACE) {
+                continue;
+            }
+            self.0.remember(&record).await;
+            if missing.has_lasted(format!("{} {:?}", slot.key, record.interface.mac), GRACE) {
                 tokio::spawn(slot.collect(Some(record)));
             }
         }
@@ -158,6 +163,10 @@ impl Endpoints {
 impl Slot {
     /// Removes the record of a container that Docker has removed. The allocator releases its addresses by itself.
     pub async fn forget(self) {
+        if let Some(record) = self.record() {
+            self.state.remember(&record).await;
+        }
+        self.state.forget_choices(|id| id == self.key).await;
         // The disk gets the change later if it fails now.
         let _ = self.store(None).await;
     }

@@ -1,11 +1,13 @@
 //! Requests of `weave attach`, `weave detach` and other commands that name a container (cli.md 4.8, 4.9).
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weave_net::{NetError, ps};
 use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;
+use weave_types::sources;
 
 use crate::record::is_runtime_id;
 use crate::{Endpoints, Error, Options, Record, Request, Runtime, Wanted};
@@ -13,6 +15,9 @@ use crate::{Endpoints, Error, Options, Record, Request, Runtime, Wanted};
 /// Warning about labels and limits of a container whose runtime makes a new interface for each run.
 const TEMPORARY: &str = "WARNING: --label and --rate last only until the container restarts, because its runtime attaches it \
                          anew. See docs/policy.md and docs/services.md for ways that last.";
+
+/// Maximum number of names that `dns-add` gives to one container.
+const MAX_ADDED_NAMES: usize = 1024;
 
 /// Container that a user has named.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -44,6 +49,17 @@ pub struct Detach {
     pub target: Target,
     /// Addresses that the user has given.
     pub wanted: Vec<Wanted>,
+}
+
+/// Request of `weave dns-add` and `weave dns-remove` about an attached container, whose names then hold for its next runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Name {
+    pub target: Target,
+    /// Addresses that the user has given; none for those of the container.
+    pub addresses: Vec<IpAddr>,
+    /// Fully qualified name; `None` removes all.
+    pub name: Option<String>,
+    pub is_removal: bool,
 }
 
 /// Answer to [`Attach`] and [`Detach`].
@@ -147,11 +163,18 @@ impl Endpoints {
             record.container.labels = record.container.labels.or(other.container.labels.clone());
             record.container.limits = record.container.limits.or(Some(other.limits()));
         }
+        if let Some(sources) = labels.as_ref().and_then(|labels| labels.get(sources::LABEL)) {
+            record.chosen.sources.get_or_insert(sources.parse()?);
+        }
+        // A container that is attached to other subnets must not join the default one by a change of its settings.
+        let is_change =
+            (labels.is_some() || record.options.bandwidth.is_some() || record.chosen.sources.is_some())
+                && present.iter().any(|own| !own.port.is_empty());
         let is_temporary = (labels.is_some() || record.options.bandwidth.is_some())
             && present.iter().any(|other| other.runtime.owns_interface());
         let mut requests = Vec::new();
         if !wanted.is_empty() || !present.iter().any(|other| other.runtime.owns_interface()) {
-            wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
+            wanted.extend((wanted.is_empty() && !is_change).then_some(Wanted::Any(None)));
             // The container may have been attached under another name, such as `pid:N`.
             let own = match present
                 .extract_if(.., |other| !other.runtime.owns_interface())
@@ -177,6 +200,7 @@ impl Endpoints {
         }
         for request in &mut requests {
             request.is_explicit = true;
+            request.record.chosen.sources.clone_from(&record.chosen.sources);
             if let Some(labels) = &labels {
                 request
                     .record
@@ -201,6 +225,7 @@ impl Endpoints {
                 Err(error) => {
                     for mut before in done {
                         before.options.bandwidth = Some(before.limits());
+                        before.chosen.sources = Some(before.sources().clone());
                         // The first error is reported.
                         let _ = self.lock(before.key()).await.attach(before.into()).await;
                     }
@@ -215,6 +240,77 @@ impl Endpoints {
             }
         }
         Ok(changed)
+    }
+
+    /// Executes `weave dns-add`, or takes added names out of the records for `weave dns-remove`. Returns whether the
+    /// container is known.
+    ///
+    /// # Errors
+    /// If a name is invalid, there are too many, or the disk fails.
+    pub async fn name(
+        &self,
+        Name {
+            target,
+            addresses,
+            name,
+            is_removal,
+        }: Name,
+    ) -> Result<bool, Error> {
+        let records = self.find(&target).await?;
+        let own = Vec::from_iter(records.iter().flat_map(Record::networks));
+        // An address of the container may be another one in its next run.
+        let place = |ip: &IpAddr| {
+            Some(
+                own.iter()
+                    .copied()
+                    .find(|own| own.ip() == *ip)
+                    .unwrap_or((*ip).into()),
+            )
+        };
+        let places = Vec::from_iter(
+            addresses
+                .iter()
+                .map(place)
+                .chain(addresses.is_empty().then_some(None)),
+        );
+        for found in &records {
+            let slot = self.lock(found.key()).await;
+            let Some(mut record) = slot.record() else { continue };
+            let mut names = std::mem::take(&mut record.chosen.names);
+            match &name {
+                Some(_) if !is_removal && names.len() >= MAX_ADDED_NAMES => {
+                    return Err(Error::TooManyNames(record.container.name));
+                }
+                Some(name) if !is_removal => {
+                    // Docker's plugin learns the container of an interface only after its start.
+                    for ip in places
+                        .iter()
+                        .flat_map(|place| record.addresses_at(*place))
+                        .filter(|_| !record.owner.is_empty())
+                    {
+                        self.control()
+                            .node
+                            .add_name((&record.owner, Some(&record.scope())), ip, name, false)
+                            .await?;
+                    }
+                    names.extend(places.iter().map(|place| (name.clone(), *place)));
+                }
+                _ => names.retain(|(added, place)| {
+                    let is_there = addresses.is_empty()
+                        || record
+                            .addresses_at(*place)
+                            .iter()
+                            .any(|ip| addresses.contains(ip));
+                    !(is_there && name.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(added)))
+                }),
+            }
+            record.chosen.names = names;
+            slot.store(Some(record)).await?;
+        }
+        if is_removal && let Target::Named(container) = &target {
+            return Ok(self.0.remove_past_names(container, name.as_deref()).await || !records.is_empty());
+        }
+        Ok(!records.is_empty())
     }
 
     /// Executes `weave detach`.

@@ -1,11 +1,12 @@
 //! Border to the rest of the daemon: addresses, names, network policy and the disk.
 
-use std::net::{IpAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
+use weave_dns::containers;
 use weave_dns::names::Filter;
 use weave_handle::NodeHandle;
 use weave_host::HostHandle;
@@ -18,7 +19,7 @@ use weave_report::waiting::Wait;
 use weave_store::Store;
 use weave_types::address::{Address, Cidr};
 
-use crate::{Endpoints, Error};
+use crate::{Endpoints, Error, Record};
 
 /// Time after which a request with a time limit fails if only another host could answer it.
 const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
@@ -66,8 +67,26 @@ impl ControlPlane {
         subnet: Cidr,
         is_container: bool,
     ) -> Result<Allocated, RequestError> {
+        self.allocate_preferring(owner, (subnet, None), is_container)
+            .await
+    }
+
+    /// Same as [`Self::allocate`], but takes the preferred address if that is free.
+    pub async fn allocate_preferring(
+        &self,
+        owner: &str,
+        (subnet, preferred): (Cidr, Option<Address>),
+        is_container: bool,
+    ) -> Result<Allocated, RequestError> {
         let node = self.node.clone();
-        let cidr = node.allocate(owner, Some(subnet), is_container, true).await?;
+        let request = || Request::Allocate {
+            owner: owner.to_owned(),
+            subnet: Some(subnet),
+            preferred,
+            is_container,
+            early: true,
+        };
+        let cidr = node.insist(request).await?;
         let owner = owner.to_owned();
         let saved = Box::pin(async move {
             node.insist(|| Request::Confirm {
@@ -103,9 +122,26 @@ impl ControlPlane {
             .await
     }
 
+    /// Releases an address that was allocated or claimed for [`ANONYMOUS`].
+    pub async fn release_anonymous(&self, addr: Address) -> Result<(), RequestError> {
+        self.release(&Ipv4Addr::from(addr).to_string(), None).await
+    }
+
     /// Returns the reason why a request for an address waits.
     pub async fn address_wait(&self) -> Result<Wait, RequestError> {
         Ok(self.node.report(Detail::All).await?.report.address_wait())
+    }
+
+    /// Tells WeaveDNS the scope of the queries from an interface.
+    pub(crate) fn set_client(&self, key: &str, record: Option<&Record>) {
+        let client = record
+            .filter(|record| !record.port.is_empty())
+            .map(|record| containers::Container {
+                scope: record.scope(),
+                addresses: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
+                ..containers::Container::default()
+            });
+        self.node.zone().write().containers.set(key, client);
     }
 
     /// Removes the names of an owner that match; `None` matches all.

@@ -32,6 +32,9 @@ impl Slot {
         after.addresses.retain(|own| stays(own.cidr));
         let after = Some(after).filter(|after| !after.addresses.is_empty());
         self.unplug(&before, after.as_ref()).await?;
+        if after.is_none() && before.runtime.owns_interface() {
+            self.state.remember(&before).await;
+        }
         let note = after
             .is_none()
             .then(|| before.container.files.remove_nameserver());
@@ -61,11 +64,12 @@ impl Slot {
             state.complete(&after.networks()),
         );
         gone.retain(|address| !kept.contains(address));
-        if !gone.is_empty() {
+        if !gone.is_empty() || before.sources() != after.sources() {
             let identity = Identity::new(
                 after.interface.mac.unwrap_or_default(),
                 kept.iter().map(IpNetwork::ip),
-            );
+            )
+            .allowing(after.sources().clone());
             detach::remove_addresses(&state.nl, &port, ns.as_ref(), &identity, &gone).await?;
         }
         match state.enforce(after).await {
@@ -100,6 +104,9 @@ impl Slot {
         };
         let names = join_all(named.into_iter().map(|ip| control.remove_names(owner, ip, None)));
         let addresses = try_join_all(addresses.into_iter().map(|addr| control.release(owner, addr)));
+        for second in ipv4(record.and_then(|record| record.inherited).as_slice()).collect::<Vec<_>>() {
+            control.release_anonymous(second.addr).await?;
+        }
         // Names fail only with the disk, and then so do the addresses.
         Ok(tokio::join!(names, addresses).1.map(drop)?)
     }

@@ -51,6 +51,12 @@ pub enum Error {
     /// The labels of a container set an invalid bandwidth limit.
     #[error("label weave.rate or weave.burst: {0}")]
     Limit(#[from] InvalidLimit),
+    /// The label of a container allows invalid source addresses.
+    #[error("label weave.allow-source: {0}")]
+    Sources(#[from] weave_types::sources::InvalidSources),
+    /// A container has the most names that `dns-add` can give.
+    #[error("{0} has too many added names: remove some with 'weave dns-remove'")]
+    TooManyNames(String),
     /// The command has given labels to a container that gets them from elsewhere.
     #[error(
         "{0} gets its labels from its runtime: use 'docker run --label KEY=VALUE --label weave.namespace=NAME', or kubectl"

@@ -14,6 +14,7 @@ mod detach;
 mod error;
 mod files;
 mod namespace;
+mod past;
 mod record;
 
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ use control::ControlPlane;
 pub use error::Error;
 pub use files::Files;
 pub use namespace::Namespace;
-pub use record::{Assigned, Container, Options, Record, Runtime};
+pub use record::{Assigned, Choices, Container, Options, Record, Runtime};
 use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use weave_net::detach::Deleter;
@@ -57,8 +58,7 @@ pub struct Settings {
 /// Returns a container's name in `domain`, in which it may be already.
 #[must_use]
 pub fn qualify(name: &str, domain: &str) -> String {
-    let suffix = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
-    match name.trim_end_matches('.').to_ascii_lowercase().ends_with(&suffix) {
+    match weave_types::hostname::strip_domain(name, domain).is_some() {
         true => name.to_owned(),
         false => format!("{name}.{domain}"),
     }
@@ -75,6 +75,8 @@ struct State {
     control: ControlPlane,
     /// Records by [`Record::key`]. Only the holder of a key's [`Slot`] changes its record.
     records: Mutex<BTreeMap<String, Record>>,
+    /// Interfaces whose containers have ended, by their keys.
+    past: Mutex<BTreeMap<String, past::Past>>,
     /// Locks of the keys that are in use.
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// Whether the interfaces that existed at the start have their records.
@@ -93,20 +95,32 @@ pub struct Slot {
 impl Endpoints {
     /// Starts with the records that an earlier daemon has saved. Requests wait until [`Self::run`] has begun.
     #[must_use]
-    pub fn new(settings: Settings, control: ControlPlane, saved: BTreeMap<String, Value>) -> Self {
+    pub fn new(settings: Settings, control: ControlPlane, mut saved: BTreeMap<String, Value>) -> Self {
+        let past = saved.extract_if(.., |key, _| key.starts_with(past::PREFIX));
+        let past = past.filter_map(|(key, value)| {
+            Some((
+                key.strip_prefix(past::PREFIX)?.to_owned(),
+                serde_json::from_value(value).ok()?,
+            ))
+        });
+        let past = Mutex::new(past.collect());
         let records = saved.into_iter().filter_map(|(key, value)| {
             let read = Record::from_saved(&key, value);
             let read =
                 read.inspect_err(|error| tracing::warn!("ignoring the damaged record of {key}: {error}"));
             Some((key, read.ok()?))
         });
-        let nl = control.host.netlink().clone();
+        let (nl, records) = (control.host.netlink().clone(), BTreeMap::from_iter(records));
+        records
+            .iter()
+            .for_each(|(key, record)| control.set_client(key, Some(record)));
         Self(Arc::new(State {
             settings,
             deleter: Deleter::new(nl.clone()),
             nl,
             control,
-            records: Mutex::new(records.collect()),
+            records: Mutex::new(records),
+            past,
             locks: Mutex::default(),
             is_adopted: watch::Sender::default(),
             port_vanished: Notify::new(),
@@ -157,8 +171,13 @@ impl Endpoints {
 
     /// Handles the deletion of a port.
     pub fn port_vanished(&self, name: &str) {
-        if locked(&self.0.records).values().any(|record| record.port == name) {
+        for record in self.0.select(|record| record.port == name) {
             self.0.port_vanished.notify_one();
+            // The allocator may release the address at any moment. A request that holds the lock deletes the port itself.
+            if let Some(slot) = self.try_lock(record.key()) {
+                let state = Arc::clone(&slot.state);
+                tokio::spawn(async move { state.remember(&record).await });
+            }
         }
     }
 
@@ -255,6 +274,7 @@ impl Slot {
         if before == record {
             return Ok(());
         }
+        self.state.control.set_client(&self.key, record.as_ref());
         let value = record.and_then(|record| serde_json::to_value(record).ok());
         self.state.control.save(&self.key, value).await
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weave_dns::entry::Scope;
 use weave_net::attach::Interface;
 use weave_net::bandwidth::Limits;
 use weave_net::bridge::is_port;
@@ -13,6 +14,7 @@ use weave_net::{NetError, container};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
+use weave_types::sources::Sources;
 
 use crate::{Error, Files, Namespace};
 
@@ -41,6 +43,22 @@ pub struct Record {
     /// Choices of the user.
     #[serde(flatten)]
     pub options: Options,
+    /// Choices of the user that hold for each run of the container, however it is attached.
+    pub chosen: Choices,
+    /// Address of the container's predecessor, if Docker's plugin had already given it another one. It is among
+    /// `addresses`, and the only IPv4 address that has the container's names.
+    pub inherited: Option<IpNetwork>,
+}
+
+/// Choices of the user for one container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Choices {
+    /// Value of `--allow-source`, which overrides the label.
+    pub sources: Option<Sources>,
+    /// Names of `weave dns-add`, each with its addresses: one that is given by itself, those of the container in a subnet,
+    /// or all of the container.
+    pub names: BTreeSet<(String, Option<IpNetwork>)>,
 }
 
 /// Way in which a container is attached.
@@ -92,6 +110,10 @@ pub struct Container {
     pub labels: Option<Endpoint>,
     /// Bandwidth limits that the runtime asks for.
     pub limits: Option<Limits>,
+    /// Additional source addresses that the container's label allows.
+    pub sources: Sources,
+    /// Whether the user has chosen the address that Docker's plugin is told.
+    pub has_fixed_address: bool,
     /// Names for WeaveDNS.
     pub dns_names: Vec<String>,
     /// Hosts file and `resolv.conf`.
@@ -221,6 +243,21 @@ impl Record {
             .unwrap_or_default()
     }
 
+    /// Returns the additional source addresses in force.
+    #[must_use]
+    pub fn sources(&self) -> &Sources {
+        self.chosen.sources.as_ref().unwrap_or(&self.container.sources)
+    }
+
+    /// Returns the scope of the container's names.
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        let labels = self.container.labels.as_ref();
+        labels
+            .map(|labels| Scope::of(&labels.workload.namespace))
+            .unwrap_or_default()
+    }
+
     /// Returns whether a link is the port of this record, and not a later one with its name.
     pub(crate) fn has(&self, port: &Link) -> bool {
         let identity = port.alias.as_deref().and_then(Identity::from_alias);
@@ -240,14 +277,40 @@ impl Record {
         }
     }
 
+    /// Returns the addresses that have the container's names.
+    pub(crate) fn named_addresses(&self) -> impl Iterator<Item = &Assigned> {
+        let is_named = |own: &&Assigned| {
+            own.cidr.is_ipv6() || self.inherited.is_none_or(|inherited| inherited == own.cidr)
+        };
+        self.addresses.iter().filter(is_named)
+    }
+
+    /// Returns the addresses that an entry of [`Choices::names`] stands for.
+    pub(crate) fn addresses_at(&self, place: Option<IpNetwork>) -> Vec<IpAddr> {
+        let own = self.named_addresses().map(|own| own.cidr.ip());
+        match place {
+            Some(single) if single == IpNetwork::from(single.ip()) => vec![single.ip()],
+            place => own
+                .filter(|own| place.is_none_or(|subnet| subnet.contains(*own)))
+                .collect(),
+        }
+    }
+
     /// Returns the entries for WeaveDNS.
     pub(crate) fn dns_entries(&self) -> BTreeSet<(IpAddr, &str)> {
-        let names = || self.container.dns_names.iter().filter(|_| self.options.dns);
-        let entries = |address: &Assigned| {
-            let ip = address.cidr.ip();
-            names().map(move |name| (ip, name.as_str()))
-        };
-        self.addresses.iter().flat_map(entries).collect()
+        let own = self
+            .container
+            .dns_names
+            .iter()
+            .filter(|_| self.options.dns)
+            .map(|name| (name, None));
+        let all = own.chain(self.chosen.names.iter().map(|(name, place)| (name, *place)));
+        all.flat_map(|(name, place)| {
+            self.addresses_at(place)
+                .into_iter()
+                .map(move |ip| (ip, name.as_str()))
+        })
+        .collect()
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, oneshot, watch};
+use weave_dns::entry::Scope;
 use weave_dns::names::Filter;
 use weave_dns::zone::SharedZone;
 use weave_ipam::operations::ClaimOptions;
@@ -182,6 +183,7 @@ impl NodeHandle {
     ) -> Result<Cidr, RequestError> {
         self.insist(|| Request::Allocate {
             owner: owner.to_owned(),
+            preferred: None,
             subnet,
             is_container,
             early,
@@ -220,13 +222,14 @@ impl NodeHandle {
     /// Sends [`Request::AddName`].
     pub async fn add_name(
         &self,
-        owner: &str,
+        (owner, scope): (&str, Option<&Scope>),
         addr: IpAddr,
         name: &str,
         unless_removed: bool,
     ) -> Result<(), RequestError> {
         self.insist(|| Request::AddName {
             owner: owner.to_owned(),
+            scope: scope.cloned(),
             addr,
             name: name.to_owned(),
             unless_removed,

@@ -100,6 +100,8 @@ pub(crate) async fn run(host: Arc<Shared>) {
                 match command {
                     PolicyOutput::Adopt(world) => kernel.state.lock().await.world = Arc::from(world),
                     PolicyOutput::Unused => drop(kernel.enforced.send_replace(Some(Arc::default()))),
+                    // The worker applies these; the filters get them with the next snapshot.
+                    PolicyOutput::Sources(_) => {}
                     PolicyOutput::Enforce(snapshot) => {
                         let result = kernel.enforce(&host, snapshot).await;
                         is_enabled = result.is_enabled;
@@ -156,11 +158,20 @@ impl Kernel {
         let _ = self.commands.0.send(command);
     }
 
-    async fn enforce(&self, host: &Shared, Snapshot { world, ports, .. }: Snapshot) -> Enforcement {
+    async fn enforce(
+        &self,
+        host: &Shared,
+        Snapshot {
+            world,
+            ports,
+            sources,
+            ..
+        }: Snapshot,
+    ) -> Enforcement {
         self.enforced.send_replace(Some(Arc::clone(&world)));
         let ports = ports
             .iter()
-            .map(|port| (port.ifindex, crate::ports::filtered(&host.config, port)))
+            .map(|port| (port.ifindex, crate::ports::filtered(&host.config, port, &sources)))
             .collect();
         let mut state = self.state.lock().await;
         match state.enforce(&host.nl, &world, &ports).await {

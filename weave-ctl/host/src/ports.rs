@@ -4,16 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use weave_common::Source;
 use weave_net::bridge::{self, HOST_END, is_port};
 use weave_net::bridge_check::{self, NOT_IN_BRIDGE};
 use weave_net::identity::Identity;
 use weave_net::link::Link;
 use weave_net::{NetError, expose, ps};
 use weave_node::Input;
-use weave_node::policy::{PolicyInput, PortChange, PortInfo, Sender};
+use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, Sender};
 use weave_overlay::fastdp::datapath::{self, Datapath};
 use weave_overlay::policy::FilteredPort;
 use weave_types::Now;
+use weave_types::address::IpNetwork;
+use weave_types::sources::Sources;
 
 use crate::handle::Shared;
 use crate::overlays::Overlays;
@@ -34,17 +37,22 @@ pub(crate) struct Ports {
     /// Ports that wait for their rules, and so have to stay down.
     admitting: BTreeMap<u32, Weak<()>>,
     on_deleted: OnDeleted,
+    /// Ports whose containers may send from further networks, by interface index.
+    allowing: BTreeMap<u32, PortInfo>,
+    /// Parts of these networks that are not in use; `None` until the node has told them.
+    free: Option<FreeSources>,
 }
 
 fn info(link: &Link) -> PortInfo {
-    let sender = link
-        .alias
-        .as_deref()
-        .and_then(Identity::from_alias)
-        .map(|Identity { mac, addrs }| Sender {
-            mac,
-            addresses: addrs,
-        });
+    let sender =
+        link.alias
+            .as_deref()
+            .and_then(Identity::from_alias)
+            .map(|Identity { mac, addrs, sources }| Sender {
+                mac,
+                addresses: addrs,
+                sources,
+            });
     PortInfo {
         ifindex: link.index,
         name: link.name.clone(),
@@ -53,39 +61,33 @@ fn info(link: &Link) -> PortInfo {
     }
 }
 
-/// Returns the sources that a port's container may use; `None` if they are not checked.
-fn checked_sources(config: &Config, port: &PortInfo) -> Option<Identity> {
-    let Sender { mac, addresses } = port.sender.clone().filter(|_| config.spoof_check)?;
-    Some(Identity {
+/// Returns the addresses of a port's container; `None` if they are not checked.
+fn checked<'a>(config: &Config, port: &'a PortInfo) -> Option<&'a Sender> {
+    port.sender
+        .as_ref()
+        .filter(|sender| config.spoof_check && sender.sources != Sources::Any)
+}
+
+/// Returns the sources that a port's container may use; `None` for all.
+fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<Source> {
+    let Sender {
         mac,
-        addrs: addresses,
-    })
+        addresses,
+        sources,
+    } = checked(config, port)?;
+    let further = free.get(&port.ifindex).filter(|_| *sources != Sources::None);
+    Some(datapath::source(
+        *mac,
+        addresses,
+        further.map_or(&[], Vec::as_slice),
+    ))
 }
 
 /// Returns a port as the filters of network policy need it.
-pub(crate) fn filtered(config: &Config, port: &PortInfo) -> FilteredPort {
+pub(crate) fn filtered(config: &Config, port: &PortInfo, free: &FreeSources) -> FilteredPort {
     FilteredPort {
         name: port.name.clone(),
-        source: checked_sources(config, port).as_ref().map(datapath::source),
-    }
-}
-
-/// Attaches the BPF program to a port. Without the program, its traffic takes the bridge.
-fn attach_program(config: &Config, datapath: Option<&mut Datapath>, port: &PortInfo) {
-    let (Some(datapath), PortInfo { ifindex, name, .. }) = (datapath, port) else {
-        return;
-    };
-    if let Err(error) = datapath.set_namespace(*ifindex, port.netns_id) {
-        tracing::warn!("cannot record the namespace of a container; its traffic takes the bridge: {error}");
-    }
-    if let Err(error) = datapath.set_source(*ifindex, checked_sources(config, port).as_ref()) {
-        tracing::warn!("cannot enable source validation for {name}: {error}");
-    }
-    // A short-lived container may be gone already.
-    if let Err(error) = datapath.add_port(name, *ifindex)
-        && nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex)
-    {
-        tracing::warn!("cannot attach the fast path to {name}; its traffic takes the bridge: {error}");
+        source: source(config, port, free),
     }
 }
 
@@ -137,7 +139,51 @@ impl Ports {
             misconfigured: BTreeMap::new(),
             admitting: BTreeMap::new(),
             on_deleted,
+            allowing: BTreeMap::new(),
+            free: None,
         }
+    }
+
+    /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge.
+    fn attach_program(&mut self, config: &Config, datapath: Option<&mut Datapath>, port: &PortInfo) {
+        let PortInfo { ifindex, name, .. } = port;
+        let has_networks = checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
+        match has_networks {
+            true => self.allowing.insert(*ifindex, port.clone()),
+            false => self.allowing.remove(ifindex),
+        };
+        let Some(datapath) = datapath else { return };
+        if let Err(error) = datapath.set_namespace(*ifindex, port.netns_id) {
+            tracing::warn!(
+                "cannot record the namespace of a container; its traffic takes the bridge: {error}"
+            );
+        }
+        // A floating address goes on working while the daemon restarts.
+        let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
+        let wanted = source(config, port, self.free.as_ref().unwrap_or(&FreeSources::new()));
+        if !is_adopted && let Err(error) = datapath.set_source(*ifindex, wanted) {
+            tracing::warn!("cannot enable source validation for {name}: {error}");
+        }
+        // A short-lived container may be gone already.
+        if let Err(error) = datapath.add_port(name, *ifindex)
+            && nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex)
+        {
+            tracing::warn!("cannot attach the fast path to {name}; its traffic takes the bridge: {error}");
+        }
+    }
+
+    /// Sets the additional source addresses of containers.
+    pub(crate) fn set_free_sources(&mut self, config: &Config, overlays: &mut Overlays, free: FreeSources) {
+        self.free = Some(free);
+        for port in self.allowing.clone().values() {
+            self.attach_program(config, overlays.programs_mut(), port);
+        }
+    }
+
+    /// Returns the networks from which the container behind a port may send.
+    pub(crate) fn allowed(&self, ifindex: u32) -> &[IpNetwork] {
+        let sender = self.allowing.get(&ifindex).and_then(|port| port.sender.as_ref());
+        sender.map_or(&[], |sender| sender.sources.networks())
     }
 
     /// Returns the time at which [`Self::repair`] has to look at a misconfigured port again.
@@ -148,7 +194,7 @@ impl Ports {
     /// Applies source validation to a port that is being attached or changed.
     pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> PortHold {
         let port = info(link);
-        attach_program(&host.config, overlays.programs_mut(), &port);
+        self.attach_program(&host.config, overlays.programs_mut(), &port);
         tell(host, PortChange::Seen(port)).await;
         let token = self
             .admitting
@@ -171,6 +217,7 @@ impl Ports {
             .programs_mut()
             .into_iter()
             .for_each(|datapath| forget(datapath, ifindex));
+        self.allowing.remove(&ifindex);
         // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
         let was_port = self.hairpin.remove(&ifindex).is_some() || is_port(name);
         if was_port {
@@ -202,7 +249,7 @@ impl Ports {
         // This notification may be older than the admission of the port, and must not undo it.
         if up || link.alias.is_some() {
             let port = info(link);
-            attach_program(&host.config, overlays.programs_mut(), &port);
+            self.attach_program(&host.config, overlays.programs_mut(), &port);
             tell(host, PortChange::Seen(port)).await;
         }
         // The reconciliation also updates the source validation of sleeve and Open vSwitch.
@@ -217,6 +264,7 @@ impl Ports {
             .filter(|link| link.master == Some(bridge) && is_port(&link.name));
         let present: BTreeMap<u32, &Link> = present.map(|link| (link.index, link)).collect();
         self.hairpin.retain(|index, _| alive.contains(index));
+        self.allowing.retain(|index, _| alive.contains(index));
         self.hairpin.extend(
             present
                 .values()
@@ -226,7 +274,7 @@ impl Ports {
         overlays.set_container_macs(
             ports
                 .iter()
-                .filter_map(|port| Some(checked_sources(&host.config, port)?.mac))
+                .filter_map(|port| Some(checked(&host.config, port)?.mac))
                 .collect(),
         );
         if let Some(datapath) = overlays.programs_mut() {
@@ -242,7 +290,7 @@ impl Ports {
         }
         for (port, link) in ports.iter().zip(present.values()) {
             set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
-            attach_program(&host.config, overlays.programs_mut(), port);
+            self.attach_program(&host.config, overlays.programs_mut(), port);
         }
         tell(host, PortChange::Scanned(ports, alive.into_iter().collect())).await;
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use nix::time::ClockId;
 use weave_common::{NextHop, ip_addr};
 use weave_net::bridge::TAP;
 use weave_net::mac_text;
@@ -14,13 +15,14 @@ use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::{ovs, sleeve};
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::switch::FASTDP;
-use weave_report::fastdp::OpenVswitch;
+use weave_report::fastdp::{OpenVswitch, Refusal};
 use weave_report::{FastDatapath, Program, Report, Traffic, Underlay};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
 use crate::Config;
 use crate::overlays::Overlays;
+use crate::ports::Ports;
 use crate::routes::Routes;
 
 /// Returns the node's report with the state of the overlays. `veth`: the reason why new containers get veth pairs.
@@ -110,6 +112,39 @@ pub(crate) fn complete(
             .map(|backend| open_vswitch(backend.status()));
     }
     report
+}
+
+/// Returns the latest source address that was refused to each container.
+pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) -> Vec<Refusal> {
+    let Some((datapath, now)) = overlays.programs().zip(ClockId::CLOCK_MONOTONIC.now().ok()) else {
+        return Vec::new();
+    };
+    let describe = |(ifindex, refused): (u32, weave_common::Refusal)| {
+        let container = node.ports.get(&ifindex)?;
+        let address = (refused.ip != [0; 2]).then(|| ip_addr(refused.ip));
+        let holder = address.and_then(|address| node.holders.get(&address));
+        let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
+        // Such a frame is malformed or a router's; the counters show it, but no address is to blame.
+        if is_own_mac && (address.is_none() || holder == Some(container)) {
+            return None;
+        }
+        Some(Refusal {
+            container: container.clone(),
+            address,
+            mac: (!is_own_mac).then(|| mac_text(refused.mac)),
+            holder: holder.cloned(),
+            allowed: ports.allowed(ifindex).iter().map(ToString::to_string).collect(),
+            seconds_ago: Duration::from(now)
+                .saturating_sub(Duration::from_nanos(refused.time_ns))
+                .as_secs(),
+        })
+    };
+    datapath
+        .refusals()
+        .into_iter()
+        .flatten()
+        .filter_map(describe)
+        .collect()
 }
 
 /// Names of the peers.

@@ -180,6 +180,10 @@ impl Worker {
                 let tables = new.lock().unwrap_or_else(PoisonError::into_inner).take();
                 return tables.map_or(Ok(()), |tables| self.overlays.set_tables(tables));
             }
+            Command::Policy(PolicyOutput::Sources(free)) => {
+                self.ports
+                    .set_free_sources(&host.config, &mut self.overlays, free)
+            }
             Command::Policy(output) => {
                 // The filters find the maps of the fast path by their pins.
                 let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
@@ -197,8 +201,10 @@ impl Worker {
             Command::Settle(answer) => drop(answer.send(())),
             Command::Report(report, answer) => {
                 let veth = self.devices.reason_for_veth(&host.config, &self.overlays);
+                let refusals = crate::report::refusals(&report, &self.overlays, &self.ports);
                 let mut report =
                     crate::report::complete(&report, (&host.config, now), &self.overlays, &self.routes, veth);
+                report.fast_datapath.get_or_insert_default().refusals = refusals;
                 report
                     .process
                     .iter_mut()

@@ -1,12 +1,12 @@
 //! Effect of Docker's container events on the ownership of addresses (control.md 1.12).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use tracing::info;
 use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
-use weave_types::address::{Address, Cidr};
+use weave_types::address::{Address, Cidr, Range};
 
 use super::allocator::Allocator;
 use super::operations::IpamError;
@@ -22,6 +22,8 @@ pub(super) struct Containers {
     pub(crate) dead: HashMap<String, Now>,
     /// Addresses that are assigned to network interfaces on this host.
     attached: HashSet<Address>,
+    /// Addresses that are spared for the successors of containers, each until a time.
+    spared: BTreeMap<Address, Now>,
 }
 
 impl Allocator {
@@ -34,6 +36,29 @@ impl Allocator {
                 .insert(id.to_owned(), out.now().max(Duration::from_nanos(1)));
         }
         self.cancel_pending(|pending| pending == id);
+    }
+
+    /// Allocates an address, which may still be in use, only as the last resort for this time. It can still be claimed.
+    pub fn spare(&mut self, now: Now, addr: Address, time: Duration) {
+        self.containers.spared.insert(addr, now + time);
+    }
+
+    /// Allocates an address in `range` that is not spared.
+    pub(super) fn take_unspared(&mut self, range: Range) -> Option<Address> {
+        let spared = self
+            .containers
+            .spared
+            .range(range.start..range.end.max(range.start));
+        let mut start = range.start;
+        for end in Vec::from_iter(spared.map(|(addr, _)| *addr).chain([range.end])) {
+            if start < end
+                && let Some(addr) = self.take_address(Range { start, end })
+            {
+                return Some(addr);
+            }
+            start = end.saturating_add(1);
+        }
+        None
     }
 
     /// Handles the start of a container: its addresses are no longer due for release.
@@ -114,6 +139,7 @@ impl Allocator {
     }
 
     pub(super) fn release_dead(&mut self, now: Now) {
+        self.containers.spared.retain(|_, until| *until > now);
         // Removed containers, and containers found dead at the daemon's start, have no time of death and no
         // grace period.
         let due = |died: Now| died.is_zero() || now.saturating_sub(died) > GRACE_PERIOD;

@@ -121,6 +121,7 @@ pub(super) struct Allocate {
     request: RequestId,
     pub(crate) id: String,
     pub(crate) subnet: Cidr,
+    preferred: Option<Address>,
     is_container: bool,
 }
 
@@ -181,11 +182,24 @@ impl Allocator {
         subnet: Cidr,
         is_container: bool,
     ) {
+        self.allocate_preferring(out, request, id, (subnet, None), is_container);
+    }
+
+    /// Same as [`Self::allocate`], but takes the preferred address if that is free in this peer's space.
+    pub fn allocate_preferring(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        request: RequestId,
+        id: &str,
+        (subnet, preferred): (Cidr, Option<Address>),
+        is_container: bool,
+    ) {
         if self.admit(request) {
             let allocate = Allocate {
                 request,
                 id: id.to_owned(),
                 subnet,
+                preferred,
                 is_container,
             };
             self.attempt_allocate(out, allocate, &mut BTreeSet::new());
@@ -253,7 +267,14 @@ impl Allocator {
         if self.is_paused() {
             return None;
         }
-        if let Some(addr) = self.take_address(subnet.host_range()) {
+        let hosts = subnet.host_range();
+        let preferred = allocate
+            .preferred
+            .filter(|addr| hosts.contains(*addr) && self.space.claim(*addr).is_ok());
+        if let Some(addr) = preferred
+            .or_else(|| self.take_unspared(hosts))
+            .or_else(|| self.take_address(hosts))
+        {
             let cidr = Cidr { addr, prefix_len };
             self.record(id, *is_container, cidr);
             return Some(Reply::Allocated(cidr));
@@ -266,6 +287,19 @@ impl Allocator {
                 .find(|donor| self.send(out, *donor, &request).is_ok());
         }
         None
+    }
+
+    /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and returns whether it was.
+    pub fn take_free(&mut self, cidr: Cidr) -> Result<bool, IpamError> {
+        if self.lifecycle.read_only {
+            return Err(IpamError::NotSaved);
+        }
+        let is_taken = !self.is_paused() && self.space.claim(cidr.addr).is_ok();
+        if is_taken {
+            self.record(ANONYMOUS, false, cidr);
+            self.finish();
+        }
+        Ok(is_taken)
     }
 
     fn record(&mut self, id: &str, is_container: bool, cidr: Cidr) {

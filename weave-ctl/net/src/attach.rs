@@ -8,6 +8,7 @@ use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::{LinkBridgePort, LinkUnspec};
 use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
+use weave_types::sources::Sources;
 
 use super::bandwidth::{self, Limits};
 use super::bridge::{self, HOST_END};
@@ -73,6 +74,8 @@ pub struct AttachRequest<'a> {
     pub multicast_route: bool,
     /// Bandwidth limits.
     pub limits: Limits,
+    /// Source addresses that the container may use besides its own.
+    pub sources: Sources,
 }
 
 /// Attaches a container to the bridge. Idempotent. `admit` gets the container's port before the container can use its
@@ -202,12 +205,13 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     }
     let identity = match &known {
         // Addresses that are neither stored nor requested were added by the container itself, and are not permitted.
-        Some(known) if known.addrs.is_some() => known.with(addrs.iter().map(IpNetwork::ip)),
-        _ => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip)),
+        Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
+        None => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip)),
     };
-    current.retain(|address| identity.allows(address.ip()));
-    // An interface without a stored identity, as Weave Net leaves it, gets one only together with a new address.
-    let is_unrestricted = known.is_none() && !created && added.is_empty();
+    let identity = identity.allowing(request.sources.clone());
+    current.retain(|address| identity.has(address.ip()));
+    // An interface without a stored identity, as Weave Net leaves it, gets one only with a new address or source.
+    let is_unrestricted = known.is_none() && !created && added.is_empty() && request.sources == Sources::None;
     if !is_unrestricted && known.as_ref() != Some(&identity) {
         identity.write(nl, host.index).await?;
     }

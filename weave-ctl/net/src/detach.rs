@@ -48,7 +48,7 @@ pub async fn remove_addresses(
     for address in removed {
         guest.remove_address(&inside, address).await?;
     }
-    kept.retain(|address| identity.allows(address.ip()));
+    kept.retain(|address| identity.has(address.ip()));
     multicast::accept_only_from(ns, &inside.name, &kept).await;
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! ```text
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1 10.32.0.2 ::2      also fd12:3456:789a::2
-//! weave 0a:1b:2c:3d:4e:5f *                      any address; written only by earlier versions
+//! weave 0a:1b:2c:3d:4e:5f +10.47.255.10/32 10.32.0.1                     with `--allow-source`
 //! ```
 //!
 //! The first half of an IPv6 address is omitted if it is the same as that of the IPv6 address before.
@@ -17,15 +17,15 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_route::link::Prop;
 use weave_common::MAX_SOURCE_IPS;
-use weave_types::address::Address;
+use weave_types::sources::Sources;
 
 use super::link::Link;
 use super::{Mac, NetError, Netlink, mac_text, parse_mac};
 
 /// Prefix of aliases written by weave. Other aliases are ignored.
 const PREFIX: &str = "weave ";
-/// Placeholder for all addresses.
-const ANY: &str = "*";
+/// Beginning of the word with the additional sources.
+const SOURCES: &str = "+";
 /// Maximum length of an alias in bytes (`IFALIASZ`, with the terminating zero).
 const MAX_LEN: usize = 255;
 /// Maximum length of an alternative name in bytes (`ALTIFNAMSIZ`, with the terminating zero).
@@ -41,9 +41,11 @@ const INTERFACE_ID_MASK: u128 = u64::MAX as u128;
 pub struct Identity {
     /// Ethernet address of the container's interface.
     pub mac: Mac,
-    /// IPv4 and IPv6 addresses; `None` if all are allowed. The link-local IPv6 address that follows from the Ethernet
-    /// address is always allowed, and not listed.
-    pub addrs: Option<Vec<IpAddr>>,
+    /// IPv4 and IPv6 addresses that the container has been given. The link-local IPv6 address that follows from the
+    /// Ethernet address is always allowed, and not listed.
+    pub addrs: Vec<IpAddr>,
+    /// Addresses that it may use besides those.
+    pub sources: Sources,
 }
 
 impl Identity {
@@ -53,51 +55,54 @@ impl Identity {
         let mut seen = BTreeSet::new();
         Self {
             mac,
-            addrs: Some(addrs.into_iter().filter(|addr| seen.insert(*addr)).collect()),
+            addrs: addrs.into_iter().filter(|addr| seen.insert(*addr)).collect(),
+            sources: Sources::None,
         }
     }
 
-    /// Returns whether the container may send from this address.
+    /// Returns the identity with these additional sources.
     #[must_use]
-    pub fn allows(&self, addr: IpAddr) -> bool {
-        let addrs = self.addrs.as_ref();
-        addrs.is_none_or(|addrs| addrs.contains(&addr))
+    pub fn allowing(self, sources: Sources) -> Self {
+        Self { sources, ..self }
     }
 
-    /// Returns the IPv4 addresses, if not all are allowed.
-    pub fn ipv4(&self) -> impl Iterator<Item = Address> {
-        let addrs = self.addrs.iter().flatten();
-        addrs.filter_map(|addr| match addr {
-            IpAddr::V4(addr) => Some((*addr).into()),
-            IpAddr::V6(_) => None,
-        })
+    /// Returns whether the container has been given this address.
+    #[must_use]
+    pub fn has(&self, addr: IpAddr) -> bool {
+        self.addrs.contains(&addr)
     }
 
     /// Returns a copy with additional addresses.
     #[must_use]
     pub(crate) fn with(&self, more: impl IntoIterator<Item = IpAddr>) -> Self {
-        match &self.addrs {
-            Some(addrs) => Self::new(self.mac, addrs.iter().copied().chain(more)),
-            None => self.clone(),
-        }
+        Self::new(self.mac, self.addrs.iter().copied().chain(more)).allowing(self.sources.clone())
     }
 
     /// Formats the identity as [`Link::alias`].
     #[must_use]
     pub(crate) fn to_alias(&self) -> String {
-        alias(self.mac, self.addrs.as_deref())
+        self.alias_with(&self.addrs)
+    }
+
+    fn alias_with(&self, addrs: &[IpAddr]) -> String {
+        let mut all = vec![format!("{PREFIX}{}", mac_text(self.mac))];
+        all.extend((self.sources != Sources::None).then(|| format!("{SOURCES}{}", self.sources)));
+        all.extend(words(addrs));
+        all.join(" ")
     }
 
     /// Parses an alias; `None` if weave has not written it.
     #[must_use]
     pub fn from_alias(alias: &str) -> Option<Self> {
-        let mut words = alias.strip_prefix(PREFIX)?.split(' ');
+        let mut words = alias.strip_prefix(PREFIX)?.split(' ').peekable();
         let mac = parse_mac(words.next()?)?;
-        let words: Vec<&str> = words.collect();
-        if words == [ANY] {
-            return Some(Self { mac, addrs: None });
-        }
-        Some(Self::new(mac, parse_all(words)?))
+        let sources = words.next_if(|word| word.starts_with(SOURCES));
+        let sources = sources
+            .and_then(|word| word.strip_prefix(SOURCES))
+            .map(str::parse)
+            .transpose()
+            .ok()?;
+        Some(Self::new(mac, parse_all(words)?).allowing(sources.unwrap_or_default()))
     }
 
     /// Stores the identity at the interface with this index. Addresses that were stored before and are still wanted
@@ -126,9 +131,7 @@ impl Identity {
 
     /// Divides the addresses between the alias and alternative names. Full names in `old` are kept if possible.
     fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), NetError> {
-        let Some(addrs) = &self.addrs else {
-            return Ok((self.to_alias(), Vec::new()));
-        };
+        let addrs = &self.addrs;
         // Such an address would be read as the second half of another one.
         let is_half = |addr: &&IpAddr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK);
         if let Some(addr) = addrs.iter().find(is_half) {
@@ -139,7 +142,7 @@ impl Identity {
         if (ipv6 + 1).max(addrs.len() - ipv6) > MAX_SOURCE_IPS {
             return Err(NetError::TooManyAddresses(addrs.len()));
         }
-        let (first, rest) = take_fitting(addrs, MAX_LEN, |some| alias(self.mac, Some(some)));
+        let (first, rest) = take_fitting(addrs, MAX_LEN, |some| self.alias_with(some));
         let (prefix, mut rest, mut names) = (name_prefix(index), rest.to_vec(), Vec::new());
         for name in old
             .iter()
@@ -189,12 +192,6 @@ fn take_fitting(addrs: &[IpAddr], room: usize, text: impl Fn(&[IpAddr]) -> Strin
     let too_long = (2..=addrs.len()).find(|count| text(addrs.split_at(*count).0).len() > room);
     let (some, rest) = addrs.split_at(too_long.map_or(addrs.len(), |count| count - 1));
     (text(some), rest)
-}
-
-fn alias(mac: Mac, addrs: Option<&[IpAddr]>) -> String {
-    let mut all = vec![format!("{PREFIX}{}", mac_text(mac))];
-    all.extend(addrs.map_or_else(|| vec![ANY.to_owned()], words));
-    all.join(" ")
 }
 
 /// Formats addresses, IPv6 ones in their short form where possible.
@@ -260,7 +257,9 @@ mod tests {
             let alias = format!("weave 0a:1b:2c:3d:4e:5f{text}");
             let identity = Identity::new(MAC, ips(addrs));
             assert_eq!(identity.to_alias(), alias);
-            assert_eq!(identity.addrs, Some(ips(addrs)));
+            assert_eq!(identity.addrs, ips(addrs));
+            let allowing = identity.clone().allowing("10.1.0.0/16,fd00::7".parse().unwrap());
+            assert_eq!(Identity::from_alias(&allowing.to_alias()), Some(allowing));
             assert_eq!(Identity::from_alias(&alias), Some(identity));
         }
     }
@@ -282,7 +281,7 @@ mod tests {
                 ..Link::default()
             };
             complete(&mut link, &Vec::from_iter(names.into_iter().map(Prop::AltIfName)));
-            let read = Identity::from_alias(&link.alias.unwrap()).unwrap().addrs.unwrap();
+            let read = Identity::from_alias(&link.alias.unwrap()).unwrap().addrs;
             assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
             old = link.address_names;
         };

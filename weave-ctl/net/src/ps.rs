@@ -204,7 +204,7 @@ async fn interface(
         answer => answer?,
     };
     let ours = all.into_iter();
-    let ours = ours.filter(|addr| identity.is_none_or(|identity| identity.allows(addr.ip())));
+    let ours = ours.filter(|addr| identity.is_none_or(|identity| identity.has(addr.ip())));
     let ours: Vec<IpNetwork> = ours.collect();
     Ok(Some(AttachedInterface {
         ifname: link.name,

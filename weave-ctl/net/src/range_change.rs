@@ -55,18 +55,19 @@ impl RangeChange {
         let identity = port.alias.as_deref().and_then(Identity::from_alias);
         let present = guest.all_addresses_in(None, link.index).await?.into_iter();
         // Addresses that the identity does not list were added by the container itself, and are left alone.
-        let ours = |address: &IpNetwork| identity.as_ref().is_none_or(|one| one.allows(address.ip()));
+        let ours = |address: &IpNetwork| identity.as_ref().is_none_or(|one| one.has(address.ip()));
         let (old, kept): (Vec<IpNetwork>, Vec<IpNetwork>) = present
             .filter(ours)
             .partition(|address| self.is_old(address.ip()));
         let all = ipv6::complete(self.new.filter(|_| link.mtu >= ipv6::MIN_MTU), &kept);
         if let Some(identity) = identity {
-            let others = identity.addrs.iter().flatten().copied();
-            let others = others.filter(|address| !self.is_old(*address));
-            let changed = match identity.addrs {
-                Some(_) => Identity::new(identity.mac, others).with(all.iter().map(IpNetwork::ip)),
-                None => identity,
-            };
+            let others = identity
+                .addrs
+                .iter()
+                .copied()
+                .filter(|address| !self.is_old(*address));
+            let changed = Identity::new(identity.mac, others.chain(all.iter().map(IpNetwork::ip)))
+                .allowing(identity.sources);
             changed.write(nl, port.index).await?;
         }
         for address in old.iter().filter(|old| !all.contains(old)) {

@@ -49,6 +49,8 @@ pub enum Input {
     /// IPv6 addresses that the containers of this host have.
     ContainerIpv6(BTreeSet<Ipv6Addr>),
     Container(ContainerLife),
+    /// Same as [`Request::Save`], for a value whose owner does not wait for the disk.
+    Save(String, Option<serde_json::Value>),
     /// Reason why nothing can be saved; `None` when the disk works again. It precedes the result of the save that has
     /// noticed the change.
     Disk(Option<String>),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::Value;
+use weave_dns::entry::Scope;
 use weave_dns::names::{ChangedAnswers, Filter, Names};
 use weave_dns::zone::{Answer, Zone};
 use weave_mesh::channel::ChannelContext;
@@ -18,7 +19,7 @@ use crate::{ContainerLife, RequestError, Updates, is_docker_id};
 pub(crate) const PREFIX: &str = "name:";
 
 /// Returns the key of a name in the store: the prefix and `ADDRESS HOSTNAME CONTAINER`, with the address in hexadecimal.
-/// Only the container ID may contain spaces.
+/// The container ID is that of [`Scope::mark`]; only it may contain spaces.
 #[must_use]
 pub fn key(container: &str, addr: IpAddr, hostname: &str) -> String {
     let addr = match addr {
@@ -53,7 +54,7 @@ fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
 pub struct ZoneUpdate {
     names: Vec<(String, Vec<Answer>)>,
     /// Host names by address, for reverse lookups.
-    addresses: Vec<(IpAddr, Option<String>)>,
+    addresses: Vec<(IpAddr, Option<(String, Scope)>)>,
 }
 
 impl ZoneUpdate {
@@ -62,8 +63,13 @@ impl ZoneUpdate {
         for (name, answers) in self.names {
             zone.set(&name, answers);
         }
-        for (addr, hostname) in self.addresses {
-            zone.set_reverse(addr, hostname.as_deref());
+        for (addr, entry) in self.addresses {
+            zone.set_reverse(
+                addr,
+                entry
+                    .as_ref()
+                    .map(|(hostname, scope)| (hostname.as_str(), scope.clone())),
+            );
         }
     }
 }
@@ -115,11 +121,22 @@ impl NameTable {
                 self.removed.insert(key);
                 continue;
             };
-            if let Err(error) = self.names.register(out, container, addr, hostname) {
+            // Weave Net and earlier versions have saved no scope. Runtimes tell it when their containers are looked at.
+            let (owner, scope) = Scope::split(container);
+            let marked = Some(scope)
+                .filter(|scope| *scope != Scope::WeaveNet)
+                .unwrap_or_default()
+                .mark(owner);
+            if marked != container {
+                self.unsaved.insert(key.clone(), None);
+                self.unsaved
+                    .insert(self::key(&marked, addr, hostname), Some(Value::Bool(true)));
+            }
+            if let Err(error) = self.names.register(out, &marked, addr, hostname) {
                 tracing::warn!("cannot register {hostname} again: {error}");
             }
             self.restored
-                .extend(is_docker_id(container).then(|| container.to_owned()));
+                .extend(is_docker_id(owner).then(|| owner.to_owned()));
         }
         if let Some(range) = self.ipv6 {
             // Cannot fail: the table is new, so it is not full.
@@ -133,15 +150,21 @@ impl NameTable {
     pub(crate) fn add(
         &mut self,
         out: &mut dyn ChannelContext,
-        (owner, addr, name): (&str, IpAddr, &str),
+        (owner, scope): (&str, &Scope),
+        (addr, name): (IpAddr, &str),
         unless_removed: bool,
     ) -> Result<(), RequestError> {
-        let is_removed = |hostname: String| self.removed.contains(&key(owner, addr, &hostname));
+        let marked = scope.mark(owner);
+        let is_removed = |hostname: String| {
+            [owner, &marked]
+                .iter()
+                .any(|id| self.removed.contains(&key(id, addr, &hostname)))
+        };
         if unless_removed && self.names.qualify(name).is_some_and(is_removed) {
             return Ok(());
         }
         self.names
-            .register(out, owner, addr, name)
+            .register(out, &marked, addr, name)
             .map_err(RequestError::bad)
     }
 
@@ -151,7 +174,7 @@ impl NameTable {
         self.names.remove(out, filter);
         for (id, _) in self.names.take_changes() {
             let (key, is_marked) = (
-                key(id.container(), id.ip(), id.hostname()),
+                key(id.marked_container(), id.ip(), id.hostname()),
                 is_docker_id(id.container()),
             );
             self.removed.extend(is_marked.then(|| key.clone()));
@@ -182,7 +205,8 @@ impl NameTable {
             }
             ContainerLife::Started(_) | ContainerLife::Destroyed(_) => return,
         }
-        let is_obsolete = |key: &String| decode(key).is_none_or(|(container, ..)| has_ended(container));
+        let is_obsolete =
+            |key: &String| decode(key).is_none_or(|(container, ..)| has_ended(Scope::split(container).0));
         self.unsaved
             .extend(self.removed.extract_if(.., is_obsolete).map(|key| (key, None)));
     }
@@ -202,7 +226,7 @@ impl NameTable {
 
     fn collect_changes(&mut self) {
         for (id, is_live) in self.names.take_changes() {
-            let key = key(id.container(), id.ip(), id.hostname());
+            let key = key(id.marked_container(), id.ip(), id.hostname());
             if is_live {
                 self.removed.remove(&key);
             }
@@ -247,12 +271,15 @@ impl NameTable {
                     origin,
                     local,
                     reachable: local || self.reachable.contains(&origin),
+                    scope: id.scope(),
                 }
             });
             update.names.push((name.to_string(), answers.collect()));
         }
         for addr in changed.addrs {
-            let hostname = names.reverse(addr).map(|id| id.hostname().to_owned());
+            let hostname = names
+                .reverse(addr)
+                .map(|id| (id.hostname().to_owned(), id.scope()));
             // This host's IPv6 range is used for all addresses: peers should have the same one, and `weave doctor`
             // reports those that do not.
             if let IpAddr::V4(addr) = addr

@@ -305,6 +305,7 @@ impl Node {
                 self.gossip
                     .addresses(time, |addresses, out| addresses.on_container(out, &life));
             }
+            Input::Save(key, value) => self.saving.update([(key, value)]),
             Input::Disk(failure) => self.on_disk(time, failure),
             Input::Request(id, request) => self.on_request(time, id, request),
             Input::Cancel(id) => self.cancel(id),

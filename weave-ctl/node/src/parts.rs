@@ -138,6 +138,7 @@ impl Gossip {
                 time,
                 mesh: &self.mesh,
                 allocator,
+                names: self.parts.names.as_ref().map(NameTable::names),
             },
         )
     }

@@ -13,7 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use weave_dns::entry::Scope;
+use weave_dns::names::Names;
 use weave_ipam::allocator::Allocator;
+use weave_ipam::operations::EXPOSE;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
 use weave_paths::heartbeat_timing::next_multiple;
@@ -31,7 +34,7 @@ pub use events::{
 };
 use members::Members;
 use ports::Ports;
-pub use ports::{PortInfo, Sender};
+pub use ports::{FreeSources, PortInfo, Sender};
 use waiting::Waiter;
 
 use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time, Updates};
@@ -73,6 +76,7 @@ pub(crate) struct Context<'a> {
     pub(crate) time: Time,
     pub(crate) mesh: &'a Mesh,
     pub(crate) allocator: Option<&'a Allocator>,
+    pub(crate) names: Option<&'a Names>,
 }
 
 /// Attempt to enforce one revision of the policy.
@@ -93,6 +97,8 @@ pub(crate) struct Policy {
     cluster: Cluster,
     members: Members,
     host_addresses: BTreeSet<IpAddr>,
+    /// Additional source addresses of containers, with the revision for which they were found; `None` at the start.
+    sources: Option<(u64, FreeSources)>,
     /// Policy folder; `None` until it has been read.
     folder: Option<Folder>,
     /// Number of the latest change.
@@ -143,6 +149,7 @@ impl Policy {
             cluster: Cluster::restore(objects.values().filter(|_| config.is_kubernetes)),
             members: Members::restore(saved)?,
             host_addresses: BTreeSet::new(),
+            sources: None,
             folder: None,
             revision: 1,
             last: Attempt {
@@ -302,6 +309,12 @@ impl Policy {
         if self.documents_lost && self.channel.has_received && self.channel.records.knows_documents() {
             self.documents_found();
         }
+        // Names have no revision.
+        if self.ports.is_scanned()
+            && (is_tick || self.sources.as_ref().is_none_or(|(at, _)| *at != self.revision))
+        {
+            self.update_sources(context, out);
+        }
         if self.ports.take_first_scan() && self.last.result.is_enabled {
             out.push(Output::Policy(PolicyOutput::Adopt(Box::new(self.world(context)))));
         }
@@ -317,6 +330,38 @@ impl Policy {
             true => std::mem::take(&mut self.unsaved),
             false => Updates::new(),
         }
+    }
+
+    /// Returns the addresses that this host and the containers of other hosts have been given. Those of Weave Net's hosts are
+    /// known only by their names.
+    fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
+        let remote = self.members.remote_containers(context, &self.channel.records);
+        let named = context
+            .names
+            .into_iter()
+            .flat_map(Names::names)
+            .filter(|(id, state)| {
+                let is_of_container = id.scope() == Scope::WeaveNet && id.container() != "weave:extern";
+                state.is_live() && (is_of_container || id.container() == EXPOSE)
+            });
+        let remote = remote.into_iter().flat_map(|endpoint| &endpoint.addresses);
+        remote
+            .chain(&self.host_addresses)
+            .copied()
+            .chain(named.map(|(id, _)| id.ip()))
+            .collect()
+    }
+
+    /// Tells the kernel which additional source addresses containers may use, if that has changed.
+    fn update_sources(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
+        let free = self.ports.free_sources(|| self.given_elsewhere(context));
+        let known = self.sources.take().map(|(_, known)| known);
+        if known.as_ref() != Some(&free) {
+            // The filters of network policy check the source addresses too.
+            self.revision += u64::from(known.is_some());
+            out.push(Output::Policy(PolicyOutput::Sources(free.clone())));
+        }
+        self.sources = Some((self.revision, free));
     }
 
     /// Returns all changes that are not queued for the disk yet.
@@ -503,6 +548,7 @@ impl Policy {
             out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
                 world: Arc::clone(&attempt.world),
                 ports: self.ports.iter().map(|(_, port)| port.info.clone()).collect(),
+                sources: self.sources.clone().unwrap_or_default().1,
                 is_first: !self.last.result.is_enabled,
             })));
             self.enforcing = Some((attempt, receipts));

@@ -1,6 +1,7 @@
 //! The node's part of the report. The daemon adds what only the kernel and its other parts know.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
@@ -44,6 +45,10 @@ pub struct NodeReport {
     pub paths: Vec<Option<ReportedPath>>,
     /// Peers by short ID.
     pub short_ids: BTreeMap<u32, PeerName>,
+    /// Names of this host's containers, by the interface index of their port.
+    pub ports: BTreeMap<u32, String>,
+    /// Names of the containers of all hosts, by address; empty for [`Detail::Metrics`].
+    pub holders: BTreeMap<IpAddr, String>,
 }
 
 /// Keys of a neighbour in the data path.
@@ -115,9 +120,16 @@ impl Sources<'_> {
         let short_ids = mesh
             .peers()
             .filter_map(|peer| Some((mesh.short_id_of(peer.name)?.get().into(), peer.name)));
+        let holders = (detail == Detail::All).then(|| gossip.parts.policy.container_names());
+        let holders = holders
+            .into_iter()
+            .flatten()
+            .map(|((_, address), name)| (address, name.to_owned()));
         NodeReport {
             report,
             detail,
+            ports: gossip.parts.policy.ports().names(),
+            holders: holders.collect(),
             paths,
             short_ids: short_ids.collect(),
         }
@@ -300,6 +312,7 @@ impl Sources<'_> {
                 container_name: containers
                     .get(&(id.origin(), id.ip()))
                     .map(|name| (*name).to_owned()),
+                namespace: id.scope().project().map(str::to_owned),
                 address: id.ip().to_string(),
                 version: state.version,
                 tombstone: state.tombstone,

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde_json::Value;
-use weave_dns::entry::{Id, State};
+use weave_dns::entry::{Id, Scope, State};
 use weave_dns::names::Filter;
 use weave_ipam::adopt::Adopted;
 pub use weave_ipam::operations::RequestId;
@@ -25,6 +26,8 @@ pub enum Request {
     Allocate {
         owner: String,
         subnet: Option<Cidr>,
+        /// Address to take if it is free.
+        preferred: Option<Address>,
         is_container: bool,
         early: bool,
     },
@@ -59,6 +62,10 @@ pub enum Request {
         owner: String,
         addr: Option<Address>,
     },
+    /// Takes an address for no owner, if it is free in this host's space: [`Reply::Flag`].
+    TakeFree(Cidr),
+    /// Keeps an address from other containers for a time after its release, unless no other one is free.
+    Spare(Address, Duration),
     /// Waits until the address ring exists.
     Prime,
     /// Joins the address ring of a peer with another ring: [`Reply::Adopted`].
@@ -83,6 +90,8 @@ pub enum Request {
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
     AddName {
         owner: String,
+        /// `None` for that of the container at the address.
+        scope: Option<Scope>,
         addr: IpAddr,
         name: String,
         unless_removed: bool,

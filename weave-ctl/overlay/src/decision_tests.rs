@@ -10,14 +10,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
-use weave_common::{Config, FloodHops, MacEntry, MacKey, NextHop, Sender, Source, ipv4_mapped};
+use weave_common::{Config, FloodHops, MacEntry, MacKey, NextHop, Sender, ipv4_mapped};
 use weave_net::Mac;
 use weave_testkit::{in_new_netns, run};
 use weave_types::name::PeerName;
+use weave_types::sources::Sources;
 
 use self::Fate::{Dropped, Flooded, Local, Sent};
 use self::Origin::{Container, Neighbour};
 use crate::fastdp::attach::Hook;
+use crate::fastdp::datapath;
 use crate::fastdp::loader;
 use crate::fastdp::maps::Maps;
 use crate::forwarding::Tables;
@@ -194,11 +196,11 @@ fn check_bpf(with_shortcut: bool) {
         maps.set_mac(MacKey::new(mac), Some(entry)).unwrap();
         maps.set_source(
             ifindex,
-            Some(Source {
+            Some(datapath::source(
                 mac,
-                count: Source::ANY,
-                ..Source::default()
-            }),
+                &[],
+                &"0.0.0.0/0,::/0".parse::<Sources>().unwrap().ranges(&[].into()),
+            )),
         )
         .unwrap();
     }

@@ -10,12 +10,12 @@ use weave_common::{
     Config, Counters, Heartbeat, MacEntry, MacKey, NeighbourTraffic, NextHop, Sender, SleevePrefix,
     ipv4_mapped,
 };
-use weave_net::identity::Identity;
 use weave_overlay::fastdp::datapath::{self, Datapath};
 use weave_overlay::fastdp::loader;
 use weave_overlay::fastdp::maps::{self, Maps};
 use weave_overlay::fastdp::xdp::XdpPolicy;
 use weave_overlay::forwarding::Tables;
+use weave_types::sources::Sources;
 
 #[path = "bpf_programs/flow_cache.rs"]
 mod flow_cache;

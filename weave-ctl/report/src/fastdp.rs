@@ -41,6 +41,27 @@ pub struct FastDatapath {
     /// Number of packets by verdict. Names that start with `drop_` count dropped
     /// packets.
     pub counters: BTreeMap<String, u64>,
+    /// Latest source address that was refused to each container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refusals: Vec<Refusal>,
+}
+
+/// Source address from which a container has sent in vain.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Refusal {
+    /// Name of the container, or else of its port.
+    pub container: String,
+    /// IP address, if the frame had one.
+    pub address: Option<std::net::IpAddr>,
+    /// MAC address, unless it was the container's own.
+    #[serde(rename = "MAC")]
+    pub mac: Option<String>,
+    /// Name of the container that has been given the IP address.
+    pub holder: Option<String>,
+    /// Networks of the container's `--allow-source`.
+    pub allowed: Vec<String>,
+    pub seconds_ago: u64,
 }
 
 impl FastDatapath {

@@ -478,6 +478,9 @@ pub struct DnsEntry {
     /// Extension: name of the container that has the address, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_name: Option<String>,
+    /// Extension: Compose project or other namespace of the container, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
     pub address: String,
     pub version: u64,
     /// Time of deletion as Unix time; 0 for a live entry.

@@ -156,7 +156,7 @@ impl Installed {
 
     /// Routes the replies of a container on this host through the bridge. Returns the protocols for which that worked.
     async fn route_replies(&mut self, service: &Service, target: SocketAddr) -> Vec<Protocol> {
-        let addresses = |link: &Link| Identity::from_alias(link.alias.as_deref()?)?.addrs;
+        let addresses = |link: &Link| Some(Identity::from_alias(link.alias.as_deref()?)?.addrs);
         let port = self
             .links
             .iter()

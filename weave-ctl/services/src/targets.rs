@@ -9,7 +9,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use weave_dns::zone::Answer;
+use weave_dns::entry::Scope;
+use weave_dns::zone::{Ambiguous, Answer};
 use weave_endpoints::Endpoints;
 use weave_handle::NodeHandle;
 use weave_host::HostHandle;
@@ -144,8 +145,13 @@ impl Resolver {
         let mut zone_changed = self.node.zone_changes();
         let (mut answers, mut fallback, mut due) = (Vec::new(), Err(String::new()), Instant::now());
         loop {
-            answers = self.lookup_in_weave_dns(&target.host, answers).await;
-            if answers.is_empty() {
+            let found = self
+                .lookup_in_weave_dns(&target.host, std::mem::take(&mut answers))
+                .await;
+            answers = found.clone().unwrap_or_default();
+            if let Err(ambiguous) = found {
+                publish(Err(ambiguous.to_string()));
+            } else if answers.is_empty() {
                 if due <= Instant::now() {
                     // Known addresses outlast a failure of Docker or of the name servers.
                     fallback = self
@@ -172,26 +178,29 @@ impl Resolver {
         &self,
         host: &str,
         mut known: Vec<(Answer, Instant)>,
-    ) -> Vec<(Answer, Instant)> {
+    ) -> Result<Vec<(Answer, Instant)>, Ambiguous> {
         let Some(domain) = &self.domain else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
-        let names = [host.to_owned(), format!("{host}.{domain}")];
         let Ok(reachable) = self.node.ask::<BTreeSet<PeerName>>(Request::Reachable).await else {
             // The daemon is stopping, and the rules must stay as they are.
             return std::future::pending().await;
         };
-        let current: Vec<Answer> = names
-            .iter()
-            .flat_map(|name| self.node.zone().lookup(name))
-            .collect();
+        let current = self.node.zone().lookup(host, domain)?;
         known.retain(|(old, seen)| {
             !reachable.contains(&old.origin)
                 && seen.elapsed() < PEER_GRACE
                 && current.iter().all(|new| new.origin != old.origin)
         });
+        // A project whose host is away for a moment must not lose its clients to another one.
+        let is_same_scope = |new: &Answer| {
+            known.iter().all(|(old, _)| {
+                old.scope == new.scope || [old, new].iter().any(|one| one.scope == Scope::WeaveNet)
+            })
+        };
+        let current = Vec::from_iter(current.into_iter().filter(is_same_scope));
         known.extend(current.into_iter().map(|answer| (answer, Instant::now())));
-        known
+        Ok(known)
     }
 
     /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now; the inner

@@ -4,11 +4,13 @@ pub mod address;
 pub mod calendar;
 pub mod connection;
 pub mod file;
+pub mod hostname;
 pub mod ipv6_range;
 pub mod name;
 pub mod paths;
 pub mod socket_address;
 pub mod sockopt;
+pub mod sources;
 #[cfg(feature = "stream")]
 pub mod stream;
 pub mod table;

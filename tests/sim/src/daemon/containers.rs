@@ -52,7 +52,8 @@ fn port((ifindex, addr): (u32, Address)) -> PortInfo {
         netns_id: Some(ifindex.cast_signed()),
         sender: Some(Sender {
             mac: [2, 0, a, b, c, d],
-            addresses: Some(vec![IpAddr::V4(Ipv4Addr::from(addr))]),
+            addresses: vec![IpAddr::V4(Ipv4Addr::from(addr))],
+            sources: Default::default(),
         }),
     }
 }

@@ -42,6 +42,7 @@ impl World<Daemon> {
         let allocate = |owner, early| Request::Allocate {
             owner,
             subnet: None,
+            preferred: None,
             is_container: true,
             early,
         };
@@ -70,6 +71,7 @@ impl World<Daemon> {
             }),
             ClientRequest::Name(name, true) => Request::AddName {
                 owner: NAME_OWNER.to_owned(),
+                scope: Default::default(),
                 addr: address(node).ip(),
                 name,
                 unless_removed: false,

@@ -22,7 +22,9 @@ pub fn routes(endpoints: Endpoints, cni: Cni) -> Router {
     let find = async |State(all): With, Json(target)| answer(all.find(&target).await);
     let attach = async |State(all): With, Json(request)| answer(all.attach(request).await);
     let detach = async |State(all): With, Json(request)| answer(all.detach(request).await);
+    let name = async |State(all): With, Json(request)| answer(all.name(request).await);
     Router::new()
+        .route("/endpoints/name", post(name))
         .route("/endpoints/find", post(find))
         .route("/endpoints/attach", post(attach))
         .route("/endpoints/detach", post(detach))

@@ -12,6 +12,7 @@ use weave_net::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard}
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::sources;
 
 use super::{Cni, other_error};
 use crate::config::{Ipam, Route};
@@ -158,6 +159,14 @@ impl Cni {
             container.set_labels(config.labels(), &BTreeSet::new())?;
         }
         let is_podman = uid.is_empty() && (namespace.is_empty() || namespace == name);
+        // The author of a pod can pass labels to the plugin.
+        if let Some(sources) = config
+            .labels()
+            .get(sources::LABEL)
+            .filter(|_| is_podman && !settings.is_kubernetes)
+        {
+            container.sources = sources.parse().map_err(Error::from)?;
+        }
         if !name.is_empty() && !is_podman {
             container.name = format!("{namespace}/{name}");
         } else if let Some(domain) = settings.domain.as_ref().filter(|_| !name.is_empty()) {
@@ -182,11 +191,11 @@ impl Cni {
                 multicast_filter: config.ipam.as_ref().is_some_and(|ipam| ipam.subnet.is_some()),
                 routes: Vec::new(),
             },
-            addresses: Vec::new(),
             options: Options {
                 dns: true,
                 ..Options::default()
             },
+            ..Record::default()
         })
     }
 

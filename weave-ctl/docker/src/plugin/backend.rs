@@ -1,7 +1,5 @@
 //! Addresses and interfaces for the plugins: from the daemon, or from the standby process.
 
-use std::net::Ipv4Addr;
-
 use futures_util::TryFutureExt as _;
 use weave_endpoints::control::ANONYMOUS;
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
@@ -9,7 +7,7 @@ use weave_net::Mac;
 use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
-use super::Refusal;
+use super::{Refusal, successor};
 use crate::watcher::PATIENCE;
 
 /// Source of addresses and interfaces.
@@ -31,8 +29,8 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         std::future::ready(Err(Refusal::NotRunning))
     }
 
-    /// Allocates an address of a range.
-    fn allocate(&self, _: Cidr) -> impl Future<Output = Result<Cidr, Refusal>> + Send {
+    /// Allocates an address of a range, for the container that the engine at this address is starting.
+    fn allocate(&self, _: Cidr, _: &str) -> impl Future<Output = Result<Cidr, Refusal>> + Send {
         std::future::ready(Err(Refusal::NotRunning))
     }
 
@@ -71,15 +69,17 @@ impl Backend for Endpoints {
             .await?)
     }
 
-    async fn allocate(&self, range: Cidr) -> Result<Cidr, Refusal> {
-        let allocated = self.control().allocate(ANONYMOUS, range, false);
+    async fn allocate(&self, range: Cidr, docker: &str) -> Result<Cidr, Refusal> {
+        let preferred = successor::address(self, docker, range).await;
+        let allocated = self
+            .control()
+            .allocate_preferring(ANONYMOUS, (range, preferred), false);
         let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
         Ok(self.within(PATIENCE, saved).await?)
     }
 
     async fn release(&self, addr: Address) -> Result<(), Refusal> {
-        let owner = Ipv4Addr::from(addr).to_string();
-        let released = self.control().release(&owner, None);
+        let released = self.control().release_anonymous(addr);
         Ok(released.await.map_err(Error::from)?)
     }
 

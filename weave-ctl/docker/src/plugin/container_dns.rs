@@ -16,6 +16,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::watch;
+use weave_dns::containers::Asker;
 use weave_dns::server::{Handle, Server, Sockets};
 use weave_dns::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_net::Netns;
@@ -35,6 +37,8 @@ const ADVICE: &str = "Start it with 'docker run $(weave dns-args)', or 'dns:' in
 pub struct ContainerDns {
     /// `None` if WeaveDNS is off.
     dns: Option<Handle>,
+    /// Whether the watcher tells whose each network namespace is.
+    follows_docker: bool,
     state: Arc<Mutex<State>>,
 }
 
@@ -50,6 +54,7 @@ struct State {
 struct Container {
     /// Endpoints of the container on weave networks.
     endpoints: BTreeSet<String>,
+    asker: watch::Sender<Asker>,
     /// Server in the container, once it has started.
     server: Option<RedirectedServer>,
 }
@@ -60,9 +65,13 @@ type RedirectedServer = (Redirect, Server);
 impl ContainerDns {
     /// Creates an empty set for the given DNS server.
     #[must_use]
-    pub fn new(dns: Option<Handle>) -> Self {
+    pub fn new(dns: Option<Handle>, follows_docker: bool) -> Self {
         let state = Arc::default();
-        Self { dns, state }
+        Self {
+            dns,
+            follows_docker,
+            state,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -85,7 +94,12 @@ impl ContainerDns {
                 }
                 // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
                 if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &sandbox) {
-                    return this.serve(&endpoint, ns);
+                    let asker = if this.follows_docker {
+                        Asker::Unknown
+                    } else {
+                        Asker::container("")
+                    };
+                    return this.serve(&endpoint, ns, asker);
                 }
             }
             this.state().awaited.remove(&endpoint);
@@ -93,7 +107,7 @@ impl ContainerDns {
     }
 
     /// Answers in a container's network namespace until its last endpoint leaves.
-    pub(crate) fn serve(&self, endpoint: &str, ns: Netns) {
+    pub(crate) fn serve(&self, endpoint: &str, ns: Netns, asker: Asker) {
         let Some(dns) = self.dns.clone() else { return };
         let mut state = self.state();
         state.awaited.remove(endpoint);
@@ -103,9 +117,14 @@ impl ContainerDns {
         let id = ns.id();
         if let Some(container) = state.containers.get_mut(&id) {
             container.endpoints.insert(endpoint.to_owned());
+            if asker != Asker::Unknown {
+                container.asker.send_replace(asker);
+            }
             return;
         }
+        let (asker, told) = watch::channel(asker);
         let container = Container {
+            asker,
             endpoints: BTreeSet::from([endpoint.to_owned()]),
             server: None,
         };
@@ -113,7 +132,7 @@ impl ContainerDns {
         drop(state);
         let this = self.clone();
         tokio::spawn(async move {
-            let started = start_server(&ns, &dns).await;
+            let started = start_server(&ns, &dns, told).await;
             this.server_started(id, started);
         });
     }
@@ -165,14 +184,18 @@ impl ContainerDns {
 }
 
 /// Opens the sockets and the redirection inside the container; the daemon's threads answer.
-async fn start_server(ns: &Netns, dns: &Handle) -> io::Result<RedirectedServer> {
+async fn start_server(
+    ns: &Netns,
+    dns: &Handle,
+    asker: watch::Receiver<Asker>,
+) -> io::Result<RedirectedServer> {
     let opened = ns.run(|| {
         let sockets = Sockets::bind(SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0)).map_err(io::Error::other)?;
         let redirect = Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS)?;
         io::Result::Ok((redirect, sockets))
     });
     let (redirect, sockets) = opened.await.map_err(io::Error::other)??;
-    Ok((redirect, dns.start_in_container(sockets)?))
+    Ok((redirect, dns.start_in_container(sockets, asker)?))
 }
 
 #[cfg(test)]
@@ -257,7 +280,7 @@ mod tests {
             upstream_port: 53,
         };
         let server = Server::start(config, SharedZone::default()).unwrap();
-        let container_dns = ContainerDns::new(Some(server.handle()));
+        let container_dns = ContainerDns::new(Some(server.handle()), true);
         (server, container_dns)
     }
 
@@ -274,8 +297,8 @@ mod tests {
         ns.run(|| run("ip", "link set lo up")).await.unwrap();
         ns.run(spawn_fake_docker_dns).await.unwrap();
         let (_server, container_dns) = start_dns();
-        container_dns.serve("one", ns.clone());
-        container_dns.serve("two", ns.clone());
+        container_dns.serve("one", ns.clone(), Asker::container(""));
+        container_dns.serve("two", ns.clone(), Asker::container(""));
         let started = |container_dns: &ContainerDns| {
             container_dns
                 .state()
@@ -312,11 +335,12 @@ mod tests {
         let (_server, container_dns) = start_dns();
         let container = Container {
             endpoints: BTreeSet::from(["one".to_owned()]),
+            asker: watch::Sender::new(Asker::Unknown),
             server: None,
         };
         container_dns.state().containers.insert(ns.id(), container);
         container_dns.server_started(ns.id(), Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)));
-        container_dns.serve("two", ns);
+        container_dns.serve("two", ns, Asker::container(""));
         assert!(container_dns.state().unsupported && container_dns.state().containers.is_empty());
     }
 }

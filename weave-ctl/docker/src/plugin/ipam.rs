@@ -97,8 +97,14 @@ impl Pool {
         }
     }
 
-    /// Handles `RequestAddress`: claims the address `wanted`, or allocates one if that is empty.
-    pub(super) async fn take(self, backend: &impl Backend, wanted: &str) -> Result<IpNetwork, Refusal> {
+    /// Handles `RequestAddress`: claims the address `wanted`, or allocates one if that is empty. `docker` is the
+    /// address of the engine.
+    pub(super) async fn take(
+        self,
+        backend: &impl Backend,
+        wanted: &str,
+        docker: &str,
+    ) -> Result<IpNetwork, Refusal> {
         let (subnet, range) = match self {
             Self::V4(subnet, range) => (subnet, range),
             Self::V6(range) => (range.range(), range.range()),
@@ -109,7 +115,12 @@ impl Pool {
                 let addr = self.to_allocator(ip).ok_or(Refusal::Beyond(ip, last.ip()))?;
                 backend.claim(Cidr { addr, ..subnet }).await.map(|()| addr)?
             }
-            None => backend.allocate(range).await?.addr,
+            None => {
+                backend
+                    .allocate(range, if let Self::V4(..) = self { docker } else { "" })
+                    .await?
+                    .addr
+            }
         };
         self.to_docker(addr)
             .ok_or_else(|| Refusal::Pool(self.to_string()))

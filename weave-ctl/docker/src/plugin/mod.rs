@@ -14,6 +14,7 @@ pub mod options;
 pub mod record;
 pub(crate) mod server;
 pub(crate) mod standby;
+mod successor;
 
 use std::net::IpAddr;
 

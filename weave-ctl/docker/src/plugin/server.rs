@@ -131,7 +131,7 @@ async fn call<B: Backend>(
             "RequestAddress" => {
                 let Request { pool_id, address, .. } = request()?;
                 let taken = Pool::from_id(&pool_id, default()?)?
-                    .take(backend, &address)
+                    .take(backend, &address, &plugin.docker)
                     .await?;
                 json!({"Error": "", "Address": taken.to_string(), "Data": null})
             }

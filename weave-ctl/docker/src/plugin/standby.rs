@@ -87,7 +87,7 @@ mod tests {
         backend.release(addr("10.32.0.2")).await.unwrap();
         assert_eq!(take_released(dir.path()), [addr("10.32.0.1"), addr("10.32.0.2")]);
         assert!(take_released(dir.path()).is_empty());
-        let refused = backend.allocate("10.32.0.0/12".parse().unwrap()).await;
+        let refused = backend.allocate("10.32.0.0/12".parse().unwrap(), "").await;
         assert!(matches!(refused, Err(Refusal::NotRunning)));
     }
 }

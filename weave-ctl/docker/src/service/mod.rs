@@ -150,7 +150,7 @@ impl Prepared {
             .plugin
             .as_ref()
             .filter(|plugin| plugin.v2_multicast.is_none());
-        let container_dns = ContainerDns::new(dns.filter(|_| legacy.is_some()));
+        let container_dns = ContainerDns::new(dns.filter(|_| legacy.is_some()), !settings.api.is_empty());
         let watcher = (!settings.api.is_empty()).then(|| {
             let driver = driver_name(legacy.and_then(|plugin| plugin.mesh_socket.as_deref()));
             Arc::new(Watcher::new(

@@ -41,6 +41,7 @@ fn addresses(texts: &[&str]) -> Vec<IpNetwork> {
 
 fn request<'a>(ns: &'a Netns, port: &'a str, addrs: &[&str]) -> AttachRequest<'a> {
     AttachRequest {
+        sources: Sources::None,
         ns,
         port,
         interface: Interface::default(),
@@ -65,8 +66,6 @@ async fn detach(nl: &Netlink, ns: &Netns, gone: &[&str]) {
     let mut identity = Identity::from_alias(port.alias.as_ref().unwrap()).unwrap();
     identity
         .addrs
-        .as_mut()
-        .unwrap()
         .retain(|own| gone.iter().all(|one| one.ip() != *own));
     remove_addresses(nl, &port, Some(ns), &identity, &gone)
         .await

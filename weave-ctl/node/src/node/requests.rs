@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use weave_dns::entry::Scope;
 use weave_dns::names::Filter;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::operations::{IpamError, MAX_PENDING};
@@ -66,11 +67,12 @@ impl Node {
             Request::Allocate {
                 owner,
                 subnet,
+                preferred,
                 is_container,
                 early,
             } => self.ask_allocator(time, (id, early), |allocator, out| {
                 let subnet = subnet.unwrap_or(allocator.default_subnet());
-                allocator.allocate(out, id, &owner, subnet, is_container);
+                allocator.allocate_preferring(out, id, &owner, (subnet, preferred), is_container);
             }),
             Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
                 let is_owned = allocator.has_address(&owner, cidr.addr);
@@ -102,6 +104,13 @@ impl Node {
             }
             Request::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
             Request::Release { owner, addr } => self.release_addresses(time, &owner, addr),
+            Request::TakeFree(cidr) => self.use_allocator(time, |allocator, _| allocator.take_free(cidr)),
+            Request::Spare(addr, span) => {
+                self.with_addresses(time, |addresses, _| {
+                    addresses.allocator_mut().spare(time.now, addr, span)
+                })?;
+                Ok(When::Now(().into()))
+            }
             Request::Prime => {
                 self.ask_allocator(time, (id, false), |allocator, out| allocator.prime(out, id))
             }
@@ -129,13 +138,25 @@ impl Node {
             }
             Request::AddName {
                 owner,
+                scope,
                 addr,
                 name,
                 unless_removed,
             } => {
                 self.saving.check()?;
+                let scope = scope.or_else(|| {
+                    let workload = self.gossip.parts.policy.ports().workload_at(addr);
+                    workload
+                        .filter(|_| !owner.starts_with("weave:"))
+                        .map(|workload| Scope::of(&workload.namespace))
+                });
                 let added = self.gossip.names(time, |names, out| {
-                    names.add(out, (&owner, addr, &name), unless_removed)
+                    names.add(
+                        out,
+                        (&owner, &scope.unwrap_or_default()),
+                        (addr, &name),
+                        unless_removed,
+                    )
                 });
                 added.transpose().map(|_| When::Updated)
             }

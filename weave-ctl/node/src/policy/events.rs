@@ -9,7 +9,7 @@ use weave_policy::kubernetes::Update;
 use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::World;
 
-use super::PortInfo;
+use super::{FreeSources, PortInfo};
 use crate::Time;
 
 /// Event for network policy.
@@ -83,6 +83,8 @@ pub enum PolicyOutput {
     Enforce(Snapshot),
     /// The sources have been read for the first time, and have no policy.
     Unused,
+    /// Sets the additional source addresses of the containers of this host.
+    Sources(FreeSources),
 }
 
 /// Input from which the kernel's rules are made.
@@ -90,6 +92,7 @@ pub enum PolicyOutput {
 pub struct Snapshot {
     pub world: Arc<World>,
     pub ports: Vec<PortInfo>,
+    pub sources: FreeSources,
     /// Whether the kernel has no rules yet.
     pub is_first: bool,
 }

@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use serde_json::{Value, json};
 use weave_policy::records::Endpoint;
+use weave_policy::workload::Workload;
 use weave_types::address::Address;
+use weave_types::sources::Sources;
 
 use super::{Labelling, PortChange};
 
@@ -24,9 +27,14 @@ pub struct PortInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pub mac: [u8; 6],
-    /// IP addresses; `None` if all are allowed.
-    pub addresses: Option<Vec<IpAddr>>,
+    /// IP addresses that the container has been given.
+    pub addresses: Vec<IpAddr>,
+    /// Addresses that it may use besides those.
+    pub sources: Sources,
 }
+
+/// For each port with [`Sources::Networks`], by interface index: the parts of them that nobody has been given.
+pub type FreeSources = BTreeMap<u32, Vec<RangeInclusive<IpAddr>>>;
 
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct Port {
@@ -38,9 +46,9 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// Returns the addresses that the container may send from; `None` for all.
+    /// Returns the addresses that the container has been given, if its port lists them.
     pub(super) fn listed_addresses(&self) -> Option<&Vec<IpAddr>> {
-        self.info.sender.as_ref()?.addresses.as_ref()
+        Some(&self.info.sender.as_ref()?.addresses)
     }
 
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
@@ -191,6 +199,44 @@ impl Ports {
     pub(super) fn unlabelled(&self) -> impl Iterator<Item = (u32, &str, &Labelling)> {
         self.iter()
             .filter_map(|(ifindex, port)| Some((ifindex, port.info.name.as_str(), port.unresolved.as_ref()?)))
+    }
+
+    /// Returns what the containers may use of the networks that they are allowed. `elsewhere` returns the addresses of
+    /// all but this host's containers.
+    pub(super) fn free_sources(&self, elsewhere: impl FnOnce() -> BTreeSet<IpAddr>) -> FreeSources {
+        let allowed = self
+            .iter()
+            .filter_map(|(ifindex, port)| Some((ifindex, &port.info.sender.as_ref()?.sources)));
+        let allowed = Vec::from_iter(allowed.filter(|(_, sources)| !sources.networks().is_empty()));
+        if allowed.is_empty() {
+            return FreeSources::new();
+        }
+        let mut given = elsewhere();
+        given.extend(self.by_index.values().flat_map(Port::addresses));
+        allowed
+            .into_iter()
+            .map(|(ifindex, sources)| (ifindex, sources.ranges(&given)))
+            .collect()
+    }
+
+    /// Returns the container that has an address.
+    pub(crate) fn workload_at(&self, address: IpAddr) -> Option<&Workload> {
+        let mut all = self
+            .by_index
+            .values()
+            .filter(|port| port.addresses().contains(&address));
+        all.find_map(|port| Some(&*port.endpoint.as_ref()?.workload))
+    }
+
+    /// Returns the name of each port's container, by interface index.
+    pub(crate) fn names(&self) -> BTreeMap<u32, String> {
+        let name = |port: &Port| {
+            port.endpoint
+                .as_ref()
+                .map_or(&port.info.name, |own| &own.workload.name)
+                .clone()
+        };
+        self.iter().map(|(ifindex, port)| (ifindex, name(port))).collect()
     }
 
     /// Returns the IPv4 addresses of all containers.

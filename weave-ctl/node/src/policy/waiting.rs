@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use weave_policy::gossip::Delivery;
 use weave_types::Now;
+use weave_types::sources::Sources;
 
 use super::{Context, Policy};
 use crate::{Output, Reply, RequestError, RequestId};
@@ -117,8 +118,9 @@ impl Policy {
                 }
                 _ => {}
             }
-            if result.is_enabled && port.is_some_and(|port| port.listed_addresses().is_none()) {
-                warnings.push("the container's source addresses are not checked, so it can pose as others: give it fewer addresses".to_owned());
+            let sources = port.map(|port| port.info.sender.as_ref().map(|sender| &sender.sources));
+            if result.is_enabled && matches!(sources, Some(None | Some(Sources::Any))) {
+                warnings.push("the container's source addresses are not checked, so it can pose as others towards network policy".to_owned());
             }
         } else if let Some(why) = result.first_error() {
             warnings.push(format!("this host cannot enforce network policy: {why}"));

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use aya::Ebpf;
 use aya::programs::{SchedClassifier, Xdp};
 use weave_common::{
-    Config, Counters, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, NeighbourTraffic, NextHop, Source, host_ip,
-    ipv6,
+    Config, Counters, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, NeighbourTraffic, NextHop, Refusal, Source,
+    Span, host_ip,
 };
-use weave_net::identity::Identity;
 use weave_types::Now;
 
 use super::attach::{self, AttachError, Hook, Mode};
@@ -201,8 +201,7 @@ impl Datapath {
 
     /// Sets the permitted source addresses of a container's interface, or `None` to permit all. Also records the
     /// container's MAC address as local.
-    pub fn set_source(&mut self, ifindex: u32, identity: Option<&Identity>) -> Result<(), DatapathError> {
-        let source = identity.map(source);
+    pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), DatapathError> {
         if self.sources().get(&ifindex) == source.as_ref() {
             return Ok(());
         }
@@ -240,6 +239,11 @@ impl Datapath {
     #[must_use]
     pub fn sources(&self) -> &BTreeMap<u32, Source> {
         self.maps.sources()
+    }
+
+    /// Returns the latest frame that source validation has dropped at each port, by interface index.
+    pub fn refusals(&self) -> Result<Vec<(u32, Refusal)>, DatapathError> {
+        Ok(self.maps.refusals()?)
     }
 
     /// Detaches the programs from a container's interface, and removes its map entries and the MAC addresses behind it.
@@ -636,28 +640,55 @@ pub fn vxlan_name(port: u16) -> String {
     format!("vxlan-{port}")
 }
 
-/// Converts the addresses of a container to the format of the BPF programs.
+/// Converts the addresses of a container, and the further ranges that it may use, to the format of the BPF programs.
 #[must_use]
-pub fn source(identity: &Identity) -> Source {
+pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAddr>]) -> Source {
     let mut source = Source {
-        mac: identity.mac,
-        count: Source::ANY,
+        mac,
         ..Source::default()
     };
-    let Some(addrs) = &identity.addrs else {
-        return source;
-    };
-    source.count = 0;
-    for addr in addrs.iter().copied().chain([link_local(identity.mac).into()]) {
-        match addr {
-            IpAddr::V4(addr) => add(&mut source.ipv4, &mut source.count, addr.octets()),
-            IpAddr::V6(addr) => add(&mut source.ipv6, &mut source.count_ipv6, ipv6(addr.octets())),
+    let own = addresses.iter().copied().chain([link_local(mac).into()]);
+    for range in own
+        .map(|address| address..=address)
+        .chain(further.iter().cloned())
+    {
+        match range.into_inner() {
+            (IpAddr::V4(first), IpAddr::V4(last)) if first <= last => {
+                add(
+                    &mut source.ipv4,
+                    &mut source.count,
+                    [first.to_bits(), last.to_bits() - first.to_bits()],
+                );
+            }
+            (IpAddr::V6(first), IpAddr::V6(last)) if first <= last => {
+                for entry in halves(first.to_bits(), last.to_bits()) {
+                    add(&mut source.ipv6, &mut source.count_ipv6, entry);
+                }
+            }
+            _ => {}
         }
     }
     source
 }
 
-/// Adds an address to a list with `count` entries. [`Identity::write`] stores no more than there is room for.
+/// Divides a range of IPv6 addresses into at most three entries of [`Source::ipv6`].
+fn halves(first: u128, last: u128) -> Vec<[Span<u64>; 2]> {
+    let [(high, low), (last_high, last_low)] = [first, last].map(|bits| ((bits >> 64) as u64, bits as u64));
+    if high == last_high {
+        return vec![[[high, 0], [low, last_low - low]]];
+    }
+    let between = (last_high - high)
+        .checked_sub(2)
+        .map(|more| [[high + 1, more], [0, u64::MAX]]);
+    let ends = [
+        [[high, 0], [low, u64::MAX - low]],
+        [[last_high, 0], [0, last_low]],
+    ];
+    between.into_iter().chain(ends).collect()
+}
+
+/// Adds an entry to a list with `count` entries. A container's own addresses always fit; a further range that does not
+/// stays forbidden.
 fn add<T>(list: &mut [T], count: &mut u8, addr: T) {
     if let Some(slot) = list.get_mut(usize::from(*count)) {
         *slot = addr;

@@ -9,7 +9,7 @@ use aya::programs::{ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS,
-    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
+    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
 
@@ -76,7 +76,7 @@ impl MapLayout {
     }
 }
 
-const MAPS: [MapLayout; 14] = [
+const MAPS: [MapLayout; 15] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
     MapLayout::of::<MacKey, MacEntry>("MACS", MAX_MACS),
@@ -84,6 +84,7 @@ const MAPS: [MapLayout; 14] = [
     MapLayout::of::<u32, FloodHops>("FLOODS", MAX_PEERS),
     MapLayout::of::<Ipv6, Sender>("SENDERS", MAX_PEERS),
     MapLayout::of::<u32, Source>("SOURCES", MAX_SOURCES),
+    MapLayout::of::<u32, Refusal>("REFUSED", MAX_SOURCES),
     MapLayout::of::<u32, u32>("NAMESPACES", MAX_SOURCES),
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Ipv6, Owner>("OWNERS", MAX_OWNERS),

@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
 use weave_common::{
     Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES, MacEntry,
-    MacKey, NeighbourTraffic, NextHop, Owner, Sender, Source,
+    MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
 use super::loader::pin_path;
@@ -29,6 +29,7 @@ pub struct Maps {
     floods: Table<u32, FloodHops>,
     senders: Table<Ipv6, Sender>,
     sources: Table<u32, Source>,
+    refused: Hash<u32, Refusal>,
     /// ID of the network namespace behind each port.
     pub(super) namespaces: Table<u32, u32>,
     /// Ports with a bandwidth limit.
@@ -92,6 +93,7 @@ impl Maps {
             floods: Table::open(bpf_dir, "FLOODS")?,
             senders: Table::open(bpf_dir, "SENDERS")?,
             sources: Table::open(bpf_dir, "SOURCES")?,
+            refused: Hash::open(bpf_dir, "REFUSED")?,
             namespaces: Table::open(bpf_dir, "NAMESPACES")?,
             limited: Table::open(bpf_dir, "LIMITED")?,
             owners: Hash::open(bpf_dir, "OWNERS")?,
@@ -183,7 +185,14 @@ impl Maps {
 
     /// Sets the permitted source addresses of a container's interface, or `None` to permit all.
     pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), MapsError> {
-        self.change(|maps| maps.sources.set(ifindex, source))
+        self.change(|maps| maps.sources.set(ifindex, source))?;
+        // The address may be permitted now.
+        self.refused.set(ifindex, None)
+    }
+
+    /// Returns the latest frame that source validation has dropped at each port since its addresses were set.
+    pub fn refusals(&self) -> Result<Vec<(u32, Refusal)>, MapsError> {
+        self.refused.entries()
     }
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired

@@ -21,9 +21,9 @@ fn on_one_cpu(test: &str) -> Option<Fixture> {
 impl Fixture {
     /// Creates one container on this host, which may use these addresses, and one on another host.
     fn two_containers(&mut self, addresses: &[&str]) {
-        let identity = Identity::new(LOCAL_MAC, addresses.iter().map(|ip| ip.parse().unwrap()));
+        let addresses = Vec::from_iter(addresses.iter().map(|ip| ip.parse().unwrap()));
         self.maps
-            .set_source(LO, Some(datapath::source(&identity)))
+            .set_source(LO, Some(datapath::source(LOCAL_MAC, &addresses, &[])))
             .unwrap();
         self.set_local_mac(LOCAL_MAC, LO);
         self.set_remote_mac(REMOTE_MAC, THEIR_ID);
@@ -106,7 +106,7 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
     };
     let sending: &[(&str, Change)] = &[
         ("address withdrawn", |fixture| {
-            let source = datapath::source(&Identity::new(LOCAL_MAC, []));
+            let source = datapath::source(LOCAL_MAC, &[], &[]);
             fixture.maps.set_source(LO, Some(source)).unwrap();
         }),
         ("moved by the daemon", |fixture| {

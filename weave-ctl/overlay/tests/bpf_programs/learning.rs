@@ -38,13 +38,9 @@ fn a_peer_cannot_take_over_the_address_of_a_local_container() {
     let Some(mut fixture) = Fixture::new("taken") else {
         return;
     };
-    let identity = Identity {
-        mac: LOCAL_MAC,
-        addrs: None,
-    };
     fixture
         .maps
-        .set_source(LO, Some(datapath::source(&identity)))
+        .set_source(LO, Some(datapath::source(LOCAL_MAC, &[], &[])))
         .unwrap();
     fixture.tc("weave_port", &ipv4_frame([0xff; 6], LOCAL_MAC, 60, true));
     for dst in [[0xff; 6], REMOTE_MAC] {

@@ -31,14 +31,15 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         return;
     };
     let ours = [10, 32, 0, 1];
-    let identity = |addrs: Option<&[[u8; 4]]>| Identity {
-        mac: LOCAL_MAC,
-        addrs: addrs.map(|addrs| {
-            let ipv4 = addrs.iter().map(|addr| IpAddr::from(*addr));
-            ipv4.chain(["fd00::1".parse().unwrap()]).collect()
-        }),
+    let source = |addrs: &[[u8; 4]], allowed: &str| {
+        let ipv4 = addrs.iter().map(|addr| IpAddr::from(*addr));
+        let own = Vec::from_iter(ipv4.chain(["fd00::1".parse().unwrap()]));
+        datapath::source(
+            LOCAL_MAC,
+            &own,
+            &allowed.parse::<Sources>().unwrap().ranges(&[].into()),
+        )
     };
-    let source = |identity: &Identity| datapath::source(identity);
     let (mut spoofed_ip, spoofed_mac) = (ipv4_frame([0xff; 6], LOCAL_MAC, 60, true), [2, 0, 0, 0, 0, 9]);
     spoofed_ip[14 + 12..14 + 16].copy_from_slice(&[10, 32, 0, 2]);
     let table: [(&str, Vec<u8>, Option<&str>); 9] = [
@@ -144,7 +145,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             Some("drop_spoofed_ip"),
         ),
     ]);
-    let listed = source(&identity(Some(&[[10, 2, 1, 7], ours])));
+    let listed = source(&[[10, 2, 1, 7], ours], "none");
     fixture.maps.set_source(LO, Some(listed)).unwrap();
     for (what, frame, dropped) in &table {
         let before = fixture.maps.counters().unwrap();
@@ -158,10 +159,12 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         fixture.mac(spoofed_mac).is_none(),
         "the address of a dropped frame must not be learnt"
     );
-    // A container that may use any IP address, one without IPv4 addresses, and one without source validation.
+    // Containers with further networks, one without IPv4 addresses, and one without source validation.
     for (source, passes) in [
-        (Some(source(&identity(None))), true),
-        (Some(source(&identity(Some(&[])))), false),
+        (Some(source(&[], "0.0.0.0/0")), true),
+        (Some(source(&[], "10.32.0.2/31")), true),
+        (Some(source(&[], "10.32.0.0/31,10.32.0.3")), false),
+        (Some(source(&[], "none")), false),
         (None, true),
     ] {
         fixture.maps.set_source(LO, source).unwrap();
@@ -391,13 +394,10 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ip,
         ),
     ];
-    let identity = Identity {
-        mac: LOCAL_MAC,
-        addrs: Some(vec!["10.32.0.1".parse().unwrap(), OWN.parse().unwrap()]),
-    };
+    let own = ["10.32.0.1".parse().unwrap(), OWN.parse().unwrap()];
     fixture
         .maps
-        .set_source(LO, Some(datapath::source(&identity)))
+        .set_source(LO, Some(datapath::source(LOCAL_MAC, &own, &[])))
         .unwrap();
     for (what, frame, dropped) in &table {
         for frame in [
@@ -415,14 +415,20 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
     }
     // Even a container that may use any address must not send router advertisements. Only a container without source
     // validation may.
-    let any = Identity {
-        mac: LOCAL_MAC,
-        addrs: None,
+    let without = |given: &[&str]| {
+        let given = given.iter().map(|ip| ip.parse().unwrap()).collect();
+        Some(datapath::source(
+            LOCAL_MAC,
+            &[],
+            &"::/0".parse::<Sources>().unwrap().ranges(&given),
+        ))
     };
     let advertisement = ipv6_with(LOCAL, ICMPV6, &router);
     for (source, frame, verdict) in [
-        (Some(datapath::source(&any)), &advertisement, DROP),
-        (Some(datapath::source(&any)), &claim(FOREIGN, FOREIGN), OK),
+        (without(&[]), &advertisement, DROP),
+        (without(&[OWN]), &claim(FOREIGN, FOREIGN), OK),
+        (without(&[FOREIGN]), &claim(FOREIGN, FOREIGN), DROP),
+        (without(&[FOREIGN]), &claim(OWN, OWN), OK),
         (None, &advertisement, OK),
     ] {
         fixture.maps.set_source(LO, source).unwrap();

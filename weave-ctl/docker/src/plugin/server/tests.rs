@@ -40,7 +40,7 @@ impl Backend for RecordingBackend {
         Ok(())
     }
 
-    async fn allocate(&self, range: Cidr) -> Result<Cidr, Refusal> {
+    async fn allocate(&self, range: Cidr, _: &str) -> Result<Cidr, Refusal> {
         self.record(format!("allocate {range}"));
         Ok(range)
     }

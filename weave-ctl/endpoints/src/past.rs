@@ -1,0 +1,293 @@
+//! What outlives an interface: its address, for a container that replaces it, and the user's choices, for the next run of
+//! the same container (control.md 4.11).
+
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use weave_node::Request;
+use weave_policy::workload::Workload;
+use weave_types::address::{Address, Cidr, ipv4};
+
+use crate::record::is_runtime_id;
+use crate::{Choices, Endpoints, Error, Record, Runtime, State, locked};
+
+/// Beginning of the keys under which entries are saved among the records.
+pub(crate) const PREFIX: &str = "past:";
+/// Time for which an address waits for a container with the same name.
+const WAIT_FOR_SUCCESSOR: Duration = Duration::from_secs(600);
+/// Maximum number of entries. Those with choices do not expire, and podman does not tell when it removes a container.
+const MAX_ENTRIES: usize = 4096;
+/// Interval and number of checks whether the kernel has removed the port of an ended container.
+const PORT_CHECKS: (Duration, usize) = (Duration::from_millis(50), 40);
+
+/// Interface whose container has ended.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Past {
+    /// ID, name and namespace of the container.
+    id: String,
+    name: (String, String),
+    /// Owner of the addresses, who may still hold them.
+    owner: String,
+    port: String,
+    is_of_docker: bool,
+    /// Addresses that weave had chosen.
+    addresses: Vec<Cidr>,
+    chosen: Choices,
+    /// Time of the end, in Unix milliseconds.
+    ended: u64,
+}
+
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+fn name_of(workload: &Workload) -> (String, String) {
+    (workload.name.clone(), workload.namespace.clone())
+}
+
+impl Past {
+    fn of(record: &Record) -> Option<Self> {
+        let container = &record.container;
+        let labels = container.labels.as_ref()?;
+        // Pods are found through Services, and a container without a name has no successor.
+        let is_named = labels.pod.is_none()
+            && !(record.runtime == Runtime::Cni && container.id.starts_with(&container.name));
+        let is_chosen_by_weave =
+            |allocated| allocated || record.runtime == Runtime::Plugin && !container.has_fixed_address;
+        let addresses = record
+            .named_addresses()
+            .filter(|one| is_named && is_chosen_by_weave(one.allocated));
+        // The records of the other runtimes stay as long as their containers.
+        let keeps_choices = record.runtime.owns_interface() && is_runtime_id(&container.id);
+        Some(Self {
+            id: container.id.clone(),
+            name: name_of(&labels.workload),
+            owner: record.owner.clone(),
+            port: record.port.clone(),
+            is_of_docker: record.runtime == Runtime::Plugin,
+            addresses: ipv4(&Vec::from_iter(addresses.map(|one| one.cidr))).collect(),
+            chosen: keeps_choices.then(|| record.chosen.clone()).unwrap_or_default(),
+            ended: now(),
+        })
+    }
+
+    /// Returns the time for which the addresses still wait; zero also after a large step of the clock.
+    fn time_left(&self) -> Duration {
+        WAIT_FOR_SUCCESSOR.saturating_sub(Duration::from_millis(now().abs_diff(self.ended)))
+    }
+
+    fn has_choices(&self) -> bool {
+        self.chosen != Choices::default()
+    }
+
+    fn is_useful(&self) -> bool {
+        self.has_choices() || !self.addresses.is_empty() && !self.time_left().is_zero()
+    }
+
+    fn address_in(&self, subnet: Cidr) -> Option<Address> {
+        let mut addresses = self.addresses.iter().map(|cidr| cidr.addr);
+        addresses.find(|addr| subnet.range().contains(*addr) && !self.time_left().is_zero())
+    }
+}
+
+impl State {
+    /// Saves an entry, or removes it. Nobody waits for the disk, as a lost entry costs only an address or a choice.
+    async fn save_past(&self, key: &str, entry: Option<Past>) {
+        let value = entry.and_then(|entry| serde_json::to_value(entry).ok());
+        let key = weave_store::attached_key(&format!("{PREFIX}{key}"));
+        self.control.node.tell(weave_node::Input::Save(key, value)).await;
+    }
+
+    async fn spare(&self, entry: &Past) {
+        for cidr in &entry.addresses {
+            // Without address allocation there is nothing to spare.
+            let _: Result<(), _> = self
+                .control
+                .node
+                .ask(Request::Spare(cidr.addr, entry.time_left()))
+                .await;
+        }
+    }
+
+    /// Tells the allocator of the entries that an earlier daemon has saved.
+    pub(crate) async fn spare_all(&self) {
+        let all = Vec::from_iter(locked(&self.past).values().cloned());
+        for entry in &all {
+            self.spare(entry).await;
+        }
+    }
+
+    /// Makes the entry of an interface whose container has ended, unless it has one.
+    pub(crate) async fn remember(&self, record: &Record) {
+        let Some(entry) = Past::of(record).filter(|entry| entry.is_useful() && !entry.port.is_empty()) else {
+            return;
+        };
+        let evicted = {
+            let mut all = locked(&self.past);
+            if all
+                .get(record.key())
+                .is_some_and(|known| known.port == entry.port)
+            {
+                return;
+            }
+            all.insert(record.key().to_owned(), entry.clone());
+            let least = || all.iter().min_by_key(|(_, one)| (one.has_choices(), one.ended));
+            let evicted = (all.len() > MAX_ENTRIES)
+                .then(least)
+                .flatten()
+                .map(|(key, _)| key.clone());
+            evicted.inspect(|key| drop(all.remove(key)))
+        };
+        self.spare(&entry).await;
+        self.save_past(record.key(), Some(entry)).await;
+        if let Some(key) = evicted {
+            self.save_past(&key, None).await;
+        }
+    }
+
+    /// Changes the entries that `is_meant` selects, and removes those of them that have become useless.
+    async fn change_past(&self, is_meant: impl Fn(&Past) -> bool, change: impl Fn(&mut Past)) {
+        let mut changed = Vec::new();
+        locked(&self.past).retain(|key, entry| {
+            if !is_meant(entry) {
+                return true;
+            }
+            change(entry);
+            changed.push((key.clone(), entry.is_useful().then(|| entry.clone())));
+            entry.is_useful()
+        });
+        for (key, entry) in changed {
+            self.save_past(&key, entry).await;
+        }
+    }
+
+    /// Removes the entries that have expired.
+    pub(crate) async fn expire_past(&self) {
+        self.change_past(|entry| !entry.is_useful(), |_| ()).await;
+    }
+
+    /// Drops the choices for the containers that Docker has removed.
+    pub(crate) async fn forget_choices(&self, is_removed: impl Fn(&str) -> bool) {
+        let is_meant = |entry: &Past| entry.is_of_docker && entry.has_choices() && is_removed(&entry.id);
+        self.change_past(is_meant, |entry| entry.chosen = Choices::default())
+            .await;
+    }
+
+    /// Takes one added name, or all, from a stopped container that has this name or ID. Returns whether there is one.
+    pub(crate) async fn remove_past_names(&self, container: &str, name: Option<&str>) -> bool {
+        let is_kept = |(added, _): &(String, _)| name.is_some_and(|name| !name.eq_ignore_ascii_case(added));
+        let is_meant = |entry: &Past| entry.name.0 == container || entry.id == container;
+        let is_known = locked(&self.past).values().any(is_meant);
+        self.change_past(is_meant, |entry| entry.chosen.names.retain(is_kept))
+            .await;
+        is_known
+    }
+
+    /// Returns the choices for a container that has this ID, from its other interfaces or from its previous run.
+    pub(crate) fn choices_for(&self, id: &str) -> Choices {
+        let is_sibling = |other: &Record| other.container.id == id && other.chosen != Choices::default();
+        let earlier = || {
+            let all = locked(&self.past);
+            let own = all.values().filter(|entry| entry.id == id && entry.has_choices());
+            own.max_by_key(|entry| entry.ended)
+                .map(|entry| entry.chosen.clone())
+        };
+        let found = || {
+            self.select(is_sibling)
+                .pop()
+                .map(|other| other.chosen)
+                .or_else(earlier)
+        };
+        is_runtime_id(id).then(found).flatten().unwrap_or_default()
+    }
+
+    /// Removes from the entries what an attached interface has taken over, or has no use for.
+    pub(crate) async fn succeed(&self, record: &Record) {
+        let Some(name) = record
+            .container
+            .labels
+            .as_ref()
+            .map(|labels| name_of(&labels.workload))
+        else {
+            return;
+        };
+        let subnets = Vec::from_iter(ipv4(&record.networks()).map(Cidr::range));
+        let take_over = |entry: &mut Past| {
+            entry
+                .addresses
+                .retain(|old| subnets.iter().all(|subnet| !subnet.contains(old.addr)));
+            entry.port.clear();
+            if entry.id == record.container.id {
+                entry.chosen = Choices::default();
+            }
+        };
+        self.change_past(
+            |entry| entry.name == name || entry.id == record.container.id,
+            take_over,
+        )
+        .await;
+    }
+}
+
+impl Endpoints {
+    /// Returns the names of the containers whose addresses in a subnet wait for successors.
+    #[must_use]
+    pub fn awaited_names(&self, subnet: Cidr) -> BTreeSet<String> {
+        let all = locked(&self.0.past);
+        let waiting = all.values().filter(|entry| entry.address_in(subnet).is_some());
+        waiting.map(|entry| entry.name.0.clone()).collect()
+    }
+
+    /// Returns the address in `subnet` of the container that this one replaces, and takes it from that container. Another
+    /// one may have been given the address since.
+    ///
+    /// # Errors
+    /// If the kernel or the disk fails.
+    pub async fn inherited_address(
+        &self,
+        workload: &Workload,
+        subnet: Cidr,
+    ) -> Result<Option<Address>, Error> {
+        let (state, name) = (&self.0, name_of(workload));
+        let has_ended = |other: &Record| {
+            let container = &other.container;
+            container
+                .labels
+                .as_ref()
+                .is_some_and(|own| (&own.workload.name, &own.workload.namespace) == (&name.0, &name.1))
+                && container.namespace.as_ref().is_some_and(|own| !own.may_exist())
+        };
+        for ended in state.select(has_ended) {
+            state.remember(&ended).await;
+        }
+        let latest = {
+            let all = locked(&state.past);
+            let same = all.values().filter(|entry| entry.name == name);
+            let same = same.filter_map(|entry| Some((entry.address_in(subnet)?, entry)));
+            same.max_by_key(|(_, entry)| entry.ended)
+                .map(|(addr, entry)| (addr, entry.clone()))
+        };
+        let Some((addr, Past { owner, port, .. })) = latest else {
+            return Ok(None);
+        };
+        // An owner that is locked is being attached again, or is the one who asks.
+        let Some(slot) = self.try_lock(&owner) else {
+            return Ok(Some(addr));
+        };
+        for _ in 0..PORT_CHECKS.1 {
+            let exists = !port.is_empty() && state.nl.find_link(&port).await?.is_some();
+            let has_it = slot
+                .record()
+                .is_some_and(|record| ipv4(&record.networks()).any(|own| own.addr == addr));
+            if !(exists || has_it && slot.port().await?.is_some()) {
+                state.control.release(&owner, Some(addr)).await?;
+                return Ok(Some(addr));
+            }
+            tokio::time::sleep(PORT_CHECKS.0).await;
+        }
+        // Another container shares the network namespace, and still uses the address.
+        Ok(None)
+    }
+}

@@ -1,0 +1,219 @@
+//! Source addresses that a container may use besides its own (`attach --allow-source`).
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+/// Label that has the value of `--allow-source`.
+pub const LABEL: &str = "weave.allow-source";
+/// Maximum length of the networks as text, in bytes: they must fit into the alias of the container's port.
+const MAX_TEXT: usize = 180;
+
+/// Additional source addresses. The text is `none`, `any`, or networks with commas between them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Sources {
+    #[default]
+    None,
+    /// IP addresses in these networks that nobody else has been given.
+    Networks(Vec<IpNetwork>),
+    /// All IP and MAC addresses: the container's packets are not checked.
+    Any,
+}
+
+/// Reason why a text does not describe [`Sources`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidSources {
+    #[error(
+        "{0:?} is not an address or a network: give for example 10.47.255.10, 192.168.7.0/24, or only 'any' or 'none'"
+    )]
+    Syntax(String),
+    #[error("{0} has bits after its prefix: write {ip} for this one address, or {net}/{len} for the whole network",
+        ip = .0.ip(), net = .0.network(), len = .0.prefix())]
+    HostBits(IpNetwork),
+    #[error("no packet can have a source address in {0}")]
+    NoSource(IpNetwork),
+    #[error("the list of networks has more than {MAX_TEXT} characters: give fewer and larger ones")]
+    TooLong,
+}
+
+impl FromStr for Sources {
+    type Err = InvalidSources;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSources> {
+        let network = |word: &str| {
+            // `IpNetwork` alone would also read `10.1` and netmasks.
+            let (ip, prefix) = word.split_once('/').unzip();
+            let ip: Option<IpAddr> = ip.unwrap_or(word).parse().ok();
+            let network = ip.and_then(|ip| match prefix {
+                Some(prefix) => IpNetwork::new(ip, prefix.parse().ok()?).ok(),
+                None => Some(ip.into()),
+            });
+            match network.ok_or_else(|| InvalidSources::Syntax(word.chars().take(80).collect()))? {
+                network if network.ip() != network.network() => Err(InvalidSources::HostBits(network)),
+                network if network.ip().is_multicast() || network.ip().is_loopback() => {
+                    Err(InvalidSources::NoSource(network))
+                }
+                network => Ok(network),
+            }
+        };
+        let sources = match text {
+            "none" => Self::None,
+            "any" => Self::Any,
+            _ => Self::Networks(
+                text.split(',')
+                    .map(str::trim)
+                    .map(network)
+                    .collect::<Result<_, _>>()?,
+            ),
+        };
+        (sources.to_string().len() <= MAX_TEXT)
+            .then_some(sources)
+            .ok_or(InvalidSources::TooLong)
+    }
+}
+
+impl fmt::Display for Sources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::None => f.write_str("none"),
+            Self::Any => f.write_str("any"),
+            Self::Networks(all) => {
+                f.write_str(&Vec::from_iter(all.iter().map(IpNetwork::to_string)).join(","))
+            }
+        }
+    }
+}
+
+impl TryFrom<String> for Sources {
+    type Error = InvalidSources;
+
+    fn try_from(text: String) -> Result<Self, InvalidSources> {
+        text.parse()
+    }
+}
+
+impl From<Sources> for String {
+    fn from(sources: Sources) -> Self {
+        sources.to_string()
+    }
+}
+
+/// Returns an address as a number.
+#[must_use]
+pub fn bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+impl Sources {
+    /// Returns the networks, if the sources consist of such.
+    #[must_use]
+    pub fn networks(&self) -> &[IpNetwork] {
+        match self {
+            Self::Networks(all) => all,
+            Self::None | Self::Any => &[],
+        }
+    }
+
+    /// Returns the ranges that remain of the networks without the addresses `given`. With an IPv4 network, they include
+    /// 0.0.0.0, from which a DHCP client asks for its address (RFC 2131, 4.1).
+    ///
+    /// Ranges that are a whole network come first, then the larger ones, as only so many can be enforced.
+    #[must_use]
+    pub fn ranges(&self, given: &BTreeSet<IpAddr>) -> Vec<RangeInclusive<IpAddr>> {
+        let unspecified = IpNetwork::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let dhcp = self
+            .networks()
+            .iter()
+            .any(IpNetwork::is_ipv4)
+            .then_some(&unspecified);
+        let mut ranges = Vec::new();
+        for network in self.networks().iter().chain(dhcp) {
+            let address = |bits: u128| match network {
+                IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(bits as u32)),
+                IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(bits)),
+            };
+            let (first, last) = (bits(network.network()), bits(network.broadcast()));
+            let mut add = |start: Option<u128>, end: Option<u128>| {
+                if let Some((start, end)) = start.zip(end).filter(|(start, end)| start <= end) {
+                    ranges.push((
+                        (start, end) == (first, last),
+                        end - start,
+                        address(start)..=address(end),
+                    ));
+                }
+            };
+            let mut start = Some(first);
+            for hole in given
+                .range(address(first)..=address(last))
+                .map(|hole| bits(*hole))
+            {
+                add(start, hole.checked_sub(1));
+                start = hole.checked_add(1);
+            }
+            add(start, Some(last));
+        }
+        ranges.sort_by_key(|(is_whole, size, _)| std::cmp::Reverse((*is_whole, *size)));
+        ranges.into_iter().map(|(.., range)| range).collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn texts_are_read_or_refused() {
+        for (text, read) in [("any", "any"), ("10.0.0.1, fd00::/64", "10.0.0.1/32,fd00::/64")] {
+            assert_eq!(text.parse::<Sources>().unwrap().to_string(), read);
+        }
+        let many = ["10.100.100.100"; 20].join(",");
+        for bad in [
+            "",
+            "all",
+            "10.1",
+            "10.0.0.1/33",
+            "10.0.0.1/24",
+            "any,10.0.0.1",
+            "224.0.0.18",
+            "::1",
+            &many,
+        ] {
+            assert!(bad.parse::<Sources>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_ends_of_the_address_space_may_be_given() {
+        let given = [Ipv6Addr::UNSPECIFIED, Ipv6Addr::from_bits(u128::MAX)].map(IpAddr::V6);
+        let [first, last] = [1, u128::MAX - 1].map(|bits| IpAddr::V6(Ipv6Addr::from_bits(bits)));
+        assert_eq!(
+            "::/0".parse::<Sources>().unwrap().ranges(&given.into()),
+            [first..=last]
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_have_all_addresses_but_the_given_ones(given in prop::collection::btree_set(0..48u8, 0..48)) {
+            let address = |last: u8| IpAddr::from([10, 0, 0, last]);
+            let sources: Sources = "10.0.0.16/28,10.0.0.40".parse().unwrap();
+            let ranges = sources.ranges(&given.iter().copied().map(address).collect());
+            for last in 0..48 {
+                let is_allowed = matches!(last, 16..32 | 40) && !given.contains(&last);
+                prop_assert_eq!(ranges.iter().any(|range| range.contains(&address(last))), is_allowed);
+            }
+        }
+    }
+}
