@@ -204,11 +204,11 @@ fn a_waiting_address_is_given_away_if_no_other_is_free() {
             let own = address(&engine, name, "weave")?;
             wait_answer(&engine, name, &format!("{name}.weave.local"), &[own]).map(|()| own)
         };
-        let first = run("a")?;
-        sh(&engine, "docker rm --force a")?;
-        ensure!(run("b")? != first && run("c")? == first);
-        sh(&engine, "docker rm --force b")?;
-        ensure!(run("a")? != first, "two containers have one address");
+        let first = run("one")?;
+        sh(&engine, "docker rm --force one")?;
+        ensure!(run("two")? != first && run("three")? == first);
+        sh(&engine, "docker rm --force two")?;
+        ensure!(run("one")? != first, "two containers have one address");
         Ok(())
     });
 }

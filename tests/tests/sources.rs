@@ -130,7 +130,7 @@ fn a_network_includes_no_address_of_another_container() {
         wait("10.40.0.77", true)?;
 
         sh(&router, "ip address add fd00:7:0:9::1/48 dev ethwe nodad")?;
-        one.attach(&server, &["fd00:7::2/48"])?;
+        one.weave(&["attach", "fd00:7::2/48", &server.id()])?.ok()?;
         router.wait_ping("fd00:7::2".parse::<std::net::IpAddr>()?)?;
 
         // A bridge in the container sends with the MAC addresses of the machines behind it.

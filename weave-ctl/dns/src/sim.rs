@@ -397,7 +397,7 @@ impl World {
         let text = |id: &Id| {
             (
                 id.origin(),
-                id.container().to_owned(),
+                id.marked_container().to_owned(),
                 id.ip(),
                 id.hostname().to_owned(),
             )

@@ -66,7 +66,7 @@ impl Reconcile for Names {
             records.0.extend(id.origin().to_bytes());
             let (addr, hostname) = id.wire_form();
             records.0.extend(addr.to_be_bytes());
-            records.bytes(id.container().as_bytes());
+            records.bytes(id.marked_container().as_bytes());
             records.bytes(hostname.as_bytes());
             records.uint(state.version);
             records.uint(state.tombstone.unsigned_abs());

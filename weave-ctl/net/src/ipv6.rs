@@ -123,14 +123,16 @@ async fn enable(guest: &Netlink, link: &Link) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Adds the IPv6 addresses that the other addresses of a container's interface imply, and that it lacks. Returns all
-/// addresses of the interface.
+/// Adds the IPv6 addresses that the given addresses of a container's interface imply, and that it lacks. Returns all of
+/// these. Addresses that the container has added itself, such as floating ones, are its own business.
 pub(crate) async fn add_implied(
     guest: &Netlink,
     link: &Link,
     range: Option<Ipv6Range>,
+    is_given: impl Fn(IpAddr) -> bool,
 ) -> Result<Vec<IpNetwork>, NetError> {
-    let present = guest.all_addresses_in(None, link.index).await?;
+    let mut present = guest.all_addresses_in(None, link.index).await?;
+    present.retain(|address| is_given(address.ip()));
     let range = range.filter(|_| link.mtu >= MIN_MTU);
     let addresses = complete(range, &present);
     add(guest, link, addresses.get(present.len()..).unwrap_or_default()).await?;
