@@ -38,6 +38,10 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
             config_with("mtu", json!(7)),
             // The subnet is outside the allocation range.
             config_with("ipam", json!({"subnet": "192.0.2.0/24"})),
+            // These values have no meaning.
+            config_with("ipam", json!({"subnet": "0.0.0.0/0"})),
+            config_with("ipam", json!({"gateway": "224.0.0.1"})),
+            config_with("runtimeConfig", json!({"ips": ["10.47.255.255/12"]})),
         ] {
             runtime.call("ADD", container, "eth0", &invalid)?.error()?;
             runtime.check_empty()?;

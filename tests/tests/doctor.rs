@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use weave_tests::engine::{folder, need};
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{Output, wait_for};
+use weave_tests::proxied::World;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -254,10 +256,10 @@ fn fix_merges_address_rings_with_different_seeds() {
             host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
         }
         let (one, _) = first.attached("c1")?;
-        // The first host has already allocated the lowest address of the range, so another subnet is used.
+        // The first host has already allocated the lowest address of the range, so another one is given.
         let two = second.container("c2")?;
         let address = *second
-            .attach(&two, &["net:10.40.0.0/24"])?
+            .attach(&two, &["10.40.0.1/12"])?
             .first()
             .context("attach printed no address")?;
 
@@ -285,11 +287,165 @@ fn fix_merges_address_rings_with_different_seeds() {
             "{output}"
         );
         ensure!(
-            output.stdout.contains(&format!("kept {} {address}/24", two.id())),
+            output.stdout.contains(&format!("kept {} {address}/12", two.id())),
             "{output}"
         );
         wait_healthy(first)?;
         wait_healthy(second)?;
         one.wait_ping(second.attached("c3")?.1)
+    });
+}
+
+/// Waits for a finding, and checks that `status` shows it in the same words.
+fn wait_in_both(host: &Host, id: &str, words: &str) -> Result<()> {
+    let ((what, _), status) = (wait_finding(host, id)?, host.weave(&["status"])?.ok()?);
+    let is_shown = status
+        .lines()
+        .any(|line| line.contains("Trouble: ") && line.contains(words));
+    ensure!(what.contains(words) && is_shown, "{what}\n{status}");
+    Ok(())
+}
+
+#[test]
+fn status_and_doctor_show_the_same_faults() {
+    Plan::mesh(1).test("doctor-status", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--ipalloc-default-subnet=10.32.0.0/13"])?;
+        let ((one, _), (_, other)) = (host.attached("c1")?, host.attached("c2")?);
+
+        // Only a subnet within the default subnet causes a warning.
+        let shop = host.container("shop")?;
+        for (subnet, warns) in [("net:10.40.1.0/24", false), ("net:10.32.1.0/24", true)] {
+            let output = host.weave(&["attach", subnet, &shop.id()])?;
+            ensure!(
+                output.success() && output.stderr.contains("not isolated") == warns,
+                "{output}"
+            );
+        }
+        wait_in_both(host, "subnet-not-isolated", "10.32.1.0/24")?;
+        host.detach(&shop, &["net:10.32.1.0/24"])?;
+        wait_healthy(host)?;
+        ensure!(!host.weave(&["status"])?.ok()?.contains("Trouble"));
+
+        one.exec(&["ip", "address", "add", "10.33.0.9/13", "dev", "ethwe"])?
+            .ok()?;
+        let _forger = one.spawn(&["ping", "-q", "-I", "10.33.0.9", &other.to_string()])?;
+        host.weave(&["service", "import", "3322", "127.0.0.1:1"])?.ok()?;
+        wait_in_both(host, "service-failing", "127.0.0.1:1 is down")?;
+        wait_in_both(host, "drops-rising", "spoofed_ip")
+    });
+}
+
+#[test]
+fn doctor_finds_containers_that_are_cut_off() {
+    Plan::mesh(1).test("doctor-cut", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let (_, other) = host.attached("other")?;
+        // New containers are no fault, although their programs are attached in another way for some seconds.
+        for number in 0..8 {
+            host.attached(&format!("new{number}"))?;
+        }
+        let mut containers = Vec::new();
+        for fault in [
+            "link set ethwe down",
+            "address flush dev ethwe",
+            "route del 10.32.0.0/12",
+        ] {
+            let (container, _) = host.attached(&format!("c{}", containers.len()))?;
+            container.exec(&["sh", "-c", &format!("ip {fault}")])?.ok()?;
+            containers.push(container);
+        }
+        let (code, mut findings) = run_doctor(host)?;
+        findings.retain(|one| text(one, "severity") != "note");
+        let are_cut_off = findings.iter().all(|one| text(one, "id") == "container-detached");
+        ensure!(
+            code == 1 && are_cut_off && findings.len() == containers.len(),
+            "{findings:?}"
+        );
+        for step in findings.iter().flat_map(|finding| list(finding, "run")) {
+            host.sh(step
+                .as_str()
+                .and_then(|step| step.split(',').next())
+                .context("no command")?)?;
+        }
+        containers
+            .iter()
+            .try_for_each(|container| container.wait_ping(other))?;
+        wait_healthy(host)
+    });
+}
+
+#[test]
+fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
+    Plan::mesh(1).test("doctor-docker", |lab: &Lab| {
+        need("docker-compose")?;
+        let host = lab.host(1)?;
+        let world = World::start(host)?;
+        world.launch(&[])?;
+        let create = |driver: &str, subnet: &str| {
+            let driver = format!("--driver={driver}");
+            world
+                .engine
+                .docker(&["network", "create", &driver, "--subnet", subnet, "own"])
+        };
+        for refused in [
+            create("weavemesh", "127.0.0.0/8")?,
+            world.docker(&["run", "--rm", "-e", "WEAVE_CIDR=net:10.32.0.1/32", "box", "true"])?,
+        ] {
+            ensure!(refused.stderr.contains("cannot be used: "), "{refused}");
+        }
+        create("weavemesh", "10.40.0.0/24")?.ok()?;
+        wait_in_both(host, "subnet-not-isolated", "10.40.0.0/24")?;
+        world.engine.docker(&["network", "rm", "own"])?.ok()?;
+
+        // The proxy leaves the network of a Compose project alone. `weave env`, Docker's client and `doctor` say so.
+        let project = folder(host)?.join("shop");
+        std::fs::create_dir_all(&project)?;
+        let services = "services: {web: {image: box, command: sleep 1000, stop_signal: SIGKILL}}\n";
+        let up = |text: &str| {
+            std::fs::write(project.join("docker-compose.yml"), text)?;
+            let script = r#"cd "$0" && eval "$("$1" env)" && docker-compose up -d"#;
+            let [folder, weave] = [&project, host.binary()].map(|path| path.display().to_string());
+            let output = host.exec(&["sh", "-c", script, &folder, &weave])?;
+            ensure!(output.success(), "{output}");
+            Ok(output.stderr)
+        };
+        let advice = "networks: {default: {external: true, name: weave}}";
+        ensure!(up(services)?.contains(advice));
+        ensure!(host.weave(&["doctor"])?.stdout.contains(advice));
+        for (option, warns) in [
+            ("--label=com.docker.compose.project=shop", true),
+            ("--env=WEAVE_CIDR=", true),
+            ("--env=OTHER=", false),
+        ] {
+            let output = world.docker(&["create", "--net=shop_default", option, "box", "true"])?;
+            ensure!(
+                output.success() && output.stderr.contains(advice) == warns,
+                "{output}"
+            );
+        }
+
+        // The advice works.
+        ensure!(!up(&format!("{services}{advice}\n"))?.contains(advice));
+        wait_for("the name of the service", LIMIT, || {
+            Ok(host
+                .weave(&["status", "dns"])?
+                .ok()?
+                .contains("web ")
+                .then_some(()))
+        })?;
+        ensure!(!host.weave(&["doctor"])?.stdout.contains(advice));
+
+        // Docker restarts a container whose only address another one has taken. No client waits for the error.
+        let (engine, address) = (&world.engine, "10.32.5.5/12");
+        engine.run("late", "none")?;
+        engine.weave(&["attach", address, "late"])?.ok()?;
+        let id = world.inspect("late", "{{.Id}}")?;
+        engine.docker(&["kill", "late"])?.ok()?;
+        weave_tests::chaos::http::request(host, "DELETE", &format!("/ip/{id}"), LIMIT)?;
+        host.attach(&host.container("other")?, &[address])?;
+        engine.docker(&["start", "late"])?.ok()?;
+        wait_in_both(host, "container-not-attached", &format!("{id:.12}"))
     });
 }

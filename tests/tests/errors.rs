@@ -218,3 +218,102 @@ fn invalid_commands_print_the_usage() {
         Ok(())
     });
 }
+
+/// Checks that each command line fails, and gives the reason.
+fn check_unusable(host: &Host, lines: &[impl AsRef<str>]) -> Result<()> {
+    for line in lines.iter().map(AsRef::as_ref) {
+        let output = host.weave(&Vec::from_iter(line.split(' ')))?;
+        ensure!(
+            !output.success() && output.stderr.contains("cannot be used: "),
+            "{line}: {output}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn values_without_a_meaning_are_refused_with_the_reason() {
+    Plan::mesh(1).test("values", |lab: &Lab| {
+        weave_tests::engine::need("curl")?;
+        let host = lab.host(1)?;
+        let options = [
+            "--ipalloc-default-subnet=0.0.0.0/0",
+            "--ipalloc-range6=ff00::/64",
+            "--host=224.0.0.1",
+            "--dns-listen-address=:0",
+            "--status-addr=127.0.0.1:0",
+            "--metrics-addr=255.255.255.255:80",
+            "--trusted-subnets=224.0.0.0/4",
+            "--rekey-after=0",
+        ];
+        check_unusable(host, &options.map(|option| format!("launch {option}")))?;
+        check_unusable(
+            host,
+            &[
+                "launch --ipalloc-range=127.0.0.0/8",
+                "launch --name=::1 224.0.0.1",
+            ],
+        )?;
+        host.launch(&[])?;
+        check_unusable(host, &options.map(|option| format!("options set {option}")))?;
+
+        let (container, _) = host.attached("c")?;
+        let (id, owned) = (container.id(), host.page("/ip")?);
+        for address in [
+            "0.0.0.0/0",
+            "127.0.0.2/8",
+            "224.0.0.1/24",
+            "10.32.0.0/12",
+            "10.9.0.255/24",
+            "ff02::1/64",
+        ] {
+            let of_container = ["attach", "detach"].map(|verb| format!("{verb} {address} {id}"));
+            check_unusable(host, &of_container)?;
+            check_unusable(host, &["expose", "hide"].map(|verb| format!("{verb} {address}")))?;
+        }
+        check_unusable(
+            host,
+            &[
+                &format!("attach 10.32.7.7/12 net:0.0.0.0/0 {id}"),
+                "expose net:0.0.0.0/0",
+                "connect 0.0.0.0",
+                "connect [ff02::1]:6783",
+                "dns-add 10.0.0.1 0.0.0.0 -h a.weave.local",
+                "service import 80 255.255.255.255:80",
+            ],
+        )?;
+        for request in [
+            "PUT ip/x/127.0.0.1/8",
+            "POST ip/x/0.0.0.0/0",
+            "POST expose/224.0.0.1/4",
+            "PUT name/x/0.0.0.0",
+        ] {
+            let answer = host.sh(&format!(
+                "curl -sS -X {}",
+                request.replace(' ', " 127.0.0.1:6784/")
+            ))?;
+            ensure!(answer.contains("cannot be used: "), "{request}: {answer}");
+        }
+        ensure!(host.page("/ip")? == owned && host.weave(&["status", "dns"])?.ok()?.is_empty());
+
+        // What has a meaning still works.
+        host.attach(&container, &["10.9.0.0/31", "10.9.1.0/32", "10.32.1.255/12"])?;
+        host.weave(&["dns-add", "127.0.0.1", "239.1.1.1", "-h", "a.weave.local"])?
+            .ok()?;
+
+        // A host starts with such a value if an earlier version has saved it, and says how to get rid of it.
+        host.weave(&["stop"])?.ok()?;
+        let file = host.run_dir().join("weave-options.json");
+        let saved = std::fs::read_to_string(&file)?.replacen('{', r#"{"--rekey-after":["0"],"#, 1);
+        std::fs::write(&file, saved)?;
+        host.weave(&["launch", "--resume"])?.ok()?;
+        let status = host.weave(&["status"])?.ok()?;
+        ensure!(
+            status.contains("Trouble: --rekey-after: 0s cannot be used"),
+            "{status}"
+        );
+        host.weave(&["options", "set", "--rekey-after=1h"])?
+            .ok()
+            .map(drop)
+    });
+}

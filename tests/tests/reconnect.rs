@@ -164,7 +164,7 @@ fn daemon_starts_before_the_host_has_its_address() {
         move_to(first, 101)?;
         first.wait_connections(1, "established fastdp")?;
         let status = first.weave(&["status"])?.ok()?;
-        ensure!(!status.contains("Trouble"), "{status}");
+        ensure!(!status.contains("has no address"), "{status}");
         Ok(())
     });
 }

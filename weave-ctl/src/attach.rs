@@ -11,12 +11,13 @@ use super::{Context, Failure, Outcome, address, container, need_root, note, out,
 /// Attach a running container, and print its addresses
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Addresses come first: [ip:]CIDR for a specific address, net:CIDR or net:default for any free address in a subnet.\n\n\
+    after_help = "Addresses come first: [ip:]CIDR for a specific address, net:CIDR or net:default for any free address in a subnet.\n\
+    A subnet isolates containers only if it is outside the default subnet: see 'weave launch --ipalloc-default-subnet'.\n\n\
     A Docker container whose host name has a domain (docker run --hostname web.weave.local) is added to WeaveDNS.\n\
     It uses WeaveDNS as its nameserver if it was started with 'docker run $(weave dns-args)' or attached with --with-dns.\n\
     A Docker container is attached again automatically when it restarts.\n\
     Without addresses, a container that its runtime has attached keeps its interface, and gets only --rate.\n\n\
-    Examples:\n  weave attach web\n  weave attach net:10.2.0.0/16 10.3.0.1/24 web\n  weave attach netns:blue\n  \
+    Examples:\n  weave attach web\n  weave attach net:10.40.1.0/24 10.3.0.1/24 web\n  weave attach netns:blue\n  \
     weave attach --namespace shop --label app=db netns:db\n  \
     weave attach --rewrite-hosts --add-host db:10.0.0.7 web\n  weave attach --rate 100mbit --burst 1mb web"
 )]
@@ -56,7 +57,7 @@ pub(crate) struct AttachArgs {
 
 /// Remove addresses from a container, and with the last its interface
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  weave detach web\n  weave detach net:10.2.0.0/16 web")]
+#[command(after_help = "Examples:\n  weave detach web\n  weave detach net:10.40.1.0/24 web")]
 pub(crate) struct DetachArgs {
     /// Addresses as in 'weave attach', then the container
     #[arg(required = true, value_name = "ADDR ... CONTAINER")]

@@ -172,6 +172,12 @@ fn container_error(text: &str, error: NetError) -> Failure {
 
 pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
     let args = args.raw.parse()?;
+    // No name is added unless all can be.
+    args.addresses
+        .iter()
+        .copied()
+        .try_for_each(weave_types::usable::destination)
+        .map_err(Failure::error)?;
     let (owners, fqdn) = owners(&args, false, context).await?;
     for (names, address) in owners {
         if let Some((address, name)) = address.zip(args.name.or(fqdn.as_deref())) {

@@ -19,7 +19,7 @@ use super::{Context, Outcome, need_root, note, out};
     after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades\n\
     it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1. Every machine with a route\n\
     to this host then reaches every port of the subnet's containers; 'weave service export' opens a single port.\n\n\
-    Examples:\n  weave expose\n  weave expose net:10.2.0.0/16 -h host1.weave.local\n  \
+    Examples:\n  weave expose\n  weave expose net:10.40.1.0/24 -h host1.weave.local\n  \
     weave expose 10.3.0.1/24 --without-masquerade"
 )]
 pub(crate) struct ExposeArgs {
@@ -42,7 +42,7 @@ pub(crate) struct ExposeArgs {
 
 /// Remove this host's addresses on the network, and print them
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  weave hide\n  weave hide net:10.2.0.0/16")]
+#[command(after_help = "Examples:\n  weave hide\n  weave hide net:10.40.1.0/24")]
 pub(crate) struct HideArgs {
     /// Addresses as in 'weave expose'
     #[arg(value_name = "ADDR")]
@@ -85,6 +85,10 @@ pub(super) async fn add(
     if wanted.is_empty() {
         return Ok(Vec::new());
     }
+    wanted
+        .iter()
+        .try_for_each(|one| one.check())
+        .map_err(super::Failure::error)?;
     let (client, names) = (context.env.client(), Names::for_owner(context, OWNER));
     let exposed = client.report().await?.host_addresses;
     let expose = async |addrs: Vec<IpNetwork>| {
@@ -121,6 +125,8 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
     let wanted = addresses(&args.addresses)?;
     need_root()?;
     let owner = owner(context);
+    // The report only improves messages.
+    let before = context.env.client().report().await.unwrap_or_default();
     let mut addrs: Vec<IpNetwork> = Vec::new();
     for address in wanted {
         match address {
@@ -128,11 +134,20 @@ pub(super) async fn hide(args: HideArgs, context: &Context) -> Outcome {
                 let owned = owner.lookup(subnet).await?;
                 addrs.extend(owned.into_iter().map(IpNetwork::from));
             }
-            Wanted::Exact(cidr) => addrs.push(cidr),
+            Wanted::Exact(cidr) => {
+                // What an earlier version has accepted can be removed.
+                let start = format!("{}/", cidr.ip());
+                if !before
+                    .host_addresses
+                    .iter()
+                    .any(|one| one.address.starts_with(&start))
+                {
+                    address.check().map_err(super::Failure::error)?;
+                }
+                addrs.push(cidr);
+            }
         }
     }
-    // The report only improves a message.
-    let before = context.env.client().report().await.unwrap_or_default();
     let kept = remove(&addrs, None, context).await?;
     for one in before.host_addresses {
         let address = one.address;

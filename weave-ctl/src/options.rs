@@ -44,7 +44,11 @@ pub(super) fn options(args: OptionsArgs, context: &Context) -> Outcome {
         return Ok(());
     };
     let new = changed(old.clone(), change)?;
-    launch::checked(parse(words(&new).collect())?, &context.env)?;
+    let checked = launch::checked(parse(words(&new).collect())?, &context.env)?;
+    let mut unusable = weave_daemon::unusable_values(&checked).into_iter();
+    if let Some((_, why)) = unusable.find(|(flag, _)| new.get(*flag) != old.get(*flag)) {
+        return Err(Failure::error(why));
+    }
     let running = Running::find(context)?;
     if matches!(running, Running::Service) {
         return Err(Failure::error(

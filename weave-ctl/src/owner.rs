@@ -10,7 +10,7 @@ use super::{Failure, Outcome, note};
 
 /// Response of `GET /ip`: the owners of addresses on this host.
 #[derive(Default, Deserialize)]
-pub(super) struct Owners {
+struct Owners {
     owned: Vec<OwnerRecord>,
 }
 
@@ -21,11 +21,6 @@ struct OwnerRecord {
 }
 
 impl Owners {
-    /// IDs of all owners.
-    pub fn ids(&self) -> impl Iterator<Item = &str> {
-        self.owned.iter().map(|owner| owner.containerid.as_str())
-    }
-
     /// Addresses of the owner with this ID.
     pub fn addresses_of(&self, id: &str) -> Vec<Cidr> {
         let owned = self.owned.iter().filter(|owner| owner.containerid == id);
@@ -36,7 +31,8 @@ impl Owners {
 
 /// Prints a warning for each given address that overlaps a route of the host.
 pub(super) async fn warn_of_overlaps(wanted: &[Wanted], nl: &Netlink, bridge: &str) {
-    for wanted in wanted {
+    // An address that is about to be refused needs no warning.
+    for wanted in wanted.iter().filter(|wanted| wanted.check().is_ok()) {
         if let Wanted::Exact(address) = wanted
             && let Err(overlap) = overlap::check_address(nl, *address, &[bridge]).await
         {

@@ -36,6 +36,7 @@ pub(super) async fn env(args: EnvArgs, context: &Context) -> Outcome {
     }
     match address(context).await {
         Ok(Some(address)) => {
+            note_compose_file();
             out(&exports(&address, docker.client.as_deref().unwrap_or_default()));
             Ok(())
         }
@@ -45,6 +46,27 @@ pub(super) async fn env(args: EnvArgs, context: &Context) -> Outcome {
             note(failure.text.trim_end());
             Ok(())
         }
+    }
+}
+
+/// Says what to do if the current folder has a Compose project that the proxy will not attach. The proxy warns as well,
+/// but Compose 1 does not print that.
+fn note_compose_file() {
+    let is_unattached = |text: String| !text.contains("weave") && !text.contains("network_mode");
+    let files = [
+        "compose.yaml",
+        "compose.yml",
+        "docker-compose.yaml",
+        "docker-compose.yml",
+    ];
+    if let Some(file) = files
+        .iter()
+        .find(|file| std::fs::read_to_string(file).is_ok_and(is_unattached))
+    {
+        note(&format!(
+            "NOTE: this does not attach the services of {file}. For that, take them down, and add to the file (docs/compose.md):\n  \
+             networks: {{default: {{external: true, name: weave}}}}"
+        ));
     }
 }
 

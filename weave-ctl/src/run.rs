@@ -21,7 +21,7 @@ const CIDR_VARIABLE: &str = "WEAVE_CIDR";
     after_help = "Addresses are given as in 'weave attach'. All other arguments are passed to 'docker run --detach'; with\n\
     --detach=false the container runs in the foreground. Its command starts once the container has its\n\
     addresses, which are also added to its hosts file and to WeaveDNS.\n\n\
-    Examples:\n  weave run --name c1 busybox top\n  C=$(weave run net:10.2.0.0/16 -ti ubuntu) && docker attach $C\n  \
+    Examples:\n  weave run --name c1 busybox top\n  C=$(weave run net:10.40.1.0/24 -ti ubuntu) && docker attach $C\n  \
     weave run --detach=false --rm -ti ubuntu"
 )]
 pub(crate) struct RunArgs {

@@ -12,7 +12,7 @@ const YELLOW: &str = "33";
 const RED: &str = "31";
 
 /// Highlighted words and their colours.
-const WORDS: [(&str, &str); 9] = [
+const WORDS: [(&str, &str); 10] = [
     (" established ", GREEN),
     (" pending ", YELLOW),
     (" connecting ", YELLOW),
@@ -22,6 +22,7 @@ const WORDS: [(&str, &str); 9] = [
     ("- unreachable!", RED),
     (" conflict: ", RED),
     ("Renamed: ", YELLOW),
+    ("Trouble: ", RED),
 ];
 
 /// Properties of standard output.

@@ -41,9 +41,6 @@ pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {
             &format!("{} {} -> {}", service.kind, service.listen, names.join(", ")),
         );
     }
-    for problem in services.iter().flat_map(ServiceStatus::problems) {
-        line(out, "Problem", &problem);
-    }
 }
 
 /// Renders `/status/services`: one line for each address of a target, followed by the service's errors and notes.

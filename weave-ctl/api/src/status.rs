@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use weave_report::fastdp::{UNCHECKED, drops};
+use weave_report::fastdp::drops;
 use weave_report::password::PasswordChange;
 use weave_report::{
     Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, VersionCheck,
@@ -155,6 +155,12 @@ fn summary(report: &Report) -> String {
     if let Some(repairs) = &report.repairs {
         repairs_service(&mut out, repairs);
     }
+    let troubles = weave_doctor::troubles(report);
+    if !troubles.is_empty() {
+        service(&mut out, "doctor");
+        troubles.iter().for_each(|text| line(&mut out, "Trouble", text));
+        line(&mut out, "Next", "'weave doctor' says what to do");
+    }
     out
 }
 
@@ -191,13 +197,6 @@ fn router(out: &mut String, report: &Report) {
     if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
         line(out, "Restarts", &process.restarted());
     }
-    if let Some(failure) = report
-        .process
-        .as_ref()
-        .and_then(weave_report::Process::disk_failure)
-    {
-        line(out, "Disk", &failure);
-    }
     line(out, "Encryption", on(router.encryption));
     for step in router.password_change.iter().flat_map(PasswordChange::steps) {
         line(out, "Password", &format!("being changed. {step}"));
@@ -215,9 +214,6 @@ fn router(out: &mut String, report: &Report) {
     line(out, "TrustedSubnets", &list(&router.trusted_subnets));
     if !router.peers_behind.is_empty() {
         line(out, "PeersBehind", &list(&router.peers_behind));
-    }
-    for trouble in report.process.iter().flat_map(|process| &process.trouble) {
-        line(out, "Trouble", trouble);
     }
 }
 
@@ -250,9 +246,6 @@ fn policy_service(out: &mut String, policy: &weave_report::policy::Policy) {
         "Restricted",
         &format!("{} of this host's containers", policy.usage.restricted),
     );
-    for problem in &policy.problems {
-        line(out, "Problem", problem);
-    }
 }
 
 fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection]) {
@@ -312,9 +305,6 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
             "Flows",
             &with_reason(&ovs.flows.to_string(), ovs.trouble.as_ref().unwrap_or(&packets)),
         );
-        if !fastdp.program.loaded {
-            line(out, "Warning", UNCHECKED);
-        }
     }
     line(out, "Program", &with_reason(program, &fastdp.program.version));
     if fastdp.program.loaded && fastdp.open_vswitch.is_none() {

@@ -36,15 +36,8 @@ fn summary(report: &Report) -> Value {
     add("Version", Some(json!(report.version)));
     add("VersionCheck", Some(json!(report.version_check)));
     add("Router", Some(router(&report.router)));
-    if let Some(process) = &report.process {
-        let trouble = Vec::from_iter(
-            process
-                .disk_failure()
-                .into_iter()
-                .chain(process.trouble.iter().cloned()),
-        );
-        add("Trouble", (!trouble.is_empty()).then(|| json!(trouble)));
-    }
+    let troubles = weave_doctor::troubles(report);
+    add("Trouble", (!troubles.is_empty()).then(|| json!(troubles)));
     add("IPAM", report.ipam.as_ref().map(ipam_summary));
     add("DNS", report.dns.as_ref().map(dns_summary));
     let connections = &report.router.connections;

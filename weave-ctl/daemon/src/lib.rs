@@ -25,6 +25,6 @@ pub mod saved_password;
 mod saver;
 mod start;
 
-pub use option_warnings::{absent_addresses, absent_resolv_conf};
+pub use option_warnings::{absent_addresses, absent_resolv_conf, unusable_values};
 pub use start::{RETURNED, run};
 pub use weave_store as store;

@@ -1,9 +1,59 @@
 //! Warnings about launch options that name an address or a file which this host does not have. An address may appear
-//! later during boot, or may be mistyped.
+//! later during boot, or may be mistyped. Also finds the options whose values cannot work on any host.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+use weave_types::address::{IpNetwork, network};
+use weave_types::usable::{self, Checked};
+
 use crate::options::LaunchOptions;
+
+/// Returns the options whose values cannot work, each with a message. A launch that is given such a value fails. One
+/// that an earlier version has saved is only reported, because the host must come back after an update.
+#[must_use]
+pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
+    let listeners = |list: &str| list.split(',').try_for_each(usable::listener);
+    let hosts = |subnets: &weave_types::trusted::TrustedSubnets| {
+        let mut subnets = subnets.texts().filter_map(|text| network(&text));
+        subnets.try_for_each(|subnet| usable::host_or_all(subnet.ip()))
+    };
+    let (ipam, dns) = (
+        options.ipam.as_ref(),
+        options.dns.as_ref().and_then(|dns| dns.listen),
+    );
+    let own_default = ipam.filter(|ipam| ipam.default_subnet != ipam.range);
+    let prefix = ipam
+        .and_then(|ipam| ipam.ipv6)
+        .map(|range| IpNetwork::V6(range.prefix()));
+    let mut proxy = options
+        .proxy
+        .places
+        .iter()
+        .map(|(text, _)| text.trim_start_matches("tcp://"));
+    let all: [(_, Option<Checked>); 12] = [
+        ("--ipalloc-range", ipam.map(|ipam| usable::pool(ipam.range))),
+        (
+            "--ipalloc-default-subnet",
+            own_default.map(|ipam| usable::pool(ipam.default_subnet)),
+        ),
+        ("--ipalloc-range6", prefix.map(usable::subnet)),
+        ("--host", options.host.map(usable::host_or_all)),
+        (
+            "--dns-listen-address",
+            dns.map(|at| usable::listener(&at.to_string())),
+        ),
+        ("--http-addr", Some(listeners(&options.http_addr))),
+        ("--status-addr", Some(listeners(&options.status_addr))),
+        ("--metrics-addr", Some(listeners(&options.metrics_addr))),
+        ("-H", Some(proxy.try_for_each(usable::listener))),
+        ("--trusted-subnets", Some(hosts(&options.trusted_subnets))),
+        ("--peers-behind", Some(hosts(&options.peers_behind))),
+        ("--rekey-after", Some(usable::interval(options.key_lifetime.age))),
+    ];
+    let message =
+        |(flag, checked): (_, Option<Checked>)| Some((flag, format!("{flag}: {}", checked?.err()?)));
+    all.into_iter().filter_map(message).collect()
+}
 
 /// Returns one warning for each option whose listen address is not assigned to this host.
 #[must_use]

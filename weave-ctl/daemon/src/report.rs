@@ -7,10 +7,10 @@ use weave_handle::NodeHandle;
 use weave_host::HostHandle;
 use weave_net::time_limit;
 use weave_node::{Detail, RequestError};
-use weave_report::Report;
+use weave_report::{Notice, Report};
 use weave_services::Services;
 
-use crate::option_warnings::absent_addresses;
+use crate::option_warnings::{absent_addresses, unusable_values};
 use crate::options::LaunchOptions;
 
 /// Parts that the report describes.
@@ -22,6 +22,7 @@ pub(crate) struct Reporter {
     pub(crate) node: NodeHandle,
     pub(crate) host: HostHandle,
     pub(crate) services: Services,
+    pub(crate) endpoints: weave_endpoints::Endpoints,
     pub(crate) docker: weave_docker::service::Status,
     pub(crate) dns: Option<weave_dns::server::Handle>,
 }
@@ -31,6 +32,9 @@ impl Reporter {
         let mut report = self.host.complete(self.node.report(detail).await?).await?;
         report.services = self.services.status();
         self.docker.fill(&mut report);
+        report
+            .notices
+            .extend(self.endpoints.not_isolated().into_iter().map(Notice::NotIsolated));
         if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
             (dns.upstream, dns.address, dns.ttl) =
                 (server.upstream(), server.address().to_string(), options.ttl);
@@ -47,6 +51,16 @@ impl Reporter {
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
         process.trouble.extend(absent_addresses(&self.options));
+        process.trouble.extend(
+            unusable_values(&self.options)
+                .into_iter()
+                .map(|(flag, why)| match flag {
+                    "--ipalloc-range" => {
+                        format!("{why}. Run 'weave reset' on all hosts, and launch with another range")
+                    }
+                    _ => format!("{why}. Change it with 'weave options set'"),
+                }),
+        );
         process
             .trouble
             .extend(time_limit::reached().iter().map(ToString::to_string));

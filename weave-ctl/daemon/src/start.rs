@@ -288,6 +288,7 @@ async fn run_once(
         node: handle.clone(),
         host: host.clone(),
         services,
+        endpoints: containers.endpoints.clone(),
         docker: docker_status,
         dns: dns_handle,
     };

@@ -8,6 +8,7 @@ pub mod http;
 mod image;
 mod inspect;
 mod lookup;
+mod notices;
 pub mod options;
 pub mod plugin;
 mod process;

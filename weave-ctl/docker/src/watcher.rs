@@ -164,6 +164,7 @@ impl Watcher {
             updated = self.update(&turn, &mut waiting) => updated.err(),
             () = overtime => return,
         };
+        crate::notices::set(id, None);
         let Some(trouble) = trouble else {
             return turn.finish(None);
         };
@@ -184,6 +185,8 @@ impl Watcher {
             }
             _ => {
                 tracing::warn!("cannot attach container {id}, trying again later: {trouble}");
+                let text = format!("cannot attach container {id:.12}: {trouble}");
+                crate::notices::set(id, Some(weave_report::Notice::NotAttached(text)));
                 self.failed.lock().await.insert(id.clone());
             }
         }

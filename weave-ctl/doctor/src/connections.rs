@@ -107,6 +107,20 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             ),
         );
     }
+    // Peers without a direct connection are covered by the check of the topology.
+    if !lost.is_empty() && view.remotes().next().is_some() && view.remotes().count() + 1 >= router.peers.len()
+    {
+        // Hosts may leave for good, and peers may report addresses that only they can reach.
+        let what = format!(
+            "peers that this host has learnt of do not answer: {}",
+            list(&lost)
+        );
+        found.push(
+            Finding::note("peer-not-answering", what)
+                .run("weave rmpeer NAME, if one will not return")
+                .temporary(),
+        );
+    }
     for (error, targets) in unreached {
         found.push(
             Finding::warning("target-unreachable", format!("{}: {error}", list(&targets)))

@@ -42,8 +42,8 @@ pub struct HostFacts {
     pub bridge: Option<Bridge>,
     /// Host ends of containers' interfaces that are not attached to the bridge.
     pub off_bridge: Vec<String>,
-    /// Named network namespaces that own addresses but have no interface: their names and addresses.
-    pub detached: Vec<(String, Vec<String>)>,
+    /// Running containers that cannot reach one of their subnets.
+    pub cut_off: Vec<CutOff>,
     /// Firewall rules that protect the daemon's ports from containers and users.
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
@@ -56,6 +56,17 @@ pub struct HostFacts {
     pub disk: Option<Disk>,
     /// Resolved addresses of the targets that are names.
     pub resolved: BTreeMap<String, Vec<IpAddr>>,
+}
+
+/// Running container that cannot reach one of its subnets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CutOff {
+    /// Name of the container.
+    pub container: String,
+    /// Subnet, as CIDR.
+    pub subnet: String,
+    /// Host end of its interface.
+    pub port: String,
 }
 
 /// Response from the control address.

@@ -88,6 +88,13 @@ impl Finding {
         self
     }
 
+    /// Returns whether an earlier check has found the same. Texts have times and counts, so the steps are compared.
+    #[must_use]
+    pub fn confirms(&self, earlier: &Self) -> bool {
+        self.id == earlier.id
+            && (self.run.is_empty() || self.run.iter().any(|step| earlier.run.contains(step)))
+    }
+
     pub(super) fn temporary(self) -> Self {
         Self {
             temporary: true,

@@ -32,17 +32,13 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     if let Some(repairs) = report.and_then(|report| report.repairs.as_ref()) {
         check_repairs(repairs, &mut found);
     }
-    for (container, addresses) in &facts.detached {
-        let addresses = addresses.join(" ");
+    for lost in &facts.cut_off {
+        let what = format!("{} has no route to its subnet {}", lost.container, lost.subnet);
         found.push(
-            // Only a note, as this may be intended.
-            Finding::note(
-                "container-detached",
-                format!("{container} owns {addresses}, but has no interface on the network"),
-            )
-            .why("the container is disconnected if something other than 'weave detach' deleted its interface")
-            .run(format!("weave attach {addresses} {container}"))
-            .temporary(),
+            Finding::problem("container-detached", what)
+                .why("the container is cut off: its interface is down or gone, or has lost its address or its route")
+                .run(format!("ip link delete {}, after which weave makes the interface anew", lost.port))
+                .temporary(),
         );
     }
     for (overlap, option) in [

@@ -23,6 +23,7 @@ mod space;
 mod tests;
 pub mod text;
 mod topology;
+mod traffic;
 mod versions;
 
 pub use facts::HostFacts;
@@ -67,6 +68,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             maps::check,
             limits::check,
             policy::check,
+            traffic::check,
             versions::check,
         ] {
             found.extend(check(&view));
@@ -74,6 +76,20 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     }
     found.sort_by_key(|finding| finding.severity);
     found
+}
+
+/// Returns the problems and warnings that `weave status` shows: the [`findings`] that need neither a look at the host
+/// nor a second check. So `doctor` cannot be content while `status` is not.
+#[must_use]
+pub fn troubles(report: &Report) -> Vec<String> {
+    let facts = HostFacts {
+        version: report.version.clone(),
+        ..HostFacts::default()
+    };
+    // The status of Weave Net has no such lines.
+    let found = report.process.iter().flat_map(|_| findings(Some(report), &facts));
+    let lasting = found.filter(|finding| finding.severity != Severity::Note && !finding.temporary);
+    lasting.map(|finding| finding.what).collect()
 }
 
 /// Joins the first five items and counts the rest: `a, b, c, d, e and 3 more`.

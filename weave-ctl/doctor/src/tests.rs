@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use super::facts::{Answer, Bridge, Data, Disk, PortRules, PortUser};
+use super::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
 use super::text::{self, Colour};
 use super::*;
 
@@ -99,7 +99,13 @@ fn with(changes: &[(&str, Value)], facts: &HostFacts) -> Vec<Finding> {
         }
     }
     let report: Report = serde_json::from_value(report).unwrap();
-    findings(Some(&report), facts)
+    let found = findings(Some(&report), facts);
+    // Whatever the fault, `status` shows nothing that leaves `doctor` content.
+    assert!(
+        troubles(&report).is_empty() || !text::is_healthy(&found),
+        "{found:?}"
+    );
+    found
 }
 
 fn ids(findings: &[Finding]) -> Vec<&str> {
@@ -198,6 +204,13 @@ fn cases() -> Vec<Case> {
         ("changed-by-others", Note, vec![("/Repairs", json!({"Counts": {"bridge": 2, "overlay": 1},
                                                              "Latest": "weave was gone", "SecondsAgo": 5}))],
          &["3 times", "5 s ago: weave was gone"]),
+        ("service-failing", Problem, vec![("/Services", json!([{"Kind": "export", "Listen": "80", "Errors": ["taken"], "Targets": [], "Notes": []}]))],
+         &["export 80: taken"]),
+        ("drops-rising", Warning, vec![("/RisingDrops", json!([{"Overlay": "fastdp", "Reason": "ttl", "Packets": 7},
+                                                               {"Overlay": "sleeve", "Reason": "spanning_tree", "Packets": 9}]))],
+         &["7 in the last minute (ttl): its TTL has expired"]),
+        ("drops-rising", Note, vec![("/RisingDrops", json!([{"Overlay": "sleeve", "Reason": "busy", "Packets": 7}]))], &["(busy)"]),
+        ("container-not-attached", Problem, vec![("/Notices", json!([{"NotAttached": "cannot attach a"}]))], &["cannot attach a"]),
         ("not-repaired", Problem, vec![("/Repairs", json!({"Counts": {}, "SecondsAgo": 0, "Trouble": ["weave was gone: no"]}))],
          &["weave was gone: no"]),
         ("allocation-pending", Problem, waiting, &["1 requests", "90 s", "c1 10.32.0.0/20"]),
@@ -327,8 +340,8 @@ fn each_fault_of_the_host_gives_its_finding() {
         ("container-unplugged", Problem, |f| f.off_bridge.push("vethwepl34".to_owned()), &["vethwepl34"]),
         ("program-detached", Warning, |f| f.bridge.as_mut().unwrap().without_program.push("vethwepl12".to_owned()),
          &["vethwepl12"]),
-        ("container-detached", Note, |f| f.detached.push(("netns:a".to_owned(), vec!["10.32.0.1/12".to_owned()])),
-         &["weave attach 10.32.0.1/12 netns:a"]),
+        ("container-detached", Problem, |f| f.cut_off.push(CutOff { container: "netns:a".to_owned(), subnet: String::new(), port: "vethwepl12".to_owned() }),
+         &["netns:a has no route", "ip link delete vethwepl12"]),
         ("route-overlap", Warning, |f| f.overlap = Some("Network a overlaps b".to_owned()), &["overlaps"]),
         ("disk-full", Warning, |f| f.disk.as_mut().unwrap().free = 10 << 20, &["10 MB of 2048 MB"]),
         ("no-fence", Warning, |f| f.port_rules = PortRules::Absent, &["nftables"]),
@@ -574,11 +587,9 @@ fn lost_peers_are_reported_with_their_addresses() {
     );
     let mut connections = healthy()["Router"]["Connections"].clone();
     connections.as_array_mut().unwrap().push(lost);
-    assert_eq!(
-        with(&[("/Router/Connections", connections)], &host()),
-        [],
-        "other peers are still connected"
-    );
+    // With other peers still connected, nothing needs a repair.
+    let found = with(&[("/Router/Connections", connections)], &host());
+    only(&found, "peer-not-answering", Severity::Note, &["172.30.0.9:6783"]);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use weave_net::{NetError, Netns, bandwidth, plugin_pair, underlay};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::name::local_unicast;
+use weave_types::usable;
 
 use crate::control::Pending;
 use crate::{Assigned, Endpoints, Error, Record, Runtime, Slot, State, locked};
@@ -37,6 +38,19 @@ pub enum Wanted {
     Exact(IpNetwork),
     /// Any address of this subnet, or of the default subnet.
     Any(Option<Cidr>),
+}
+
+impl Wanted {
+    /// Checks that an interface can work with such an address.
+    ///
+    /// # Errors
+    /// The reason why not.
+    pub fn check(self) -> usable::Checked {
+        match self {
+            Self::Exact(address) => usable::interface_address(address),
+            Self::Any(subnet) => subnet.map_or(Ok(()), usable::pool),
+        }
+    }
 }
 
 /// Function that gives the routes for an interface with these addresses.
@@ -171,6 +185,7 @@ impl Attaching {
             }
         }
         check_name(&record.interface.name)?;
+        usable::mtu(record.interface.mtu)?;
         // The address is chosen here, so that the record can be saved while the interface is made.
         record.interface.mac.get_or_insert(local_unicast(rand::random()));
         if let (Runtime::Plugin, Some(port), Some(ns)) = (record.runtime, &port, &ns) {
@@ -216,6 +231,10 @@ impl Attaching {
                 .map(|why| format!("WARNING: this host may forget the container when weave restarts: {why}")),
         );
         notes.extend(self.register(&record, request.is_explicit).await);
+        let shared = state.not_isolated(&addresses).into_iter();
+        notes.extend(
+            shared.map(|text| format!("WARNING: {text}: see --ipalloc-default-subnet in docs/isolation.md")),
+        );
         if let Some(ns) = self.ns.as_ref().filter(|_| record.options.nameserver) {
             notes.extend(state.add_nameserver(&record, ns).await);
         }
@@ -261,6 +280,10 @@ impl Attaching {
     /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
     async fn take(&self, record: &Record, wanted: Wanted) -> Result<Assigned, Error> {
         let state = &self.slot.state;
+        // A running container keeps what an earlier version has given it.
+        if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(&cidr)) {
+            wanted.check()?;
+        }
         let subnet = match wanted {
             Wanted::Exact(cidr) => {
                 return self.claim(record, cidr).await.map(|()| Assigned {

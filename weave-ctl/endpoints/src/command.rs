@@ -259,6 +259,11 @@ impl Endpoints {
         wanted.extend(wanted.is_empty().then_some(Wanted::Any(None)));
         let mut addresses = Vec::new();
         for wanted in wanted {
+            // What an earlier version has accepted can be removed.
+            if matches!(wanted, Wanted::Exact(address) if own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip())))
+            {
+                wanted.check()?;
+            }
             match wanted {
                 Wanted::Exact(address)
                     if own.is_none() && owned.iter().all(|cidr| cidr.ip() != address.ip()) =>

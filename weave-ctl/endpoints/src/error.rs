@@ -31,6 +31,9 @@ pub enum Error {
     /// A given address is one that weave derives from an IPv4 address.
     #[error(transparent)]
     Implied(#[from] ImpliedAddress),
+    /// A given address, subnet or MTU cannot work.
+    #[error(transparent)]
+    Unusable(#[from] weave_types::usable::Unusable),
     /// An image has chosen an address that this user has.
     #[error("the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'")]
     InUse(&'static str),

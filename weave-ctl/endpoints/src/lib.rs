@@ -16,7 +16,7 @@ mod files;
 mod namespace;
 mod record;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -32,8 +32,9 @@ use weave_net::detach::Deleter;
 use weave_net::link::Link;
 use weave_net::{NetError, Netlink, ipv6};
 use weave_node::RequestError;
-use weave_types::address::{Cidr, IpNetwork};
+use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::ipv6_range::Ipv6Range;
+use weave_types::usable;
 
 /// Launch options that concern containers.
 #[derive(Clone, Debug)]
@@ -155,6 +156,15 @@ impl Endpoints {
         addresses.map(|address| address.ip()).collect()
     }
 
+    /// Returns a warning for each subnet of attached containers that overlaps the default subnet.
+    #[must_use]
+    pub fn not_isolated(&self) -> BTreeSet<String> {
+        let records = locked(&self.0.records);
+        let attached = records.values().filter(|record| !record.port.is_empty());
+        self.0
+            .not_isolated(&Vec::from_iter(attached.flat_map(Record::networks)))
+    }
+
     /// Handles the deletion of a port.
     pub fn port_vanished(&self, name: &str) {
         if locked(&self.0.records).values().any(|record| record.port == name) {
@@ -200,6 +210,11 @@ impl State {
             .filter(|record| is_wanted(record))
             .cloned()
             .collect()
+    }
+
+    fn not_isolated(&self, addresses: &[IpNetwork]) -> BTreeSet<String> {
+        let warning = |cidr| usable::not_isolated(cidr, self.settings.default_subnet?);
+        ipv4(addresses).filter_map(warning).collect()
     }
 
     /// Returns the addresses together with the IPv6 addresses that they imply.

@@ -7,6 +7,7 @@ use tokio::task::JoinSet;
 use weave_mesh::targets::ResolvedPeer;
 use weave_mesh::transport;
 use weave_types::socket_address::is_link_local;
+use weave_types::usable::{self, Unusable};
 
 /// Time limit for a name that was resolved before.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,6 +26,8 @@ pub enum PeerError {
     TooManyColons(String),
     #[error("cannot connect to peer \"{0}\": a link-local address needs its interface, as in {1}%eth0")]
     NoInterface(String, IpAddr),
+    #[error("the peer address {0}")]
+    Unusable(#[from] Unusable),
     #[error("cannot resolve peer \"{host}\": {why}")]
     Unresolved { host: String, why: String },
 }
@@ -48,7 +51,7 @@ impl ParsedPeers {
             let classified = split(text).and_then(|(host, port)| match parse_ip(host) {
                 None => Ok(None),
                 Some(ip) if is_link_local(ip) => Err(PeerError::NoInterface(text.clone(), ip)),
-                Some(ip) => Ok(Some(resolved(text, ip, port, our_port))),
+                Some(ip) => Ok(usable::server(ip).map(|()| Some(resolved(text, ip, port, our_port)))?),
             });
             match classified {
                 Ok(Some(peer)) => parsed.known.push(peer),

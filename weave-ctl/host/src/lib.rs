@@ -11,6 +11,7 @@
 mod devices;
 mod dns;
 mod driver;
+mod drops;
 mod esp;
 mod exposure;
 mod failures;

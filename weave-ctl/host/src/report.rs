@@ -55,14 +55,11 @@ pub(crate) fn complete(
     if node.detail == Detail::All {
         report.router.macs = macs(overlays, config.name, &peers);
     }
+    let mut counters = counters(overlays);
     report.sleeve = Some(match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
         Ok(engine) => weave_report::Sleeve {
             trouble: engine.error(),
-            counters: sleeve::counters::Counters::NAMES
-                .iter()
-                .map(|name| (*name).to_owned())
-                .zip(engine.counters().values())
-                .collect(),
+            counters: counters.remove(SLEEVE).unwrap_or_default(),
         },
         Err(why) => weave_report::Sleeve {
             trouble: Some(why.to_string()),
@@ -99,17 +96,27 @@ pub(crate) fn complete(
         fast.interfaces = veth.map_or("netkit".to_owned(), |why| format!("veth ({why})"));
         fast.next_hops = next_hops(backend, &underlays, &peers);
         fast.underlay = underlays.into_values().collect();
-        fast.counters = backend
-            .verdicts()
-            .unwrap_or_default()
-            .into_iter()
-            .map(|(name, count)| (name.to_owned(), count))
-            .collect();
+        fast.counters = counters.remove(FASTDP).unwrap_or_default();
         fast.open_vswitch = backend
             .open_vswitch()
             .map(|backend| open_vswitch(backend.status()));
     }
     report
+}
+
+/// Returns the packet counters of the overlays that work, by overlay.
+pub(crate) fn counters(overlays: &Overlays) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
+    let named = |(name, count): (&str, u64)| (name.to_owned(), count);
+    let fast = overlays.backend().and_then(|backend| backend.verdicts().ok());
+    let fast = fast.map(|counts| (FASTDP, counts.into_iter().map(named).collect()));
+    let names = sleeve::counters::Counters::NAMES.into_iter();
+    let slow = overlays
+        .sleeve
+        .as_ref()
+        .ok()
+        .map(|sleeve| sleeve.engine().counters().values());
+    let slow = slow.map(|counts| (SLEEVE, names.zip(counts).map(named).collect()));
+    fast.into_iter().chain(slow).collect()
 }
 
 /// Names of the peers.

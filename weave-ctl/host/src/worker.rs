@@ -26,6 +26,7 @@ use weave_types::Now;
 
 use crate::devices::Devices;
 use crate::driver::NewTables;
+use crate::drops::DropHistory;
 use crate::esp::Esp;
 use crate::failures::Failures;
 use crate::handle::Shared;
@@ -39,7 +40,7 @@ use crate::{PortHold, Repairs};
 const MAX_CHANGES: usize = 64;
 /// Interval at which the BPF maps are compared with their expected content.
 const CHECK_MAPS: Duration = Duration::from_secs(1);
-/// Interval at which the BPF clock advances (MAC addresses age by it), and idle paths and ESP tunnels are checked.
+/// Interval at which the BPF clock advances (MAC addresses age by it), and idle paths, drops and ESP tunnels are checked.
 const CLOCK_STEP: Duration = Duration::from_secs(5);
 /// Interval between reconciliations if no notification arrives. The kernel does not report detached programs.
 const RECONCILE: Duration = Duration::from_secs(5);
@@ -87,6 +88,7 @@ pub(crate) struct Worker {
     /// Addresses of this host, as last seen.
     addresses: BTreeSet<IpAddr>,
     failures: Failures,
+    drops: DropHistory,
     due: Deadlines,
     started: Instant,
     /// Value of the clock of the BPF programs at the start, in seconds.
@@ -113,6 +115,7 @@ impl Worker {
             dns,
             addresses: BTreeSet::new(),
             failures: Failures::default(),
+            drops: DropHistory::default(),
             due: Deadlines {
                 sweep: FIRST_SWEEP,
                 ..Deadlines::default()
@@ -203,6 +206,7 @@ impl Worker {
                     .process
                     .iter_mut()
                     .for_each(|process| process.trouble.extend(self.failures.current()));
+                report.rising_drops = self.drops.rising(now);
                 let _ = answer.send(report);
             }
             Command::Stop(_) => {}
@@ -372,6 +376,9 @@ impl Worker {
             self.report_traffic(false).await?;
         }
         if is_due(&mut self.due.clock, CLOCK_STEP) {
+            for (overlay, counters) in crate::report::counters(&self.overlays) {
+                self.drops.sample(now, overlay, counters);
+            }
             let clock = self
                 .clock_base
                 .wrapping_add(u32::try_from(now.as_secs()).unwrap_or(u32::MAX));

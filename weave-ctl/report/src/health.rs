@@ -111,6 +111,29 @@ pub struct Repairs {
     pub trouble: Vec<String>,
 }
 
+/// Packets that an overlay keeps dropping for one reason.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RisingDrops {
+    /// `fastdp` or `sleeve`.
+    pub overlay: String,
+    /// Name of the counter, without `drop_`.
+    pub reason: String,
+    /// Number of packets in the last minute.
+    pub packets: u64,
+}
+
+/// Container or network that is not as its user expects, with a text for people.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Notice {
+    /// A running Docker container cannot be attached.
+    NotAttached(String),
+    /// A subnet overlaps the default subnet.
+    NotIsolated(String),
+    /// The Docker API proxy has left a container alone, because it is on a network of Docker.
+    PassedOver(String),
+}
+
 /// State of an attempt to connect.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -11,10 +11,12 @@ pub(crate) mod sleeve;
 pub(crate) mod traffic;
 pub mod waiting;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use fastdp::{FastDatapath, NextHop, Overlay, Program, Underlay, Xdp};
-pub use health::{Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Process, Remote, Repairs};
+pub use health::{
+    Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Notice, Process, Remote, Repairs, RisingDrops,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 pub use sleeve::Sleeve;
@@ -66,6 +68,12 @@ pub struct Report {
     /// Extension: repairs on this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repairs: Option<Repairs>,
+    /// Extension: kinds of dropped packets whose number keeps rising.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rising_drops: Vec<RisingDrops>,
+    /// Extension: containers and networks that are not as their user expects.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub notices: BTreeSet<Notice>,
     /// Extension: process of the daemon.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<Process>,

@@ -12,19 +12,19 @@ use weave_daemon::lock::Lock;
 use weave_daemon::store::{self, Store, StoreError};
 use weave_dns::server::PORT;
 use weave_doctor::HostFacts;
-use weave_doctor::facts::{Answer, Bridge, Data, Disk, PortRules, PortUser};
+use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
+use weave_endpoints::Record;
+use weave_endpoints::command::Target;
 use weave_net::bridge::HOST_END;
 use weave_net::bridge::TAP;
 use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_net::link::Link;
-use weave_net::{Netlink, Netns, overlap, ps, time_limit};
+use weave_net::{Netlink, overlap, routes, time_limit};
 use weave_overlay::fastdp::attach::{self, Hook};
 use weave_report::Report;
-use weave_types::address::Cidr;
 
 use crate::client::{Client, RequestError};
-use crate::owner::Owners;
-use crate::{Context, Paths, restart};
+use crate::{Context, Paths, container, restart};
 
 /// Time limit for the daemon's report, and for the firewall's rules.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,8 +73,21 @@ pub(super) async fn collect(context: &Context) -> Observations {
         && let Ok(links) = nl.links().await
     {
         interfaces(&mut facts, report.as_ref(), &links);
+        if let Some(bridge) = &mut facts.bridge {
+            // New containers have the program as a filter, which the daemon replaces at a rate of one a second.
+            for link in &links {
+                if bridge.without_program.contains(&link.name)
+                    && nl
+                        .has_filter(link.index, false, attach::PRIORITY)
+                        .await
+                        .unwrap_or(false)
+                {
+                    bridge.without_program.retain(|name| *name != link.name);
+                }
+            }
+        }
         if report.is_some() && root {
-            facts.detached = detached(&env.client(), &nl, &env.bridge).await;
+            facts.cut_off = cut_off(&env.client()).await;
         }
         // A report without `process` comes from Weave Net, which does not create these firewall rules.
         if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
@@ -265,43 +278,32 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     });
 }
 
-/// Named network namespaces that exist and own addresses, but have no interface on the network. Docker's containers
-/// are left out, because the daemon attaches them again.
-async fn detached(client: &Client, nl: &Netlink, bridge: &str) -> Vec<(String, Vec<String>)> {
-    let Ok(reply) = client.request("GET", "/ip", &[]).await else {
-        return Vec::new();
-    };
-    let owners: Owners = serde_json::from_str(&reply.body).unwrap_or_default();
-    let exists = |id: &&str| {
-        let name = id.strip_prefix("netns:");
-        name.is_some_and(|name| Netns::named(name).is_ok())
-    };
-    let mut owning: Vec<&str> = owners.ids().filter(exists).collect();
-    if owning.is_empty() {
-        return Vec::new();
+/// Finds the running containers without a route to one of their subnets. The kernel removes that route together with
+/// the interface or the address, and when the interface goes down. It stays if a container moves its address to a
+/// bridge of its own, which is no fault.
+async fn cut_off(client: &Client) -> Vec<CutOff> {
+    let records = container::request::<Vec<Record>>(client, "find", &Target::All);
+    let records = tokio::time::timeout(TIMEOUT, records).await.ok();
+    let mut found = Vec::new();
+    for record in records.and_then(Result::ok).unwrap_or_default() {
+        if let Some(namespace) = &record.container.namespace
+            && let Some(ns) = namespace.open().await
+            && let Ok(routes) = routes::list(&ns, None).await
+            && let addresses = record.networks()
+            && let Some(lost) = addresses.iter().find(|own| {
+                routes
+                    .iter()
+                    .all(|route| route.destination != (own.network(), own.prefix()))
+            })
+        {
+            found.push(CutOff {
+                subnet: format!("{}/{}", lost.network(), lost.prefix()),
+                port: record.port,
+                container: record.container.name,
+            });
+        }
     }
-    let Ok(attached) = ps::list_attached(nl, bridge).await else {
-        return Vec::new();
-    };
-    owning.retain(|id| attached.iter().all(|container| container.id != *id));
-    // A namespace may be listed under another of its names, so the addresses are compared too.
-    let in_use = Vec::from_iter(
-        attached
-            .iter()
-            .flat_map(|container| &container.cidrs)
-            .map(|cidr| cidr.addr),
-    );
-    owning.retain(|id| {
-        owners
-            .addresses_of(id)
-            .iter()
-            .all(|own| !in_use.contains(&own.addr))
-    });
-    let addresses = |id| owners.addresses_of(id).iter().map(Cidr::to_string).collect();
-    owning
-        .into_iter()
-        .map(|id| (id.to_owned(), addresses(id)))
-        .collect()
+    found
 }
 
 /// Returns whether an interface lacks a BPF program that it should have.

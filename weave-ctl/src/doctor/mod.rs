@@ -4,7 +4,6 @@ pub(super) mod collect;
 mod fix;
 mod listeners;
 
-use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -89,13 +88,12 @@ async fn check(context: &Context) -> (Observations, Vec<Finding>) {
 /// Runs the checks. Findings that may be temporary are reported only if a second run finds them again.
 async fn checked_twice(context: &Context) -> (Observations, Vec<Finding>) {
     let (observations, findings) = check(context).await;
-    let temporary: BTreeSet<&str> = findings.iter().filter(|f| f.temporary).map(|f| f.id).collect();
-    if temporary.is_empty() {
+    if findings.iter().all(|finding| !finding.temporary) {
         return (observations, findings);
     }
     tokio::time::sleep(RECHECK_DELAY).await;
     let (observations, mut again) = check(context).await;
-    again.retain(|finding| !finding.temporary || temporary.contains(finding.id));
+    again.retain(|finding| !finding.temporary || findings.iter().any(|first| finding.confirms(first)));
     (observations, again)
 }
 

@@ -49,7 +49,11 @@ pub(super) fn checked(args: &LaunchArgs) -> Result<Option<DnsOptions>, Failure> 
         domain,
         listen: listen.transpose()?,
         ttl: args.dns_ttl.unwrap_or(TTL),
-        fallback_timeout: args.dns_fallback_timeout.unwrap_or(FALLBACK_TIMEOUT),
+        // As in Weave Net, 0 stands for a default.
+        fallback_timeout: args
+            .dns_fallback_timeout
+            .filter(|time| !time.is_zero())
+            .unwrap_or(FALLBACK_TIMEOUT),
         resolv_conf,
         absent_resolv_conf,
     }))

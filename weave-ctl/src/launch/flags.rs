@@ -74,7 +74,8 @@ pub struct LaunchArgs {
     /// Like --ipv6, with another prefix than fd77:6561:7665::/64, the same on all hosts; none for IPv4 only
     #[arg(long, value_name = "PREFIX")]
     pub(super) ipalloc_range6: Option<String>,
-    /// Subnet for containers that do not ask for another one [default: the whole range]
+    /// Subnet for containers that do not ask for another one. Only subnets outside it are isolated, so leave room for
+    /// them, for example with 10.32.0.0/13 [default: the whole range]
     #[arg(long, value_name = "CIDR")]
     pub(super) ipalloc_default_subnet: Option<String>,
     /// Method by which the first peers divide the range: consensus[=COUNT], seed=MAC,... or observer

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf};
+use weave_daemon::{absent_addresses, absent_resolv_conf, unusable_values};
 use weave_net::firewall::blocking_chains;
 use weave_net::{NetError, Netlink, overlap};
 use weave_report::fastdp::UNCHECKED;
 
 use super::flags::LaunchArgs;
-use super::options::checked;
+use super::options::{checked, fatal};
 use super::password;
 use super::proxy;
 use super::saved::{self, Completed};
@@ -49,7 +49,7 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         true => Some(saved::complete(&args, &context.env)?),
         false => None,
     };
-    let replaces = args.replace;
+    let (replaces, given) = (args.replace, args.given.clone());
     let mut words = given_words.to_vec();
     words.retain(|word| word != "--replace");
     words.splice(
@@ -69,6 +69,15 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
     let foreground = args.foreground.unwrap_or(context.env.foreground) || detached;
     let mut notes = [args.other.notes.clone(), context.env.notes.clone()].concat();
     let mut options = checked(args, &context.env)?;
+    for (flag, why) in unusable_values(&options) {
+        let is_restored = |word: &String| word.split('=').next() == Some(flag);
+        match &completed {
+            Some(saved) if given.contains_key(flag) || !saved.restored.iter().any(is_restored) => {
+                return Err(fatal(why));
+            }
+            _ => notes.push(format!("WARNING: {why}")),
+        }
+    }
     options.launch = detached_value.filter(|value| value != ONCE);
     options.managed = foreground && (!detached || options.launch.is_some());
     need_root()?;

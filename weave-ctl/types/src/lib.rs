@@ -15,6 +15,7 @@ pub mod table;
 pub mod trusted;
 pub mod units;
 pub mod unix_socket;
+pub mod usable;
 
 /// Version of this program, as displayed and as sent to peers.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -12,6 +12,7 @@ use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::ClaimOptions;
 use weave_node::{Request, RequestError};
 use weave_types::address::Cidr;
+use weave_types::usable;
 
 use super::Control;
 use super::params::Params;
@@ -43,6 +44,7 @@ async fn allocate_in(
 }
 
 async fn allocate_from(control: &Control, id: &str, subnet: Option<Cidr>, params: &Params) -> RouteResult {
+    subnet.map_or(Ok(()), usable::pool).map_err(bad_request)?;
     let is_container = params.is_true("check-alive");
     let cidr = control
         .while_running(
@@ -60,6 +62,7 @@ async fn claim(
     params: Params,
 ) -> RouteResult {
     let cidr: Cidr = format!("{ip}/{len}").parse().map_err(bad_request)?;
+    usable::interface_address(cidr.into()).map_err(bad_request)?;
     let options = ClaimOptions {
         is_container: params.is_true("check-alive"),
         no_error_on_unknown: params.is_true("noErrorOnUnknown"),

@@ -7,10 +7,11 @@ use weave_host::HostHandle;
 use weave_net::gateway::Use;
 use weave_node::RequestError;
 use weave_types::address::{self, IpNetwork};
+use weave_types::usable;
 
 use super::params::Params;
 use super::reply;
-use super::routes::RouteResult;
+use super::routes::{RouteResult, bad_request};
 
 pub(super) fn routes() -> Router<HostHandle> {
     Router::new().route("/expose/{ip}/{len}", post(expose).delete(hide))
@@ -22,6 +23,11 @@ async fn expose(
     params: Params,
 ) -> RouteResult {
     let cidrs = addresses(&ip, &len, &params)?;
+    cidrs
+        .iter()
+        .copied()
+        .try_for_each(usable::interface_address)
+        .map_err(bad_request)?;
     // Validate the option before anything is exposed.
     let skip_nat = match params.first("skipNAT") {
         None | Some("") => false,

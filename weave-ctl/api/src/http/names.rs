@@ -62,6 +62,7 @@ async fn add(
         parse_ip(&ip)?,
         params.first("fqdn").unwrap_or_default().to_owned(),
     );
+    weave_types::usable::destination(addr).map_err(super::routes::bad_request)?;
     control.node.add_name(&id, addr, &name, false).await?;
     // The end of the container may have been reported before the registration.
     if params.is_true("check-alive") && (control.has_ended)(&id).await {

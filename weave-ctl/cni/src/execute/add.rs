@@ -12,6 +12,7 @@ use weave_net::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard}
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::usable;
 
 use super::{Cni, other_error};
 use crate::config::{Ipam, Route};
@@ -30,6 +31,18 @@ const DNS_PORT: u16 = 53;
 
 fn invalid(text: String) -> CniError {
     CniError::new(Code::Config, text)
+}
+
+/// Checks the addresses of a request before the bridge gets one for it.
+fn check_values(ipam: Option<&Ipam>, subnet: Option<Cidr>, chosen: &[IpNetwork]) -> usable::Checked {
+    Wanted::Any(subnet).check()?;
+    chosen.iter().copied().try_for_each(usable::interface_address)?;
+    let routes = ipam.iter().flat_map(|ipam| ipam.routes.iter().flatten());
+    // To the kernel, the unspecified address means a route without a gateway.
+    let mut gateways = routes
+        .filter_map(|route| route.gw)
+        .chain(ipam.and_then(|ipam| ipam.gateway));
+    gateways.try_for_each(usable::host_or_all)
 }
 
 impl Cni {
@@ -54,6 +67,8 @@ impl Cni {
             .iter()
             .map(|chosen| self.with_prefix(*chosen, subnet));
         let chosen: Vec<IpNetwork> = chosen.collect::<Result<_, _>>()?;
+        check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
+            .map_err(|why| invalid(why.to_string()))?;
         let range = settings
             .ipv6
             .filter(|_| ipv6::is_mtu_sufficient(request.config.mtu.unwrap_or(0)));

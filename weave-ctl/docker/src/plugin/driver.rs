@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weave_net::time_limit::within;
 use weave_net::{Mac, mac_text, plugin_pair};
+use weave_report::Notice;
 use weave_types::address::{IpNetwork, ipv4, network};
+use weave_types::usable;
 
 use super::Refusal;
 use super::backend::Backend;
@@ -97,6 +99,17 @@ impl<B: Backend> Plugin<B> {
             Some(multicast) => multicast,
             None => options::multicast_of_request(request.options.as_ref())?,
         };
+        let subnets = request.ipv4_data.iter().chain(&request.ipv6_data).flatten();
+        // Docker's IPAM driver `null` gives no addresses, and calls that 0.0.0.0/0.
+        let subnets = subnets.filter(|subnet| subnet.address_space != "null");
+        let subnets = Vec::from_iter(subnets.filter_map(|subnet| network(&subnet.pool)));
+        subnets.iter().copied().try_for_each(usable::subnet)?;
+        let shared =
+            ipv4(&subnets).find_map(|subnet| usable::not_isolated(subnet, self.backend.default_subnet()?));
+        shared
+            .iter()
+            .for_each(|text| tracing::warn!("new Docker network: {text}"));
+        crate::notices::set(&request.network_id, shared.map(Notice::NotIsolated));
         self.networks.add(&request.network_id, multicast);
         Ok(())
     }

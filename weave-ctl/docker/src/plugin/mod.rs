@@ -51,6 +51,8 @@ pub(crate) enum Refusal {
     #[error(transparent)]
     Subnet(#[from] CidrError),
     #[error(transparent)]
+    Unusable(#[from] weave_types::usable::Unusable),
+    #[error(transparent)]
     Prefix(#[from] PrefixError),
     #[error(transparent)]
     Option(#[from] options::InvalidOption),

@@ -31,6 +31,11 @@ pub(super) struct Request {
     pub(super) interface: Option<Interface>,
     /// Options by name.
     pub(super) options: Option<Map<String, Value>>,
+    /// `CreateNetwork`: subnets of the network.
+    #[serde(rename = "IPv4Data")]
+    pub(super) ipv4_data: Option<Vec<Subnet>>,
+    #[serde(rename = "IPv6Data")]
+    pub(super) ipv6_data: Option<Vec<Subnet>>,
     /// `RequestPool`: subnet, or empty.
     pub(super) pool: String,
     /// `RequestPool`: range to allocate from, or empty.
@@ -42,6 +47,14 @@ pub(super) struct Request {
     pub(super) pool_id: String,
     /// `RequestAddress`: requested address, or empty for any. `ReleaseAddress`: address to release.
     pub(super) address: String,
+}
+
+/// Subnet of a network.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Subnet {
+    pub(super) address_space: String,
+    pub(super) pool: String,
 }
 
 /// Addresses of an endpoint; IP addresses have their prefix length.
@@ -103,6 +116,7 @@ async fn call<B: Backend>(
             "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => return Err(Refusal::NotRunning),
             "CreateNetwork" => plugin.create_network(&request()?).map(done)?,
             "DeleteNetwork" => request()
+                .inspect(|request| crate::notices::set(&request.network_id, None))
                 .map(|request| plugin.networks.remove(&request.network_id))
                 .map(done)?,
             "AllocateNetwork" => json!({"Err": "", "Options": request()?.options}),

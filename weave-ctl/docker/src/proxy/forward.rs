@@ -11,7 +11,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::body::{AnyBody, RequestBody, ResponseBody, error_response};
 use super::hijack::{Hijack, never};
-use super::intercept::{AfterResponse, can_fill_in_address};
+use super::intercept::{AfterResponse, can_fill_in_address, with_warning};
 use super::shared::SharedStream;
 use super::upstream::is_stream;
 use super::{Failure, Proxy};
@@ -95,6 +95,9 @@ impl Proxy {
                     forward_eof.await;
                 };
                 return self.with_address(inspected, response, disconnected).await;
+            }
+            AfterResponse::Warn(text) if response.status().is_success() => {
+                return with_warning(response, text).await;
             }
             _ => {}
         }

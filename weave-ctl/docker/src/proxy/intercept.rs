@@ -6,6 +6,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
+use weave_report::Notice;
 
 use super::body::{AnyBody, full_body, set_length};
 use super::create::{self, Image};
@@ -16,6 +17,7 @@ use super::upstream::has_content_type;
 use super::{Failure, Proxy, Settings, exec, start};
 use crate::client::MAX_RESPONSE;
 use crate::http::read_body;
+use crate::notices;
 use crate::tracker::PendingStart;
 
 /// Maximum size of a request body that the proxy changes, in bytes.
@@ -28,6 +30,8 @@ pub(super) enum AfterResponse {
     WaitForAttachment(PendingStart),
     /// Fill in the address on the weave network.
     FillInAddress(Inspected),
+    /// Add this warning for the user.
+    Warn(String),
 }
 
 /// Request that is ready to be sent to Docker.
@@ -41,7 +45,7 @@ impl Proxy {
     ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
         let path = request.uri().path().to_owned();
         match Route::from_path(&path) {
-            Route::Create => Ok((self.create(request).await?, AfterResponse::Nothing)),
+            Route::Create => self.create(request).await,
             Route::Start(id) => self.start(request, id).await,
             Route::ExecCreate(id) => Ok((self.exec_create(request, id).await?, AfterResponse::Nothing)),
             Route::Inspect(inspected) if self.settings.rewrite_inspect => {
@@ -59,16 +63,35 @@ impl Proxy {
         settings
     }
 
-    async fn create(&self, request: Request<Incoming>) -> Result<UpstreamRequest, Failure> {
+    async fn create(&self, request: Request<Incoming>) -> Result<(UpstreamRequest, AfterResponse), Failure> {
         let name = parameter(request.uri().query().unwrap_or_default(), "name").unwrap_or_default();
-        rewrite_body(request, async |body| {
+        let mut passed_over = None;
+        let ready = rewrite_body(request, async |body| {
             if create::skip_reason(&body, self.settings.default_ipalloc)?.is_some() {
+                passed_over = create::passed_over(&body, self.settings.default_ipalloc);
                 return Ok(None);
             }
             let image = self.image_of(&body).await?;
             create::rewrite(body, &name, &image, &self.settings().await)
-        })
-        .await
+        });
+        let ready = ready.await?;
+        let Some(network) = passed_over else {
+            return Ok((ready, AfterResponse::Nothing));
+        };
+        if !self.docker.is_foreign_network(&network).await {
+            // The user has followed the advice.
+            notices::set("proxy", None);
+            return Ok((ready, AfterResponse::Nothing));
+        }
+        let text = format!(
+            "weave's proxy does not attach containers on the Docker network {network}. To reach other hosts, use the \
+             network weave. With Compose: run 'down', and add 'networks: {{default: {{external: true, name: weave}}}}' \
+             to the file (docs/compose.md)"
+        );
+        // Compose 1 does not print Docker's warnings.
+        tracing::warn!("{text}");
+        notices::set("proxy", Some(Notice::PassedOver(text.clone())));
+        Ok((ready, AfterResponse::Warn(text)))
     }
 
     /// Returns the image that a request names. If the image is missing and containers are attached on request only,
@@ -170,6 +193,21 @@ impl Proxy {
             .map(|response| serde_json::to_vec(&response))
             .transpose()?)
     }
+}
+
+/// Adds a warning to the response to `create`, whose warnings Docker's clients print.
+pub(super) async fn with_warning(
+    response: Response<Incoming>,
+    text: String,
+) -> Result<Response<AnyBody>, Failure> {
+    let (mut head, body) = response.into_parts();
+    let mut body = read_body(body, MAX_RESPONSE).await?;
+    if let Some(mut created) = Object::parse(&body)? {
+        created.set("Warnings", &[created.texts("Warnings")?, vec![text]].concat())?;
+        body = serde_json::to_vec(&created)?.into();
+    }
+    set_length(&mut head.headers, body.len());
+    Ok(Response::from_parts(head, full_body(body)))
 }
 
 /// True if the address may be filled into this response.

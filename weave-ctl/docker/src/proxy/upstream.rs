@@ -63,6 +63,19 @@ impl Engine {
         self.get(&path, Failure::NoContainer(id.to_owned())).await
     }
 
+    /// Returns whether a network is known to have another driver than those of weave.
+    pub(super) async fn is_foreign_network(&self, name: &str) -> bool {
+        let path = format!("/networks/{}", escape(name));
+        let found = self
+            .get::<serde_json::Value>(&path, Failure::Other(String::new()))
+            .await;
+        found.is_ok_and(|network| {
+            network
+                .get("Driver")
+                .is_some_and(|driver| !driver.to_string().contains("weave"))
+        })
+    }
+
     /// Inspects an image.
     pub(super) async fn image(&self, name: &str) -> Result<Image, Failure> {
         let path = format!("/images/{}/json", escape(name));

@@ -213,6 +213,7 @@ impl Status {
             .proxy_addresses()
             .map(|addresses| weave_report::Proxy { addresses });
         report.plugin.clone_from(&self.plugin.borrow());
+        report.notices.extend(crate::notices::all());
     }
 }
 

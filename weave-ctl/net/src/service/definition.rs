@@ -122,6 +122,9 @@ pub enum InvalidService {
         "invalid target {0:?}: expected a form like web:80, 192.0.2.1:80 or [2001:db8::1]:80 (/tcp and /udp belong to the first port)"
     )]
     Target(String),
+    /// The target's address cannot be that of a server.
+    #[error("invalid target: {0}")]
+    Address(#[from] weave_types::usable::Unusable),
 }
 
 impl FromStr for Listen {
@@ -191,16 +194,18 @@ impl FromStr for Target {
                 .parse::<SocketAddr>()
                 .map(|address| address.ip().to_canonical())
             {
-                Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => ip.to_string(),
+                Ok(ip) => ip.to_string(),
                 Err(_) if is_safe_name(name) && name.len() <= MAX_NAME => host.to_owned(),
-                _ => return None,
+                Err(_) => return None,
             };
             Some(Self {
                 host,
                 port: port(number)?,
             })
         };
-        parse().ok_or_else(|| InvalidService::Target(text.to_owned()))
+        let target = parse().ok_or_else(|| InvalidService::Target(text.to_owned()))?;
+        target.host.parse().map_or(Ok(()), weave_types::usable::server)?;
+        Ok(target)
     }
 }
 

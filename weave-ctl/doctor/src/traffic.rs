@@ -1,0 +1,68 @@
+//! Checks of traffic that does not arrive, or arrives where it should not.
+
+use weave_common::Counters;
+use weave_report::{Notice, RisingDrops};
+
+use super::{Finding, View};
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let report = view.report;
+    let services = report.services.iter().flat_map(|service| service.problems());
+    let services = services.map(|problem| {
+        Finding::problem("service-failing", problem)
+            .why("clients of this service are refused, or reach only its other targets")
+            .run("start the target, or replace it with 'weave service bind'; 'weave service list' shows all of them")
+    });
+    let drops = report.rising_drops.iter().filter_map(dropped);
+    services
+        .chain(drops)
+        .chain(report.notices.iter().map(noticed))
+        .collect()
+}
+
+fn dropped(
+    RisingDrops {
+        overlay,
+        reason,
+        packets,
+    }: &RisingDrops,
+) -> Option<Finding> {
+    let mut known = Counters::NAMES.iter().zip(Counters::DESCRIPTIONS);
+    let meaning = known.find(|(name, _)| name.strip_prefix("drop_") == Some(reason));
+    let meaning = meaning
+        .and_then(|(_, text)| text.split_once(": "))
+        .map(|(_, text)| format!(": {text}"));
+    let what = format!(
+        "{overlay} keeps dropping packets, {packets} in the last minute ({reason}){}",
+        meaning.unwrap_or_default().trim_end_matches('.')
+    );
+    let step = match reason.trim_start_matches("xdp_") {
+        // Nothing is lost: these frames are not meant to leave the host.
+        "spanning_tree" | "local_destination" => return None,
+        // Senders find the speed and the MTU of a path by losing packets.
+        "busy" | "path_mtu" | "special_rate" => return Some(Finding::note("drops-rising", what)),
+        "spoofed_ip" | "spoofed_mac" | "bad_source_mac" | "router_advertisement" => {
+            "find the container that sends from an address which it was not given: see docs/isolation.md"
+        }
+        "unknown_sender" | "unencrypted" | "wrong_source" | "forged" | "replay" => {
+            "find the machine that sends to weave's UDP ports: it is no peer, or its address is translated"
+        }
+        "too_big" => "lower the MTU of the containers, or raise that of the network between the hosts",
+        _ => "weave status connections, to see whether a peer is missing",
+    };
+    let finding = Finding::warning("drops-rising", what)
+        .why("the traffic does not arrive, and its sender gets no error");
+    Some(finding.run(step).run("weave options set --log-level=debug, after which 'weave logs' shows the packets that the fast path drops"))
+}
+
+fn noticed(notice: &Notice) -> Finding {
+    match notice {
+        Notice::NotIsolated(text) => Finding::warning("subnet-not-isolated", text)
+            .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
+            .run("use a subnet outside the default subnet, or launch all hosts with a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+        Notice::NotAttached(text) => Finding::problem("container-not-attached", text)
+            .why("the container runs without its interface, its names or its labels")
+            .run("fix the error above; the daemon keeps trying"),
+        Notice::PassedOver(text) => Finding::note("not-on-weave", text),
+    }
+}
