@@ -135,6 +135,12 @@ impl NameArgs<'_> {
 
 pub(super) async fn dns_add(args: DnsAddArgs, context: &Context) -> Outcome {
     let args = args.raw.parse()?;
+    // No name is added unless all can be.
+    args.addresses
+        .iter()
+        .copied()
+        .try_for_each(weave_types::usable::destination)
+        .map_err(Failure::error)?;
     need_root()?;
     let running = match args.container {
         Some(text) => Some(
