@@ -64,6 +64,30 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
 }
 
 #[test]
+fn scripts_find_addresses_and_ports_by_the_id_of_the_container() {
+    test("cni-id", |runtime, container| {
+        let (host, id) = (runtime.host(), container.netns());
+        let mut addresses = Vec::new();
+        for (ifname, has_usual_name) in [("eth0", true), ("eth1", false)] {
+            let result = runtime.call("ADD", container, ifname, &config("1.0.0"))?.ok()?;
+            let port = result.pointer("/interfaces/0/name").context("no port")?;
+            ensure!(
+                (*port == format!("vethwepl{id:.7}")) == has_usual_name,
+                "{result}"
+            );
+            addresses.push(format!("{}/12", address(&result)?));
+        }
+        for path in [format!("/ip/{id}"), format!("/ip/{id}/10.32.0.0/12")] {
+            let found = host.page(&path)?;
+            ensure!(found == addresses.join(" "), "{found}");
+        }
+        host.sh(&format!("curl --fail -X DELETE 127.0.0.1:6784/ip/{id}"))?;
+        ensure!(!host.page("/ip")?.contains(id));
+        Ok(())
+    });
+}
+
+#[test]
 fn further_interfaces_of_a_container_work() {
     test("cni-further", |runtime, container| {
         let (client, _) = runtime.attached("client")?;

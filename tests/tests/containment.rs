@@ -1,5 +1,5 @@
 //! Tests that three kinds of misbehaviour do no harm: a container that renames its interface can still be detached,
-//! other machines cannot query WeaveDNS, and a host that has lost its data creates no second address ring.
+//! other machines cannot query WeaveDNS, and hosts that have lost their data never create a second address ring.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -140,5 +140,74 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
         let printed = one.weave(&["status"])?.ok()?;
         ensure!(!printed.contains("are lost"), "{printed}");
         Ok(())
+    });
+}
+
+#[test]
+fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
+    Plan::mesh(3).test("all-lost", |lab: &Lab| {
+        let (one, two, three) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        let first = one.address().to_string();
+        one.launch(&[])?;
+        two.launch(&[&first])?;
+        three.launch(&[&first])?;
+        one.wait_connections(2, "established")?;
+        // The address that the first host would give out first is in use on the second.
+        let old = two.container("old")?;
+        let kept = two.attach(&old, &["10.32.0.1/12"])?;
+        for host in lab.hosts() {
+            host.weave(&["stop"])?.ok()?;
+            fs::remove_dir_all(host.data_dir())?;
+        }
+
+        // The third host is on nobody's command line, and the first has no container. Both are known nevertheless.
+        one.launch(&[])?;
+        two.launch(&[&first])?;
+        one.wait_connection_to(two, &["established"])?;
+        let new = one.container("new")?;
+        let refused = one
+            .weave(&["attach", "--timeout", "4s", &new.id()])?
+            .fails_with(1)?;
+        ensure!(
+            refused.contains("are lost") && refused.contains("weave forget"),
+            "{refused}"
+        );
+
+        three.launch(&[&first])?;
+        let given = one.attach(&new, &[])?;
+        ensure!(
+            given != kept && two.attach(&old, &[])? == kept,
+            "{given:?} and {kept:?}"
+        );
+        new.wait_ping(Ipv4Addr::new(10, 32, 0, 1))?;
+        ensure!(!one.weave(&["status"])?.ok()?.contains("are lost"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_single_host_that_lost_its_data_names_the_way_out() {
+    Plan::mesh(1).test("alone-lost", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let (old, kept) = host.attached("old")?;
+        host.weave(&["stop"])?.ok()?;
+        fs::remove_dir_all(host.data_dir())?;
+        let refused = host.weave(&["stop", "--for-weave-net"])?.fails_with(1)?;
+        ensure!(
+            refused.contains("are lost") && !refused.contains("Ready"),
+            "{refused}"
+        );
+
+        host.launch(&[])?;
+        let new = host.container("new")?;
+        let refused = host
+            .weave(&["attach", "--timeout", "2s", &new.id()])?
+            .fails_with(1)?;
+        ensure!(refused.contains("--ipalloc-init seed=NAME"), "{refused}");
+        host.weave(&["stop"])?.ok()?;
+        host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
+        ensure!(host.attach(&new, &[])? != [kept] && host.attach(&old, &[])? == [kept]);
+        new.wait_ping(kept)
     });
 }

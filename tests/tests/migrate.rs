@@ -7,8 +7,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::implied_ipv6;
+use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Plan, Underlay, netns};
+use weave_tests::mesh_peer::MeshPeer;
+use weave_tests::policy::{self, App};
 use weave_tests::process::{self, LIMIT, wait_for};
+use weave_tests::runtime::Runtime;
 
 /// Lowest allocated address in the state file. It belongs to a container.
 const OLD_ADDRESS: &str = "10.32.0.1";
@@ -176,7 +180,7 @@ fn check_takeover(underlay: Underlay) {
             Ok(Some(()))
         })?;
 
-        // The state file is never changed, and is read only once: a later launch ignores its content.
+        // A launch does not change the state file, and reads it only once: a later launch ignores its content.
         ensure!(fs::read(&file)? == fs::read(&source)?, "the state file was changed");
         first.weave(&["stop"])?.ok()?;
         fs::write(&file, b"nobody reads this any more")?;
@@ -247,11 +251,17 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
             stop.env("WEAVE_NO_FASTDP", "1").args(["stop", "--for-weave-net"]);
             let done = process::run(&mut stop, LIMIT)?;
             ensure!(done.success(), "{done}");
-            // The output lists requests for Weave Net that record the containers' addresses.
-            for (container, address) in [(&one, here), (&two, there)] {
-                let call = format!("/ip/{}/{address}/12", container.id());
-                ensure!(done.stderr.contains(&call), "{done}");
-            }
+            // Without Docker, the state is left in the data directory.
+            let file = host.data_dir().join("weavedata.db");
+            ensure!(
+                done.stderr.contains(&file.display().to_string()) && done.stderr.contains("Ready"),
+                "{done}"
+            );
+            ensure!(
+                String::from_utf8_lossy(&fs::read(file)?).contains(&two.id()),
+                "{} is missing",
+                two.id()
+            );
             // The UDP port is free, no BPF programs are attached, and Weave Net's veth pair for packet capture exists.
             let links = host.exec(&["ip", "-o", "link"])?.ok()?;
             ensure!(
@@ -286,5 +296,152 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
         );
         one.wait_ping(there)?;
         stop_for_weave_net()
+    });
+}
+
+/// Returns the ranges of the address ring with their owners.
+fn ring(host: &Host) -> Result<Vec<(String, String)>> {
+    let entries = host.report()?.ipam.context("no ring")?.entries;
+    Ok(entries
+        .into_iter()
+        .map(|entry| (entry.token, entry.peer))
+        .collect())
+}
+
+#[test]
+fn going_back_puts_the_current_state_into_weavedb() {
+    Plan::mesh(2).test("migrate-db", |lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let engine = Engine::start(first)?;
+        first.launch(&[])?;
+        second.launch(&[&first.address().to_string()])?;
+        first.wait_connections(1, "established")?;
+        let ((kept, _), (ended, _)) = (first.attached("kept")?, first.attached("ended")?);
+        first
+            .weave(&["dns-add", &ended.id(), "-h", "ended.weave.local"])?
+            .ok()?;
+        first.weave(&["expose"])?.ok()?;
+        let (pod, _) = Runtime::new(first)?.attached("pod")?;
+        // The first host gives a part of its share away.
+        second.attach(&second.container("far")?, &["net:10.32.5.0/24"])?;
+        let divided = ring(first)?;
+        ensure!(divided.len() > 2, "{divided:?}");
+
+        // Without a place for the state the command fails, and leaves the daemon running.
+        let refused = first.weave(&["stop", "--for-weave-net"])?.fails_with(1)?;
+        ensure!(
+            refused.contains("docker create") && !refused.contains("Ready"),
+            "{refused}"
+        );
+        first.weave(&["status"])?.ok()?;
+
+        engine
+            .docker(&["create", "--name", "weavedb", "-v", "/weavedb", "box", "true"])?
+            .ok()?;
+        let (file, inside) = (
+            first.data_dir().join("weavedata.db"),
+            "weavedb:/weavedb/weavedata.db",
+        );
+        let path = file.display().to_string();
+        let stop_and_fetch = || -> Result<Vec<u8>> {
+            let done = first.weave(&["stop", "--for-weave-net"])?;
+            ensure!(done.success() && done.stderr.contains("Ready"), "{done}");
+            engine.docker(&["cp", inside, &path])?.ok()?;
+            Ok(fs::read(&file)?)
+        };
+        let written = stop_and_fetch()?;
+        let text = String::from_utf8_lossy(&written);
+        // Weave Net's CNI plugin releases addresses by the container's ID.
+        ensure!(text.contains(&kept.id()) && text.contains(pod.netns()) && !text.contains("cni:"));
+
+        // Weave Net runs: it changes its file, detaches a container, and hides the host. Another `stop` keeps its file.
+        let newer = [written, vec![0; 4096]].concat();
+        fs::write(&file, &newer)?;
+        engine.docker(&["cp", &path, inside])?.ok()?;
+        ended.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
+        first.exec(&["ip", "address", "flush", "dev", "weave"])?.ok()?;
+        ensure!(
+            stop_and_fetch()? == newer,
+            "the newer state of Weave Net was overwritten"
+        );
+
+        // The next migration reads the ring from that file, and restores nothing that has ended.
+        second.weave(&["stop"])?.ok()?;
+        first.launch(&[])?;
+        ensure!(
+            first.log().contains("Weave Net was here") && ring(first)? == divided,
+            "{}",
+            first.log()
+        );
+        ensure!(
+            first
+                .page("/ip")?
+                .contains(&format!("cni:weave:{}:eth0", pod.netns()))
+        );
+        kept.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
+        let has_interface =
+            |container: &Container| Ok(container.exec(&["ip", "link", "show", "ethwe"])?.success());
+        wait_for("the repair of a recorded interface", LIMIT, || {
+            has_interface(&kept).map(|has| has.then_some(()))
+        })?;
+        ensure!(!has_interface(&ended)?, "a detached container was attached again");
+        ensure!(first.weave(&["dns-lookup", "ended"])?.stdout.is_empty());
+        let addresses = first.exec(&["ip", "-4", "address", "show", "weave"])?.ok()?;
+        ensure!(!addresses.contains("inet"), "{addresses}");
+        Ok(())
+    });
+}
+
+#[test]
+fn labels_end_when_their_host_runs_weave_net_again_or_leaves() {
+    Plan::mesh(4).test("migrate-labels", |lab| {
+        let (first, mut clients) = (lab.host(1)?, Vec::new());
+        let (returning, leaving, removed) = (lab.host(2)?, lab.host(3)?, lab.host(4)?);
+        let peer = first.address().to_string();
+        first.launch(&[])?;
+        let server = App::attach(first, "server")?;
+        // Hosts without address space leave no trace in the ring.
+        for (number, host) in (1..).zip([returning, leaving, removed]) {
+            host.launch(&["--ipalloc-range=", &peer])?;
+            let client = host.container("client")?;
+            host.attach(&client, &["--label=app=client", &format!("10.2.0.{number}/24")])?;
+            clients.push(client);
+        }
+        policy::apply(first, &policy::only_between("client", "server", 80))?;
+        let wait_verdict = |number: u8, is_allowed: bool| {
+            wait_for(
+                &format!("client {number} to be allowed: {is_allowed}"),
+                LIMIT,
+                || {
+                    let check = first.weave(&[
+                        "policy",
+                        "check",
+                        &format!("10.2.0.{number}"),
+                        &format!("{}:80", server.ip),
+                    ])?;
+                    ensure!(
+                        check
+                            .stdout
+                            .starts_with(if is_allowed { "allowed" } else { "denied" }),
+                        "{check}"
+                    );
+                    Ok(Some(()))
+                },
+            )
+        };
+        (1..=3).try_for_each(|number| wait_verdict(number, true))?;
+
+        removed.weave(&["stop"])?.ok()?;
+        leaving.weave(&["reset"])?.ok()?;
+        wait_verdict(2, false)?;
+        returning.weave(&["stop", "--for-weave-net"])?.ok()?;
+        let _weave_net = MeshPeer::start(returning, &[&peer])?;
+        wait_verdict(1, false)?;
+        // This fails if a host does not confirm the change.
+        policy::apply(first, &policy::only_between("other", "another", 80))?;
+        // The containers of a host that is only stopped keep their rights.
+        wait_verdict(3, true)?;
+        first.weave(&["rmpeer", &removed.name()])?.ok()?;
+        wait_verdict(3, false)
     });
 }

@@ -128,11 +128,13 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
             .ok()?;
         ensure!(ports.lines().count() == 2, "{ports}");
 
-        // `stop --for-weave-net` finds the container on netkit, and prints the request that records its address.
+        // Weave Net cannot find the container on netkit, so its state file lists it, and the user is told.
         engine.docker(&["rm", "--force", "plugged"])?.ok()?;
-        let advice = engine.weave(&["stop", "--for-weave-net"])?;
+        let prefix = host.data_dir().join("old").display().to_string();
+        let advice = engine.weave(&["stop", "--for-weave-net", "--db-prefix", &prefix])?;
+        let state = std::fs::read(format!("{prefix}data.db"))?;
         ensure!(
-            advice.stderr.contains(&format!("/ip/{id}/{address}/")),
+            advice.stderr.contains("netkit") && String::from_utf8_lossy(&state).contains(&id),
             "{advice}"
         );
         Ok(())

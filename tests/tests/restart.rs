@@ -143,6 +143,41 @@ fn a_crashed_daemon_is_restarted_until_stop() {
     });
 }
 
+#[test]
+fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
+    Plan::mesh(2).test("restart-term", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        // Only the first host dials.
+        second.launch(&["--no-discovery"])?;
+        let launch = ["launch", "--name", &first.peer_name()];
+        first.weave(&launch)?.ok()?;
+        first.weave(&["connect", &second.address().to_string()])?.ok()?;
+        first.wait_connections(1, "established")?;
+
+        let before = daemon_pid(first)?;
+        signal(before, libc::SIGTERM);
+        wait_for("the daemon to be restarted", LIMIT, || {
+            Ok((daemon_pid(first)? != before).then_some(()))
+        })?;
+        first.wait_connections(1, "established")?;
+        first.weave(&["stop"])?.ok()?;
+        first.weave(&["launch", "--resume"])?.ok()?;
+        first.wait_connections(1, "established")?;
+
+        // A launch returns after the first attempts, and attempts are listed as connections.
+        first.weave(&["stop"])?.ok()?;
+        first.weave(&launch)?.ok()?;
+        let connections = first.weave(&["status", "connections"])?.ok()?;
+        ensure!(connections.is_empty(), "{connections}");
+
+        // A shutdown sends the signal to all processes.
+        for pid in [daemon_pid(first)?, supervisor(first).context("no supervisor")?] {
+            signal(pid, libc::SIGTERM);
+        }
+        wait_for("both processes to end", LIMIT, || check_stopped(first).map(Some))
+    });
+}
+
 /// If the first start fails, the error is reported and there is no retry. After a crash of a running daemon, however,
 /// failed restarts are retried until one succeeds.
 #[test]

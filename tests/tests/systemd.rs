@@ -113,12 +113,14 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
 /// Checks that a killed daemon is restarted, and that containers keep their addresses.
 fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     let before = systemd.weave(&["ps"])?.ok()?;
-    let pid = systemd.property("weave", "MainPID")?;
-    systemd.run(&["kill", "-KILL", &pid])?.ok()?;
-    wait_for("the daemon to be restarted", LIMIT, || {
-        let now = systemd.property("weave", "MainPID")?;
-        Ok((now != "0" && now != pid && service_state(systemd)? == "active").then_some(()))
-    })?;
+    for signal in ["-KILL", "-TERM"] {
+        let pid = systemd.property("weave", "MainPID")?;
+        systemd.run(&["kill", signal, &pid])?.ok()?;
+        wait_for("the daemon to be restarted", LIMIT, || {
+            let now = systemd.property("weave", "MainPID")?;
+            Ok((now != "0" && now != pid && service_state(systemd)? == "active").then_some(()))
+        })?;
+    }
     let after = systemd.weave(&["ps"])?.ok()?;
     ensure!(after == before, "{after} after the crash, {before} before");
 

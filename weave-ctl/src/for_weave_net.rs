@@ -1,79 +1,133 @@
-//! `weave stop --for-weave-net`: removes everything that would prevent a launch of Weave Net 2 on this host.
+//! `weave stop --for-weave-net`: gives Weave Net 2 the current state, and removes everything that would prevent its launch
+//! on this host.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use weave_daemon::RETURNED;
-use weave_daemon::legacy;
+use weave_daemon::legacy::Export;
 use weave_daemon::lock::Lock;
-use weave_daemon::store::{self, Store, StoreError};
 use weave_docker::service::standby;
+use weave_docker::{DockerError, copy_into, has_container};
 use weave_net::migration::{self, WeaveNetMode};
-use weave_net::{NetError, Netlink, pair, ps};
-use weave_types::address::Cidr;
+use weave_net::{NetError, Netlink, pair};
+use weave_types::file::replace_private;
+use weave_types::paths::absolute;
 
-use super::reset::{remove, warn_on_error, withdraw};
-use super::{Context, Failure, Outcome, note};
+use super::launch::daemon_responds;
+use super::reset::{remove, withdraw};
+use super::{Context, Failure, Outcome, note, stop};
 
-/// Removes BPF programs, firewall rules and the standby process that answers Docker in the daemon's absence, but not
-/// the bridge and the interfaces of containers. The daemon must have exited.
-pub(super) async fn prepare(context: &Context) -> Outcome {
+/// Container in which Weave Net's script keeps the state file; its volume has the same name.
+const DATA_CONTAINER: &str = "weavedb";
+
+/// Place at which Weave Net will read its state.
+pub(super) enum Destination {
+    /// [`DATA_CONTAINER`] of the Docker engine at this address.
+    Container(String),
+    File(PathBuf),
+    DataDirectory,
+}
+
+impl Destination {
+    /// Finds the place. This comes before the daemon is stopped, so that a failure leaves the host in the network.
+    pub(super) async fn find(context: &Context, db_prefix: Option<&str>) -> Result<Self, Failure> {
+        let env = &context.env;
+        if Lock::holder(&env.paths.run_dir).is_none()
+            && daemon_responds(&env.client().without_waiting()).await
+        {
+            return Err(Failure::error(
+                "Weave Net is already running; stop it first with its 'weave stop'",
+            ));
+        }
+        if let Some(prefix) = db_prefix {
+            return Ok(Self::File(absolute(Path::new(&format!("{prefix}data.db")))));
+        }
+        let docker = stop::plugin_record(context).docker;
+        let has_docker = Netlink::current()
+            .await?
+            .find_link(&env.docker_bridge)
+            .await?
+            .is_some();
+        let problem = match has_container(&docker, DATA_CONTAINER).await {
+            Ok(true) => return Ok(Self::Container(docker)),
+            Err(DockerError::Unreachable(_)) if !has_docker => return Ok(Self::DataDirectory),
+            Ok(false) => format!(
+                "there is no container {DATA_CONTAINER}. Create it with 'docker create --name {DATA_CONTAINER} --label \
+                 weavevolumes -v /{DATA_CONTAINER} weaveworks/weavedb'"
+            ),
+            Err(why) => format!("Docker does not answer ({why}). Start it"),
+        };
+        Err(Failure::error(format!(
+            "cannot give Weave Net the current addresses, so nothing was changed: {problem}, and try again. If Weave Net \
+             will not be launched by its script, give its --db-prefix: {} for Docker's managed plugin",
+            env.paths.data_dir.join("weave").display()
+        )))
+    }
+
+    /// Copies the state file here, unless that has been done. Returns the name of the place.
+    async fn deliver(&self, export: &Export) -> Result<String, Failure> {
+        let place = match self {
+            Self::Container(_) => format!("the container {DATA_CONTAINER}"),
+            Self::File(path) => path.display().to_string(),
+            Self::DataDirectory => export.path.display().to_string(),
+        };
+        let failed = |why: &dyn std::fmt::Display| {
+            Failure::error(format!(
+                "cannot copy {} to {place}: {why}. Do not launch Weave Net before this command has succeeded",
+                export.path.display()
+            ))
+        };
+        if export.copied_to != place {
+            let content = std::fs::read(&export.path).map_err(|why| failed(&why))?;
+            match self {
+                Self::Container(docker) => {
+                    let folder = format!("/{DATA_CONTAINER}");
+                    let copied = copy_into(docker, DATA_CONTAINER, &folder, "weavedata.db", &content).await;
+                    copied.map_err(|why| failed(&why))?;
+                }
+                Self::File(path) => replace_private(path, &content).map_err(|why| failed(&why))?,
+                Self::DataDirectory => {}
+            }
+            export.set_copied_to(&place).map_err(|why| failed(&why))?;
+        }
+        Ok(place)
+    }
+}
+
+/// Writes the state for Weave Net. Then removes BPF programs, firewall rules and the standby process that answers Docker
+/// in the daemon's absence, but not the bridge and the interfaces of containers. The daemon must have exited.
+pub(super) async fn prepare(context: &Context, destination: &Destination) -> Outcome {
     let (env, run_dir) = (&context.env, &context.env.paths.run_dir);
     standby::end(run_dir);
     // The lock prevents a concurrent launch.
     let _lock = Lock::acquire(run_dir).map_err(Failure::error)?;
     let nl = Netlink::current().await?;
-    warn_on_error(mark_outdated(&env.paths.data_dir));
-    warn_on_error(remove(&env.paths.bpf_dir));
-    warn_on_error(withdraw(&nl, &env.bridge).await);
-    let mode = match migration::to_weave_net(&nl, &env.bridge, env.no_fastdp).await {
-        Err(NetError::NoDevice(_)) => return Ok(()),
-        mode => mode?,
-    };
-    note(match mode {
-        WeaveNetMode::FastDatapath => "Ready for 'weave launch' of Weave Net 2, with its fast datapath.",
-        WeaveNetMode::SleeveOnly => "Ready for 'weave launch' of Weave Net 2, with WEAVE_NO_FASTDP=1.",
-    });
-    print_unknown_addresses(context, &nl).await
-}
-
-/// Marks the data file as outdated, because Weave Net 2 will allocate other addresses.
-fn mark_outdated(data_dir: &Path) -> Result<(), StoreError> {
-    let path = data_dir.join(store::FILE_NAME);
-    match path.exists() {
-        true => Store::open(path)?.set_flag(RETURNED, &legacy::fingerprint(data_dir)),
-        false => Ok(()),
+    let export = Export::write(&env.paths, &nl).await;
+    let export = export.map_err(|why| Failure::error(format!("{why:#}")))?;
+    if let Some(export) = &export {
+        note(&format!(
+            "The state for Weave Net is in {}.",
+            destination.deliver(export).await?
+        ));
     }
-}
-
-/// Prints how to tell Weave Net 2 about addresses that it cannot find by itself, neither through Docker nor in its own
-/// data. Otherwise it would allocate them a second time.
-async fn print_unknown_addresses(context: &Context, nl: &Netlink) -> Outcome {
-    let known = legacy::known_addresses(&context.env.paths.data_dir);
-    let attached = ps::list_attached(nl, &context.env.bridge).await?;
-    let netkits = pair::netkit_namespaces(nl).await?;
-    let calls = attached.iter().flat_map(|container| {
-        let is_docker = !container.display.contains(':');
-        let id = match is_docker {
-            true => container.id.clone(),
-            false => container.display.replace('/', "-"),
-        };
-        // Weave Net 2 searches Docker's containers for veth pairs only. Its data may still assign the address to a
-        // container that has exited.
-        let is_unknown = |cidr: &&Cidr| match is_docker {
-            true => netkits.contains(&container.netns_id),
-            false => !known.contains(&cidr.addr),
-        };
-        let call = |cidr| format!("  curl -X PUT http://127.0.0.1:6784/ip/{id}/{cidr}");
-        Vec::from_iter(container.cidrs.iter().filter(is_unknown).map(call))
-    });
-    let calls: Vec<String> = calls.collect();
-    if !calls.is_empty() {
-        note(
-            "Weave Net 2 does not know that these addresses are in use. Run these commands after its launch:",
-        );
-        calls.iter().for_each(|call| note(call));
-    }
-    if !netkits.is_empty() {
+    remove(&env.paths.bpf_dir).map_err(Failure::error)?;
+    withdraw(&nl, &env.bridge).await?;
+    note(
+        match migration::to_weave_net(&nl, &env.bridge, env.no_fastdp).await {
+            Ok(WeaveNetMode::FastDatapath) => {
+                "Ready for 'weave launch' of Weave Net 2, with its fast datapath."
+            }
+            Ok(WeaveNetMode::SleeveOnly) => {
+                "Ready for 'weave launch' of Weave Net 2, with WEAVE_NO_FASTDP=1."
+            }
+            Err(NetError::NoDevice(_)) if export.is_some() => "Ready for 'weave launch' of Weave Net 2.",
+            Err(NetError::NoDevice(_)) => {
+                "weave has no state on this host. After 'weave-ctl reset', that of Weave Net is outdated: remove it before \
+             its launch, with 'docker rm -v weavedb'."
+            }
+            Err(error) => return Err(error.into()),
+        },
+    );
+    if !pair::netkit_namespaces(&nl).await?.is_empty() {
         note(
             "Weave Net 2 carries the traffic of containers with netkit interfaces, but cannot list or detach them. Restart them soon.",
         );

@@ -13,13 +13,15 @@ use weave_docker::plugin::network;
 use weave_docker::plugin::record::PluginRecord;
 use weave_doctor::{HostFacts, joining};
 
-use super::for_weave_net;
+use super::for_weave_net::{self, Destination};
 use super::launch::plugin::{MESH_SOCKET, SOCKET};
 use super::proxy_env::addresses as proxy_addresses;
 use super::restart::{self, supervisor, systemd};
 use super::terminal::wording;
 use super::{Context, Failure, Outcome, Paths, need_root, note, out};
 
+/// Signal that ends the daemon for good. After SIGTERM it would be restarted.
+const STOP: Signal = Signal::SIGINT;
 /// Signal that ends the daemon but keeps traffic flowing.
 const KEEP_TRAFFIC: Signal = Signal::SIGUSR1;
 /// Docker's default socket.
@@ -46,14 +48,21 @@ pub(crate) struct StopArgs {
     /// Keep forwarding traffic on the fast path for about a minute, until the next launch; sleeve stops
     #[arg(long)]
     keep_traffic: bool,
-    /// Prepare this host for going back to Weave Net 2; containers keep their interfaces and addresses. Set
-    /// WEAVE_NO_FASTDP here if that launch will use it
+    /// Prepare this host for going back to Weave Net 2, and give it the current addresses; containers keep their
+    /// interfaces. Set WEAVE_NO_FASTDP here if that launch will use it
     #[arg(long, conflicts_with = "keep_traffic")]
     for_weave_net: bool,
+    /// Write the state for Weave Net 2 to PREFIXdata.db instead of its container weavedb
+    #[arg(long, value_name = "PREFIX", requires = "for_weave_net")]
+    db_prefix: Option<String>,
 }
 
 pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
     need_root()?;
+    let destination = match args.for_weave_net {
+        true => Some(Destination::find(context, args.db_prefix.as_deref()).await?),
+        false => None,
+    };
     if !args.keep_traffic && Lock::holder(&context.env.paths.run_dir).is_some() {
         remove_network(context).await;
         warn_of_proxy(context).await;
@@ -64,7 +73,14 @@ pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
             warn_of_sleeve(context).await;
             end_daemon(&context.env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?
         }
-        false => stop_daemon(&context.env.paths, STOP_TIMEOUT).await?,
+        false => {
+            let ended = stop_daemon(&context.env.paths, STOP_TIMEOUT).await?;
+            // Without a run directory, no daemon has run since the boot.
+            if super::reset::has_data(&context.env.paths) {
+                let _ = std::fs::write(context.env.paths.run_dir.join(weave_daemon::STOP_FILE), "");
+            }
+            ended
+        }
     };
     if !ended {
         note(wording(
@@ -72,9 +88,9 @@ pub(super) async fn stop(args: &StopArgs, context: &Context) -> Outcome {
             "weave is not running.",
         ));
     }
-    match args.for_weave_net {
-        true => for_weave_net::prepare(context).await,
-        false => Ok(()),
+    match destination {
+        Some(destination) => for_weave_net::prepare(context, &destination).await,
+        None => Ok(()),
     }
 }
 
@@ -142,9 +158,9 @@ async fn warn_of_proxy(context: &Context) {
     }
 }
 
-/// Removes Docker's network `weave`, and warns of containers that are still attached.
-pub(super) async fn remove_network(context: &Context) {
-    let record = PluginRecord::read(&context.env.paths.run_dir).unwrap_or_else(|| PluginRecord {
+/// Returns Docker's address and the driver of the last daemon, or the defaults.
+pub(super) fn plugin_record(context: &Context) -> PluginRecord {
+    PluginRecord::read(&context.env.paths.run_dir).unwrap_or_else(|| PluginRecord {
         docker: context
             .env
             .docker_host
@@ -152,7 +168,12 @@ pub(super) async fn remove_network(context: &Context) {
             .unwrap_or_else(|| DOCKER.to_owned()),
         driver: MESH_DRIVER.to_owned(),
         sockets: Vec::new(),
-    });
+    })
+}
+
+/// Removes Docker's network `weave`, and warns of containers that are still attached.
+pub(super) async fn remove_network(context: &Context) {
+    let record = plugin_record(context);
     if record.docker.is_empty() || record.driver.is_empty() {
         return;
     }
@@ -182,7 +203,7 @@ pub(super) async fn remove_network(context: &Context) {
 /// Stops the daemon and prevents its restart, also at boot. Returns whether one was running.
 pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool, Failure> {
     systemd::close_sockets();
-    let ended = end_daemon(&paths.run_dir, Signal::SIGTERM, timeout).await?;
+    let ended = end_daemon(&paths.run_dir, STOP, timeout).await?;
     Ok(restart::cancel(paths, true) || ended)
 }
 

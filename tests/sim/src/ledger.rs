@@ -123,6 +123,11 @@ impl Ledger {
         }
     }
 
+    /// Forgets the saved ring entries, because another ring may replace them.
+    pub(crate) fn forget_ring(&mut self) {
+        self.ring.clear();
+    }
+
     /// Returns the requests at this peer that have no answer.
     pub(crate) fn waiting_at(&self, node: usize) -> impl Iterator<Item = &ClientRequest> {
         self.open

@@ -38,9 +38,19 @@ impl InterfaceId {
         })
     }
 
-    /// Returns the name of the host end.
+    /// Returns the name of the host end as in Weave Net, with the beginning of the container's ID (wire.md 9.2).
     #[must_use]
-    pub fn port(&self) -> String {
+    pub(crate) fn port(&self) -> String {
+        let valid = self
+            .container
+            .chars()
+            .filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c));
+        format!("{HOST_END}{:.7}", String::from_iter(valid))
+    }
+
+    /// Returns the name of the host end for the case that [`Self::port`] is taken.
+    #[must_use]
+    pub(crate) fn other_port(&self) -> String {
         format!("{HOST_END}{}", self.port_id())
     }
 

@@ -1,14 +1,16 @@
-//! Detects a host that has lost its data directory. Such a host must not create a new address ring: it would allocate
-//! addresses that other hosts use. Evidence of an earlier installation is a small file in the data directory, or
-//! containers that are still attached.
+//! Detects a host that has lost its data directory. Such a host must not create a new address ring while another host may
+//! have the old one. Evidence of an earlier installation is a small file in the data directory, the copy of the
+//! remembered peers in the run directory, or containers that are still attached.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use serde_json::Value;
 use weave_net::bridge::is_port;
 use weave_net::identity::Identity;
 use weave_net::{NetError, Netlink};
-use weave_node::DATA_LOST;
+use weave_report::waiting::DATA_LOST;
 use weave_types::name::PeerName;
+use weave_types::paths::Paths;
 
 /// Name of a file in the data directory that contains the peer name of a host with an address ring. `weave reset`
 /// removes all files whose names begin with `weave`.
@@ -25,11 +27,20 @@ pub(super) struct PreviousInstallation {
 
 impl PreviousInstallation {
     /// Looks for evidence of an earlier installation on a host without saved state.
-    pub(crate) async fn find(data_dir: &Path, nl: &Netlink) -> Result<Option<Self>, NetError> {
-        if let Ok(text) = std::fs::read_to_string(data_dir.join(MEMBER_FILE)) {
+    pub(crate) async fn find(paths: &Paths, nl: &Netlink) -> Result<Option<Self>, NetError> {
+        if let Ok(text) = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE)) {
             return Ok(Some(Self {
                 name: text.trim().parse().ok(),
                 evidence: "it has belonged to an address ring",
+            }));
+        }
+        if [false, true]
+            .iter()
+            .any(|is_encrypted| read_peers(paths, *is_encrypted).is_some())
+        {
+            return Ok(Some(Self {
+                name: None,
+                evidence: "it has had peers",
             }));
         }
         let links = nl.links().await?;
@@ -52,6 +63,23 @@ impl PreviousInstallation {
             self.evidence
         );
     }
+}
+
+/// Returns the file with a copy of the remembered peers. Like running containers, it lasts until the next boot. Peers
+/// that have joined without a password are kept apart, because they must not be dialled with one.
+pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
+    paths.run_dir.join(if is_encrypted {
+        "weave-peers.json"
+    } else {
+        "weave-peers-open.json"
+    })
+}
+
+/// Reads [`peers_file`]; `None` if it lists no peer.
+pub(crate) fn read_peers(paths: &Paths, is_encrypted: bool) -> Option<Value> {
+    let text = std::fs::read(peers_file(paths, is_encrypted)).ok()?;
+    let peers: Vec<weave_mesh::address_book::KnownPeer> = serde_json::from_slice(&text).ok()?;
+    (!peers.is_empty()).then(|| serde_json::json!(peers))
 }
 
 /// Writes [`MEMBER_FILE`] for a host that has an address ring.
@@ -80,19 +108,25 @@ mod tests {
         let nl = Netlink::open(&ns).await.unwrap();
         let ip = async |args| ns.run(move || run("ip", args)).await.unwrap();
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(PreviousInstallation::find(dir.path(), &nl).await.unwrap(), None);
+        let [data_dir, run_dir, bpf_dir] = [(); 3].map(|()| dir.path().to_owned());
+        let paths = Paths {
+            data_dir,
+            run_dir,
+            bpf_dir,
+        };
+        assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
         // Interface left by Weave Net 2, whose data are imported.
         ip("link add vethwepl1 type veth peer name x").await;
-        assert_eq!(PreviousInstallation::find(dir.path(), &nl).await.unwrap(), None);
+        assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
         let port = nl.link("vethwepl1").await.unwrap();
         let identity = Identity::new([2, 0, 0, 0, 0, 1], []);
         identity.write(&nl, port.index).await.unwrap();
         // State after `weave reset` on a host with a Docker network.
-        assert_eq!(PreviousInstallation::find(dir.path(), &nl).await.unwrap(), None);
+        assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
         ip("link add weave type bridge").await;
         ip("link set vethwepl1 master weave").await;
         assert_eq!(
-            PreviousInstallation::find(dir.path(), &nl)
+            PreviousInstallation::find(&paths, &nl)
                 .await
                 .unwrap()
                 .unwrap()
@@ -100,10 +134,7 @@ mod tests {
             None
         );
         std::fs::write(dir.path().join(MEMBER_FILE), "02:00:00:00:00:07\n").unwrap();
-        let found = PreviousInstallation::find(dir.path(), &nl)
-            .await
-            .unwrap()
-            .unwrap();
+        let found = PreviousInstallation::find(&paths, &nl).await.unwrap().unwrap();
         assert_eq!(found.name, PeerName::from_u64(0x0200_0000_0007));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 
 use anyhow::Context;
 use tokio::sync::mpsc as async_mpsc;
-use weave_node::{Save, SaveFailure};
+use weave_node::{KNOWN_PEERS_KEY, Save, SaveFailure};
 use weave_store::Store;
 
 use crate::data_loss;
@@ -16,6 +16,8 @@ pub(crate) struct Storage {
     pub(crate) store: Arc<Store>,
     pub(crate) password: SavedPassword,
     pub(crate) data_dir: PathBuf,
+    /// See [`data_loss::peers_file`].
+    pub(crate) peers_file: PathBuf,
 }
 
 impl Storage {
@@ -24,6 +26,10 @@ impl Storage {
             Save::Addresses(changes) => self.store.save_ipam(changes)?,
             Save::LearntAddresses(changes) => self.store.save_ipam_or_delay(changes)?,
             Save::Updates(updates) => {
+                if let Some(Some(peers)) = updates.get(KNOWN_PEERS_KEY) {
+                    // The copy is needed only if the store is lost too.
+                    let _ = weave_types::file::replace(&self.peers_file, peers.to_string());
+                }
                 self.store.save_updates(updates);
                 self.store
                     .write_failure()

@@ -28,7 +28,7 @@ use weave_services::Services;
 use weave_store::Store;
 
 use listeners::Listeners;
-pub use saved_state::RETURNED;
+pub use saved_state::STOP_FILE;
 use saved_state::{InitialPeers, STOPPED, SavedState};
 
 use crate::connections::Connections;
@@ -61,11 +61,21 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
             tracing::info!("=== restarting with another peer name ===");
             options.resume = true;
         }
-        Ok(())
+        anyhow::Ok(signals.is_terminated)
     });
     // A blocked name lookup may keep a thread busy.
     runtime.shutdown_timeout(Duration::from_millis(100));
-    ended
+    // `weave stop` sends SIGINT. After SIGTERM, the supervisor or systemd must see that signal as the cause of the end:
+    // they then restart the daemon, unless they are stopping it themselves.
+    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
+    if ended? && (is_service || options.launch.is_some()) {
+        // SAFETY: the default action runs no code of this process.
+        unsafe {
+            libc::signal(libc::SIGTERM, libc::SIG_DFL);
+            libc::raise(libc::SIGTERM);
+        }
+    }
+    Ok(())
 }
 
 /// Takes the password out of the options, because it may change at run time, and saves it for the next start. Without
@@ -102,6 +112,8 @@ struct Signals {
     terminate: Signal,
     /// Meaning of SIGTERM. Kubernetes sends it for every update, during which the pods keep running.
     sigterm_reason: ExitReason,
+    /// Whether SIGTERM has been received.
+    is_terminated: bool,
 }
 
 impl Signals {
@@ -110,6 +122,7 @@ impl Signals {
             hand_over: signal(SignalKind::user_defined1())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
+            is_terminated: false,
             sigterm_reason: match options.kubernetes {
                 Some(_) => ExitReason::HandOver,
                 None => ExitReason::Stop,
@@ -120,7 +133,10 @@ impl Signals {
     async fn next(&mut self) -> ExitReason {
         tokio::select! {
             _ = self.interrupt.recv() => ExitReason::Stop,
-            _ = self.terminate.recv() => self.sigterm_reason,
+            _ = self.terminate.recv() => {
+                self.is_terminated = true;
+                self.sigterm_reason
+            }
             _ = self.hand_over.recv() => ExitReason::HandOver,
         }
     }
@@ -183,7 +199,7 @@ async fn run_once(
     let nl = Netlink::current().await?;
     let bridge = nl.find_link(&options.bridge).await?;
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), passwords.is_some()).await?;
-    let initial = InitialPeers::choose(&mut options, &saved.stored)?;
+    let initial = InitialPeers::choose(&mut options, &saved)?;
     for line in absent_addresses(&options)
         .into_iter()
         .chain(absent_resolv_conf(&options))
@@ -208,7 +224,7 @@ async fn run_once(
         .ipam
         .iter_mut()
         .for_each(|ipam| ipam.ipv6 = host.config().ipv6);
-    initial.save(store)?;
+    initial.save(store, &options.paths.run_dir)?;
 
     let (started, docker_status) = (Instant::now(), docker.status());
     let config = settings::node(
@@ -255,6 +271,7 @@ async fn run_once(
         store: Arc::clone(store),
         password: options.saved_password.clone(),
         data_dir: options.paths.data_dir.clone(),
+        peers_file: crate::data_loss::peers_file(&options.paths, passwords.is_some()),
     };
     let daemon = Daemon::new(
         (node, started),

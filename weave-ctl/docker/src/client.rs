@@ -69,7 +69,7 @@ pub(crate) async fn in_time<T, E: From<TransportError>>(
 /// Sends a GET request and parses the JSON response. `path` starts after the API version.
 pub(crate) async fn get<T: DeserializeOwned>(host: &str, path: &str) -> Result<T, DockerError> {
     let exchange = async {
-        let (response, _connection) = request(host, Method::GET, path, None).await?;
+        let (response, _connection) = request(host, Method::GET, path, None, None).await?;
         Ok(parse(&read_body(response.into_body(), MAX_RESPONSE).await?)?)
     };
     in_time(exchange).await
@@ -83,7 +83,7 @@ pub(crate) async fn send(
     body: Option<&serde_json::Value>,
 ) -> Result<(), DockerError> {
     let exchange = async {
-        let (response, _connection) = request(host, method, path, body).await?;
+        let (response, _connection) = request(host, method, path, body, None).await?;
         read_body(response.into_body(), MAX_RESPONSE).await?;
         Ok(())
     };
@@ -93,16 +93,55 @@ pub(crate) async fn send(
 /// Sends a GET request whose response body does not end. Returns once the response has started; the body lasts as long
 /// as the connection task.
 pub(super) async fn follow(host: &str, path: &str) -> Result<(Incoming, ConnectionTask), DockerError> {
-    let (response, connection) = in_time(request(host, Method::GET, path, None)).await?;
+    let (response, connection) = in_time(request(host, Method::GET, path, None, None)).await?;
     Ok((response.into_body(), connection))
 }
 
-/// Returns a successful response with its body unread.
+/// Returns whether a container exists, running or not.
+pub async fn has_container(host: &str, name: &str) -> Result<bool, DockerError> {
+    match get::<serde::de::IgnoredAny>(host, &format!("/containers/{name}/json")).await {
+        Err(DockerError::NotFound(_)) => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// Writes a file of root with mode 0600 into a folder of a container, like `docker cp`. `name` has at most 100 bytes.
+pub async fn copy_into(
+    host: &str,
+    container: &str,
+    folder: &str,
+    name: &str,
+    content: &[u8],
+) -> Result<(), DockerError> {
+    const BLOCK: usize = 512;
+    // Header of a tar archive: name, mode, owner, group, size, time, checksum, type. Blanks stand for the checksum while
+    // it is computed.
+    let start = format!(
+        "{name:\0<100}{:07o}\0{:07o}\0{:07o}\0{:011o}\0{:011o}\0",
+        0o600,
+        0,
+        0,
+        content.len(),
+        0
+    );
+    let sum: u32 = start.bytes().chain(*b"        0").map(u32::from).sum();
+    let mut archive = format!("{start}{sum:06o}\0 0").into_bytes();
+    archive.resize(BLOCK, 0);
+    archive.extend(content);
+    archive.resize(archive.len().next_multiple_of(BLOCK) + 2 * BLOCK, 0);
+    let path = format!("/containers/{container}/archive?path={folder}");
+    in_time(request(host, Method::PUT, &path, None, Some(archive)))
+        .await
+        .map(drop)
+}
+
+/// Returns a successful response with its body unread. A tar `archive` replaces the JSON `body`.
 async fn request(
     host: &str,
     method: Method,
     path: &str,
     body: Option<&serde_json::Value>,
+    archive: Option<Vec<u8>>,
 ) -> Result<(Response<Incoming>, ConnectionTask), DockerError> {
     let invalid = || TransportError::Connect("the address must begin with unix:// or tcp://".to_owned());
     let engine = Engine::parse(host).ok_or_else(invalid)?;
@@ -111,7 +150,14 @@ async fn request(
     let (mut sender, connection) = handshake(&Builder::new(), stream).await?;
     let ping = exchange(&mut sender, json_request(Method::GET, "/_ping", None)?).await?;
     let path = format!("/v{}{path}", read_version(ping).await?);
-    let response = exchange(&mut sender, json_request(method, &path, body)?).await?;
+    let mut request = json_request(method, &path, body)?;
+    if let Some(archive) = archive {
+        request
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
+        *request.body_mut() = archive.into();
+    }
+    let response = exchange(&mut sender, request).await?;
     Ok((check_status(response).await?, connection))
 }
 

@@ -18,6 +18,6 @@ mod tracker;
 pub mod wait_folders;
 mod watcher;
 
-pub use client::DockerError;
+pub use client::{DockerError, copy_into, has_container};
 pub use inspect::DockerContainer;
 pub use lookup::{get_from_default_host, has_ended};

@@ -172,7 +172,9 @@ impl Endpoints {
             .await;
     }
 
-    fn try_lock(&self, key: &str) -> Option<Slot> {
+    /// Locks a key without waiting; `None` if it is locked already.
+    #[must_use]
+    pub fn try_lock(&self, key: &str) -> Option<Slot> {
         Some(self.slot(key, self.lock_of(key).try_lock_owned().ok()?))
     }
 

@@ -91,6 +91,10 @@ pub(super) struct Lifecycle {
     pub(super) heir: Option<PeerName>,
     /// Whether the allocator is in read-only mode, because nothing can be saved.
     pub(crate) read_only: bool,
+    /// Whether this host has belonged to a ring before it lost its data or changed its name.
+    pub(super) had_ring: bool,
+    /// Whether the addresses of all attached containers are claimed.
+    pub(super) knows_attached: bool,
 }
 
 impl Allocator {

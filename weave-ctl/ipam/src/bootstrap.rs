@@ -4,6 +4,9 @@
 //! peers without targets would each create a ring of their own, although a third peer connects them. Here, all peers in
 //! the topology must vote, except observers. Peers that do not answer (stopped, or without IP allocation) are left out
 //! after [`MAX_WAIT`]. After a further [`MAX_WAIT_FOR_MISSING`], a majority of the voters is enough.
+//!
+//! A host that has had a ring and lost it is stricter, because a peer that does not answer may still have that ring: it
+//! votes only while all peers that it knows of are connected and vote too, however long that takes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,6 +28,9 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
 const MAX_WAIT_FOR_MISSING: Duration = Duration::from_secs(30);
 /// Interval between two checks whether the topology is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between two checks by a host that has lost its ring, and the time that it gives the list of its addresses
+/// to reach all peers before its vote.
+const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Growth of the highest accepted round number per second since 1970, far above the real rate. Higher rounds are
 /// ignored: a forged maximum could never be outbid, and would block the vote. As the limit keeps growing, any accepted
@@ -56,6 +62,8 @@ pub(super) struct Bootstrap {
     voters: BTreeSet<PeerName>,
     /// Time of the next attempt for a proposal or vote that had to wait for the topology.
     next_attempt: Option<Now>,
+    /// Peers that a host that has lost its ring has told of its addresses, and when.
+    announced: Option<(BTreeSet<PeerName>, Now)>,
 }
 
 impl Bootstrap {
@@ -70,6 +78,51 @@ impl Bootstrap {
 }
 
 impl Allocator {
+    /// Records that this host has belonged to a ring, whose addresses may be in use even if it is not saved here.
+    pub fn set_had_ring(&mut self) {
+        self.lifecycle.had_ring = true;
+    }
+
+    /// Records that the addresses of all attached containers are claimed. A host that has lost its ring then asks for one.
+    pub fn on_attached_claimed(&mut self, out: &mut dyn ChannelContext) {
+        self.lifecycle.knows_attached = true;
+        if self.lifecycle.had_ring {
+            self.start_bootstrap(out);
+        }
+    }
+
+    /// Returns whether this host has lost its ring, and must not yet help to create another one, not even by saying that
+    /// it is an observer.
+    pub(super) fn awaits_cluster(&mut self, out: &dyn ChannelContext) -> bool {
+        if !self.lifecycle.had_ring {
+            return false;
+        }
+        let (known, now) = (out.membership(), out.now());
+        let expected = match self.config.mode {
+            InitMode::Consensus(Some(count)) => count.max(2),
+            _ => 2,
+        };
+        let is_partial = known.growing || known.connecting || known.missing || known.absent;
+        if is_partial || known.peers.len() < expected || !self.lifecycle.knows_attached {
+            self.bootstrap.announced = None;
+        } else if self
+            .bootstrap
+            .announced
+            .as_ref()
+            .is_none_or(|(told, _)| *told != known.peers)
+        {
+            self.bootstrap.announced = Some((known.peers, now));
+            self.send_addresses(now);
+        }
+        let waits = self
+            .bootstrap
+            .announced
+            .as_ref()
+            .is_none_or(|(_, at)| now < *at + RECOVERY_INTERVAL);
+        self.bootstrap.next_attempt = waits.then(|| now + RECOVERY_INTERVAL);
+        waits
+    }
+
     /// Starts the creation of a ring, unless a ring exists or its creation has started.
     pub(super) fn start_bootstrap(&mut self, out: &mut dyn ChannelContext) {
         if !self.ring.is_empty() || self.bootstrap.ring_needed || self.lifecycle.stopping {
@@ -93,7 +146,7 @@ impl Allocator {
 
     /// Proposes a ring as soon as the topology is complete. An observer asks other peers for their ring.
     pub(super) fn propose(&mut self, out: &mut dyn ChannelContext) {
-        if self.bootstrap.paxos.is_some() && !self.may_vote(out) {
+        if self.awaits_cluster(out) || self.bootstrap.paxos.is_some() && !self.may_vote(out) {
             return;
         }
         self.update_required_votes(out);
@@ -120,8 +173,15 @@ impl Allocator {
 
     /// Takes part in the vote. Returns false if the vote had to be postponed.
     fn vote(&mut self, out: &mut dyn ChannelContext) -> bool {
-        if !self.may_vote(out) {
+        if self.awaits_cluster(out) || !self.may_vote(out) {
             return false;
+        }
+        // Other proposers are content with a majority. A peer that has made no promise may be waiting for the ring.
+        if let Some(paxos) = self.bootstrap.paxos.as_ref().filter(|_| self.lifecycle.had_ring) {
+            let answered = &paxos.voters() | &self.bootstrap.observers;
+            if !out.membership().peers.is_subset(&answered) {
+                return false;
+            }
         }
         self.update_required_votes(out);
         if self
@@ -183,7 +243,12 @@ impl Allocator {
             return;
         }
         let votes = self.expected_quorum(out);
-        let since = self.bootstrap.votes_since.unwrap_or(out.now());
+        // A host that has lost its ring leaves nobody out.
+        let since = self
+            .bootstrap
+            .votes_since
+            .filter(|_| !self.lifecycle.had_ring)
+            .unwrap_or(out.now());
         let voting_for = out.now().saturating_sub(since);
         let mut peers = out.membership().peers;
         self.bootstrap.observers.retain(|peer| peers.contains(peer));

@@ -1,7 +1,8 @@
 //! Detection of addresses in use on two hosts. Both halves of a partitioned cluster may have allocated the
 //! same address. If their IPAM rings cannot be merged, all peers announce the addresses in use and compare them.
+//! Hosts that have lost their ring do so too, so that a new ring gives none of their addresses to another container.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ const EXPIRY: Duration = Duration::from_secs(45);
 const ADDRESSES_PER_MESSAGE: usize = 128;
 /// Maximum number of addresses announced, and of duplicates remembered.
 const MAX_ADDRESSES: usize = 4096;
+/// Maximum number of reserved addresses.
+const MAX_RESERVED: usize = 1 << 16;
 
 /// Address of this host that is also in use on another host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +40,10 @@ pub(super) struct Duplicate {
 pub(super) struct Duplicates {
     announced_at: Option<Now>,
     found: BTreeMap<Address, Duplicate>,
+    /// Addresses that other hosts have announced before a ring existed.
+    pub(super) reserved: BTreeSet<Address>,
+    /// Latest time at which no ring existed.
+    reserved_at: Now,
 }
 
 impl Allocator {
@@ -47,13 +54,35 @@ impl Allocator {
         duplicates
             .found
             .retain(|_, d| now.saturating_sub(d.seen) < EXPIRY);
-        let recently = |announced_at: Now| now.saturating_sub(announced_at) < ANNOUNCE_INTERVAL;
-        let needed = self.orphans.exist || self.conflicts().next().is_some();
-        if !needed || self.conflicts.duplicates.announced_at.is_some_and(recently) {
-            return;
+        if self.ring.is_empty() {
+            duplicates.reserved_at = now;
+        } else {
+            // An address that is not claimed in time belongs to a container that has ended.
+            let is_current = now.saturating_sub(duplicates.reserved_at) < EXPIRY;
+            duplicates.reserved.retain(|_| is_current);
         }
+        let recently = |announced_at: Now| now.saturating_sub(announced_at) < ANNOUNCE_INTERVAL;
+        let has_lost_ring = self.lifecycle.had_ring && self.ring.is_empty();
+        let needed = has_lost_ring || self.orphans.exist || self.conflicts().next().is_some();
+        if needed && !self.conflicts.duplicates.announced_at.is_some_and(recently) {
+            self.send_addresses(now);
+        }
+    }
+
+    /// Returns whether this peer's part of a new ring contains addresses that other hosts use, and have yet to claim.
+    pub(super) fn awaits_claims(&self) -> bool {
+        let is_unclaimed = |addr: &Address| {
+            self.ring.owner(*addr) == Some(self.config.name) && self.owned.owner(*addr).is_none()
+        };
+        self.conflicts.duplicates.reserved.iter().any(is_unclaimed)
+    }
+
+    /// Announces the addresses in use on this host. Without a ring, they are those of the pending claims.
+    pub(super) fn send_addresses(&mut self, now: Now) {
         self.conflicts.duplicates.announced_at = Some(now);
         let mut all = self.addresses_in_range();
+        let claims = self.pending.claims.iter().filter(|_| self.ring.is_empty());
+        all.extend(claims.map(|claim| (claim.id.clone(), claim.cidr)));
         all.truncate(MAX_ADDRESSES);
         for part in all.chunks(ADDRESSES_PER_MESSAGE) {
             let addresses = part
@@ -70,6 +99,11 @@ impl Allocator {
         let mut reply = Vec::new();
         for (address, id) in addresses {
             let addr = Address::from(address);
+            let duplicates = &mut self.conflicts.duplicates;
+            if self.ring.is_empty() && duplicates.reserved.len() < MAX_RESERVED {
+                duplicates.reserved.insert(addr);
+                duplicates.reserved_at = now;
+            }
             let Some(ours) = self.owned.owner(addr).filter(|_| peer != self.config.name) else {
                 continue;
             };

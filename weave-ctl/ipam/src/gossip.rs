@@ -99,7 +99,9 @@ impl Allocator {
         match (state.paxos, sender) {
             (Some(_), Some(sender)) if self.bootstrap.paxos.is_none() => {
                 // Without this reply, the voters would wait for the vote of an observer.
-                let _ = self.send(out, sender, &Unicast::RingUpdate(self.state()));
+                if !self.awaits_cluster(out) {
+                    let _ = self.send(out, sender, &Unicast::RingUpdate(self.state()));
+                }
             }
             (Some(nodes), sender) => self.on_paxos(out, sender, nodes),
             (None, Some(sender)) => {
@@ -197,9 +199,10 @@ impl Allocator {
     fn on_space_request(&mut self, out: &mut dyn ChannelContext, from: PeerName, range: Range) {
         // During a conflict, the requester has a different ring. While allocation is paused, the space may
         // already belong to another peer. In read-only mode, no grant can be saved. The requester asks again
-        // later.
+        // later. A larger block may contain addresses that other hosts are about to claim.
         let must_wait = self.in_conflict(from)
             || self.is_paused()
+            || range.size() > 1 && self.awaits_claims()
             || self.lifecycle.read_only
             || !self.is_synchronised(out);
         if self.ring.is_empty() || from == self.config.name || must_wait {
@@ -210,6 +213,7 @@ impl Allocator {
                 let name = self.config.name;
                 debug!("[allocator {name}] granting {chunk} to {from}");
                 self.ring.grant(chunk, from);
+                self.conflicts.duplicates.reserved.remove(&chunk.start);
                 broadcast(out);
             }
             None => {
@@ -277,7 +281,15 @@ impl Channel for Allocator {
         let state = self.decode_state(out, payload);
         let used = state.is_some_and(|state| self.on_state(out, Some(from), state));
         self.finish();
-        Ok(used.then(current_state))
+        // An observer has no part in the vote, so its own state would make the sender look like an observer too.
+        let is_observing = self.ring.is_empty() && self.bootstrap.paxos.is_none();
+        Ok(used.then(|| {
+            if is_observing {
+                Arc::new(payload.to_vec())
+            } else {
+                current_state()
+            }
+        }))
     }
 
     fn on_gossip(
@@ -306,8 +318,9 @@ impl Channel for Allocator {
         new
     }
 
-    fn encode(&mut self, unix_now: i64, _: &GossipData) -> Vec<u8> {
-        self.state().encode(unix_now)
+    fn encode(&mut self, unix_now: i64, data: &GossipData) -> Vec<u8> {
+        let relayed = data.downcast_ref::<Vec<u8>>().filter(|_| self.ring.is_empty());
+        relayed.cloned().unwrap_or_else(|| self.state().encode(unix_now))
     }
 
     fn wants_gossip(&self, neighbour: Neighbour) -> bool {

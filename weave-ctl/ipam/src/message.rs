@@ -185,6 +185,12 @@ impl Unicast {
     }
 }
 
+/// Encodes a ring alone, as the state file of Weave Net contains it (wire.md 10.3).
+#[must_use]
+pub fn encode_ring(ring: &Ring) -> Vec<u8> {
+    encode(&RING, |out| put_ring(Fields::new(out), ring).end())
+}
+
 fn encode_range(range: Range) -> Vec<u8> {
     encode(&RANGE, |out| put_range(Fields::new(out), range).end())
 }

@@ -250,7 +250,7 @@ impl Allocator {
             return Some(Reply::Failed(IpamError::NotSaved));
         }
         self.start_bootstrap(out);
-        if self.is_paused() {
+        if self.is_paused() || self.awaits_claims() {
             return None;
         }
         if let Some(addr) = self.take_address(subnet.host_range()) {
@@ -273,6 +273,7 @@ impl Allocator {
         self.owned.add(&id, is_container, cidr);
         self.containers.dead.remove(&id);
         self.orphans.lost.remove(&cidr.addr);
+        self.conflicts.duplicates.reserved.remove(&cidr.addr);
     }
 
     /// Returns whether `addr` is recorded for the `id` that asked for it, with any prefix length.

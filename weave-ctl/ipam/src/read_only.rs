@@ -29,6 +29,8 @@ impl Allocator {
             reclaim: take(&mut self.reclaim),
             lifecycle: Lifecycle {
                 read_only: self.lifecycle.read_only,
+                had_ring: self.lifecycle.had_ring,
+                knows_attached: self.lifecycle.knows_attached,
                 ..Lifecycle::default()
             },
             ..Self::new(self.config.clone(), saved)

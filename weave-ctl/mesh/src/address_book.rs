@@ -85,6 +85,13 @@ impl AddressBook {
         peer.is_some_and(|peer| peer.standing == DialPermission::Wanted)
     }
 
+    /// Returns whether the peer has left for good, and has not connected since.
+    pub(crate) fn has_left(&self, name: PeerName) -> bool {
+        self.peers
+            .get(&name)
+            .is_some_and(|peer| peer.standing == DialPermission::Left)
+    }
+
     /// Records a new connection. `requested`: the user has requested a connection to this address.
     pub fn record_connection(
         &mut self,

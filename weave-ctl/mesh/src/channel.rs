@@ -55,6 +55,8 @@ pub struct Membership {
     pub connecting: bool,
     /// True if a direct peer was never reached: it may belong to a cluster that this peer does not see.
     pub missing: bool,
+    /// True if a remembered peer is unreachable, and has neither left nor been forgotten.
+    pub absent: bool,
     /// True if a peer was added so recently that other peers may not know it, or that more may follow.
     pub growing: bool,
 }

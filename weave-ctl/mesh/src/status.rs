@@ -94,8 +94,25 @@ impl Mesh {
             neighbours: self.connections.peers().collect(),
             connecting: self.targets.has_pending_first_attempt(),
             missing: self.targets.has_unreached_direct_peer(),
+            absent: !self
+                .address_book
+                .absent_addresses(|peer| self.peers.get(peer).is_some())
+                .is_empty(),
             growing: !self.timers.changed_peers.is_empty() || self.lifecycle.grew_at.is_some_and(recent),
         }
+    }
+
+    /// Returns whether a peer is a neighbour that runs Weave Net.
+    #[must_use]
+    pub fn is_weave_net(&self, peer: PeerName) -> bool {
+        let neighbour = self.connection_to(peer).and_then(|conn| self.neighbour(conn));
+        neighbour.is_some_and(|neighbour| neighbour.is_weave_net)
+    }
+
+    /// Returns whether a peer has left the cluster for good, or was removed from it.
+    #[must_use]
+    pub fn has_left(&self, peer: PeerName) -> bool {
+        self.address_book.has_left(peer)
     }
 
     /// Returns the owner of a short ID.

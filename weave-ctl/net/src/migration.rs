@@ -100,6 +100,23 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
     Ok(true)
 }
 
+/// Removes the list of addresses from a port whose addresses Weave Net 2 has changed. It then counts as one of Weave Net.
+pub async fn disown(nl: &Netlink, port: &Link) -> Result<(), NetError> {
+    nl.set_alias("forget the addresses of a container", port.index, String::new())
+        .await
+}
+
+/// Returns the addresses that Weave Net 2 has left on the bridge; none without a bridge.
+pub async fn bridge_addresses(
+    nl: &Netlink,
+    bridge: &str,
+) -> Result<Vec<weave_types::address::IpNetwork>, NetError> {
+    match nl.find_link(bridge).await? {
+        Some(bridge) => nl.all_addresses_in(None, bridge.index).await,
+        None => Ok(Vec::new()),
+    }
+}
+
 /// Overlay mode in which Weave Net 2 will start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WeaveNetMode {

@@ -13,11 +13,6 @@ use crate::{ContainerLife, Reply, RequestError, RequestId, is_docker_id};
 /// Request ID for claims without a client.
 const NO_CLIENT: RequestId = 0;
 
-/// Advice for a host that has lost its data, until it has received an address ring.
-pub const DATA_LOST: &str = "The data of this host are lost. It waits for the address ring of its cluster instead of \
-                             creating a new one: connect it to a peer with 'weave connect'. If this is the only host, \
-                             run 'weave reset' and launch again";
-
 /// Allocator of this host.
 pub(crate) struct Addresses {
     allocator: Allocator,
@@ -96,6 +91,7 @@ impl Addresses {
             };
             self.allocator.claim(out, NO_CLIENT, id, cidr, options);
         }
+        self.allocator.on_attached_claimed(out);
     }
 
     pub(crate) fn on_container(&mut self, out: &mut dyn ChannelContext, life: &ContainerLife) {

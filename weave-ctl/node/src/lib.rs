@@ -25,7 +25,6 @@ mod request;
 mod saving;
 mod send_quota;
 
-pub use addresses::DATA_LOST;
 pub use events::{ConnectionCommand, ContainerLife, Greeting, Handshake, Input, Output, Time};
 pub use identity::PeerIdentity;
 pub use node::{AddressConfig, Config, Node};

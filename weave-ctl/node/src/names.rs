@@ -15,7 +15,7 @@ use weave_types::name::PeerName;
 use crate::{ContainerLife, RequestError, Updates, is_docker_id};
 
 /// Prefix of the keys of names. The value is `true`, or `false` for a name that the user has removed.
-pub(crate) const PREFIX: &str = "name:";
+pub const PREFIX: &str = "name:";
 
 /// Returns the key of a name in the store: the prefix and `ADDRESS HOSTNAME CONTAINER`, with the address in hexadecimal.
 /// Only the container ID may contain spaces.

@@ -160,15 +160,13 @@ impl Node {
                 uid,
                 allocation_range: addresses.range,
                 default_subnet: addresses.default_subnet,
-                // A host that has belonged to an address ring must not vote for a new one, whose addresses would collide
-                // with those in use. As an observer it waits for the ring of its peers.
-                mode: match &addresses.init {
-                    InitMode::Consensus(_) if identity.had_ring => InitMode::Observer,
-                    init => init.clone(),
-                },
+                mode: addresses.init.clone(),
                 seed: rng.random(),
             };
-            let mut allocator = Allocator::new(settings, saved.addresses.take());
+            let mut allocator = Allocator::new(settings, saved.addresses.clone());
+            if identity.had_ring {
+                allocator.set_had_ring();
+            }
             allocator.set_reclaim_after(addresses.reclaim_after);
             Addresses::new(allocator, addresses.range)
         });
@@ -179,7 +177,7 @@ impl Node {
                 .domain
                 .as_ref()
                 .map(|domain| NameTable::new(name, domain, config.ipv6)),
-            policy: Policy::restore(time, name, config.policy, &saved)?,
+            policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
         };
         let mut gossip = Gossip::new(mesh, parts);
         let names = saved.prefixed(names::PREFIX)?;

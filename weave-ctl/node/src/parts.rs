@@ -31,11 +31,10 @@ pub(crate) struct Parts {
 
 impl Channels for Parts {
     fn names(&self) -> Vec<&'static str> {
-        let addresses = self
-            .addresses
-            .iter()
-            .flat_map(|_| [allocator::CHANNEL, takeover_channel::CHANNEL]);
+        // A host without address allocation uses the takeover channel to say that it leaves.
+        let addresses = self.addresses.iter().map(|_| allocator::CHANNEL);
         addresses
+            .chain([takeover_channel::CHANNEL])
             .chain(self.names.iter().map(|_| names::CHANNEL))
             .chain([policy::CHANNEL])
             .collect()
@@ -44,7 +43,7 @@ impl Channels for Parts {
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
         match (name, &mut self.addresses, &mut self.names) {
             (allocator::CHANNEL, Some(addresses), _) => Some(addresses.allocator_mut()),
-            (takeover_channel::CHANNEL, Some(_), _) => Some(&mut self.takeovers),
+            (takeover_channel::CHANNEL, ..) => Some(&mut self.takeovers),
             (names::CHANNEL, _, Some(names)) => Some(names.channel()),
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
             _ => None,
@@ -162,13 +161,18 @@ impl Gossip {
             .map(Allocator::take_takeover_messages)
             .unwrap_or_default()
         {
-            self.forget_departed(time, &message);
-            self.with(time, takeover_channel::CHANNEL, |_, out| match to {
-                None => out.broadcast(Arc::new(message.encode())),
-                // The peer that asked may have disconnected.
-                Some(to) => drop(out.unicast(to, message.encode())),
-            });
+            self.send_takeover(time, to, &message);
         }
+    }
+
+    /// Sends a takeover message to one peer, or to all.
+    pub(crate) fn send_takeover(&mut self, time: Time, to: Option<PeerName>, message: &TakeoverMessage) {
+        self.forget_departed(time, message);
+        self.with(time, takeover_channel::CHANNEL, |_, out| match to {
+            None => out.broadcast(Arc::new(message.encode())),
+            // The peer that asked may have disconnected.
+            Some(to) => drop(out.unicast(to, message.encode())),
+        });
     }
 
     /// Forgets a peer that has left the cluster for good, and its containers.

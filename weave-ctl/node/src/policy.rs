@@ -120,12 +120,13 @@ pub(crate) struct Policy {
 impl Policy {
     pub(crate) fn restore(
         time: Time,
-        own: PeerName,
+        (own, uid): (PeerName, u64),
         config: Config,
         saved: &Saved,
     ) -> Result<Self, InvalidValue> {
         let lines = saved.prefixed::<String>(RECORD_PREFIX)?;
-        let records = Records::restore(own, time.unix_ms, lines.values().map(String::as_str));
+        let mut records = Records::restore(own, time.unix_ms, lines.values().map(String::as_str));
+        records.run = uid;
         let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
         // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
         let documents_lost = config.is_enabled
@@ -328,6 +329,15 @@ impl Policy {
     fn tick(&mut self, context: &Context<'_>) {
         let Time { now, unix_ms } = context.time;
         self.last_tick = now;
+        for host in self
+            .members
+            .departed(context, &self.channel.records, self.channel.is_in_use())
+        {
+            tracing::info!(
+                "{host} has left, or runs Weave Net: the labels of its containers no longer count"
+            );
+            self.forget_host(context.time, host);
+        }
         let has_changed = self
             .members
             .review(context, &mut self.channel.records, &mut self.unsaved);

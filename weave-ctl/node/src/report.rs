@@ -20,7 +20,7 @@ use weave_types::name::{PeerName, ShortId};
 
 use crate::parts::Gossip;
 use crate::passwords::Keyring;
-use crate::{Config, DATA_LOST, PeerIdentity, Time};
+use crate::{Config, PeerIdentity, Time};
 
 /// Supported version of the mesh protocol (wire.md 1.7).
 const PROTOCOL: u8 = 2;
@@ -107,7 +107,7 @@ impl Sources<'_> {
             process: Some(Process {
                 unsaved: self.unsaved.map(str::to_owned),
                 connection_limit: self.config.conn_limit as u64,
-                trouble: Vec::from_iter(is_data_lost.then(|| DATA_LOST.to_owned())),
+                trouble: Vec::from_iter(is_data_lost.then(|| weave_report::waiting::DATA_LOST.to_owned())),
                 ..Process::default()
             }),
             ..Report::default()

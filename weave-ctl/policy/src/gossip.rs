@@ -98,7 +98,8 @@ impl PolicyChannel {
     }
 
     /// Returns whether any policy document exists or has existed. Until then nobody needs the labels of containers.
-    fn is_in_use(&self) -> bool {
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
         self.has_other_documents || self.records.knows_documents()
     }
 
@@ -147,7 +148,7 @@ impl PolicyChannel {
         let missing = self
             .records
             .hosts()
-            .into_iter()
+            .into_keys()
             .filter(|host| is_reachable(*host))
             .collect();
         Delivery {

@@ -78,9 +78,12 @@ impl Endpoint {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Content {
+    /// `run`: UID of the daemon that has published the endpoints; 0 if there are none, or from an earlier version.
     Endpoints {
         bucket: u8,
         endpoints: Vec<Endpoint>,
+        #[serde(default)]
+        run: u64,
     },
     /// `file`: name of the file in the origin's policy directory, or `None` for `policy apply`. `source`: `None` once
     /// deleted.
@@ -132,7 +135,9 @@ impl Entry {
             return Err(PolicyError::Record("its version is too high"));
         }
         let (is_valid, document) = match &mut record.content {
-            Content::Endpoints { bucket, endpoints } => (
+            Content::Endpoints {
+                bucket, endpoints, ..
+            } => (
                 *bucket < BUCKETS && endpoints.iter().all(|endpoint| endpoint.workload.is_printable()),
                 None,
             ),
@@ -230,6 +235,8 @@ pub struct Published<'a> {
 /// Copy of all hosts' records. Times are Unix milliseconds.
 pub struct Records {
     pub(crate) own: PeerName,
+    /// UID of this daemon in the topology, which shows other hosts that its containers are published by a live daemon.
+    pub run: u64,
     pub(crate) entries: BTreeMap<u64, Entry>,
     /// Keys of the records of each document: one for `policy apply`, and one for each host that has it in its folder.
     by_document: BTreeMap<DocumentId, BTreeSet<u64>>,
@@ -246,6 +253,7 @@ impl Records {
         let (entries, by_document, unsent, changes) = Default::default();
         let mut records = Self {
             own,
+            run: 0,
             entries,
             by_document,
             shares: Shares::new(own, LIMITS),
@@ -430,7 +438,12 @@ impl Records {
         }
         let changed = (0..).zip(buckets).filter_map(|(bucket, endpoints)| {
             let has_any = !endpoints.is_empty();
-            let content = Content::Endpoints { bucket, endpoints };
+            let run = if has_any { self.run } else { 0 };
+            let content = Content::Endpoints {
+                bucket,
+                endpoints,
+                run,
+            };
             let is_due =
                 self.entries
                     .get(&content.key(self.own))
@@ -442,7 +455,7 @@ impl Records {
         self.publish(now, self.own, changed.collect())
     }
 
-    /// Withdraws the containers of a host that has left the cluster for good.
+    /// Withdraws the containers of a host that no longer keeps them up to date.
     pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), PolicyError> {
         // The news may be forged. Another host corrects the withdrawal, but this one would not notice its own.
         if host == self.own {
@@ -451,6 +464,7 @@ impl Records {
         let empty = (0..BUCKETS).map(|bucket| Content::Endpoints {
             bucket,
             endpoints: Vec::new(),
+            run: 0,
         });
         let has_any = |content: &Content| {
             self.entries
@@ -505,15 +519,19 @@ impl Records {
         })
     }
 
-    /// Returns the other hosts that have containers.
-    pub(crate) fn hosts(&self) -> BTreeSet<PeerName> {
+    /// Returns the other hosts that have containers, each with the UID of the daemon that has published them.
+    #[must_use]
+    pub fn hosts(&self) -> BTreeMap<PeerName, u64> {
         let used = self
             .entries
             .values()
-            .filter(|entry| !entry.endpoints().is_empty());
-        used.map(|entry| entry.record.origin)
-            .filter(|host| *host != self.own)
-            .collect()
+            .filter_map(|Entry { record, .. }| match &record.content {
+                Content::Endpoints { endpoints, run, .. } if !endpoints.is_empty() => {
+                    Some((record.origin, *run))
+                }
+                _ => None,
+            });
+        used.filter(|(host, _)| *host != self.own).collect()
     }
 
     /// Returns whether any document exists or has been deleted.

@@ -2,6 +2,12 @@
 
 use crate::{Ipam, Report};
 
+/// Advice for a host that has lost its data, until it has an address ring.
+pub const DATA_LOST: &str = "The data of this host are lost. It waits for the address ring of its cluster. A new ring is \
+    created only when all known hosts are connected and none has one, and not by observers: add a host with 'weave \
+    connect', or drop one that will not return with 'weave forget'. If this is the only host, run 'weave stop', and launch \
+    with '--ipalloc-init seed=NAME', the name in 'weave status'; containers keep their addresses";
+
 /// Explanation of a wait for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wait {
@@ -31,6 +37,14 @@ impl Report {
         unreachable.sort_unstable();
         unreachable.dedup();
         let (reason, needs_peer) = match (&ipam.paxos, ipam.pending_claims.first()) {
+            _ if self
+                .process
+                .iter()
+                .flat_map(|process| &process.trouble)
+                .any(|one| one == DATA_LOST) =>
+            {
+                (format!("this host has no address ring. {DATA_LOST}"), true)
+            }
             // The vote has no quorum until it begins.
             (Some(paxos), _) if paxos.elector && paxos.quorum == 0 => (
                 format!("{undivided}: the vote on that waits for the other hosts"),

@@ -23,4 +23,4 @@ pub(super) use options::checked;
 pub(super) use other_flags::{find, with_other_flags};
 pub(super) use password::{check as check_password, read as read_password};
 pub(super) use spawn::in_own_session;
-pub(super) use start::{RUNNING, launch};
+pub(super) use start::{RUNNING, daemon_responds, launch};

@@ -181,7 +181,7 @@ fn wait_for_previous_daemon(run_dir: &Path) {
 
 /// Returns whether a daemon responds at the control address. The wait is limited, because another program may listen
 /// there and never respond.
-async fn daemon_responds(client: &Client) -> bool {
+pub(crate) async fn daemon_responds(client: &Client) -> bool {
     let response = tokio::time::timeout(TIMEOUT, client.request("GET", "/status", &[])).await;
     response.is_ok_and(|answer| answer.is_ok_and(|reply| reply.status / 100 == 2))
 }

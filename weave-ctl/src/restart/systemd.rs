@@ -185,7 +185,9 @@ fn options(
     folder: &Path,
     paths: &Paths,
 ) -> String {
-    let mut text = format!("{HEADER}[Service]\nRestartKillSignal=SIGUSR1\nEnvironmentFile=\nEnvironment=\n");
+    let mut text = format!(
+        "{HEADER}[Service]\nRestartKillSignal=SIGUSR1\nRestartForceExitStatus=SIGTERM SIGHUP\nEnvironmentFile=\nEnvironment=\n"
+    );
     for (name, value) in variables {
         let value = match name.as_str() {
             CERT_PATH_VARIABLE if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),

@@ -101,6 +101,26 @@ impl World<Daemon> {
         self.record_addresses(node);
     }
 
+    /// Empties the disk of a host that is down, while containers keep the addresses that it has given out. The next
+    /// daemon concludes from these containers that the host has had a ring.
+    pub fn lose_data(&mut self, node: usize) {
+        let owned = self.ledger.addresses_owned_at(node);
+        let ports = BTreeMap::from_iter(
+            (1..)
+                .zip(owned)
+                .map(|(index, (addr, id))| (id.to_owned(), (index, addr))),
+        );
+        let identity = PeerIdentity {
+            had_ring: !ports.is_empty(),
+            ..PeerIdentity::new(name(node))
+        };
+        let host = &mut self.nodes[node].process;
+        (host.disk, host.containers.ports) = (Disk::default(), ports);
+        host.disk.content.apply(Save::Updates([identity.update()].into()));
+        self.record_addresses(node);
+        self.ledger.forget_ring();
+    }
+
     /// Reads the disk for a new process.
     pub(super) fn open_disk(&mut self, node: usize) -> Saved {
         let now = self.unix_time(node).unsigned_abs();

@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::{delete, get, post};
 use serde::Serialize;
+use weave_cni::interface_id::InterfaceId;
 use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::ClaimOptions;
 use weave_node::{Request, RequestError};
@@ -72,15 +73,43 @@ async fn claim(
 }
 
 async fn lookup(State(control): State<Control>, Path(id): Path<String>) -> RouteResult {
-    Ok(cidrs(&control.node.lookup(&id, None).await?))
+    lookup_all(&control, &id, None).await
+}
+
+async fn lookup_all(control: &Control, id: &str, subnet: Option<Cidr>) -> RouteResult {
+    let mut found = Vec::new();
+    for (owner, _) in owners_called(control, id).await? {
+        found.extend(control.node.lookup(&owner, subnet).await?);
+    }
+    Ok(cidrs(&found))
+}
+
+/// Returns the owners that a client means by `id`, with their addresses. Weave Net records those of CNI under the
+/// container's ID, so that ID stands for its interfaces, unless it is an owner itself.
+async fn owners_called(control: &Control, id: &str) -> Result<Vec<(String, Vec<Cidr>)>, RequestError> {
+    let own: Vec<Cidr> = control
+        .node
+        .insist(|| Request::AddressesOf(id.to_owned()))
+        .await?;
+    let mut owners: Vec<(String, Vec<Cidr>)> = match own.is_empty() {
+        true => control.node.insist(|| Request::Owners).await?,
+        false => Vec::new(),
+    };
+    owners.retain(|(owner, _)| {
+        InterfaceId::from_owner(owner).is_some_and(|interface| interface.container == id)
+    });
+    Ok(if owners.is_empty() {
+        vec![(id.to_owned(), own)]
+    } else {
+        owners
+    })
 }
 
 async fn lookup_in(
     State(control): State<Control>,
     Path((id, ip, len)): Path<(String, String, String)>,
 ) -> RouteResult {
-    let subnet = subnet(&ip, &len)?;
-    Ok(cidrs(&control.node.lookup(&id, Some(subnet)).await?))
+    lookup_all(&control, &id, Some(subnet(&ip, &len)?)).await
 }
 
 async fn owned(State(control): State<Control>) -> RouteResult {
@@ -111,16 +140,22 @@ async fn owned(State(control): State<Control>) -> RouteResult {
 
 async fn free(State(control): State<Control>, Path((id, ip)): Path<(String, String)>) -> RouteResult {
     let addr = parse_ip::<Ipv4Addr>(&ip)?.into();
+    let owners = owners_called(&control, &id).await?;
+    let owner = owners
+        .iter()
+        .find(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr));
     control
         .node
-        .release(&id, Some(addr))
+        .release(owner.map_or(&id, |(owner, _)| owner), Some(addr))
         .await
         .map_err(|e| prefixed("Unable to free: ", e))?;
     Ok(reply::no_content())
 }
 
 async fn free_all(State(control): State<Control>, Path(id): Path<String>) -> RouteResult {
-    control.node.release(&id, None).await?;
+    for (owner, _) in owners_called(&control, &id).await? {
+        control.node.release(&owner, None).await?;
+    }
     Ok(reply::no_content())
 }
 

@@ -75,7 +75,20 @@ impl Cni {
             )));
         }
         let ns = self.open_namespace(root, &request.netns)?;
-        let record = self.describe(request, &ns).await?;
+        let mut record = self.describe(request, &ns).await?;
+        // The name may belong to another interface of the container, or to a container with a similar ID. The lock keeps
+        // concurrent calls from choosing it too.
+        let name_lock = self.endpoints.try_lock(&record.port);
+        let holders = self
+            .endpoints
+            .records(|other| other.port == record.port && other.owner != record.owner)
+            .await;
+        if name_lock.is_none()
+            || !holders.is_empty()
+            || self.endpoints.netlink().find_link(&record.port).await?.is_some()
+        {
+            record.port = request.attachment.other_port();
+        }
         // The bridge gets its address before the container does, so that the gateway is the same on every start.
         if routes::needs_gateway(ipam) {
             gateways = self.bridge_addresses(subnet).await?;

@@ -1,5 +1,5 @@
-//! Reader for one bucket of a BoltDB file, in which Weave Net 2 keeps its state (wire.md 10.3). All numbers are
-//! little-endian.
+//! Reader and writer for one bucket of a BoltDB file, in which Weave Net 2 keeps its state (wire.md 10.3). All numbers
+//! are little-endian.
 //!
 //! Each page is read at most once and the number of items is limited, so that a damaged file cannot cause an endless
 //! loop.
@@ -16,6 +16,7 @@ const BUCKET_HEADER: usize = 16;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const META: u16 = 4;
+const FREELIST: u16 = 16;
 /// Flag of a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 const MAGIC: u32 = 0xed0c_daed;
@@ -65,6 +66,48 @@ pub(crate) fn bucket<'a>(file: &'a [u8], name: &[u8]) -> Result<BTreeMap<&'a [u8
     }
     let plain = reader.items.into_iter().filter(|item| !item.is_bucket);
     Ok(plain.map(|item| (item.key, item.value)).collect())
+}
+
+/// Returns a file with one bucket. Its pages are the two meta pages, an empty free list, the root, and one leaf that is as
+/// long as the items need.
+pub(crate) fn write(name: &[u8], items: &BTreeMap<&[u8], Vec<u8>>) -> Vec<u8> {
+    let [free_list, root, bucket] = [2, 3, 4];
+    let header = [bucket, 0].map(u64::to_le_bytes).concat();
+    let pages = [
+        write_page(free_list, FREELIST, 0, &[]),
+        write_leaf(root, IS_BUCKET, &[(name, header)].into()),
+        write_leaf(bucket, 0, items),
+    ];
+    let pages = pages.concat();
+    let end = free_list + (pages.len() / PAGE_SIZES[0]) as u64;
+    let meta = |id: u64| {
+        let mut record = [MAGIC, VERSION, PAGE_SIZES[0] as u32, 0]
+            .map(u32::to_le_bytes)
+            .concat();
+        record.extend([root, 0, free_list, end, id].map(u64::to_le_bytes).concat());
+        record.extend(fnv1a(&record).to_le_bytes());
+        write_page(id, META, 0, &record)
+    };
+    [meta(0), meta(1), pages].concat()
+}
+
+fn write_leaf(id: u64, flags: u32, items: &BTreeMap<&[u8], Vec<u8>>) -> Vec<u8> {
+    let (mut elements, mut data) = (Vec::new(), Vec::new());
+    for (key, value) in items {
+        let position = items.len() * ELEMENT - elements.len() + data.len();
+        let element = [flags, position as u32, key.len() as u32, value.len() as u32];
+        elements.extend(element.map(u32::to_le_bytes).concat());
+        data.extend([*key, value].concat());
+    }
+    write_page(id, LEAF, items.len() as u16, &[elements, data].concat())
+}
+
+fn write_page(id: u64, kind: u16, count: u16, content: &[u8]) -> Vec<u8> {
+    let pages = (PAGE_HEADER + content.len()).div_ceil(PAGE_SIZES[0]);
+    let (middle, overflow) = ([kind, count].map(u16::to_le_bytes).concat(), pages as u32 - 1);
+    let mut page = [&id.to_le_bytes()[..], &middle, &overflow.to_le_bytes(), content].concat();
+    page.resize(pages * PAGE_SIZES[0], 0);
+    page
 }
 
 struct Item<'a> {

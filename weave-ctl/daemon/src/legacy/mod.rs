@@ -1,10 +1,11 @@
 //! Import of the state of Weave Net 2, so that a host keeps its peer name, its part of the address range and the
-//! addresses of its containers (control.md 8.1, "Migration"; docs/migrating.md). The file is not modified.
+//! addresses of its containers (control.md 8.1, "Migration"; docs/migrating.md). [`Export`] is the way back.
 
 mod boltdb;
+mod export;
 pub(crate) mod names;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -15,8 +16,11 @@ use weave_ipam::message::{MessageError, decode_ring};
 use weave_ipam::owned::OwnedRecord;
 use weave_ipam::ring::{Ring, RingError};
 use weave_mesh::gob::{Decoder, GobError, Value};
-use weave_types::address::{Address, Cidr};
+use weave_types::address::Cidr;
 use weave_types::name::PeerName;
+
+pub use export::Export;
+pub(crate) use export::{RETURNED, forget_outdated};
 
 /// File names in the data directory on a Docker host and on a Kubernetes node.
 const FILE_NAMES: [&str; 2] = ["weavedata.db", "weave-netdata.db"];
@@ -170,27 +174,13 @@ pub(crate) fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, L
 
 /// Returns the SHA-256 of the state file in hexadecimal, or the text `none` if there is no file.
 #[must_use]
-pub fn fingerprint(data_dir: &Path) -> String {
+pub(crate) fn fingerprint(data_dir: &Path) -> String {
     let files = FILE_NAMES.iter().map(|name| bytes(&data_dir.join(name)));
     let Some(file) = files.flatten().next() else {
         return "none".to_owned();
     };
     let hash = Sha256::digest(&file);
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Returns the addresses that Weave Net would know to be in use if it started with its file; empty if no file can be
-/// read.
-#[must_use]
-pub fn known_addresses(data_dir: &Path) -> BTreeSet<Address> {
-    let read = FILE_NAMES
-        .iter()
-        .filter_map(|name| read(&data_dir.join(name)).ok());
-    let owned = read.filter_map(|legacy| legacy.ipam).flat_map(|ipam| ipam.owned);
-    owned
-        .flat_map(|(_, record)| record.cidrs)
-        .map(|cidr| cidr.addr)
-        .collect()
 }
 
 fn read(path: &Path) -> Result<Legacy, Reason> {

@@ -105,3 +105,37 @@ fn an_inconsistent_ring_is_refused() {
     }
     assert!(matches!(parse(&bytes), Err(Reason::Ring(_))));
 }
+
+#[test]
+fn a_written_file_has_the_same_content() {
+    let mut legacy = parse(FILE).unwrap();
+    // Enough owners for a leaf of several pages.
+    for count in [0, 300] {
+        let ipam = legacy.ipam.as_mut().unwrap();
+        for n in 0..count {
+            let cidrs = vec![Cidr {
+                addr: 0x0a21_0000 + n,
+                prefix_len: 12,
+            }];
+            let record = OwnedRecord {
+                id: format!("{n:064x}"),
+                is_container: true,
+                cidrs,
+            };
+            ipam.owned.insert(100 + u64::from(n), record);
+        }
+        let written = export::file_of(&weave_store::Stored {
+            ipam: legacy.ipam.clone(),
+            direct_peers: Some(legacy.direct_peers.clone()),
+            flags: legacy.flags.clone(),
+            ..Default::default()
+        });
+        let read = parse(&written).unwrap();
+        assert_eq!(records(&read), records(&legacy));
+        assert_eq!(
+            (&read.direct_peers, &read.flags),
+            (&legacy.direct_peers, &legacy.flags)
+        );
+        assert_eq!(read.ipam.unwrap().ring, legacy.ipam.as_ref().unwrap().ring);
+    }
+}

@@ -14,7 +14,8 @@ use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, Targets, names};
 use weave_store::{self as store, Store, Stored};
 use weave_types::name::{PeerName, ShortId};
 
-use crate::data_loss::PreviousInstallation;
+use crate::data_loss::{self, PreviousInstallation};
+use crate::legacy::RETURNED;
 use crate::options::LaunchOptions;
 use crate::{legacy, peer_name};
 
@@ -24,8 +25,8 @@ const LAUNCHED_WITH: &str = "launched-with";
 /// Flag with the identifier of the `weave launch` invocation. A start with the same identifier is a restart.
 const LAUNCH: &str = "launch";
 
-/// Flag set by `weave stop --for-weave-net`: fingerprint of Weave Net 2's state file at that time.
-pub const RETURNED: &str = "returned";
+/// File that `weave stop` leaves in the run directory. The next start is then a launch, not a restart.
+pub const STOP_FILE: &str = "weave.stopped";
 
 /// Flag that is `yes` after a regular stop, and `no` while the daemon runs.
 pub(super) const STOPPED: &str = "stopped";
@@ -57,7 +58,7 @@ impl SavedState {
         let mut stored = store.load()?;
         let first_launch = stored.identity.is_none();
         let previous = match first_launch {
-            true => PreviousInstallation::find(data_dir, nl).await?,
+            true => PreviousInstallation::find(&options.paths, nl).await?,
             false => None,
         };
         let root = Path::new("/");
@@ -98,7 +99,7 @@ impl SavedState {
         let is_newer = returned.is_some_and(|file| *file != legacy::fingerprint(data_dir));
         let has_returned = returned.is_some();
         if first_launch || is_newer {
-            import_legacy(&mut stored, store, data_dir, name)?;
+            import_legacy(&mut stored, store, options, nl, name).await?;
         }
         if has_returned {
             store.set_flag(RETURNED, "")?;
@@ -106,6 +107,8 @@ impl SavedState {
         if let Some(previous) = previous.filter(|_| stored.ipam.is_none()) {
             previous.warn(&data_dir.join(store::FILE_NAME));
             identity.had_ring = true;
+            let peers = data_loss::read_peers(&options.paths, is_encrypted);
+            store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), peers)].into());
         }
 
         store.save_updates(&[identity.update()].into());
@@ -135,8 +138,15 @@ fn fill_uses(stored: &mut Stored, store: &Store) -> anyhow::Result<()> {
 }
 
 /// Imports the state of Weave Net 2. The peer name is saved afterwards, so that an interrupted import is repeated.
-fn import_legacy(stored: &mut Stored, store: &Store, data_dir: &Path, name: PeerName) -> anyhow::Result<()> {
-    let Some((path, found)) = legacy::find(data_dir, name)? else {
+async fn import_legacy(
+    stored: &mut Stored,
+    store: &Store,
+    options: &LaunchOptions,
+    nl: &Netlink,
+    name: PeerName,
+) -> anyhow::Result<()> {
+    let data_dir = &options.paths.data_dir;
+    let Some((path, mut found)) = legacy::find(data_dir, name)? else {
         return Ok(());
     };
     tracing::info!(
@@ -144,6 +154,7 @@ fn import_legacy(stored: &mut Stored, store: &Store, data_dir: &Path, name: Peer
         found.addresses(),
         path.display()
     );
+    legacy::forget_outdated(stored, store, found.ipam.as_mut(), (nl, &options.bridge)).await?;
     if let Some(ipam) = found.ipam {
         store.save_ipam_or_delay(&Changes::all(ipam.clone()))?;
         stored.ipam = Some(ipam);
@@ -187,6 +198,8 @@ pub(super) struct InitialPeers {
     pub(super) restarts: u32,
     /// Flags to save once the peers are saved: the next start trusts the saved peers if these flags match.
     flags: Vec<(&'static str, String)>,
+    /// Whether the remembered peers are dropped, so that only the given ones are dialled.
+    forgets_peers: bool,
 }
 
 impl InitialPeers {
@@ -194,7 +207,11 @@ impl InitialPeers {
     ///
     /// # Errors
     /// Fails if the command line contains an invalid peer.
-    pub(super) fn choose(options: &mut LaunchOptions, stored: &Stored) -> anyhow::Result<Self> {
+    pub(super) fn choose(options: &mut LaunchOptions, saved: &SavedState) -> anyhow::Result<Self> {
+        let (stored, was_stopped) = (&saved.stored, options.paths.run_dir.join(STOP_FILE).exists());
+        // Such a host needs to know which peers may have the ring.
+        let has_lost_ring =
+            saved.identity.had_ring && stored.ipam.iter().all(|ipam| ipam.ring.entries.is_empty());
         let flag = |name| stored.flags.get(name).map(String::as_str);
         // A restart by a service manager or after a crash keeps the changes made with `connect` and `forget`. With
         // `--resume` the earlier launch continues, so its peers stay recorded: the service manager may still pass them.
@@ -210,7 +227,7 @@ impl InitialPeers {
             before if crashed => before.unwrap_or(0).saturating_add(1),
             _ => 0,
         };
-        let may_be_restart = options.managed || crashed;
+        let may_be_restart = (options.managed || crashed) && !was_stopped;
         let is_restart =
             may_be_restart && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
         let resume = options.resume || is_restart;
@@ -243,12 +260,18 @@ impl InitialPeers {
                 replace: true,
             },
             restarts,
+            forgets_peers: was_stopped && !resume && !has_lost_ring,
             flags: flags.into_iter().filter(is_new).collect(),
         })
     }
 
     /// Saves the peers, and then the flags.
-    pub(super) fn save(&self, store: &Store) -> Result<(), store::StoreError> {
+    pub(super) fn save(&self, store: &Store, run_dir: &Path) -> Result<(), store::StoreError> {
+        if self.forgets_peers {
+            store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
+        }
+        // The file is missing unless `weave stop` has run.
+        let _ = std::fs::remove_file(run_dir.join(STOP_FILE));
         store.save_direct_peers(&Vec::from_iter(self.targets.texts().cloned()))?;
         self.flags
             .iter()

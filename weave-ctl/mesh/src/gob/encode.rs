@@ -110,7 +110,7 @@ impl<'o> Fields<'o> {
         self.uint(zigzag(number))
     }
 
-    pub(crate) fn bool(self, value: bool) -> Self {
+    pub fn bool(self, value: bool) -> Self {
         self.uint(value.into())
     }
 

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use weave_dns::names::Filter;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::operations::{IpamError, MAX_PENDING};
+use weave_ipam::takeover_channel::TakeoverMessage;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::crypto::Password;
 use weave_mesh::summary::PeerSummary;
@@ -108,14 +109,7 @@ impl Node {
             Request::Adopt(peer) => self.ask_allocator(time, (id, false), |allocator, out| {
                 allocator.adopt(out, id, peer.as_deref())
             }),
-            Request::Depart if self.allocator().is_none() => Ok(When::Now(().into())),
-            Request::Depart => self.use_allocator(time, |allocator, out| match allocator.is_read_only() {
-                true => Err(IpamError::NotSaved),
-                false => {
-                    allocator.depart(out);
-                    Ok(())
-                }
-            }),
+            Request::Depart => self.depart(time),
             Request::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
             Request::Connect(targets) => Ok(self.queue_targets(id, TargetChange::Connect(targets))),
             Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
@@ -259,6 +253,31 @@ impl Node {
             self.gossip.names(time, |names, out| names.remove(out, &filter));
         }
         when
+    }
+
+    fn depart(&mut self, time: Time) -> Result<When, RequestError> {
+        // A broadcast waits while the routes change, and the daemon may have stopped by then.
+        let peer = self.identity.name;
+        for other in self
+            .mesh()
+            .membership(time.now)
+            .peers
+            .into_iter()
+            .filter(|other| *other != peer)
+        {
+            self.gossip
+                .send_takeover(time, Some(other), &TakeoverMessage::Left { peer });
+        }
+        if self.allocator().is_none() {
+            return Ok(When::Now(().into()));
+        }
+        self.use_allocator(time, |allocator, out| match allocator.is_read_only() {
+            true => Err(IpamError::NotSaved),
+            false => {
+                allocator.depart(out);
+                Ok(())
+            }
+        })
     }
 
     fn remove_peer(

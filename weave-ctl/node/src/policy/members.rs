@@ -1,11 +1,13 @@
 //! Standing of the hosts whose records this host has (control.md 6.4). Containers outlive their host's daemon, so the
 //! records of a member count while it is away. Those of a stranger do not.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde_json::Value;
 use weave_mesh::records::Standing;
 use weave_policy::records::{Endpoint, Records};
+use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::Context;
@@ -13,6 +15,9 @@ use crate::{InvalidValue, Saved, Updates};
 
 /// Prefix of the keys in the store.
 const PREFIX: &str = "policy:member:";
+/// Time in which a restarted daemon has published its containers again, even through Weave Net peers, which gossip
+/// every 30 s.
+const REPUBLISHED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Hosts to which this host has had a working route for containers' traffic.
 pub(super) struct Members {
@@ -21,6 +26,10 @@ pub(super) struct Members {
     is_stale: bool,
     /// Number of documents of absent hosts that were removed for lack of room.
     dropped_documents: usize,
+    /// Hosts with containers that own address space, or did until they were last seen.
+    owners: BTreeSet<PeerName>,
+    /// Time since which a host runs another daemon than the one that has published its containers.
+    silent_since: BTreeMap<PeerName, Now>,
 }
 
 impl Members {
@@ -34,6 +43,12 @@ impl Members {
             hosts,
             is_stale: true,
             dropped_documents: 0,
+            owners: saved
+                .addresses
+                .iter()
+                .flat_map(|saved| saved.ring.owners())
+                .collect(),
+            silent_since: BTreeMap::new(),
         })
     }
 
@@ -90,6 +105,38 @@ impl Members {
                 .map(|host| (format!("{PREFIX}{host}"), None)),
         );
         review.has_changed
+    }
+
+    /// Returns the hosts whose containers nobody keeps up to date any more, so that their labels would pass to the next
+    /// holders of their addresses: hosts that run Weave Net again, and absent ones that were removed or have lost their
+    /// address space. `is_in_use`: whether records are gossiped through Weave Net peers.
+    pub(super) fn departed(
+        &mut self,
+        context: &Context<'_>,
+        records: &Records,
+        is_in_use: bool,
+    ) -> Vec<PeerName> {
+        let (mesh, now, mut hosts) = (context.mesh, context.time.now, records.hosts());
+        let owners = context
+            .allocator
+            .map(|allocator| allocator.ring().owners())
+            .unwrap_or_default();
+        self.owners.retain(|host| hosts.contains_key(host));
+        self.owners
+            .extend(owners.iter().filter(|host| hosts.contains_key(host)));
+        let mut silent_before = std::mem::take(&mut self.silent_since);
+        hosts.retain(|host, run| match mesh.peer(*host) {
+            None => mesh.has_left(*host) || self.owners.contains(host) && !owners.contains(host),
+            Some(_) if mesh.is_weave_net(*host) => true,
+            // Only a neighbour says what it runs.
+            Some(peer) if is_in_use && ![0, peer.uid].contains(run) => {
+                let since = silent_before.remove(host).unwrap_or(now);
+                self.silent_since.insert(*host, since);
+                now >= since + REPUBLISHED_WITHIN
+            }
+            Some(_) => false,
+        });
+        hosts.into_keys().collect()
     }
 
     /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.

@@ -64,7 +64,7 @@ impl Policy {
             waiter
                 .delivery
                 .missing
-                .retain(|host| context.mesh.peer(*host).is_some());
+                .retain(|host| context.mesh.peer(*host).is_some() && !context.mesh.is_weave_net(*host));
             match self.result(context, &waiter).transpose() {
                 Some(result) => out.push(Output::Answer(waiter.request, result.map(Reply::Warnings))),
                 None => self.waiters.push(waiter),
