@@ -270,7 +270,9 @@ fn peers_survive_restarts_and_resume() {
         check_only_third("after launch --resume")?;
         crash_daemon(host)?;
         check_only_third("after a crash")?;
-        host.weave(&["stop"])?.ok()?;
+        // The daemon ends without `weave stop`, as at a shutdown.
+        signal(daemon_pid(host)?, libc::SIGINT);
+        wait_for("the daemon to end", LIMIT, || check_stopped(host).map(Some))?;
 
         // A service manager always uses the command line of the first launch, which names a forgotten peer.
         let service = host.spawn(&["weave-ctl", "launch", "--foreground", "--name", &name, &two])?;
