@@ -20,13 +20,13 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
     let settings = Settings {
         seed,
         peers: PEERS,
-        discovery: seed % 2 == 0,
+        discovery: seed.is_multiple_of(2),
         conn_limit: 0,
         same_short_id: false,
     };
     let mut world = World::with_daemons(settings, |node| Launch {
         range: "10.32.0.0/24".parse().unwrap(),
-        init: if node == 1 && seed % 5 == 0 {
+        init: if node == 1 && seed.is_multiple_of(5) {
             InitMode::Observer
         } else {
             InitMode::default()
@@ -36,7 +36,7 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
     });
     (0..PEERS).for_each(|node| launch(&mut world, node));
     world.run(10);
-    for node in usize::from(seed % 3 == 0)..PEERS {
+    for node in usize::from(seed.is_multiple_of(3))..PEERS {
         for share in [0, 64, 85, 128, 170, 192] {
             let addr = START + share + (PEERS - node) as u32 - u32::from(share > 0);
             world.send_request(node, ClientRequest::Claim(format!("old{node}-{share}"), addr));
