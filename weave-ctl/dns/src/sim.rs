@@ -19,7 +19,7 @@ use super::entry::Id;
 use super::names::{Filter, Names, TOMBSTONE_LIFE};
 
 pub(super) const UNIX: i64 = 1_600_000_000;
-const CONTAINERS: [&str; 3] = ["c1", "c2", "weave:extern"];
+const CONTAINERS: [&str; 3] = ["c1", "c2#ns=", "weave:extern"];
 const NAMES: [&str; 4] = ["one", "One", "two", "a.sub"];
 
 pub(super) fn peer(n: usize) -> PeerName {
@@ -290,7 +290,7 @@ impl World {
         let name = NAMES[self.rng.random_range(0..NAMES.len())];
         let by_name = self.rng.random_bool(0.5);
         let filter = Filter {
-            container: Some(container.to_owned()),
+            container: Some(crate::entry::Scope::split(container).0.to_owned()),
             name: by_name.then(|| format!("{name}.weave.local")),
             addr: None,
         };
