@@ -185,10 +185,9 @@ pub(crate) async fn forget_outdated(
         .load_prefixed::<serde_json::Value>(weave_node::names::PREFIX)?
         .into_keys();
     let names = names.filter(|name| {
-        !stored
-            .attached
-            .keys()
-            .any(|owner| name.ends_with(&format!(" {owner}")))
+        let (name, _) = weave_dns::entry::Scope::split(name);
+        let mut owners = stored.attached.keys();
+        !owners.any(|owner| name.ends_with(&format!(" {owner}")))
     });
     outdated.extend(names.map(|name| format!("{}{name}", weave_node::names::PREFIX)));
     store.save_updates(&outdated.into_iter().map(|key| (key, None)).collect());
