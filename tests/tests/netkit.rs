@@ -131,6 +131,7 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
         // Weave Net cannot find the container on netkit, so its state file lists it, and the user is told.
         engine.docker(&["rm", "--force", "plugged"])?.ok()?;
         let prefix = host.data_dir().join("old").display().to_string();
+        std::fs::write(format!("{prefix}data.db"), "")?;
         let advice = engine.weave(&["stop", "--for-weave-net", "--db-prefix", &prefix])?;
         let state = std::fs::read(format!("{prefix}data.db"))?;
         ensure!(

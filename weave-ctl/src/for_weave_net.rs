@@ -39,7 +39,17 @@ impl Destination {
             ));
         }
         if let Some(prefix) = db_prefix {
-            return Ok(Self::File(absolute(Path::new(&format!("{prefix}data.db")))));
+            // With another prefix than its own, Weave Net would read its old file, and crash.
+            let file = absolute(Path::new(&format!("{prefix}data.db")));
+            let missing = format!(
+                "there is no {}: give the --db-prefix with which Weave Net ran",
+                file.display()
+            );
+            return if file.is_file() {
+                Ok(Self::File(file))
+            } else {
+                Err(Failure::error(missing))
+            };
         }
         let docker = stop::plugin_record(context).docker;
         let has_docker = Netlink::current()

@@ -57,7 +57,11 @@ impl Config {
                 this.subnets[container.subnets[0]].is_gateway |= container.way == Way::Cni;
                 self.containers.insert(container.number, container);
             }
-            Change::Detach(number) => drop(self.containers.remove(&number)),
+            Change::Detach(number) => {
+                let gone = self.containers.remove(&number);
+                self.former_names
+                    .extend(gone.map(|one| (one.name, one.namespace)));
+            }
             Change::Expose {
                 subnet,
                 without_masquerade,

@@ -161,6 +161,8 @@ pub(super) struct Config {
     pub has_password: bool,
     pub hosts: [Host; 2],
     pub containers: BTreeMap<usize, Container>,
+    /// Names and namespaces of the containers that were detached.
+    pub former_names: std::collections::BTreeSet<(&'static str, &'static str)>,
     /// Policies by their number, which is also their priority.
     pub policies: BTreeMap<usize, Policy>,
 }

@@ -37,10 +37,7 @@ impl Config {
 
     /// Returns the nodes that can reach WeaveDNS, each with its namespace and the server's address.
     fn askers(&self) -> Vec<(Node, &'static str, Ipv4Addr)> {
-        let hosts = HOSTS.map(|host| match self.hosts[host].has_engine {
-            true => (Node::Host(host), NAMESPACES[0], DOCKER0),
-            false => (Node::Host(host), NAMESPACES[0], Ipv4Addr::LOCALHOST),
-        });
+        let hosts = HOSTS.map(|host| (Node::Host(host), NAMESPACES[0], DOCKER0));
         let may_be_denied = self.policies.values().any(|policy| policy.tier == Tier::Admin);
         let containers = self
             .containers
@@ -82,21 +79,25 @@ pub(super) fn compare(site: &Site) -> Result<usize> {
     for (node, namespace, server) in config.askers() {
         let mut expected = Vec::new();
         for name in NAMES {
-            expected.push((name.to_owned(), config.resolve(namespace, name)));
+            // For some time a project does not get another's name in place of one that it has had.
+            let may_be_held =
+                config.former_names.contains(&(name, namespace)) && config.named(name, namespace).is_empty();
+            expected.push((name.to_owned(), config.resolve(namespace, name), may_be_held));
             for project in &NAMESPACES[1..] {
                 expected.push((
                     format!("{name}.{project}.weave.local"),
                     config.named(name, project),
+                    false,
                 ));
             }
         }
         count += expected.len();
         wait_for(&format!("the names of {node}"), PATIENCE, || {
             netns::inside(site.netns(node), || {
-                for (name, addresses) in &expected {
+                for (name, addresses, may_be_held) in &expected {
                     let found = query(server, name)?;
                     ensure!(
-                        found == *addresses,
+                        found == *addresses || *may_be_held && found.is_empty(),
                         "{name} is {found:?}, but should be {addresses:?}"
                     );
                 }

@@ -27,7 +27,7 @@ const REVERSE_IPV6: &[u8] = b"\x03ip6\x04arpa\0";
 /// Domain and TTL of the local names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalDomain {
-    domain: Box<[u8]>,
+    pub(crate) domain: Box<[u8]>,
     ttl: u32,
     /// True inside a container in which Docker's DNS server knows other names.
     beside_docker: bool,
@@ -260,6 +260,14 @@ impl<R: Rng> ResponseBuilder<R> {
             (None, Asker::Unknown) => None,
         };
         let is_ambiguous = zone.resolve(wanted, scope, &mut self.chosen).is_err();
+        // A private service that is being recreated must not give way to a stranger.
+        if is_bare
+            && !self.chosen.is_empty()
+            && container.is_some_and(|own| zone.containers.was_private(own, name))
+        {
+            self.chosen.retain(|answer| Some(&answer.scope) == scope);
+            return true;
+        }
         let is_known_to_docker = |answer: &Answer| answer.local && !wanted.names_project(&answer.scope);
         self.bypasses_docker = wanted.is_outside && zone.answers(full).iter().any(is_known_to_docker);
         is_ours || is_ambiguous || !self.chosen.is_empty()

@@ -2,11 +2,15 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use weave_mesh::reconcile::hash;
 
 use crate::entry::Scope;
 use crate::zone::wire;
+
+/// Time for which the names of an ended container stay private on its networks.
+const HOLD: Duration = Duration::from_secs(600);
 
 /// Sender of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +60,8 @@ pub struct Containers {
     by_address: HashMap<IpAddr, Vec<u64>>,
     /// Containers with the position of the membership, by lower-cased name in wire format.
     by_name: HashMap<Box<[u8]>, Vec<(u64, usize)>>,
+    /// Networks on which a container with this name has ended, each with the time.
+    ended: HashMap<Box<[u8]>, HashMap<String, Instant>>,
 }
 
 fn lower_wire(name: &str) -> Option<Box<[u8]>> {
@@ -98,8 +104,18 @@ impl Containers {
             for address in &old.addresses {
                 unlist(&mut self.by_address, address, |other| *other == key);
             }
-            for (name, _) in old.names() {
+            self.ended.retain(|_, networks| {
+                networks.retain(|_, at| at.elapsed() < HOLD);
+                !networks.is_empty()
+            });
+            for (name, at) in old.names() {
                 unlist(&mut self.by_name, &name, |(other, _)| *other == key);
+                if let Some(one) = old.networks.get(at).filter(|_| container.is_none()) {
+                    self.ended
+                        .entry(name)
+                        .or_default()
+                        .insert(one.network.clone(), Instant::now());
+                }
             }
         }
         let Some(container) = container else { return };
@@ -119,6 +135,17 @@ impl Containers {
             Asker::Container(key) => self.all.get(&key),
             Asker::Unknown => None,
         }
+    }
+
+    /// Returns whether a lower-cased name in wire format belonged to a container on one of the asker's networks that has
+    /// ended lately.
+    pub(crate) fn was_private(&self, asker: &Container, name: &[u8]) -> bool {
+        let ended_on = |own: &Membership| self.ended.get(name)?.get(&own.network);
+        asker
+            .networks
+            .iter()
+            .filter_map(ended_on)
+            .any(|at| at.elapsed() < HOLD)
     }
 
     /// Returns the addresses of a lower-cased name in wire format, on the first of the asker's networks that has it.

@@ -203,6 +203,21 @@ impl Names {
             .map(|(id, _)| &**id)
     }
 
+    /// Returns the projects that have deleted a lower-cased name within the life of a tombstone.
+    #[must_use]
+    pub fn former_projects(&self, lower: &str) -> Vec<Scope> {
+        let named = self
+            .entries
+            .range::<Id, _>(Id::lower_bound(lower)..)
+            .take_while(|(id, _)| **id.lower() == *lower);
+        let scopes = named
+            .filter(|(_, stored)| !stored.state.is_live())
+            .map(|(id, _)| id.scope());
+        Vec::from_iter(BTreeSet::from_iter(
+            scopes.filter(|scope| scope.project().is_some()),
+        ))
+    }
+
     /// Returns the first live entry with this address in storage order.
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
@@ -498,7 +513,7 @@ impl Names {
                 }
             }
             self.shares.remove(id.origin(), 1);
-            if stored.state.is_live() {
+            if stored.state.is_live() || id.scope().project().is_some() {
                 self.mark_answer_changed(&id);
             }
         }

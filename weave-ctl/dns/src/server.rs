@@ -196,6 +196,16 @@ impl Shared {
 pub struct Handle(Arc<Shared>);
 
 impl Handle {
+    /// Returns the names in wire format that a container must not get from Docker's server, which knows no projects.
+    #[must_use]
+    pub fn unsafe_with_docker(&self, asker: Asker) -> Vec<Vec<u8>> {
+        let (zone, domain) = (self.0.zone.read(), self.0.local.domain.len());
+        zone.containers
+            .find(asker)
+            .map(|asker| zone.unsafe_with_docker(asker, domain))
+            .unwrap_or_default()
+    }
+
     /// Returns the address for the status. With [`Listen::Follow`] that is the address of Docker's bridge if the
     /// server listens there, otherwise 0.0.0.0.
     #[must_use]

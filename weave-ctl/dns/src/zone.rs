@@ -9,6 +9,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 
+#[cfg(feature = "server")]
+use crate::containers::Container;
 use crate::containers::Containers;
 use crate::entry::Scope;
 
@@ -38,7 +40,7 @@ impl Answer {
     }
 }
 
-/// Several projects have a name, and the asker is in none of them.
+/// Several projects have a name, and the asker is in none of them, or its own has had the name until lately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "several projects have this name: write NAME.PROJECT with the domain of WeaveDNS, as 'weave doctor' lists it"
@@ -84,6 +86,8 @@ pub struct Zone {
     names: HashMap<Box<[u8]>, Box<[Answer]>>,
     /// Names in wire format by address, in their original letter case, each with its scope.
     reverse: HashMap<IpAddr, (Box<[u8]>, Scope)>,
+    /// Projects that have had a name lately, by the keys of `names`.
+    former: HashMap<Box<[u8]>, Vec<Scope>>,
     /// Number of answers in each project.
     projects: HashMap<Arc<str>, usize>,
     /// Containers of this host.
@@ -121,6 +125,35 @@ impl Zone {
         }
     }
 
+    /// Sets the projects that have had a lower-cased name lately. While their containers are stopped or recreated, no other
+    /// project's take their place.
+    pub fn set_former(&mut self, name: &str, projects: Vec<Scope>) {
+        match wire(name) {
+            Some(name) if projects.is_empty() => drop(self.former.remove(&name)),
+            name => self.former.extend(name.map(|name| (name, projects))),
+        }
+    }
+
+    /// Returns the names, without the domain of `domain` bytes, for which Docker's server may give a container of this
+    /// host an address of another scope.
+    #[cfg(feature = "server")]
+    pub(crate) fn unsafe_with_docker(&self, asker: &Container, domain: usize) -> Vec<Vec<u8>> {
+        let one = |(name, answers): (&[u8], &[Answer])| {
+            let short = [name.get(..name.len().checked_sub(domain)?)?, &[0]].concat();
+            let is_own = answers.iter().any(|answer| answer.scope == asker.scope)
+                || self.containers.private_addresses(asker, &short).is_some();
+            let is_foreign = |answer: &Answer| {
+                answer.local && answer.scope != asker.scope && (is_own || answer.scope.project().is_some())
+            };
+            let is_bare = usize::from(*short.first()?) + 2 == short.len();
+            (is_bare && answers.iter().any(is_foreign)).then_some(short)
+        };
+        self.names
+            .iter()
+            .filter_map(|(name, answers)| one((name, answers)))
+            .collect()
+    }
+
     /// Appends the answers that an asker in this scope gets, `None` for an unknown one (control.md 2.9). They are those of
     /// one scope, and those of Weave Net's hosts.
     pub(crate) fn resolve(
@@ -140,12 +173,16 @@ impl Zone {
         };
         let is_own = |scope: &Scope| Some(scope) == asker && !wanted.names_project(scope);
         let named = first(&|scope| !wanted.is_outside && wanted.names_project(scope));
+        let has_had =
+            |is_it: &dyn Fn(&Scope) -> bool| self.former.get(wanted.name).into_iter().flatten().any(is_it);
         let chosen = match named.or_else(|| first(&is_own)) {
             Some(scope) => Some(scope),
+            None if has_had(&|scope| !wanted.is_outside && wanted.names_project(scope)) => None,
             None if wanted.is_outside || is_of_project => first(&|scope| scope.project().is_none()),
             None if asker.is_none() => only_one(&|scope| *scope != Scope::WeaveNet)?,
             None => match first(&|scope| scope.project().is_none()) {
                 Some(scope) => Some(scope),
+                None if !all.is_empty() && has_had(&is_own) => return Err(Ambiguous),
                 None => only_one(&|_| true)?,
             },
         };

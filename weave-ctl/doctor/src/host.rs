@@ -33,7 +33,10 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         check_repairs(repairs, &mut found);
     }
     for lost in &facts.cut_off {
-        let what = format!("{} has no route to its subnet {}", lost.container, lost.subnet);
+        let what = format!(
+            "{} has no route to its subnet {}, or no address in it",
+            lost.container, lost.subnet
+        );
         found.push(
             Finding::problem("container-detached", what)
                 .why("the container is cut off: its interface is down or gone, or has lost its address or its route")

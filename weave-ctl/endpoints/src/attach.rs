@@ -120,8 +120,8 @@ struct Attaching {
     owned: Vec<Cidr>,
     /// New addresses on their way to the disk.
     unsaved: std::sync::Mutex<Vec<Pending>>,
-    /// Address that was taken for [`Record::inherited`].
-    second: std::sync::Mutex<Option<Address>>,
+    /// Addresses that were taken for [`Record::inherited`].
+    second: std::sync::Mutex<Vec<Address>>,
 }
 
 impl Slot {
@@ -175,7 +175,7 @@ impl Attaching {
             record.container.limits = record.container.limits.or(same.container.limits);
             record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
             record.addresses.clone_from(&same.addresses);
-            record.inherited = same.inherited;
+            record.inherited.clone_from(&same.inherited);
         } else {
             port = None;
             // What the user has chosen for a Docker container holds for its next run.
@@ -301,41 +301,32 @@ impl Attaching {
     }
 
     /// Returns the address in a subnet of the container that this one replaces.
-    async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Option<Address>, Error> {
+    async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Vec<Address>, Error> {
         match &record.container.labels {
             Some(labels) => {
                 Endpoints(self.slot.state.clone())
-                    .inherited_address(&labels.workload, subnet)
+                    .inherited_addresses(&labels.workload, subnet)
                     .await
             }
-            None => Ok(None),
+            None => Ok(Vec::new()),
         }
     }
 
-    /// Gives an interface of Docker's plugin its predecessor's address as well, if it has another one.
+    /// Gives an interface of Docker's plugin its predecessor's addresses as well.
     async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
         let Some(own) = ipv4(&record.networks()).next() else {
             return Ok(());
         };
-        let Some(addr) = self
-            .inherited(record, own.network())
-            .await?
-            .filter(|addr| *addr != own.addr)
-        else {
-            return Ok(());
-        };
-        let (control, cidr) = (&self.slot.state.control, Cidr { addr, ..own });
-        if control
-            .node
-            .insist(|| weave_node::Request::TakeFree(cidr))
-            .await?
-        {
-            *locked(&self.second) = Some(addr);
-            record.inherited = Some(cidr.into());
-            record.assign(Assigned {
-                cidr: cidr.into(),
-                allocated: true,
-            });
+        for addr in self.inherited(record, own.network()).await? {
+            let (node, cidr) = (&self.slot.state.control.node, Cidr { addr, ..own });
+            if addr != own.addr && node.insist(|| weave_node::Request::TakeFree(cidr)).await? {
+                locked(&self.second).push(addr);
+                record.inherited.push(cidr.into());
+                record.assign(Assigned {
+                    cidr: cidr.into(),
+                    allocated: true,
+                });
+            }
         }
         Ok(())
     }
@@ -370,7 +361,7 @@ impl Attaching {
                 let preferred = if is_owner {
                     None
                 } else {
-                    self.inherited(record, subnet).await?
+                    self.inherited(record, subnet).await?.first().copied()
                 };
                 let allocated = state
                     .control
@@ -421,7 +412,7 @@ impl Attaching {
         let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
         match (&self.ns, &self.port) {
             (Some(ns), Some(port)) if record.runtime == Runtime::Plugin => {
-                if record.inherited.is_some() || has_other_sources {
+                if !record.inherited.is_empty() || has_other_sources {
                     let mut request = state.attach_request(record, ns);
                     // Docker has set the interface up in its own way.
                     (request.interface.multicast_filter, request.multicast_route) = (false, false);
@@ -509,8 +500,8 @@ impl Attaching {
         }
         // The disk gets the change later if it fails now.
         let _ = slot.store(self.before.clone()).await;
-        let second = locked(&self.second).take();
-        if let Some(addr) = second {
+        let second = std::mem::take(&mut *locked(&self.second));
+        for addr in second {
             control.release_anonymous(addr).await?;
         }
         for new in control

@@ -104,7 +104,7 @@ impl Slot {
         };
         let names = join_all(named.into_iter().map(|ip| control.remove_names(owner, ip, None)));
         let addresses = try_join_all(addresses.into_iter().map(|addr| control.release(owner, addr)));
-        for second in ipv4(record.and_then(|record| record.inherited).as_slice()).collect::<Vec<_>>() {
+        for second in ipv4(record.map_or(&[][..], |record| &record.inherited)).collect::<Vec<_>>() {
             control.release_anonymous(second.addr).await?;
         }
         // Names fail only with the disk, and then so do the addresses.

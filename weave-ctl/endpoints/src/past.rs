@@ -59,6 +59,10 @@ impl Past {
         let addresses = record
             .named_addresses()
             .filter(|one| is_named && is_chosen_by_weave(one.allocated));
+        // Of the inherited addresses only the oldest is passed on, so that they do not pile up.
+        let addresses = addresses
+            .map(|one| one.cidr)
+            .chain(record.inherited.last().copied());
         // The records of the other runtimes stay as long as their containers.
         let keeps_choices = record.runtime.owns_interface() && is_runtime_id(&container.id);
         Some(Self {
@@ -67,8 +71,12 @@ impl Past {
             owner: record.owner.clone(),
             port: record.port.clone(),
             is_of_docker: record.runtime == Runtime::Plugin,
-            addresses: ipv4(&Vec::from_iter(addresses.map(|one| one.cidr))).collect(),
-            chosen: keeps_choices.then(|| record.chosen.clone()).unwrap_or_default(),
+            addresses: ipv4(&Vec::from_iter(addresses)).collect(),
+            chosen: if keeps_choices {
+                record.chosen.clone()
+            } else {
+                Choices::default()
+            },
             ended: now(),
         })
     }
@@ -86,9 +94,11 @@ impl Past {
         self.has_choices() || !self.addresses.is_empty() && !self.time_left().is_zero()
     }
 
-    fn address_in(&self, subnet: Cidr) -> Option<Address> {
-        let mut addresses = self.addresses.iter().map(|cidr| cidr.addr);
-        addresses.find(|addr| subnet.range().contains(*addr) && !self.time_left().is_zero())
+    fn addresses_in(&self, subnet: Cidr) -> Vec<Address> {
+        let addresses = self.addresses.iter().map(|cidr| cidr.addr);
+        addresses
+            .filter(|addr| subnet.range().contains(*addr) && !self.time_left().is_zero())
+            .collect()
     }
 }
 
@@ -236,20 +246,22 @@ impl Endpoints {
     #[must_use]
     pub fn awaited_names(&self, subnet: Cidr) -> BTreeSet<String> {
         let all = locked(&self.0.past);
-        let waiting = all.values().filter(|entry| entry.address_in(subnet).is_some());
+        let waiting = all
+            .values()
+            .filter(|entry| !entry.addresses_in(subnet).is_empty());
         waiting.map(|entry| entry.name.0.clone()).collect()
     }
 
-    /// Returns the address in `subnet` of the container that this one replaces, and takes it from that container. Another
-    /// one may have been given the address since.
+    /// Returns the addresses in `subnet` of the container that this one replaces, its own first, and takes them from that
+    /// container. Another one may have been given them since.
     ///
     /// # Errors
     /// If the kernel or the disk fails.
-    pub async fn inherited_address(
+    pub async fn inherited_addresses(
         &self,
         workload: &Workload,
         subnet: Cidr,
-    ) -> Result<Option<Address>, Error> {
+    ) -> Result<Vec<Address>, Error> {
         let (state, name) = (&self.0, name_of(workload));
         let has_ended = |other: &Record| {
             let container = &other.container;
@@ -265,16 +277,17 @@ impl Endpoints {
         let latest = {
             let all = locked(&state.past);
             let same = all.values().filter(|entry| entry.name == name);
-            let same = same.filter_map(|entry| Some((entry.address_in(subnet)?, entry)));
+            let same = same.filter_map(|entry| Some((*entry.addresses_in(subnet).first()?, entry)));
             same.max_by_key(|(_, entry)| entry.ended)
                 .map(|(addr, entry)| (addr, entry.clone()))
         };
-        let Some((addr, Past { owner, port, .. })) = latest else {
-            return Ok(None);
+        let Some((addr, entry)) = latest else {
+            return Ok(Vec::new());
         };
+        let (all, Past { owner, port, .. }) = (entry.addresses_in(subnet), entry);
         // An owner that is locked is being attached again, or is the one who asks.
         let Some(slot) = self.try_lock(&owner) else {
-            return Ok(Some(addr));
+            return Ok(all);
         };
         for _ in 0..PORT_CHECKS.1 {
             let exists = !port.is_empty() && state.nl.find_link(&port).await?.is_some();
@@ -283,11 +296,11 @@ impl Endpoints {
                 .is_some_and(|record| ipv4(&record.networks()).any(|own| own.addr == addr));
             if !(exists || has_it && slot.port().await?.is_some()) {
                 state.control.release(&owner, Some(addr)).await?;
-                return Ok(Some(addr));
+                return Ok(all);
             }
             tokio::time::sleep(PORT_CHECKS.0).await;
         }
         // Another container shares the network namespace, and still uses the address.
-        Ok(None)
+        Ok(Vec::new())
     }
 }

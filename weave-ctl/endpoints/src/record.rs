@@ -45,9 +45,9 @@ pub struct Record {
     pub options: Options,
     /// Choices of the user that hold for each run of the container, however it is attached.
     pub chosen: Choices,
-    /// Address of the container's predecessor, if Docker's plugin had already given it another one. It is among
-    /// `addresses`, and the only IPv4 address that has the container's names.
-    pub inherited: Option<IpNetwork>,
+    /// Addresses of the container's predecessors, for clients that still use them, if Docker's plugin had already given it
+    /// another one. They are among `addresses`, but have no names: servers bind the first address, and send from it.
+    pub inherited: Vec<IpNetwork>,
 }
 
 /// Choices of the user for one container.
@@ -279,10 +279,9 @@ impl Record {
 
     /// Returns the addresses that have the container's names.
     pub(crate) fn named_addresses(&self) -> impl Iterator<Item = &Assigned> {
-        let is_named = |own: &&Assigned| {
-            own.cidr.is_ipv6() || self.inherited.is_none_or(|inherited| inherited == own.cidr)
-        };
-        self.addresses.iter().filter(is_named)
+        self.addresses
+            .iter()
+            .filter(|own| !self.inherited.contains(&own.cidr))
     }
 
     /// Returns the addresses that an entry of [`Choices::names`] stands for.

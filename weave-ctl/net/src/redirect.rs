@@ -14,6 +14,10 @@ use crate::raw_netlink;
 
 /// Name of the table; each namespace has at most one.
 const TABLE: &str = "weave-names";
+/// Name of the table that [`Redirect::leave_guard`] makes. It has no owner.
+const GUARD: &str = "weave-names-guard";
+/// Maximum number of its rules, so that they fit into one request.
+const MAX_GUARDED: usize = 200;
 const CHAIN: &str = "output";
 /// Priority before the NAT rules of iptables and Docker (-100), because the first NAT rule that matches is final.
 const PRIORITY: i32 = -110;
@@ -24,6 +28,7 @@ mod kernel {
     pub(crate) const BATCH_BEGIN: u16 = 16;
     pub(crate) const BATCH_END: u16 = 17;
     pub(crate) const NEW_TABLE: u16 = SUBSYSTEM << 8;
+    pub(crate) const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
     pub(crate) const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
     pub(crate) const NEW_RULE: u16 = SUBSYSTEM << 8 | 6;
     /// Flag: the kernel deletes the table when the socket that created it is closed.
@@ -38,7 +43,7 @@ mod kernel {
 }
 
 /// Active redirect. Dropping the value removes it.
-pub struct Redirect(#[allow(dead_code, reason = "the rules live as long as the socket")] Socket);
+pub struct Redirect(Socket);
 
 impl Redirect {
     /// Redirects packets to `from` that are sent in the calling thread's network namespace to `to`, except packets from
@@ -50,15 +55,77 @@ impl Redirect {
         // The kernel has answered when `send` returns, so the socket never has to wait.
         let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
         raw_netlink::exchange(&socket, &batch(from, to, except), |_| {})?;
-        Ok(Self(socket))
+        let redirect = Self(socket);
+        redirect.remove_guard();
+        Ok(redirect)
+    }
+
+    fn remove_guard(&self) {
+        let delete = message(
+            kernel::DELETE_TABLE,
+            libc::NLM_F_ACK as u16,
+            kernel::IPV4,
+            0,
+            &[text(1, GUARD)],
+        );
+        // Usually there is none.
+        let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
+    }
+
+    /// Drops the DNS queries to `server` over UDP for these names, which are in wire format, until the next
+    /// [`Redirect::begin`] in this namespace. Resolvers then try again, and do not take a wrong answer.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub fn leave_guard(&self, server: SocketAddrV4, names: &[Vec<u8>]) -> io::Result<()> {
+        /// Offset of the name behind the headers of UDP and DNS, and size of a register, in bytes.
+        const NAME: (u32, usize) = (20, 16);
+        /// Priority before all NAT.
+        const RAW: i32 = -300;
+        let create = libc::NLM_F_CREATE as u16;
+        let hook = [number(1, kernel::HOOK_OUTPUT), number(2, RAW.cast_unsigned())];
+        let chain = [
+            text(1, GUARD),
+            text(3, CHAIN),
+            nested(4, &hook),
+            text(7, "filter"),
+        ];
+        let mut all = vec![
+            message(kernel::NEW_TABLE, create, kernel::IPV4, 0, &[text(1, GUARD)]),
+            message(kernel::NEW_CHAIN, create, kernel::IPV4, 0, &chain),
+        ];
+        for (position, name) in names.iter().take(MAX_GUARDED).enumerate().rev() {
+            let mut expressions = Vec::from(is_for(server));
+            for (offset, part) in (NAME.0..).step_by(NAME.1).zip(name.chunks(NAME.1)) {
+                expressions.extend([
+                    load(kernel::TRANSPORT_HEADER, offset, part.len() as u32),
+                    compare(kernel::EQUAL, part),
+                ]);
+            }
+            // The verdict 0, "drop", in register 0.
+            expressions.push(expression(
+                "immediate",
+                &[number(1, 0), nested(2, &[nested(2, &[number(1, 0)])])],
+            ));
+            let flags = create | if position == 0 { libc::NLM_F_ACK as u16 } else { 0 };
+            all.push(message(
+                kernel::NEW_RULE,
+                flags,
+                kernel::IPV4,
+                0,
+                &[text(1, GUARD), text(2, CHAIN), nested(4, &expressions)],
+            ));
+        }
+        match names {
+            [] => Ok(()),
+            _ => raw_netlink::exchange(&self.0, &transaction(&all), |_| {}),
+        }
     }
 }
 
 /// Returns the messages of one transaction that creates the table, the chain and the rule.
 fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
-    use kernel::{
-        DESTINATION_NAT, EQUAL, HOOK_OUTPUT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER, TRANSPORT_HEADER,
-    };
+    use kernel::{DESTINATION_NAT, HOOK_OUTPUT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
     // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
     let table = [text(1, TABLE), number(2, TABLE_OWNER)];
@@ -69,10 +136,6 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
     let expressions = [
         load(NETWORK_HEADER, 12, 4),
         compare(NOT_EQUAL, &except.octets()),
-        load(NETWORK_HEADER, 16, 4),
-        compare(EQUAL, &from.ip().octets()),
-        load(TRANSPORT_HEADER, 2, 2),
-        compare(EQUAL, &from.port().to_be_bytes()),
         set(1, &to.ip().octets()),
         set(2, &to.port().to_be_bytes()),
         expression(
@@ -85,14 +148,33 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
             ],
         ),
     ];
-    let rule = [text(1, TABLE), text(2, CHAIN), nested(4, &expressions)];
-    let mut batch = message(kernel::BATCH_BEGIN, 0, 0, kernel::SUBSYSTEM, &[]);
-    batch.extend(message(kernel::NEW_TABLE, create, IPV4, 0, &table));
-    batch.extend(message(kernel::NEW_CHAIN, create, IPV4, 0, &chain));
+    let rule = [
+        text(1, TABLE),
+        text(2, CHAIN),
+        nested(4, &[&is_for(from)[..], &expressions].concat()),
+    ];
     let last = (libc::NLM_F_CREATE | libc::NLM_F_APPEND | libc::NLM_F_ACK) as u16;
-    batch.extend(message(kernel::NEW_RULE, last, IPV4, 0, &rule));
-    batch.extend(message(kernel::BATCH_END, 0, 0, kernel::SUBSYSTEM, &[]));
-    batch
+    transaction(&[
+        message(kernel::NEW_TABLE, create, IPV4, 0, &table),
+        message(kernel::NEW_CHAIN, create, IPV4, 0, &chain),
+        message(kernel::NEW_RULE, last, IPV4, 0, &rule),
+    ])
+}
+
+fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
+    let [begin, end] =
+        [kernel::BATCH_BEGIN, kernel::BATCH_END].map(|kind| message(kind, 0, 0, kernel::SUBSYSTEM, &[]));
+    [begin, messages.concat(), end].concat()
+}
+
+/// Encodes the expressions that match a destination address and port.
+fn is_for(to: SocketAddrV4) -> [Vec<u8>; 4] {
+    [
+        load(kernel::NETWORK_HEADER, 16, 4),
+        compare(kernel::EQUAL, &to.ip().octets()),
+        load(kernel::TRANSPORT_HEADER, 2, 2),
+        compare(kernel::EQUAL, &to.port().to_be_bytes()),
+    ]
 }
 
 /// Encodes one expression of a rule.

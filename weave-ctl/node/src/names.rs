@@ -52,7 +52,8 @@ fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
 /// Changed answers of the DNS server.
 #[derive(Debug, Default)]
 pub struct ZoneUpdate {
-    names: Vec<(String, Vec<Answer>)>,
+    /// Live answers, and the projects that have had the name.
+    names: Vec<(String, Vec<Answer>, Vec<Scope>)>,
     /// Host names by address, for reverse lookups.
     addresses: Vec<(IpAddr, Option<(String, Scope)>)>,
 }
@@ -60,8 +61,9 @@ pub struct ZoneUpdate {
 impl ZoneUpdate {
     /// Writes the changes into the server's table.
     pub fn apply(self, zone: &mut Zone) {
-        for (name, answers) in self.names {
+        for (name, answers, former) in self.names {
             zone.set(&name, answers);
+            zone.set_former(&name, former);
         }
         for (addr, entry) in self.addresses {
             zone.set_reverse(
@@ -274,7 +276,9 @@ impl NameTable {
                     scope: id.scope(),
                 }
             });
-            update.names.push((name.to_string(), answers.collect()));
+            update
+                .names
+                .push((name.to_string(), answers.collect(), names.former_projects(name)));
         }
         for addr in changed.addrs {
             let hostname = names

@@ -19,9 +19,10 @@ use weave_net::bridge::HOST_END;
 use weave_net::bridge::TAP;
 use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_net::link::Link;
-use weave_net::{Netlink, overlap, routes, time_limit};
+use weave_net::{Netlink, overlap, routes, time_limit, underlay};
 use weave_overlay::fastdp::attach::{self, Hook};
 use weave_report::Report;
+use weave_types::sources::Sources;
 
 use crate::client::{Client, RequestError};
 use crate::{Context, Paths, container, restart};
@@ -278,7 +279,7 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     });
 }
 
-/// Finds the running containers without a route to one of their subnets. The kernel removes that route together with
+/// Finds the running containers without their address or their route in one of their subnets. The kernel removes that route together with
 /// the interface or the address, and when the interface goes down. It stays if a container moves its address to a
 /// bridge of its own, which is no fault.
 async fn cut_off(client: &Client) -> Vec<CutOff> {
@@ -289,11 +290,15 @@ async fn cut_off(client: &Client) -> Vec<CutOff> {
         if let Some(namespace) = &record.container.namespace
             && let Some(ns) = namespace.open().await
             && let Ok(routes) = routes::list(&ns, None).await
+            && let Ok(nl) = Netlink::open(&ns).await
+            && let Ok(present) = underlay::addresses(&nl).await
             && let addresses = record.networks()
             && let Some(lost) = addresses.iter().find(|own| {
-                routes
-                    .iter()
-                    .all(|route| route.destination != (own.network(), own.prefix()))
+                // A container that may send from other addresses may also give up its own.
+                *record.sources() == Sources::None && present.iter().all(|(_, ip)| *ip != own.ip())
+                    || routes
+                        .iter()
+                        .all(|route| route.destination != (own.network(), own.prefix()))
             })
         {
             found.push(CutOff {

@@ -137,7 +137,11 @@ impl World<Daemon> {
             (ClientRequest::Depart | ClientRequest::Remove(_) | ClientRequest::Connect(_), Ok(_)) => {}
             (ClientRequest::Report, Ok(Reply::Report(_))) => {}
             (ClientRequest::Name(name, exists), Ok(_)) => {
-                let key = weave_node::names::key(NAME_OWNER, address(node).ip(), &format!("{name}.{DOMAIN}"));
+                let key = weave_node::names::key(
+                    &weave_dns::entry::Scope::Plain.mark(NAME_OWNER),
+                    address(node).ip(),
+                    &format!("{name}.{DOMAIN}"),
+                );
                 if (self.nodes[node].saved_values().get(&key) == Some(&Value::Bool(true))) != exists {
                     return Err(format!(
                         "a change of the name {name} is acknowledged before it is saved"

@@ -168,6 +168,20 @@ impl ContainerDns {
         }
     }
 
+    /// Prepares for the end of the daemon: names that Docker's server could answer from another project get no answer.
+    pub(crate) fn leave_guards(&self) {
+        for container in self.state().containers.values() {
+            if let Some(((redirect, _), dns)) = container.server.as_ref().zip(self.dns.as_ref())
+                && let Err(error) =
+                    redirect.leave_guard(DOCKER_DNS, &dns.unsafe_with_docker(*container.asker.borrow()))
+            {
+                tracing::warn!(
+                    "a container may resolve names of other projects while weave does not run: {error}"
+                );
+            }
+        }
+    }
+
     /// Removes an endpoint, and the server of a container without any other endpoint.
     pub(crate) fn leave(&self, endpoint: &str) {
         let mut state = self.state();

@@ -36,9 +36,11 @@ pub(super) async fn address(endpoints: &Endpoints, docker: &str, range: Cidr) ->
         .set_labels(found.labels.clone(), &found.inherited_labels())
         .ok()?;
     endpoints
-        .inherited_address(&container.labels?.workload, range)
+        .inherited_addresses(&container.labels?.workload, range)
         .await
         .ok()?
+        .first()
+        .copied()
 }
 
 /// Returns the only container that is being started, if it has one of these names.

@@ -84,9 +84,9 @@ impl Proxy {
             return Ok((ready, AfterResponse::Nothing));
         }
         let text = format!(
-            "weave's proxy does not attach containers on the Docker network {network}. To reach other hosts, use the \
-             network weave. With Compose: run 'down', and add 'networks: {{default: {{external: true, name: weave}}}}' \
-             to the file (docs/compose.md)"
+            "weave's proxy does not attach containers on the Docker network {network}. Those that are not on the \
+             network weave as well reach no other host. To put all services of a Compose file there: run 'down', and add \
+             'networks: {{default: {{external: true, name: weave}}}}' (docs/compose.md)"
         );
         // Compose 1 does not print Docker's warnings.
         tracing::warn!("{text}");

@@ -68,6 +68,7 @@ pub struct Status {
 /// Running services.
 pub struct Running {
     stop: watch::Sender<bool>,
+    container_dns: ContainerDns,
     watcher: Option<JoinHandle<()>>,
     proxy: Option<JoinHandle<()>>,
     plugin: Option<plugin::Running>,
@@ -172,6 +173,7 @@ impl Prepared {
         });
         let proxy = proxy.transpose()?;
         let mut running = Running {
+            container_dns: container_dns.clone(),
             watcher: watcher.clone().map(|watcher| tokio::spawn(watcher.run())),
             proxy,
             plugin: None,
@@ -220,7 +222,9 @@ impl Status {
 impl Running {
     /// Stops accepting requests, so that new ones wait for the next daemon.
     pub fn begin_stop(&self) {
-        self.stop.send_replace(true);
+        if !self.stop.send_replace(true) {
+            self.container_dns.leave_guards();
+        }
         self.watcher.iter().for_each(JoinHandle::abort);
     }
 
