@@ -204,7 +204,8 @@ fn dns_options_commands_and_response_sizes() {
         let own = [address.to_string()];
         ensure!(short(host, "c.sub.foo.example")? == own);
         ensure!(short(host, "c.sub.weave.local")?.is_empty());
-        weave_silently(host, "dns-add 192.0.2.1 -h elsewhere.weave.local")?;
+        host.weave(&["dns-add", "192.0.2.1", "-h", "elsewhere.weave.local"])?
+            .fails_with(1)?;
         ensure!(
             short(host, "elsewhere.weave.local")?.is_empty(),
             "a name of another domain was added"

@@ -78,15 +78,15 @@ fn the_address_of_a_removed_container_is_released() {
             Ok(host.log().contains("running containers of Docker").then_some(()))
         })?;
 
-        // The address of a removed container is released and allocated again.
+        // The address of a removed container is released, and allocated again for its successor.
         engine.docker(&["rm", "--force", "web"])?.ok()?;
         wait_for("the address to be released", Duration::from_secs(20), || {
             let owned = engine.owned()?;
             Ok((!owned.contains(&id)).then_some(()))
         })?;
-        engine.run("next", "none")?;
+        engine.run("web", "none")?;
         ensure!(
-            engine.attach("next")? == address,
+            engine.attach("web")? == address,
             "the released address was not allocated again"
         );
         Ok(())
