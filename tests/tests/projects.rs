@@ -45,6 +45,8 @@ fn wait_answer(engine: &Engine<'_>, asker: &str, name: &str, expected: &[Ipv4Add
             &format!("{name}."),
         ])?;
         let has_answered = answer.stdout.contains("Address: ") || answer.stdout.contains("can't find");
+        // Names of the Internet are passed on, to servers that the lab does not have.
+        let has_answered = has_answered || name.contains('.') && !name.ends_with(".local");
         ensure!(
             has_answered && parse_answer(&answer.stdout) == expected,
             "{answer}"
@@ -106,7 +108,7 @@ fn two_projects_keep_their_names_apart() {
 
         // Docker's own server, which answers while the daemon is away, knows only the wiki's `db`.
         one.weave(&["stop", "--keep-traffic"])?.ok()?;
-        let away = sh(&one, &format!("docker exec {shop_web} timeout 2 busybox nslookup -type=a db. || true"))?;
+        let away = sh(&one, &format!("docker exec {shop_web} busybox timeout 2 busybox nslookup -type=a db. || true"))?;
         ensure!(parse_answer(&away).is_empty(), "{away}");
         wait_answer(&one, &wiki_web, "db", &[wiki_db])?;
         one.launch(&["--resume"])?;

@@ -304,7 +304,7 @@ fn prevent_open_vswitch(host: &Host) -> Result<()> {
 fn check_reason(host: &Host) -> Result<()> {
     let count_bpf_lines = |text: &str| {
         text.lines()
-            .filter(|line| line.to_lowercase().contains("bpf"))
+            .filter(|line| line.to_lowercase().contains("bpf") && !line.contains("Trouble:"))
             .count()
     };
     let (status, log) = (host.weave(&["status"])?.ok()?, host.log());

@@ -305,11 +305,21 @@ impl Names {
         };
         hostname.parse::<Hostname>()?;
         let (owner, scope) = Scope::split(container);
-        let is_rescoped = |id: &Id| id.container() == owner && id.ip() == addr && id.scope() != scope;
-        let mut earlier = self.by_addr.get(&addr).into_iter().flatten();
-        if earlier.any(|id| {
-            id.hostname() == hostname && is_rescoped(id) && self.state(id).is_some_and(State::is_live)
-        }) {
+        // The entries of one name and container are adjacent, whatever their scope.
+        let first = Id::new(
+            owner,
+            self.local_peer,
+            std::net::Ipv4Addr::UNSPECIFIED.into(),
+            &hostname,
+        );
+        let is_rescoped = first.is_some_and(|first| {
+            let same = self.entries.range::<Id, _>(&first..).take_while(|(id, _)| {
+                (id.lower(), id.origin(), id.container()) == (first.lower(), first.origin(), owner)
+            });
+            let mut live = same.filter(|(_, stored)| stored.state.is_live());
+            live.any(|(id, _)| id.hostname() == hostname && id.ip() == addr && id.scope() != scope)
+        });
+        if is_rescoped {
             let earlier = Filter {
                 container: Some(owner.to_owned()),
                 addr: Some(addr),
