@@ -224,7 +224,7 @@ fn dns_options_commands_and_response_sizes() {
         weave_silently(host, &format!("dns-remove 192.0.2.2 {id}"))?;
         weave_silently(host, "dns-remove 192.0.2.3 -h many.foo.example")?;
         ensure!(short(host, "many.foo.example")? == ["192.0.2.4"]);
-        weave_silently(host, &format!("dns-add {id}"))?;
+        host.weave(&["dns-add", &id])?.fails_with(1)?;
 
         // Invalid arguments are refused.
         for (wrong, code, part) in [
