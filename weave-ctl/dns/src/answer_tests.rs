@@ -266,7 +266,7 @@ fn each_asker_gets_the_names_of_one_scope() {
         assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
     }
     zone.containers.set("private", None);
-    assert_eq!(ask(&zone, "shop", "cache"), "15");
+    assert_eq!(ask(&zone, "shop", "cache"), "", "a private name stays private");
 }
 
 #[test]
