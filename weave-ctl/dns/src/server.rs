@@ -81,7 +81,7 @@ impl StartError {
     }
 }
 
-/// What only a server inside a container has: the host's upstream servers, and the container.
+/// The context of a server inside a container: the host's upstream servers, and the container that asks.
 type Inside = (Arc<Upstream>, watch::Receiver<Asker>);
 
 /// State shared by the listeners.

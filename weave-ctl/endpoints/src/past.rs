@@ -1,5 +1,5 @@
-//! What outlives an interface: its address, for a container that replaces it, and the user's choices, for the next run of
-//! the same container (control.md 4.11).
+//! Records of detached interfaces: the address, for a container that replaces the old one, and the user's choices, for the
+//! next run of the same container (control.md 4.11).
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
