@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weave_tests::impair::{Impairments, Relay};
 use weave_tests::lab::firewall::{SLEEVE_PORT, VXLAN_PORT};
-use weave_tests::lab::{Host, Lab, Plan, netns};
+use weave_tests::lab::{Host, Lab, Link, Narrow, Nat, Plan, Underlay, Wiring, netns};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::traffic::bulk_tcp;
+use weave_tests::traffic::{Stream, bulk_tcp};
 
 fn reaches(from: &Host, address: IpAddr) -> Result<bool> {
     Ok(from
@@ -285,5 +285,97 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
         bulk_tcp(second.netns(), first.netns(), first.address(), 4 << 20)?;
         drop(relay);
         wait_reaches(first, second.address())
+    });
+}
+
+/// Returns the address from which a UDP packet of `from` arrives at `address` of `to`.
+fn seen_source(from: &Host, to: &Host, address: IpAddr) -> Result<IpAddr> {
+    let receiver = netns::inside(to.netns(), || Ok(UdpSocket::bind((address, 0))?))?;
+    receiver.set_read_timeout(Some(Duration::from_millis(200)))?;
+    let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let sender = netns::inside(from.netns(), || Ok(UdpSocket::bind(any)?))?;
+    wait_for("a UDP packet", LIMIT, || {
+        sender.send_to(b"x", receiver.local_addr()?)?;
+        Ok(Some(receiver.recv_from(&mut [0])?.1.ip()))
+    })
+}
+
+#[test]
+fn a_site_is_rewired_under_traffic() {
+    let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
+    plan.test("lab-site", |lab: &Lab| {
+        let (outside, inside) = (lab.host(1)?, lab.host(2)?);
+        let stream = Stream::start(outside.netns(), inside.netns(), inside.address())?;
+        let plain = Wiring::default();
+        let mut site = lab.site(&[inside], plain)?;
+        for wiring in [
+            plain.link(Link::Tun).two_uplinks(),
+            plain.link(Link::Tap).bridged(),
+            plain.bridged().two_uplinks(),
+        ] {
+            site.rewire(wiring)?;
+            for (near, far) in inside.both_families()?.into_iter().zip(outside.both_families()?) {
+                wait_reaches(outside, near)?;
+                let source = seen_source(inside, outside, far)?;
+                ensure!((source != near) == wiring.two_uplinks, "{wiring:?}: {source}");
+            }
+            stream.wait_more(10)?;
+        }
+        site.remove()?;
+        stream.wait_more(10)?;
+        stream.finish()
+    });
+}
+
+#[test]
+fn hosts_behind_nat_share_an_address() {
+    let plan = Plan::mesh(3).underlay(Underlay::Both).without_firewall();
+    plan.test("lab-nat", |lab: &Lab| {
+        let (outside, first, second) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        let site = lab.site(&[first, second], Wiring::default().nat(Nat::ForwardsPorts))?;
+        let public = site.public_address(first);
+        for host in [first, second] {
+            ensure!(seen_source(host, outside, outside.address())? == public);
+            ensure!(seen_source(host, outside, outside.ipv6()?)? != host.ipv6()?);
+        }
+        ensure!(
+            !reaches(outside, first.address())?,
+            "a private address is reachable"
+        );
+        let _listener = netns::inside(first.netns(), || Ok(std::net::TcpListener::bind("0.0.0.0:6783")?))?;
+        netns::inside(outside.netns(), || {
+            Ok(std::net::TcpStream::connect((public, 6783))?)
+        })
+        .map(drop)
+    });
+}
+
+#[test]
+fn a_site_has_a_narrow_path_and_its_host_a_firewall() {
+    let plan = Plan::mesh(2).underlay(Underlay::Both).without_firewall();
+    plan.test("lab-narrow", |lab: &Lab| {
+        let (outside, inside) = (lab.host(1)?, lab.host(2)?);
+        let mut site = lab.site(&[inside], Wiring::default())?;
+        for narrow in [Narrow::Silent(1300), Narrow::WithIcmp(1300)] {
+            site.rewire(site.wiring().narrow(narrow))?;
+            for to in outside.both_families()? {
+                let fits = if to.is_ipv4() { 1272 } else { 1252 };
+                let ping = |size: u32| inside.sh(&format!("ping -n -c 1 -W 0.5 -M do -s {size} {to}"));
+                wait_for("a ping that fits", LIMIT, || ping(fits).map(Some))?;
+                wait_for("the kernel to know as much as it was told", LIMIT, || {
+                    ensure!(ping(fits + 1).is_err(), "a longer ping was answered");
+                    let knows = inside.sh(&format!("ip route get {to}"))?.contains("mtu 1300");
+                    Ok((knows == (narrow == Narrow::WithIcmp(1300))).then_some(()))
+                })?;
+            }
+        }
+        for block in [Host::drop_incoming, Host::drop_outgoing] {
+            let block = block(inside, "ip protocol icmp")?;
+            ensure!(!reaches(outside, inside.address())?, "the firewall is open");
+            wait_for("a dropped packet", LIMIT, || {
+                Ok((block.dropped()? > 0).then_some(()))
+            })?;
+        }
+        wait_reaches(outside, inside.address())
     });
 }

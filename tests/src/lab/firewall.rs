@@ -1,5 +1,5 @@
-//! Firewalls and limited paths between hosts, through nftables rules in the underlay's bridges. Neither host is
-//! notified of dropped packets.
+//! Firewalls and limited paths between hosts, through nftables rules in the underlay's bridges or on a host.
+//! Neither host is notified of dropped packets.
 
 use std::io::Write;
 use std::net::{IpAddr, UdpSocket};
@@ -20,14 +20,20 @@ pub const VXLAN_PORT: u16 = 6784;
 #[derive(Debug)]
 pub struct Block {
     netns: String,
+    family: &'static str,
     table: String,
 }
 
 impl Block {
     fn new(lab: &Lab, rules: &[String]) -> Result<Self> {
+        Self::in_hook(lab.underlay(), "bridge", "forward", rules)
+    }
+
+    fn in_hook(netns: String, family: &'static str, hook: &str, rules: &[String]) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let block = Self {
-            netns: lab.underlay(),
+            netns,
+            family,
             table: format!("lab{}", COUNT.fetch_add(1, Ordering::Relaxed)),
         };
         let rules: String = rules
@@ -36,7 +42,7 @@ impl Block {
             .collect();
         // With br_netfilter, older kernels skip chains of priority 0.
         let text = format!(
-            "table bridge {} {{\n  chain forward {{\n    type filter hook forward priority -200;\n{rules}  }}\n}}\n",
+            "table {family} {} {{\n  chain {hook} {{\n    type filter hook {hook} priority -200;\n{rules}  }}\n}}\n",
             block.table
         );
         // Each block has its own table, so that removing the table removes all its rules.
@@ -66,7 +72,7 @@ impl Block {
     /// # Errors
     /// If the rules no longer exist.
     pub fn dropped(&self) -> Result<u64> {
-        let list = netns::run_in(&self.netns, &["nft", "list", "table", "bridge", &self.table])?.ok()?;
+        let list = netns::run_in(&self.netns, &["nft", "list", "table", self.family, &self.table])?.ok()?;
         let counts = list.split("counter packets ").skip(1);
         Ok(counts
             .filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok())
@@ -84,7 +90,7 @@ impl Block {
     }
 
     fn delete(&self) -> Result<()> {
-        netns::run_in(&self.netns, &["nft", "delete", "table", "bridge", &self.table])?
+        netns::run_in(&self.netns, &["nft", "delete", "table", self.family, &self.table])?
             .ok()
             .map(drop)
     }
@@ -109,6 +115,24 @@ fn match_both_directions(a: &Host, b: &Host) -> Result<Vec<String>> {
         .into_iter()
         .flat_map(|(a, b)| [match_addresses(a, b), match_addresses(b, a)])
         .collect())
+}
+
+impl Host {
+    /// Makes the host's own firewall drop incoming packets that match `rule` of nftables, e.g. `udp dport 6784`.
+    ///
+    /// # Errors
+    /// If nft fails.
+    pub fn drop_incoming(&self, rule: &str) -> Result<Block> {
+        Block::in_hook(self.netns().to_owned(), "inet", "input", &[rule.to_owned()])
+    }
+
+    /// Like [`Host::drop_incoming`], for packets that the host sends.
+    ///
+    /// # Errors
+    /// If nft fails.
+    pub fn drop_outgoing(&self, rule: &str) -> Result<Block> {
+        Block::in_hook(self.netns().to_owned(), "inet", "output", &[rule.to_owned()])
+    }
 }
 
 impl Lab {

@@ -146,7 +146,11 @@ impl Host {
         self.exec(&sysctl)?.ok().map(drop)
     }
 
-    fn addresses(&self, segment: u8) -> Vec<IpAddr> {
+    pub(super) fn number(&self) -> u8 {
+        self.number
+    }
+
+    pub(super) fn addresses(&self, segment: u8) -> Vec<IpAddr> {
         self.underlay.addresses(segment, self.number)
     }
 

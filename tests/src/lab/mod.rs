@@ -4,7 +4,10 @@
 //!   h1 ──veth── bridge ──veth── h2      one segment: each host reaches all others
 //!   h1 ──── s1 ──── h2 ──── s2 ──── h3  a line: hosts reach only their neighbours
 //! ```
+//!
+//! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or a narrow path.
 
+mod cable;
 mod container;
 pub mod firewall;
 pub mod firewalld;
@@ -12,6 +15,7 @@ mod host;
 pub mod host_firewall;
 pub mod netns;
 mod options;
+mod site;
 mod sweep;
 mod underlay;
 
@@ -24,6 +28,7 @@ pub use firewall::Block;
 pub use host::Host;
 pub use options::Options;
 use serde::{Deserialize, Serialize};
+pub use site::{Link, Narrow, Nat, Site, Wiring};
 pub use underlay::Underlay;
 
 use crate::case::Unsupported;

@@ -45,3 +45,10 @@ pub(super) fn to_cidr(address: IpAddr) -> String {
         IpAddr::V6(ip) => format!("{ip}/64"),
     }
 }
+
+/// Returns the address of host `number` on the first segment, in the family of `model`.
+pub(super) fn address_like(model: IpAddr, number: u8) -> IpAddr {
+    let mut both = Underlay::Both.addresses(0, number).into_iter();
+    both.find(|address| address.is_ipv4() == model.is_ipv4())
+        .unwrap_or(model)
+}
