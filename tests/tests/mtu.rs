@@ -1,7 +1,7 @@
 //! Hosts and paths with different MTUs use the fast path, and packets of containers are never silently dropped for
 //! their size.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, ping_size, wait_all_pings};
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
@@ -138,13 +138,32 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
             Ok(Some(()))
         })?;
+        Ok(())
+    });
+}
 
-        // The MTU of one host's interface falls. Its kernel knows this, and the peer is informed.
+#[test]
+fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
+    Plan::mesh(2).test("narrow-link", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        lab.disable_offloads()?;
+        lab.launch_all(&[])?;
+        let ends = attach_all(lab)?;
+        wait_all_pings(&ends)?;
+        let (one, two) = first_and_last(&ends)?;
+        let _traffic = one
+            .container
+            .spawn(&["ping", "-q", "-i", "0.2", &two.ip.to_string()])?;
+
+        // One host's kernel knows the new MTU. The other host measures it; its port may pass the length of a VLAN tag more.
         lab.set_mtu(second, 1300)?;
-        first
-            .wait_connection_to(second, &[FAST, "mtu=1216"])
-            .context("the peer was not informed of the new MTU")?;
-        second.wait_connection_to(first, &[FAST, "mtu=1216"])?;
+        let mtu = if first.address().is_ipv4() {
+            "mtu=125"
+        } else {
+            "mtu=123"
+        };
+        second.wait_connection_to(first, &[FAST, mtu])?;
+        first.wait_connection_to(second, &[FAST, mtu])?;
         check_all_sizes(&one.container, two)?;
         check_all_sizes(&two.container, one)
     });

@@ -140,22 +140,11 @@ fn the_daemon_repairs_changes_of_the_host() {
         let status = host.weave(&["status"])?.ok()?;
         ensure!(status.contains("Service: upkeep") && status.contains("bridge "), "{status}");
 
-        // If the underlay MTU changes while the bridge is missing, the bridge is created with the new MTU. This once
-        // crashed the daemon.
+        // If the underlay MTU changes while the bridge is missing, the bridge returns as it was. This once crashed the
+        // daemon.
         pair.sh("ip link del weave; ip link set eth0 mtu 1400")?;
-        wait_for("the bridge with the new MTU", LIMIT, || {
-            let now = host_state(host)?;
-            // 1316 = 1400 - 50 (VXLAN) - 34 (ESP). The field between the two spaces, the master, is empty.
-            ensure!(now.iter().any(|line| line.starts_with("\"weave\"  1316")), "{now:#?}");
-            Ok(Some(()))
-        })?;
-        // The repair may still be in progress, so the expected state is derived from the original one.
-        let with_new_mtu = |line: &String| {
-            if line.starts_with("\"weave\" ") { "\"weave\"  1316 true".to_owned() } else { line.clone() }
-        };
-        let before = pair.before.iter().map(with_new_mtu).collect();
-        let pair = Pair { before, ..pair };
         pair.wait_repaired("a change of the MTU")?;
+        pair.sh("ip link set eth0 mtu 1500")?;
 
         // Repeated deletions must not fill the log.
         let lines = host.log().lines().count();

@@ -33,7 +33,7 @@ fn leads_back(hop: &NextHop, sender: &Sender, ip: &Ipv6) -> bool {
     if hop.flags & NextHop::SLEEVE != 0 {
         hop.via == sender.short_id
     } else {
-        is_same_ip(&hop.remote_ip, ip)
+        hop.flags & NextHop::SHARED == 0 && is_same_ip(&hop.remote_ip, ip)
     }
 }
 

@@ -9,7 +9,7 @@ use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use network_types::icmp::{Icmpv4Hdr, Icmpv4Type, Icmpv6Hdr, Icmpv6Type};
 use network_types::ip::{IpProto, Ipv4Hdr, Ipv6Hdr};
-use weave_common::NextHop;
+use weave_common::{IPV6_MIN_MTU, NextHop};
 
 use crate::maps::count;
 use crate::packet::{
@@ -52,10 +52,11 @@ pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
 /// Compares a frame, or each segment of a GSO packet, with `mtu`, the length of the largest inner IP packet.
 #[inline(always)]
 pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
-    if packet_len(ctx, eth.ether_type, 0) <= mtu {
+    let len = packet_len(ctx, eth.ether_type, 0);
+    if len <= mtu {
         return Fit::Fits;
     }
-    if eth.ether_type == ETH_P_IPV6 {
+    if eth.ether_type == ETH_P_IPV6 && len > IPV6_MIN_MTU {
         return Fit::Refuse;
     }
     if eth.ether_type != ETH_P_IP {
@@ -94,7 +95,8 @@ pub fn refuse(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> i32 {
     let sent = if eth.ether_type == ETH_P_IP {
         ipv4(ctx, eth, mtu)
     } else {
-        ipv6(ctx, eth, mtu)
+        // Senders ignore a smaller MTU.
+        ipv6(ctx, eth, mtu.max(IPV6_MIN_MTU))
     };
     if !sent {
         count!(ctx, drop_too_big);

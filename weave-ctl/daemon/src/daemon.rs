@@ -169,6 +169,7 @@ impl Daemon {
                 self.inbox.answer(id, result);
             }
             Output::FindAttached => self.paths.find_attached(),
+            Output::GivenPeers(peers) => self.paths.set_given_peers(peers),
             Output::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),
             Output::Renamed => {
                 self.stop(ExitReason::Renamed);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use weave_common::IPV6_MIN_MTU;
 use weave_net::bridge::WEAVE_NET_MTU;
 
 use super::{Finding, View, list};
@@ -25,7 +26,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             weave_common::OVERHEAD
         };
         let name = view.names.display(&remote.name);
-        // Weave Net peers force their fixed MTU. That difference is not reported, as it ends when they are upgraded.
+        // Weave Net's default is not reported: hosts have it during a migration, and keep it for running containers.
         let is_weave_net_mtu = |mtu: u32| ours.min(mtu) == WEAVE_NET_MTU;
         if let Some(mtu) = remote.mtu.filter(|mtu| *mtu != ours && !is_weave_net_mtu(*mtu)) {
             different.entry(mtu).or_default().push(name.clone());
@@ -39,31 +40,25 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         }
     }
     for ((mtu, overhead), names) in path_too_small {
-        found.push(
-            Finding::warning(
-                "mtu-too-large",
-                format!(
-                    "the overlay's MTU is {ours} ({}); with {overhead} bytes of headers, it exceeds the path MTU of \
-                     {mtu} to {}",
-                    fast.mtu.reason,
-                    list(&names)
-                ),
-            )
-            .why("larger packets are rejected as too big, or fragmented in userspace, which is slow")
-            .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts")
-            .run(format!(
-                "or: weave options set --mtu {} on all hosts",
-                mtu.saturating_sub(overhead)
-            )),
+        let what = format!(
+            "the overlay's MTU is {ours}; with {overhead} bytes of headers, it exceeds the path MTU of {mtu} to {}",
+            list(&names)
         );
+        let finding = Finding::note("mtu-too-large", what)
+            .why("larger packets to these hosts are rejected as too big, and the sender retries with smaller ones; or they are fragmented in userspace, which is slow")
+            .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts");
+        // A smaller MTU would remove the IPv6 addresses of containers.
+        found.push(match mtu.saturating_sub(overhead) {
+            fits @ IPV6_MIN_MTU.. => finding.run(format!("or: weave options set --mtu {fits} on all hosts")),
+            _ => finding,
+        });
     }
     for (mtu, names) in different {
         found.push(
             Finding::note(
                 "mtu-differs",
                 format!(
-                    "the overlay's MTU is {ours} here ({}), and {mtu} on {}",
-                    fast.mtu.reason,
+                    "the overlay's MTU is {ours} here, and {mtu} on {}",
                     list(&names)
                 ),
             )

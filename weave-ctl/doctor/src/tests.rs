@@ -247,7 +247,7 @@ fn cases() -> Vec<Case> {
         ("ipv6-prefix-differs", Warning, vec![("/IPAM/IPv6Prefix", json!("fd00:7::/64")),
             (remote("IPv6Prefix"), json!("fd77:6561:7665::/64"))],
          &["in fd00:7::/64", "fd77:6561:7665::/64 on h2", "--ipalloc-range6 fd00:7::/64"]),
-        ("mtu-too-large", Warning, vec![(remote("PathMTU"), json!(1400))], &["1416", "path MTU of 1400 to h2", "--mtu 1350"]),
+        ("mtu-too-large", Note, vec![(remote("PathMTU"), json!(1400))], &["1416", "path MTU of 1400 to h2", "--mtu 1350"]),
         ("stuck-on-sleeve", Warning, on_sleeve("no heartbeat received"),
          &["h2 (for 100 s) uses the slower overlay, sleeve: no heartbeat received", "UDP 6783 and 6784"]),
         ("stuck-on-sleeve", Warning, on_sleeve("the path to 172.30.0.2 is too narrow for an overlay MTU of 1416"),

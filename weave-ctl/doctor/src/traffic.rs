@@ -63,6 +63,10 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotAttached(text) => Finding::problem("container-not-attached", text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
+        Notice::PeerDropped(text) => Finding::warning("peer-dropped", text)
+            .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")
+            .run("if the sender is a peer behind a VPN or another link to other hosts: weave connect ADDRESS, on this host")
+            .run("if it is a peer in a container or a virtual machine of this host: weave options set --peers-behind ADDRESS/32"),
         Notice::PassedOver(text) => Finding::note("not-on-weave", text),
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 "original-peers",
                 format!("these peers run Weave Net 2: {}", list(&weave_net_peers)),
             )
-            .why("with such peers a broken path is noticed only after a minute, and the MTU is 1376"),
+            .why("with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376"),
         );
     }
     for (version, names) in others {

@@ -69,23 +69,6 @@ impl Devices {
             || overlays.has_device(index)
     }
 
-    /// Applies an overlay MTU, in bytes, to the bridge and the containers.
-    pub(crate) async fn set_mtu(&mut self, host: &Shared, bytes: u32) -> Result<(), NetError> {
-        self.mtu = bytes;
-        let changed = async {
-            host.nl
-                .set_mtu(&host.nl.link(&host.config.bridge).await?, bytes)
-                .await
-        }
-        .await;
-        self.set_guest_mtu(host);
-        changed
-    }
-
-    pub(crate) fn set_guest_mtu(&self, host: &Shared) {
-        set_guest_mtu(&host.nl, &host.config.bridge, self.mtu);
-    }
-
     /// Restores the bridge and its settings.
     pub(crate) async fn repair_bridge(
         &mut self,

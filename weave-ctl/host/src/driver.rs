@@ -154,6 +154,11 @@ impl PathDriver {
         }
     }
 
+    /// Sets the addresses of the peers that the operator has given.
+    pub fn set_given_peers(&self, peers: Vec<std::net::SocketAddr>) {
+        self.host.firewall.set_given_peers(peers);
+    }
+
     /// Starts a search for attached containers, which ends with [`Input::Attached`].
     pub fn find_attached(&self) {
         tokio::spawn(crate::ports::find_attached(Arc::clone(&self.host)));

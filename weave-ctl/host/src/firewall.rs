@@ -4,6 +4,7 @@
 pub(crate) mod port_rules;
 pub(crate) mod traffic_rules;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,12 +29,21 @@ const REPAIR_DELAY: Duration = Duration::from_secs(5);
 /// Interval between checks without a notification.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// State of the host that the rules follow.
+#[derive(Clone, Default)]
+struct Wanted {
+    links: Arc<[Link]>,
+    /// Address ranges for which traffic from outside is not masqueraded.
+    ranges: Vec<Cidr>,
+    /// Peers that the operator has given.
+    peers: Vec<SocketAddr>,
+}
+
 /// Rules of the host, and what they are made from.
 pub(crate) struct Firewall {
     pub(crate) port_rules: PortRules,
     pub(crate) traffic_rules: TrafficRules,
-    /// All interfaces, and the address ranges for which traffic from outside is not masqueraded.
-    wanted: watch::Sender<(Arc<[Link]>, Vec<Cidr>)>,
+    wanted: watch::Sender<Wanted>,
     changed: watch::Sender<()>,
 }
 
@@ -54,12 +64,17 @@ impl Firewall {
 
     /// Has the rules adapted to the host's interfaces.
     pub(crate) fn adapt(&self, links: &[Link]) {
-        self.wanted.send_modify(|wanted| wanted.0 = links.into());
+        self.wanted.send_modify(|wanted| wanted.links = links.into());
     }
 
     /// Has traffic from outside to these ranges left unmasqueraded (`--no-masq-local`).
     pub(crate) fn set_local_ranges(&self, ranges: Vec<Cidr>) {
-        self.wanted.send_modify(|wanted| wanted.1 = ranges);
+        self.wanted.send_modify(|wanted| wanted.ranges = ranges);
+    }
+
+    /// Has the mesh ports opened on the interfaces that lead to these peers.
+    pub(crate) fn set_given_peers(&self, peers: Vec<SocketAddr>) {
+        self.wanted.send_modify(|wanted| wanted.peers = peers);
     }
 }
 
@@ -67,9 +82,9 @@ impl Firewall {
 pub(crate) async fn follow(host: Arc<Shared>) {
     let mut wanted = host.firewall.wanted.subscribe();
     loop {
-        let (links, ranges) = wanted.borrow_and_update().clone();
+        let Wanted { links, ranges, peers } = wanted.borrow_and_update().clone();
         if !links.is_empty() {
-            host.firewall.port_rules.adapt(&links).await;
+            host.firewall.port_rules.adapt(&links, peers).await;
             host.firewall.traffic_rules.adapt(&links).await;
         }
         if let Err(error) = host.exposure.set_local_ranges(ranges).await {

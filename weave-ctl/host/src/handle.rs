@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use weave_handle::NodeHandle;
+use weave_net::firewall::refused;
 use weave_net::gateway::Use;
 use weave_net::link::Link;
 use weave_net::{Netlink, time_limit};
@@ -172,6 +173,11 @@ impl HostHandle {
         }
         report.router.trusted_subnets = config.trusted_subnets.texts().collect();
         report.router.peers_behind = config.peers_behind.texts().collect();
+        for (address, device) in refused::senders(self.0.nl.ns()).await {
+            let text =
+                format!("weave's own firewall rules drop what {address} sends to its ports through {device}");
+            report.notices.insert(weave_report::Notice::PeerDropped(text));
+        }
         report.host_addresses = self.0.exposure.status();
         report.repairs = self.0.repairs.report();
         Ok(report)

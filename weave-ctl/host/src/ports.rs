@@ -296,7 +296,7 @@ impl Ports {
     }
 
     /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in the bridge are
-    /// recognised by name. Returns whether any was restored.
+    /// recognised by name.
     pub(crate) async fn repair(
         &mut self,
         host: &Shared,
@@ -304,9 +304,9 @@ impl Ports {
         bridge: &Link,
         links: &[Link],
         repairs: &mut Repairs,
-    ) -> bool {
+    ) {
         self.admitting.retain(|_, token| token.strong_count() > 0);
-        let (mut misconfigured, mut any_restored) = (std::mem::take(&mut self.misconfigured), false);
+        let mut misconfigured = std::mem::take(&mut self.misconfigured);
         for link in links
             .iter()
             .filter(|link| !link.is_unfinished && !self.admitting.contains_key(&link.index))
@@ -326,10 +326,8 @@ impl Ports {
             let result = bridge::reset_container_port(&host.nl, link, bridge, hairpin).await;
             // The container may have ended meanwhile.
             if result.as_ref().err().and_then(NetError::errno) != Some(libc::ENODEV) {
-                any_restored |= result.is_ok();
                 repairs.add("container", format!("{} {fault}", link.name), result);
             }
         }
-        any_restored
     }
 }

@@ -104,10 +104,15 @@ impl Guarded {
         saved: &[expose::Exposed],
     ) -> anyhow::Result<Prepared> {
         let (nl, mut config) = (&self.nl, self.config.clone());
-        let mtu = match config.mtu {
+        let mut mtu = match config.mtu {
             Some(bytes) => Mtu::fixed(bytes),
             None => first_mtu(nl, &config).await?,
         };
+        if let Some(link) = &self.bridge
+            && nl.links().await?.iter().any(|port| bridge::is_port(&port.name))
+        {
+            mtu.keep(link.mtu);
+        }
         if config.ipv6.is_some()
             && let Some(problem) = obstacle_to_ipv6(nl, &mtu).await
         {
@@ -123,7 +128,7 @@ impl Guarded {
         };
         marked.await.unwrap_or_else(|error| tracing::warn!("{error}"));
         if self.bridge.as_ref().is_some_and(|link| link.mtu != mtu.bytes()) {
-            // Containers that Weave Net or an earlier daemon attached still have the old MTU.
+            // The operator has asked for another MTU, or the containers' own is of no use.
             set_guest_mtu(nl, &config.bridge, mtu.bytes());
         }
         let esp = Esp::adopt(nl).await;
@@ -205,7 +210,7 @@ impl Guarded {
     }
 }
 
-/// Determines the MTU from this host's interfaces, as no path is known yet.
+/// Determines the MTU from this host's interfaces: the narrowest of those that lead to other hosts, or else of all.
 async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     let (addresses, links) = (underlay::addresses(nl).await?, nl.links().await?);
     let addresses_of = |link: &Link| {
@@ -216,9 +221,10 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
                 .map(|(_, ip)| *ip),
         )
     };
+    let external = mesh_ports::external_devices(nl, &links, &config.bridge).await;
     let underlays = links.iter().filter(|link| {
         let is_ours = link.name == config.bridge || link.master.is_some() || link.vxlan.is_some();
-        let leads_to_containers = link.kind.as_deref() == Some("bridge");
+        let leads_to_containers = link.kind.as_deref() == Some("bridge") && !external.contains(&link.name);
         link.up
             && link.mac.is_some()
             && link.name != "lo"
@@ -226,8 +232,9 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
             && !leads_to_containers
             && !addresses_of(link).is_empty()
     });
-    let narrowest = underlays.clone().map(|link| (link.mtu, link.name.as_str())).min();
-    // With both families, IPv4 is assumed until a neighbour needs the longer headers of IPv6.
+    let narrowest = underlays.clone().map(|link| (link.mtu, link.name.as_str()));
+    let narrowest = narrowest.min_by_key(|link| (!external.contains(link.1), *link));
+    // With both families, IPv4 is assumed.
     let ipv6 = narrowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
     let sealed = config.has_password;
     Ok(Mtu::auto(narrowest, Headers { ipv6, sealed }))

@@ -250,13 +250,6 @@ impl Worker {
                 self.routes.remove(conn, &mut self.overlays)?;
             }
             KernelCommand::Tables(tables) => self.overlays.set_tables(tables)?,
-            KernelCommand::Mtu(bytes) => {
-                if let Err(error) = self.devices.set_mtu(host, bytes).await {
-                    // The reconciliation restores the bridge and sets the MTU.
-                    tracing::warn!("{error}");
-                    self.reconcile_soon();
-                }
-            }
             KernelCommand::ShortId(id) => self.overlays.set_short_id(id)?,
         }
         Ok(())
@@ -296,7 +289,7 @@ impl Worker {
                     .is_some_and(|datapath| datapath.underlays().contains_key(&index));
                 // The interface may have regained its carrier.
                 may_reach_more = is_underlay || overlays.fastdp.is_ok() && self.routes.uses(index);
-                self.due.resolve = if may_reach_more {
+                self.due.resolve = if may_reach_more || self.routes.uses(index) {
                     Now::ZERO
                 } else {
                     self.due.resolve
@@ -476,10 +469,7 @@ impl Worker {
             self.due.resolve = Now::ZERO;
         }
         overlays.repair_tap(host, &bridge, &links, repairs).await;
-        if self.ports.repair(host, now, &bridge, &links, repairs).await {
-            // The MTU may have changed while a port was unplugged.
-            self.devices.set_guest_mtu(host);
-        }
+        self.ports.repair(host, now, &bridge, &links, repairs).await;
         self.due.reconcile = self
             .ports
             .next_deadline()

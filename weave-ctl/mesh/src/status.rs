@@ -139,6 +139,11 @@ impl Mesh {
         self.targets.direct()
     }
 
+    /// Addresses of the direct peers, as far as their names are resolved.
+    pub fn target_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.targets.direct_addresses()
+    }
+
     /// Direct peers whose names are not resolved, with the error of the latest lookup.
     pub fn unresolved(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
         let lookups = self.targets.unresolved.iter();
@@ -161,7 +166,7 @@ impl Mesh {
             Some(link.remote_addr.parse::<SocketAddr>().ok()?.ip())
         };
         let others = self.peers.iter().filter(move |_| include_indirect);
-        let direct = self.targets.direct_addresses();
+        let direct = self.target_addresses().map(|address| address.ip());
         direct
             .chain(self.address_book.peer_addresses(include_indirect))
             .chain(neighbours.map(|c| c.remote_addr.ip()))

@@ -186,9 +186,9 @@ impl Targets {
         Some(self.address(direct))
     }
 
-    /// IP addresses of the direct peers.
-    pub(crate) fn direct_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.direct.iter().map(|d| d.addr.ip())
+    /// Addresses of the direct peers.
+    pub(crate) fn direct_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.direct.iter().map(|d| self.address(d))
     }
 
     /// Number of direct peers that may still be tried.
@@ -468,7 +468,8 @@ impl Targets {
         let answered = self.targets.get(&addr).and_then(|t| t.answered);
         // Beyond the rule of Weave Net: a peer that has dialled this one is not dialled in turn, which would
         // only repeat the tie-break of wire.md 2.8 for ever.
-        let same_peer = |link: &OpenConnection| !peer.port_given || answered == Some(link.remote);
+        // Behind NAT, the one that has dialled may be another peer than the one that answers.
+        let same_peer = |link: &OpenConnection| answered.map_or(!peer.port_given, |name| name == link.remote);
         // The same for a peer that is connected over the other of IPv4 and IPv6.
         let other_family =
             |link: &OpenConnection| link.addr.is_ipv4() != addr.is_ipv4() && answered == Some(link.remote);

@@ -21,7 +21,7 @@ const ALIAS_PREFIX: &str = "weave ipv6 ";
 
 /// Minimum MTU of an interface with IPv6 addresses, in bytes (RFC 8200 section 5). The kernel refuses to add IPv6
 /// addresses to an interface with a smaller MTU.
-pub const MIN_MTU: u32 = 1280;
+pub const MIN_MTU: u32 = weave_common::IPV6_MIN_MTU;
 
 /// Returns whether a requested MTU, in bytes, allows IPv6. 0 stands for the MTU of the bridge.
 #[must_use]

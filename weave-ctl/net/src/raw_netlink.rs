@@ -109,18 +109,21 @@ pub(crate) fn push_attribute(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) 
     attributes.resize(attributes.len().next_multiple_of(4), 0);
 }
 
+/// Returns the type and the value of each attribute, up to the first malformed one.
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let [low, high, kind @ ..] = *bytes.first_chunk::<4>()?;
+        let length = usize::from(u16::from_ne_bytes([low, high]));
+        let value = bytes.get(4..length)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes(kind) & TYPE_MASK, value))
+    })
+}
+
 /// Returns the value of the first attribute of this type.
 #[must_use]
-pub fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let [low, high, kind @ ..] = *attributes.first_chunk::<4>()?;
-        let length = usize::from(u16::from_ne_bytes([low, high]));
-        let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes(kind) & TYPE_MASK == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
+pub fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(bytes).find_map(|(kind, value)| (kind == wanted).then_some(value))
 }
 
 /// Returns the first `N` bytes of the first attribute of this type.

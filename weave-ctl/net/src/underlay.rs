@@ -30,8 +30,8 @@ pub struct Path {
     pub(crate) gateway: Option<IpAddr>,
     /// Source address.
     pub source: IpAddr,
-    /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU, the route's MTU and the discovered path
-    /// MTU.
+    /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU and the route's MTU. What the kernel has
+    /// learnt from ICMP errors does not count, because anyone can forge them.
     pub mtu: u32,
     /// Whether the address belongs to this host.
     pub local: bool,
@@ -66,13 +66,17 @@ pub async fn path_in_zone(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Re
     let none = || NetError::kernel(action.clone(), io::Error::from_raw_os_error(libc::ENETUNREACH));
     let route = route.ok_or_else(none)?;
     let (mut oif, mut source, mut gateway, mut limit) = (None, None, None, None);
+    // A learnt MTU expires, and a configured one does not.
+    let expires =
+        |found: &RouteAttribute| matches!(found, RouteAttribute::CacheInfo(info) if info.expires != 0);
+    let is_learnt = route.attributes.iter().any(expires);
     for attribute in route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => oif = Some(index),
             RouteAttribute::PrefSource(address) => source = ip(&address),
             RouteAttribute::Gateway(address) => gateway = ip(&address),
             RouteAttribute::Via(RouteVia::Inet6(address)) => gateway = Some(IpAddr::V6(address)),
-            RouteAttribute::Metrics(metrics) => {
+            RouteAttribute::Metrics(metrics) if !is_learnt => {
                 limit = metrics.into_iter().find_map(|metric| match metric {
                     RouteMetric::Mtu(mtu) if mtu != 0 => Some(mtu),
                     _ => None,

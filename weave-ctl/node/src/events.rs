@@ -107,6 +107,8 @@ pub enum Output {
     FindAttached,
     /// The parts of the address range that this host owns have changed.
     OwnRanges(Vec<Cidr>),
+    /// The addresses of the peers that the operator has given have changed.
+    GivenPeers(Vec<SocketAddr>),
     /// This host has taken another peer name. The node has to be stopped, and a new one created from the saved state.
     Renamed,
 }

@@ -5,6 +5,7 @@ mod connections;
 mod greeting;
 mod requests;
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -110,6 +111,8 @@ pub struct Node {
     held: Held,
     /// Whether [`Save::Membership`] is in progress or has succeeded.
     is_member_saved: bool,
+    /// Content of the last [`Output::GivenPeers`].
+    given_peers: Vec<SocketAddr>,
     next_tick: Now,
     /// Earliest time at which the addresses of peers are saved again.
     save_peers_at: Now,
@@ -200,6 +203,7 @@ impl Node {
             links: Links::default(),
             saving,
             held: Held::default(),
+            given_peers: Vec::new(),
             is_member_saved: false,
             next_tick: time.now + TICK,
             save_peers_at: time.now,
@@ -333,6 +337,11 @@ impl Node {
             self.settle(time);
         }
         self.commit(time);
+        let given = || self.gossip.mesh.target_addresses();
+        if given().ne(self.given_peers.iter().copied()) {
+            self.given_peers = given().collect();
+            self.out.push(Output::GivenPeers(self.given_peers.clone()));
+        }
         let saves = self.saving.take_saves(time.now, self.gossip.mesh.targets());
         self.out.extend(saves.into_iter().map(Output::Save));
     }
@@ -434,7 +443,6 @@ impl Node {
                 self.update_claim();
             }
             PathOutput::Close(conn, reason) => self.close(time, conn, reason),
-            PathOutput::MtuChanged => self.greet(),
         }
     }
 

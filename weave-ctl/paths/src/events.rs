@@ -58,7 +58,7 @@ pub struct UnderlayRoute {
     pub ifindex: u32,
     /// Name of the underlay interface.
     pub device: String,
-    /// Path MTU as the kernel knows it, in bytes.
+    /// MTU of the interface or of the route, in bytes. ICMP errors do not change it.
     pub mtu: u32,
     /// Ethernet address of the next hop, once resolved.
     pub dst_mac: Option<[u8; 6]>,
@@ -66,6 +66,14 @@ pub struct UnderlayRoute {
     pub src_mac: Option<[u8; 6]>,
     /// Index of the VXLAN device for the neighbour's port; `None` without the fast path.
     pub vxlan_ifindex: Option<u32>,
+}
+
+impl UnderlayRoute {
+    /// Returns the event that tells sleeve the MTU of this route.
+    pub(crate) fn limit(&self) -> sleeve::PathEvent {
+        let path_mtu = u16::try_from(self.mtu).unwrap_or(u16::MAX);
+        sleeve::PathEvent::TooBig { path_mtu }
+    }
 }
 
 /// Addresses and key of a new neighbour, for which the host sets up a route and a tunnel.
@@ -98,8 +106,6 @@ pub enum KernelCommand {
     Close(ConnId),
     /// Replaces the forwarding tables of the fast path.
     Tables(forwarding::Tables),
-    /// Sets the overlay MTU of the bridge and of all containers, in bytes.
-    Mtu(u32),
     /// Sets the short ID of this host.
     ShortId(ShortId),
 }
@@ -143,6 +149,4 @@ pub enum PathOutput {
     Established(ConnId),
     /// The connection has to be closed, for the reason in the text.
     Close(ConnId, String),
-    /// The overlay MTU has changed, and with it [`Paths::features`](crate::Paths::features).
-    MtuChanged,
 }

@@ -187,6 +187,7 @@ impl Forwarding {
             .collect();
         tables.floods = self.floods(view, &routed);
         tables.senders = self.senders(view);
+        crate::shared_address::tell_apart(&mut tables);
         tables
     }
 

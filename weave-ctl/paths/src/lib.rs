@@ -10,6 +10,7 @@ pub mod heartbeat_timing;
 pub mod mtu;
 mod neighbour;
 mod paths;
+mod shared_address;
 pub mod sleeve;
 pub mod switch;
 mod tables;

@@ -1,22 +1,17 @@
-//! Overlay MTU. The initial value is lowered while a neighbour or its path needs less, and restored with a delay, so
-//! that the MTU does not change back and forth.
+//! Overlay MTU: that of this host's containers. It is chosen at the start, and no neighbour or path changes it.
 
-use std::time::Duration;
+use weave_common::{IPV6_MIN_MTU, OVERHEAD};
 
-use weave_common::OVERHEAD;
-use weave_types::Now;
-
-use crate::neighbour::Neighbour;
 use crate::sleeve::headers::Headers;
 
 /// Overlay MTU of Weave Net 2, in bytes.
-pub const WEAVE_NET_MTU: u32 = 1376;
+pub(crate) const WEAVE_NET_MTU: u32 = 1376;
 /// Maximum overhead of ESP for a packet that needs no padding, in bytes (wire.md 8.10).
 pub(crate) const ESP_OVERHEAD: u32 = 34;
 /// Minimum MTU, in bytes: every IPv4 host accepts packets of 576 bytes (RFC 791).
 pub(crate) const MIN_MTU: u32 = 576;
-/// Delay before the MTU is raised after the last neighbour that needed a lower one is gone.
-const RAISE_DELAY: Duration = Duration::from_secs(30);
+/// MTU that Weave Net 2 without its fast path may leave on the bridge, in bytes. It stands for no limit.
+const UNLIMITED: u32 = 65535;
 
 /// Overlay MTU with its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,41 +21,44 @@ pub struct Mtu {
     /// Explanation for status and log.
     reason: String,
     auto: bool,
-    /// Whether sleeve encrypts packets, which makes its headers longer.
-    sealed: bool,
-    /// MTU without restrictions by neighbours, in bytes, with its reason.
-    unrestricted: (u32, String),
-    /// Time since which no neighbour has needed the current value.
-    unneeded_since: Option<Now>,
 }
 
 impl Mtu {
     /// Returns the MTU set with `--mtu`.
     #[must_use]
     pub fn fixed(bytes: u32) -> Self {
-        Self::new(bytes, "set with --mtu".to_owned(), false, false)
-    }
-
-    fn new(bytes: u32, reason: String, auto: bool, sealed: bool) -> Self {
         Self {
             bytes,
-            reason: reason.clone(),
-            auto,
-            sealed,
-            unrestricted: (bytes, reason),
-            unneeded_since: None,
+            reason: "set with --mtu".to_owned(),
+            auto: false,
         }
     }
 
-    /// Returns the MTU for a host that knows no path yet. `narrowest` is its underlay interface with the lowest MTU: that
-    /// MTU in bytes, and its name.
+    /// Returns the MTU that fits an underlay interface, given by its MTU in bytes and its name. It always allows IPv6.
     #[must_use]
-    pub fn auto(narrowest: Option<(u32, &str)>, headers: Headers) -> Self {
-        let (bytes, from) = match narrowest {
+    pub fn auto(underlay: Option<(u32, &str)>, headers: Headers) -> Self {
+        let (bytes, from) = match underlay {
             Some((mtu, name)) => (overlay_mtu(mtu, headers), underlay_text(mtu, name, headers)),
             None => (overlay_mtu(1500, headers), "no underlay yet".to_owned()),
         };
-        Self::new(bytes.max(MIN_MTU), format!("auto: {from}"), true, headers.sealed)
+        Self {
+            bytes: bytes.max(IPV6_MIN_MTU),
+            reason: format!("auto: {from}"),
+            auto: true,
+        }
+    }
+
+    /// Replaces an automatic MTU by the one that running containers have, in bytes, unless that is of no use.
+    pub fn keep(&mut self, in_use: u32) {
+        if self.auto && in_use != self.bytes && (IPV6_MIN_MTU..UNLIMITED).contains(&in_use) {
+            self.reason = format!("auto: kept for running containers, instead of {}", self.bytes);
+            self.bytes = in_use;
+        }
+    }
+
+    /// Returns the MTU to assume for Weave Net 2, which announces none. `--mtu` must be the same on all its hosts.
+    pub(crate) fn of_weave_net(&self) -> u32 {
+        if self.auto { WEAVE_NET_MTU } else { self.bytes }
     }
 
     /// Returns the MTU in bytes.
@@ -73,47 +71,6 @@ impl Mtu {
     #[must_use]
     pub fn reason(&self) -> &str {
         &self.reason
-    }
-
-    /// Returns the time at which [`Self::adapt`] raises the MTU, unless a neighbour needs the current one by then.
-    pub(crate) fn next_deadline(&self) -> Option<Now> {
-        Some(self.unneeded_since? + RAISE_DELAY)
-    }
-
-    /// Adapts the MTU to what all paths carry on either overlay. Returns whether it has changed.
-    pub(crate) fn adapt<'a>(
-        &mut self,
-        now: Now,
-        neighbours: impl Iterator<Item = &'a Neighbour> + Clone,
-    ) -> bool {
-        let weave_net = neighbours.clone().find(|neighbour| neighbour.is_weave_net());
-        let weave_net = weave_net.map(|peer| (WEAVE_NET_MTU, format!("{} runs Weave Net 2", peer.remote)));
-        let routes = neighbours.filter_map(|n| Some((n.route.as_ref()?, n.headers(self.sealed))));
-        let narrowest =
-            routes.min_by_key(|(route, headers)| (overlay_mtu(route.mtu, *headers), &route.device));
-        let narrowest = narrowest.map(|(route, headers)| {
-            (
-                overlay_mtu(route.mtu, headers),
-                underlay_text(route.mtu, &route.device, headers),
-            )
-        });
-        self.auto && self.apply(now, narrowest.into_iter().chain(weave_net).min())
-    }
-
-    /// Applies `needed`, the lowest MTU that a neighbour needs, in bytes, with its reason. A lower MTU takes effect at
-    /// once, a higher one after [`RAISE_DELAY`]. Returns whether the MTU has changed.
-    fn apply(&mut self, now: Now, needed: Option<(u32, String)>) -> bool {
-        let needed = needed.map(|(bytes, from)| (bytes.max(MIN_MTU), format!("auto: {from}")));
-        let (bytes, reason) = match needed.filter(|(bytes, _)| *bytes < self.unrestricted.0) {
-            Some(needed) => needed,
-            None => self.unrestricted.clone(),
-        };
-        self.unneeded_since = (bytes > self.bytes).then(|| self.unneeded_since.unwrap_or(now));
-        if bytes == self.bytes || self.next_deadline().is_some_and(|at| now < at) {
-            return false;
-        }
-        (self.bytes, self.reason, self.unneeded_since) = (bytes, reason, None);
-        true
     }
 }
 
@@ -145,28 +102,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mtu_is_raised_after_a_delay() {
-        let mut mtu = Mtu::new(1416, "auto: underlay 1500 on eth0".to_owned(), true, false);
-        let second = Duration::from_secs;
-        let weave_net_mtu = || Some((WEAVE_NET_MTU, "a peer runs Weave Net 2".to_owned()));
-        assert!(!mtu.apply(second(0), None));
-        assert!(mtu.apply(second(1), weave_net_mtu()));
-        assert_eq!(mtu.bytes, WEAVE_NET_MTU);
-        assert!(mtu.apply(second(2), Some((0, "nonsense".to_owned()))));
-        assert_eq!(mtu.bytes, MIN_MTU);
-        // The MTU is raised after a delay.
-        assert!(!mtu.apply(second(10), None));
-        assert!(!mtu.apply(second(30), Some((0, "nonsense".to_owned()))));
-        assert!(!mtu.apply(second(50), weave_net_mtu()));
-        assert!(mtu.apply(second(80), weave_net_mtu()));
-        assert_eq!(mtu.bytes, WEAVE_NET_MTU);
-        assert!(!mtu.apply(second(100), None));
-        assert!(mtu.apply(second(130), None));
-        assert_eq!(
-            (mtu.bytes, mtu.reason.as_str()),
-            (1416, "auto: underlay 1500 on eth0")
-        );
-        assert!(!Mtu::fixed(1400).adapt(second(1), std::iter::empty()));
+    fn an_automatic_mtu_allows_ipv6_and_yields_to_running_containers() {
+        let auto = |underlay| Mtu::auto(Some((underlay, "eth0")), Headers::default());
+        assert_eq!(auto(1280).bytes(), IPV6_MIN_MTU);
+        for (mut mtu, in_use, chosen) in [
+            (auto(9000), 1376, 1376),
+            (auto(1400), 1416, 1416),
+            (auto(1500), 1196, 1416),
+            (auto(1500), UNLIMITED, 1416),
+            (Mtu::fixed(1300), 1416, 1300),
+        ] {
+            mtu.keep(in_use);
+            assert_eq!(mtu.bytes(), chosen);
+        }
+        assert_eq!(auto(9000).of_weave_net(), WEAVE_NET_MTU);
+        assert_eq!(Mtu::fixed(8916).of_weave_net(), 8916);
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(crate) struct Neighbour {
     pub(crate) port: u16,
     /// Local and remote address of the TCP connection.
     pub(crate) addrs: (IpAddr, IpAddr),
-    /// Overlay MTU that the neighbour announced last, in bytes.
+    /// Overlay MTU of the neighbour, in bytes.
     pub(crate) remote_mtu: Option<u32>,
     /// Prefix of the IPv6 addresses of the neighbour's containers.
     ipv6_prefix: Option<String>,
@@ -79,7 +79,7 @@ pub struct PathStatus {
     pub mtu: u32,
     /// Reason why the fast path carries less than this host's overlay MTU.
     pub narrow: Option<String>,
-    /// Overlay MTU that the neighbour announced last, in bytes.
+    /// Overlay MTU of the neighbour, in bytes.
     pub remote_mtu: Option<u32>,
     /// MTU of the underlay path, in bytes.
     pub path_mtu: Option<u32>,
@@ -126,12 +126,13 @@ impl Neighbour {
         };
         let tcp_port = if new.outbound { remote.port() } else { config.port };
         let remote_mtu = extra.get(feature::MTU).and_then(|mtu| mtu.parse().ok());
+        let assumed = implementation.is_none().then(|| config.mtu.of_weave_net());
         Ok(Self {
             remote: new.features.name,
             switch: Switch::new(now, switch)?,
             port: tcp_port.wrapping_add(1),
             addrs: (local, remote.ip()),
-            remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU),
+            remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU).or(assumed),
             ipv6_prefix: extra.get(feature::IPV6_PREFIX).cloned(),
             implementation,
             sealed: config.has_password.then_some(new.key.is_some()),
@@ -205,7 +206,7 @@ impl Neighbour {
         if self.is_encrypted() { inner & !3 } else { inner }
     }
 
-    /// Maximum inner packet size according to the kernel's path MTU, in bytes.
+    /// Maximum inner packet size according to the route, in bytes.
     fn known_mtu(&self) -> Option<u32> {
         Some(self.inner_mtu(self.route.as_ref()?.mtu))
     }
@@ -221,11 +222,11 @@ impl Neighbour {
         limits.into_iter().flatten().fold(local_mtu, u32::min)
     }
 
-    /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel knows that limit.
-    /// If it does not, the kernel must not fragment longer packets.
+    /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel may fragment longer
+    /// packets. It may not if containers of this host send such packets, because no probe shows that the fragments arrive.
     pub(crate) fn vxlan_limit(&self, local_mtu: u32) -> (u32, bool) {
         let (mtu, known) = (self.mtu(local_mtu), self.known_mtu().unwrap_or(local_mtu));
-        if mtu < local_mtu.min(known) {
+        if mtu < local_mtu {
             (mtu, false)
         } else {
             (known, true)

@@ -18,12 +18,13 @@ use crate::forwarding::Forwarding;
 use crate::heartbeat::{self, ReceivedHeartbeat};
 use crate::mtu::{MIN_MTU, Mtu};
 use crate::neighbour::{Neighbour, cannot_encrypt};
-use crate::sleeve::{SLEEVE, Session, SleeveConnection};
+use crate::sleeve::forwarder::Forwarder;
+use crate::sleeve::{PathEvent, SLEEVE, Session, SleeveConnection};
 use crate::switch::{Action, CONTROL_MTU, FASTDP, Switch};
 use crate::tables::Sources;
 use crate::{
     KernelCommand, NewPath, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand,
-    TunnelEvent, feature,
+    TunnelEvent, UnderlayRoute, feature,
 };
 
 /// Time for which a notification about traffic outweighs a report without traffic, which may have been read earlier.
@@ -43,7 +44,7 @@ pub struct Config {
     pub has_aes: bool,
     /// Whether the fast path leaves it to sleeve's threads to enforce the MTU of a pair of hosts, as Open vSwitch does.
     pub sleeve_enforces_mtu: bool,
-    /// Overlay MTU at the start.
+    /// Overlay MTU.
     pub mtu: Mtu,
     /// Next hops that an earlier daemon has left in the kernel, by short ID.
     pub inherited: BTreeMap<u32, NextHop>,
@@ -83,7 +84,7 @@ pub struct Paths {
     /// Next deadline of each neighbour.
     timers: BTreeSet<(Now, ConnId)>,
     forwarding: Forwarding,
-    /// Whether [`Self::flush`] has to adapt the MTU and compute the tables.
+    /// Whether [`Self::flush`] has to compute the tables.
     is_stale: bool,
     out: Vec<PathOutput>,
 }
@@ -141,7 +142,6 @@ impl Paths {
         let timers = [
             self.timers.first().map(|(at, _)| *at),
             self.forwarding.next_deadline(),
-            self.mtu().next_deadline(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -185,10 +185,8 @@ impl Paths {
         self.kernel(KernelCommand::Open(conn, path));
         self.neighbours.insert(conn, neighbour);
         self.is_stale = true;
-        // The MTU may have changed since the handshake.
-        self.drive(now, mesh, conn, |switch| {
-            Vec::from_iter(switch.mtu_announcement(mtu))
-        });
+        // This starts the neighbour's timer.
+        self.drive(now, mesh, conn, |_| Vec::new());
     }
 
     /// Stops the overlays of a connection that has ended.
@@ -222,6 +220,14 @@ impl Paths {
         match input {
             PathInput::Heartbeat(heartbeat) => self.on_heartbeat(now, mesh, &heartbeat),
             PathInput::HeartbeatSent(conn, result) => self.on_heartbeat_sent(conn, result),
+            PathInput::Sleeve(conn, PathEvent::TooBig { path_mtu }) => {
+                // The kernel believes any ICMP error, so only the route's own MTU is certain.
+                let route = self.neighbours.get(&conn).and_then(|n| n.route.as_ref());
+                let certain = route.map_or(PathEvent::TooBig { path_mtu }, UnderlayRoute::limit);
+                for event in [certain, PathEvent::MtuHint { path_mtu }] {
+                    self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, event));
+                }
+            }
             PathInput::Sleeve(conn, event) => {
                 self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, event))
             }
@@ -231,7 +237,13 @@ impl Paths {
                     return;
                 };
                 self.is_stale = true;
-                if neighbour.route.replace(route).is_none() {
+                let limit = route.limit();
+                let is_measured = neighbour.switch.sleeve().is_some_and(Forwarder::established);
+                let earlier = neighbour.route.replace(route);
+                if is_measured && earlier.as_ref().map(UnderlayRoute::limit) != Some(limit) {
+                    self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, limit));
+                }
+                if earlier.is_none() {
                     self.drive(now, mesh, conn, |switch| switch.fastdp_heartbeat());
                 }
             }
@@ -258,21 +270,10 @@ impl Paths {
         self.is_stale |= self.next_deadline().is_some_and(|at| at <= now);
     }
 
-    /// Adapts the MTU and replaces the forwarding tables, once for all changes since the last call.
+    /// Replaces the forwarding tables, once for all changes since the last call.
     pub fn flush(&mut self, now: Now, mesh: &mut Mesh) {
         if !self.is_stale {
             return;
-        }
-        if self.config.mtu.adapt(now, self.neighbours.values()) {
-            let mtu = self.mtu().bytes();
-            tracing::info!("overlay MTU is now {mtu} ({})", self.mtu().reason());
-            self.kernel(KernelCommand::Mtu(mtu));
-            self.out.push(PathOutput::MtuChanged);
-            for conn in Vec::from_iter(self.neighbours.keys().copied()) {
-                self.drive(now, mesh, conn, |switch| {
-                    Vec::from_iter(switch.mtu_announcement(mtu))
-                });
-            }
         }
         self.is_stale = false;
         let floods = mesh.broadcast_routes();

@@ -23,7 +23,7 @@ pub(crate) const CONTROL_HEARTBEAT_STATUS: u8 = 0x40;
 /// until the first report. Heartbeats are frequent while either end has traffic.
 pub(crate) const CONTROL_TRAFFIC: u8 = 0x41;
 /// Tag of the control message that announces the sender's new overlay MTU in bytes, as a big-endian u32.
-/// The initial MTU is in the handshake.
+/// The initial MTU is in the handshake. Only earlier builds change it.
 pub const CONTROL_MTU: u8 = 0x42;
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -214,17 +214,6 @@ impl Switch {
     #[must_use]
     pub fn path_mtu(&self) -> Option<u16> {
         self.path_mtu
-    }
-
-    /// Returns the message that announces this host's overlay MTU, in bytes, if the remote understands it.
-    #[must_use]
-    pub fn mtu_announcement(&self, mtu: u32) -> Option<Action> {
-        let (index, _) = self.fastdp.as_ref().filter(|_| self.quick)?;
-        Some(Action::Control {
-            index: *index,
-            tag: CONTROL_MTU,
-            data: mtu.to_be_bytes().into(),
-        })
     }
 
     /// Returns the action that sends a message about ESP, if there is a fast path.

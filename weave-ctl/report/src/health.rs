@@ -132,6 +132,8 @@ pub enum Notice {
     NotIsolated(String),
     /// The Docker API proxy has left a container alone, because it is on a network of Docker.
     PassedOver(String),
+    /// Weave's own firewall rules drop the packets of a sender that may be a peer.
+    PeerDropped(String),
 }
 
 /// State of an attempt to connect.

@@ -35,21 +35,22 @@ pub fn set_freebind(socket: &impl AsRawFd) -> io::Result<()> {
 }
 
 /// Forbids the fragmentation of a UDP socket's packets if `df` ("don't fragment") is true, and permits it otherwise.
-/// `local` is an address of the socket's family.
+/// With `df`, only the interface limits their length, and not what the kernel has learnt from ICMP errors, which anyone
+/// can forge. `local` is an address of the socket's family.
 ///
 /// # Errors
 /// Returns the error of `setsockopt`.
 pub fn set_df(socket: &impl AsRawFd, local: IpAddr, df: bool) -> io::Result<()> {
     if local.is_ipv4() {
         let discover = if df {
-            libc::IP_PMTUDISC_DO
+            libc::IP_PMTUDISC_PROBE
         } else {
             libc::IP_PMTUDISC_DONT
         };
         return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, discover);
     }
     let discover = if df {
-        libc::IPV6_PMTUDISC_DO
+        libc::IPV6_PMTUDISC_PROBE
     } else {
         libc::IPV6_PMTUDISC_DONT
     };

@@ -41,6 +41,7 @@ impl PortRules {
             ports: Arc::new(Mutex::new(Ports {
                 mesh: config.port,
                 bridge: config.bridge.clone(),
+                given: Vec::new(),
                 behind: config.peers_behind.clone(),
                 encrypted: Encrypted::outside(config.trusted_subnets.clone()).filter(|_| config.has_password),
             })),
@@ -79,9 +80,11 @@ impl PortRules {
         }
     }
 
-    /// Reinstalls the rules if they do not match the interfaces or could not be installed before.
-    pub(crate) async fn adapt(&self, links: &[Link]) {
-        self.install_for(links, &*self.ports.lock().await).await;
+    /// Reinstalls the rules if they do not match the interfaces and the given peers, or could not be installed before.
+    pub(crate) async fn adapt(&self, links: &[Link], given: Vec<SocketAddr>) {
+        let mut ports = self.ports.lock().await;
+        ports.given = given;
+        self.install_for(links, &ports).await;
     }
 
     async fn install_for(&self, links: &[Link], ports: &Ports) {

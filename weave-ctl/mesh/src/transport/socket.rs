@@ -20,6 +20,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// host long before the limit of 60 s without a message (wire.md 12.5). The remote's kernel answers, so Weave
 /// Net needs no support for this.
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a TCP segment, in bytes. It fits any path that carries IPv6, so that the connection does not stall on
+/// a narrow path that sends no ICMP errors.
+const MAX_SEGMENT: u32 = 1220;
 /// Idle time before the first keepalive probe.
 pub(super) const PROBE_AFTER: Duration = Duration::from_secs(4);
 /// Interval between unanswered keepalive probes. Six probes fit into [`USER_TIMEOUT`]. At 5 % packet loss in each
@@ -62,6 +65,7 @@ pub async fn dial(address: SocketAddr, bind: Option<IpAddr>) -> io::Result<TcpSt
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
+        SockRef::from(&socket).set_tcp_mss(MAX_SEGMENT)?;
         if let Some(ip) = bind {
             socket.bind(SocketAddr::new(ip, 0))?;
         }
@@ -101,6 +105,7 @@ pub fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;
+    socket.set_tcp_mss(MAX_SEGMENT)?;
     socket.set_nonblocking(true)?;
     sockopt::set_freebind(&socket)?;
     socket.bind(&address.into())?;

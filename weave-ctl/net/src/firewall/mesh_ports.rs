@@ -9,18 +9,19 @@
 //! kube-proxy does, and would expose services that listen only on the loopback interface.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use weave_common::VXLAN_PRIORITY;
+use weave_types::socket_address::zone;
 use weave_types::trusted::TrustedSubnets;
 
 use super::clear_vxlan::Encrypted;
-use super::nft;
+use super::{nft, refused};
 use crate::link::Link;
 use crate::{NetError, Netlink, Netns, bandwidth, underlay};
 
 /// Name of the nftables table.
-const TABLE: &str = "weave";
+pub(super) const TABLE: &str = "weave";
 /// Address family of the table: IPv4 and IPv6.
 const FAMILY: &str = "inet";
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default routes. No packets are sent
@@ -37,6 +38,8 @@ pub struct Ports {
     pub mesh: u16,
     /// Name of the weave bridge.
     pub bridge: String,
+    /// Peers that the operator has given. The interfaces that lead to them are external, except bridges of containers.
+    pub given: Vec<SocketAddr>,
     /// Addresses of peers in containers, virtual machines or networks behind this host, which may use the ports.
     pub behind: TrustedSubnets,
     /// VXLAN traffic that must be encrypted; `None` without a password.
@@ -45,7 +48,33 @@ pub struct Ports {
 
 /// Returns the `nft` script that creates the table.
 pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
-    script_text(ports, &find_external(nl, links, &ports.bridge).await)
+    let mut external = find_external(nl, links, &ports.bridge).await;
+    let is_candidate = |link: &&Link| {
+        !external.devices.contains(&link.name) && may_lead_to_peers(link, links, &ports.bridge)
+    };
+    let candidates: Vec<&Link> = links.iter().filter(is_candidate).collect();
+    // Most hosts have no such interface, and need no look-ups.
+    for peer in ports.given.iter().filter(|_| !candidates.is_empty()) {
+        if let Ok(path) = underlay::path_in_zone(nl, peer.ip(), zone(*peer)).await
+            && candidates.iter().any(|link| link.index == path.oif)
+        {
+            external.devices.insert(path.device);
+        }
+    }
+    script_text(ports, &external)
+}
+
+/// Returns whether the route to a given peer makes an interface external. An empty bridge may get containers later.
+fn may_lead_to_peers(link: &Link, links: &[Link], bridge: &str) -> bool {
+    let ports = || links.iter().filter(|port| port.master == Some(link.index));
+    let is_bridge = |link: &Link| link.kind.as_deref() == Some("bridge");
+    match link.kind.as_deref() {
+        Some("bridge") => link.name != bridge && ports().next().is_some() && !ports().any(Link::is_pair),
+        Some("veth" | "netkit" | "tun") => !links
+            .iter()
+            .any(|master| Some(master.index) == link.master && is_bridge(master)),
+        _ => false,
+    }
 }
 
 /// Returns the names of the interfaces through which packets of other hosts arrive.
@@ -70,12 +99,13 @@ pub async fn apply(ns: &Netns, script: String) -> Result<(), NetError> {
     nft::run_script(ns, script).await
 }
 
-/// Returns the table in the format of `nft list`, with or without packet counters; `None` if the table or `nft` is
+/// Returns the table in the format of `nft list`, with or without packet counters, and without the refused senders; `None` if the table or `nft` is
 /// missing.
 pub async fn list(ns: &Netns, counters: bool) -> Option<String> {
     let args = ["-s", "list", "table", FAMILY, TABLE];
     let args = if counters { &args[1..] } else { &args };
-    nft::run_program(ns, "nft", args, String::new()).await.ok()
+    let shown = nft::run_program(ns, "nft", args, String::new()).await.ok()?;
+    Some(refused::without_sets(&shown))
 }
 
 /// Returns the number of dropped packets from the output of [`list`] with counters.
@@ -186,9 +216,10 @@ fn script_text(ports: &Ports, external: &External) -> String {
     [
         nft::delete_table(FAMILY, TABLE),
         format!("table {FAMILY} {TABLE} {{\n"),
+        refused::sets(),
         chain(
             "to_host",
-            &format!("iifname {{ {with_vrfs} }} return\n{from_behind}counter drop\n"),
+            &format!("iifname {{ {with_vrfs} }} return\n{from_behind}{}counter drop\n", refused::rules(&ports.bridge)),
         ),
         // Traffic between containers is not restricted.
         chain(
@@ -240,6 +271,7 @@ mod tests {
         Ports {
             mesh: 6783,
             bridge: "weave".to_owned(),
+            given: Vec::new(),
             behind: behind.parse().unwrap(),
             encrypted: Encrypted::outside("192.0.2.0/24,2001:db8::/32".parse().unwrap()),
         }
@@ -279,6 +311,26 @@ mod tests {
             ["br0", "enp3s0", "eth0", "eth1", "host0", "lo", "tun0", "wg0"]
         );
         assert_eq!(found.vrfs, ["blue".to_owned()].into());
+    }
+
+    #[test]
+    fn a_given_peer_makes_no_bridge_of_containers_external() {
+        let links = [
+            link(1, "zt0", "tun", 0),
+            link(2, "host0", "veth", 0),
+            link(3, "br-vpn", "bridge", 0),
+            link(4, "zt1", "tun", 3),
+            link(5, "docker0", "bridge", 0),
+            link(6, "veth1234567", "veth", 5),
+            link(7, "tap0", "tun", 5),
+            link(8, "br-empty", "bridge", 0),
+            link(9, "weave", "bridge", 0),
+            link(10, "vxlan-6784", "vxlan", 9),
+        ];
+        let found = links
+            .iter()
+            .filter(|link| may_lead_to_peers(link, &links, "weave"));
+        assert_eq!(Vec::from_iter(found.map(|link| link.index)), [1, 2, 3]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub mod iptables;
 pub mod mesh_ports;
 pub(crate) mod nft;
 pub mod policy_table;
+pub mod refused;
 pub mod subscription;
 pub mod weave_net_rules;
 

@@ -255,7 +255,7 @@ impl Rules {
         } else {
             let hop = self.usable_next_hop(dst).ok_or("drop_no_route")?;
             let leads_back = match hop.flags & NextHop::SLEEVE {
-                0 => ip_addr(hop.remote_ip) == outer.remote,
+                0 => hop.flags & NextHop::SHARED == 0 && ip_addr(hop.remote_ip) == outer.remote,
                 _ => hop.via == neighbour,
             };
             refuse_if(leads_back, "drop_returning")?;

@@ -1,4 +1,4 @@
-//! IPv4 fragmentation of containers' packets, for paths on which the underlay's fragments do not arrive
+//! Fragmentation of containers' packets, for paths on which the underlay's fragments do not arrive
 //! (wire.md 6.8).
 
 use super::checksum;
@@ -74,13 +74,62 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
     }
 }
 
-/// Fragments an IPv4 frame without DF. Passes each fragment to `emit` as an Ethernet frame with an IP packet
-/// of at most `mtu` bytes, built in `scratch`. Returns the number of fragments, or 0 if the frame cannot be
+/// Fragments the IP packet in a frame, even if it forbids that. Passes each fragment to `emit` as an Ethernet frame with
+/// an IP packet of at most `mtu` bytes, built in `scratch`. Returns the number of fragments, or 0 if the frame cannot be
 /// fragmented.
-pub(crate) fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8])) -> usize {
-    let Some(packet) = parse(frame).filter(|packet| packet.fragment & DF == 0) else {
+pub(crate) fn split(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, emit: impl FnMut(&[u8])) -> usize {
+    match kind(frame) {
+        Kind::Ipv6 => ipv6(frame, mtu, scratch, emit).unwrap_or(0),
+        _ => ipv4(frame, mtu, scratch, emit),
+    }
+}
+
+/// Fragments an IPv6 packet as its sender would (RFC 8200 section 4.5). A fragment is divided further.
+fn ipv6(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8])) -> Option<usize> {
+    /// Offset of the first extension header in a frame.
+    const EXTENSIONS: usize = ETH_LEN + 40;
+    const FRAGMENT_HEADER: u8 = 44;
+    let length = u16::from_be_bytes(*frame.get(ETH_LEN + 4..)?.first_chunk()?);
+    let frame = frame.get(..EXTENSIONS + usize::from(length))?;
+    // Each fragment repeats the headers for options and routing. `next` is the place of the following header's type.
+    let (mut next, mut end) = (ETH_LEN + 6, EXTENSIONS);
+    while matches!(frame.get(next)?, 0 | 43 | 60) {
+        (next, end) = (end, end + 8 * (1 + usize::from(*frame.get(end + 1)?)));
+    }
+    let (head, rest) = frame.split_at_checked(end)?;
+    let [a, b, c, d] = rand::random();
+    let (mut header, payload) = match head[next] {
+        FRAGMENT_HEADER => rest.split_first_chunk().map(|(header, rest)| (*header, rest))?,
+        protocol => ([protocol, 0, 0, 0, a, b, c, d], rest),
+    };
+    // The offset in bytes, with "more fragments" in the lowest bit.
+    let start = usize::from(u16::from_be_bytes([header[2], header[3]]));
+    let segment = (usize::from(mtu) + ETH_LEN).checked_sub(end + header.len())? & !7;
+    if segment == 0 || start + payload.len() > usize::from(u16::MAX) {
+        return None;
+    }
+    let pieces = payload.len().div_ceil(segment);
+    for (index, piece) in payload.chunks(segment).enumerate() {
+        let offset = (start + index * segment) | usize::from(index + 1 < pieces);
+        header[2..4].copy_from_slice(&(offset as u16).to_be_bytes());
+        scratch.clear();
+        for part in [head, &header, piece] {
+            scratch.extend_from_slice(part);
+        }
+        let length = (scratch.len() - EXTENSIONS) as u16;
+        scratch[ETH_LEN + 4..ETH_LEN + 6].copy_from_slice(&length.to_be_bytes());
+        scratch[next] = FRAGMENT_HEADER;
+        emit(scratch);
+    }
+    Some(pieces)
+}
+
+fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8])) -> usize {
+    let Some(packet) = parse(frame) else {
         return 0;
     };
+    // The ID of a whole packet with DF need not be unique (RFC 6864).
+    let id = (packet.fragment == DF).then(rand::random::<[u8; 2]>);
     let (head, start) = (packet.header.len(), packet.fragment & OFFSET);
     let segment = usize::from(mtu).saturating_sub(head) & !7;
     // The offset of the last fragment must also fit into 13 bits.
@@ -92,12 +141,15 @@ pub(crate) fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl
         let from = piece * segment;
         let to = packet.payload.len().min(from + segment);
         let more = if piece + 1 < pieces { MF } else { 0 };
-        let fragment = (packet.fragment | more) + (from / 8) as u16;
+        let fragment = (packet.fragment & !DF | more) + (from / 8) as u16;
         scratch.clear();
         scratch.extend_from_slice(&frame[..ETH_LEN + head]);
         scratch.extend_from_slice(&packet.payload[from..to]);
         let ip = &mut scratch[ETH_LEN..ETH_LEN + head];
         ip[2..4].copy_from_slice(&((head + to - from) as u16).to_be_bytes());
+        if let Some(id) = id {
+            ip[4..6].copy_from_slice(&id);
+        }
         ip[6..8].copy_from_slice(&fragment.to_be_bytes());
         ip[10..12].fill(0);
         let sum = checksum(&[ip]);
@@ -143,7 +195,7 @@ pub(super) mod tests {
 
     fn pieces(frame: &[u8], mtu: u16) -> Vec<Vec<u8>> {
         let (mut scratch, mut pieces) = (vec![9; 3], Vec::new());
-        let count = ipv4(frame, mtu, &mut scratch, |piece| pieces.push(piece.to_vec()));
+        let count = split(frame, mtu, &mut scratch, |piece| pieces.push(piece.to_vec()));
         assert_eq!(count, pieces.len());
         pieces
     }
@@ -186,7 +238,6 @@ pub(super) mod tests {
     #[test]
     fn frames_that_cannot_be_fragmented() {
         let payload = [7; 2000];
-        assert_eq!(pieces(&frame(0, DF, &payload, 0), 1400).len(), 0);
         assert_eq!(
             pieces(&frame(0, 0, &payload, 0), 27).len(),
             0,
@@ -198,6 +249,34 @@ pub(super) mod tests {
             "offset too far"
         );
         assert_eq!(pieces(&frame(0, 0, &payload, 0)[..1000], 600).len(), 0, "cut off");
+    }
+
+    #[test]
+    fn ipv6_packets_and_their_fragments_are_divided_behind_their_options() {
+        let payload = Vec::from_iter((0..1232u32).map(|n| n as u8));
+        let mut whole = [
+            &[2; 12][..],
+            &[0x86, 0xdd, 0x60, 0, 0, 0, 4, 0xd8, 0, 64],
+            &[1; 32],
+        ]
+        .concat();
+        whole.extend([17, 0, 1, 4, 0, 0, 0, 0].iter().chain(&payload));
+        let first = pieces(&whole, 1000);
+        let mut parts = Parts::new();
+        for piece in first.iter().flat_map(|piece| pieces(piece, 600)) {
+            let number = |at: usize| usize::from(u16::from_be_bytes([piece[at], piece[at + 1]]));
+            assert!(piece.len() <= 614 && number(18) == piece.len() - 54);
+            assert_eq!(
+                (piece[20], piece[54], piece[62]),
+                (0, 44, 17),
+                "the chain of headers"
+            );
+            assert_eq!(piece[66..70], first[0][66..70], "the ID");
+            parts.insert(number(64) & !7, (piece[70..].to_vec(), number(64) & 1 != 0));
+        }
+        assert_eq!((parts.len(), assemble(&parts)), (3, Some(payload)));
+        assert_eq!(pieces(&whole[..1000], 600).len(), 0, "cut off");
+        assert_eq!(pieces(&whole, 63).len(), 0, "no room for 8 bytes");
     }
 
     proptest! {

@@ -22,7 +22,6 @@ enum Handling {
     SendFragmentable,
     /// Drop the frame and send an ICMP "too big" error to its source.
     ReportTooBig,
-    Drop,
     /// Split the packet into IP fragments here, and send them.
     Fragment,
 }
@@ -32,16 +31,22 @@ fn handling(kind: Kind, len: usize, limits: Limits, flooded: bool) -> Handling {
     let fits_in = |mtu: u16| len <= usize::from(mtu) + ETH_LEN;
     let fits = fits_in(limits.mtu);
     match kind {
-        Kind::Ipv4 { df: true } if fits => Handling::SendDf,
-        Kind::Ipv4 { df: true } if flooded => Handling::Drop,
+        Kind::Ipv4 { df: true } | Kind::Ipv6 if fits => Handling::SendDf,
+        // The sender of a flood cannot be told, and the neighbour's containers may accept nothing longer.
+        Kind::Ipv4 { .. } | Kind::Ipv6 if flooded && !fits => Handling::Fragment,
         Kind::Ipv4 { df: true } => Handling::ReportTooBig,
-        Kind::Ipv4 { df: false } if limits.fragmentation => Handling::SendFragmentable,
-        Kind::Ipv4 { df: false } if fits => Handling::SendDf,
-        Kind::Ipv4 { df: false } => Handling::Fragment,
         // Weave Net 2 sends oversized IPv6 packets without an ICMP error, and they get lost (wire.md 12.17).
-        Kind::Ipv6 if !fits_in(limits.mtu.max(IPV6_MIN_MTU)) && !flooded => Handling::ReportTooBig,
-        Kind::Ipv6 | Kind::Other => Handling::SendFragmentable,
+        Kind::Ipv6 if !fits_in(IPV6_MIN_MTU) => Handling::ReportTooBig,
+        Kind::Ipv4 { .. } | Kind::Ipv6 if limits.fragmentation => Handling::SendFragmentable,
+        Kind::Ipv4 { .. } if fits => Handling::SendDf,
+        Kind::Ipv4 { .. } | Kind::Ipv6 => Handling::Fragment,
+        Kind::Other => Handling::SendFragmentable,
     }
+}
+
+/// Returns whether a frame has a broadcast or multicast address.
+fn is_for_group(frame: &[u8]) -> bool {
+    frame.first().is_some_and(|byte| byte & 1 != 0)
 }
 
 /// Sends the frames of one worker thread.
@@ -144,6 +149,7 @@ impl FrameSender {
             }
         };
         let kind = fragment::kind(frames.head());
+        let flooded = flooded || is_for_group(frames.head());
         for index in 0..frames.count() {
             let len = frames.len(index);
             let handling = handling(kind, len, limits, flooded);
@@ -157,7 +163,6 @@ impl FrameSender {
                     };
                     frames.write(index, out);
                 }
-                Handling::Drop => self.context.counters.drop_too_big.count(),
                 Handling::ReportTooBig | Handling::Fragment => {
                     let mut frame = std::mem::take(&mut self.scratch);
                     frame.resize(len, 0);
@@ -184,7 +189,7 @@ impl FrameSender {
         mtu: u16,
     ) {
         let send_queue = &mut self.send_queue;
-        let pieces = fragment::ipv4(frame, mtu, &mut self.piece, |piece| {
+        let pieces = fragment::split(frame, mtu, &mut self.piece, |piece| {
             if let Some(out) = send_queue.reserve(resolved, true, peers, piece.len())
                 && out.len() == piece.len()
             {
@@ -212,19 +217,21 @@ impl FrameSender {
             return false;
         }
         match fragment::kind(frame) {
-            Kind::Ipv4 { df: false } => {
+            Kind::Ipv6 if mtu < IPV6_MIN_MTU => return false,
+            Kind::Other => return false,
+            Kind::Ipv4 { df: true } | Kind::Ipv6 if !is_for_group(frame) => {
+                self.report_too_big(snapshot, peers, frame, mtu)
+            }
+            Kind::Ipv4 { .. } | Kind::Ipv6 => {
                 let mut piece = std::mem::take(&mut self.piece);
                 let pieces =
-                    fragment::ipv4(frame, mtu, &mut piece, |piece| write_single(piece, 0, tag, self));
+                    fragment::split(frame, mtu, &mut piece, |piece| write_single(piece, 0, tag, self));
                 self.piece = piece;
                 match pieces {
                     0 => self.context.counters.drop_too_big.count(),
                     _ => self.context.counters.fragmented.count(),
                 }
             }
-            Kind::Ipv6 if mtu < IPV6_MIN_MTU => return false,
-            Kind::Ipv4 { df: true } | Kind::Ipv6 => self.report_too_big(snapshot, peers, frame, mtu),
-            Kind::Other => return false,
         }
         true
     }

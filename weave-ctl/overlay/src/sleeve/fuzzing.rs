@@ -132,10 +132,13 @@ pub fn frame(data: &[u8]) {
     };
     let (mtu, mut scratch) = (u16::from_be_bytes(*mtu), Vec::new());
     let _ = packet::kind(frame);
-    let df = fragment::kind(frame);
-    fragment::ipv4(frame, mtu, &mut scratch, |piece| {
+    let kind = match fragment::kind(frame) {
+        fragment::Kind::Ipv4 { .. } => fragment::Kind::Ipv4 { df: false },
+        other => other,
+    };
+    fragment::split(frame, mtu, &mut scratch, |piece| {
         assert!(piece.len() <= usize::from(mtu) + packet::ETH_LEN);
-        assert_eq!(fragment::kind(piece), df);
+        assert_eq!(fragment::kind(piece), kind);
     });
     if let Some(answer) = icmp::too_big(frame, mtu) {
         assert!(answer.len() <= packet::ETH_LEN + usize::from(icmp::IPV6_MIN_MTU));

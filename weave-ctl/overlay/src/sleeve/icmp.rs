@@ -7,7 +7,7 @@ use super::fragment::{self, checksum};
 use super::packet::ETH_LEN;
 
 /// Minimum MTU of IPv6, in bytes. Packets up to this size must be carried on every path.
-pub(crate) const IPV6_MIN_MTU: u16 = 1280;
+pub(crate) const IPV6_MIN_MTU: u16 = weave_common::IPV6_MIN_MTU as u16;
 /// Length of an IPv6 header, in bytes.
 const IPV6_HEADER_LEN: usize = 40;
 /// Length of an ICMP header, in bytes.

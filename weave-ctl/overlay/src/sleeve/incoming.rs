@@ -265,10 +265,11 @@ impl Incoming {
                 .connections
                 .get(conn)
                 .is_some_and(|next| next.remote == connection.remote),
-            NextHop::Vxlan { remote, .. } => connection
-                .state
-                .remote
-                .is_some_and(|from| from.ip() == remote.ip()),
+            // The address alone does not tell neighbours apart, as several may share one.
+            NextHop::Vxlan { remote, .. } => {
+                connection.state.remote.map(|from| from.ip()) == Some(remote.ip())
+                    && snapshot.tables.unicast.get(&connection.remote) == Some(next_hop)
+            }
         };
         if returning {
             return counters.drop_returning.count();

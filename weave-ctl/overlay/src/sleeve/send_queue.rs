@@ -3,7 +3,9 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use weave_paths::sleeve::headers::Headers;
 use weave_types::name::PeerName;
 
 use super::packet::{MAX_PAYLOAD, RECORD_HEADER_LEN, packet_overhead, record_header};
@@ -116,6 +118,7 @@ impl SendQueue {
         if self.builders.len() >= MAX_BUILDERS {
             self.flush();
         }
+        watch_path_mtu(&self.context, connection);
         let buffer = self.spare.pop().unwrap_or_default();
         self.builders.push(PacketBuilder {
             connection: Arc::clone(connection),
@@ -337,6 +340,23 @@ fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, err
         }
         Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => context.counters.drop_busy.add(count),
         _ => context.counters.drop_send_error.add(count),
+    }
+}
+
+/// Reports once in a second if the kernel believes that packets of the size in use are too long.
+/// Sending does not fail because of ICMP errors, so nothing else would show them.
+fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
+    let (second, checked) = (context.now().as_secs(), &connection.shared.mtu_checked);
+    if checked.load(Ordering::Relaxed) != second
+        && checked.swap(second, Ordering::Relaxed) != second
+        && let Some(remote) = connection.state.remote
+        && let Ok(path_mtu) = path_mtu(connection.state.local, remote)
+        && let (ipv6, sealed) = (remote.is_ipv6(), connection.sealed())
+        && path_mtu.saturating_sub(Headers { ipv6, sealed }.ip_udp()) < connection.limits().max_payload
+        // Before the first search there is no size in use.
+        && connection.limits().max_payload < MAX_PAYLOAD
+    {
+        (context.events)(connection.conn, PathEvent::MtuHint { path_mtu });
     }
 }
 

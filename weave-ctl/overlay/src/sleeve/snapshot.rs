@@ -39,6 +39,8 @@ pub(crate) struct Shared {
     /// Number of events reported to the daemon in the current period, with the period in the upper 32 bits.
     /// Unauthenticated senders and the neighbour are counted separately.
     reports: [AtomicU64; 2],
+    /// Second in which the kernel was last asked for the MTU of the path.
+    pub(crate) mtu_checked: AtomicU64,
 }
 
 /// Maximum number of events reported for one connection in [`REPORT_PERIOD_MS`], counted separately for the neighbour
@@ -62,6 +64,7 @@ impl Connection {
                 opener: session.map(Opener::new),
                 traffic: TrafficCounters::default(),
                 reports: Default::default(),
+                mtu_checked: AtomicU64::default(),
             }),
         }
     }

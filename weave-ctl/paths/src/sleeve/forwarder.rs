@@ -179,6 +179,9 @@ impl Forwarder {
                 }
             }
             let test = this.search.tick(now);
+            if test.is_some() && this.search.wants_hint() {
+                actions.push(Action::Send(SpecialFrame::MtuProvocation));
+            }
             actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
         })
     }
@@ -196,6 +199,10 @@ impl Forwarder {
             PathEvent::Heartbeat { .. } => {}
             PathEvent::FragmentationTest => this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions),
             PathEvent::MtuTest { mtu } => this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions),
+            PathEvent::MtuHint { path_mtu } => {
+                let test = this.search.on_hint(now, path_mtu);
+                actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
+            }
             PathEvent::TooBig { path_mtu } => {
                 let test = this.search.on_too_big(now, path_mtu);
                 actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));

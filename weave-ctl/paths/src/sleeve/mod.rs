@@ -56,6 +56,11 @@ pub enum PathEvent {
         /// Path MTU as known to the kernel, in bytes of IP packet.
         path_mtu: u16,
     },
+    /// The kernel believes that the path is this narrow, perhaps because of a forged ICMP error. Tests decide.
+    MtuHint {
+        /// Path MTU in bytes of IP packet.
+        path_mtu: u16,
+    },
 }
 
 /// Size limits on the path to one neighbour. They change as the path is measured (wire.md 6.7).

@@ -1,13 +1,13 @@
 //! Path MTU discovery (wire.md 6.7): finds the largest packet that arrives, and verifies the result from time
 //! to time. Pure state machine.
 //!
-//! All MTUs are overlay MTUs in bytes, except the path MTU in [`Search::on_too_big`].
+//! All MTUs are overlay MTUs in bytes, except the path MTU in [`Search::on_too_big`] and [`Search::on_hint`].
 //!
-//! The first search works as in Weave Net 2: it starts with the MTU reported by the kernel, and searches
+//! The first search works as in Weave Net 2: it starts with the MTU of the route, and searches
 //! downwards. That MTU is used until a test shows that it is too large. The result is *confirmed*. A
 //! confirmed MTU stays in use while a larger one is searched for. It is tested every ten seconds, and
-//! replaced by a smaller one only if the kernel reports that, or if smaller packets arrive while packets of
-//! this size do not.
+//! replaced by a smaller one only if the route has it, or if smaller packets arrive while packets of
+//! this size do not. An ICMP error only suggests which size to test.
 
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ const FIRST_TIMEOUT: Duration = Duration::from_millis(10);
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between tests of the MTU in use while frames use another path.
 const STANDBY_VERIFY_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// The same on a path that carries less than its route, and may become wider again.
+const NARROW_VERIFY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Purpose of a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,8 +39,8 @@ enum Purpose {
     Up,
     /// Test whether the MTU in use still works.
     Verify,
-    /// Test whether any packet arrives, after the MTU in use has failed.
-    MinMtu,
+    /// Test whether a hinted size or [`MIN_MTU`] arrives, after the MTU in use has failed.
+    Smaller,
 }
 
 /// Test of one packet size.
@@ -63,6 +65,8 @@ pub(crate) struct Search {
     lower: u16,
     /// Smallest size known to fail.
     upper: u16,
+    /// Largest size that the route allows.
+    ceiling: u16,
     test: Option<Test>,
     verify_at: Option<Now>,
     /// Frames use another path.
@@ -80,6 +84,7 @@ impl Search {
             confirmed: false,
             lower: MIN_MTU,
             upper: u16::MAX,
+            ceiling: u16::MAX,
             test: None,
             verify_at: None,
             standby: false,
@@ -90,11 +95,7 @@ impl Search {
     /// path, its MTU is tested at once.
     pub(crate) fn set_standby(&mut self, now: Now, standby: bool) {
         if std::mem::replace(&mut self.standby, standby) != standby {
-            let next = if standby {
-                now + STANDBY_VERIFY_INTERVAL
-            } else {
-                now
-            };
+            let next = if standby { now + self.interval() } else { now };
             self.verify_at = self.verify_at.map(|_| next);
         }
     }
@@ -130,10 +131,11 @@ impl Search {
         self.test.map(|test| test.due).or(self.verify_at)
     }
 
-    /// Handles the kernel's report that the path carries IP packets of at most `path_mtu` bytes. Like the
+    /// Handles the certain knowledge that the route carries IP packets of at most `path_mtu` bytes. Like the
     /// other handlers, returns the overlay MTU to test now, if any.
     pub(crate) fn on_too_big(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
         let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(MIN_MTU);
+        (self.ceiling, self.upper) = (mtu, self.upper.min(mtu + 1));
         let known = match self.test {
             Some(Test {
                 purpose: Purpose::Down | Purpose::Up,
@@ -160,13 +162,38 @@ impl Search {
         self.start(now, Purpose::Down, mtu)
     }
 
-    /// Handles the acknowledgement of a test. Sizes other than the one under test are ignored.
+    /// Returns whether tests of the MTU in use keep getting lost, so that [`Search::on_hint`] could shorten the search.
+    pub(crate) fn wants_hint(&self) -> bool {
+        let is_lost = |test: Test| test.candidate == self.mtu && test.sent >= MAX_LOST_TESTS;
+        self.test.is_some_and(is_lost)
+    }
+
+    /// Handles an unproved claim that the path carries IP packets of at most `path_mtu` bytes. That size is used only if
+    /// its test overtakes several tests of the MTU in use.
+    pub(crate) fn on_hint(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
+        let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(MIN_MTU);
+        if mtu >= self.mtu {
+            None
+        } else if self.confirmed && self.test.is_none() {
+            self.start(now, Purpose::Verify, self.mtu)
+        } else {
+            self.wants_hint()
+                .then(|| self.start(now, Purpose::Smaller, mtu))?
+        }
+    }
+
+    /// Handles the acknowledgement of a test. Sizes other than the one under test and the one in doubt are ignored.
     pub(crate) fn on_test_acknowledged(&mut self, now: Now, mtu: u16) -> Option<u16> {
-        let test = self.test.filter(|test| test.candidate == mtu)?;
+        let test = self.test?;
         match test.purpose {
-            Purpose::Verify => return self.finish(now),
-            Purpose::MinMtu => self.upper = self.mtu,
-            Purpose::Down | Purpose::Up => {}
+            Purpose::Verify | Purpose::Smaller if mtu == self.mtu => return self.try_larger(now),
+            _ if mtu != test.candidate => return None,
+            Purpose::Smaller if mtu > MIN_MTU => {
+                self.set(mtu);
+                return self.try_larger(now);
+            }
+            Purpose::Smaller => self.upper = self.mtu,
+            Purpose::Verify | Purpose::Down | Purpose::Up => {}
         }
         self.lower = mtu;
         let purpose = match test.purpose {
@@ -197,9 +224,11 @@ impl Search {
             purpose, candidate, ..
         } = *test;
         match purpose {
-            Purpose::Verify if self.mtu > MIN_MTU => self.start(now, Purpose::MinMtu, MIN_MTU),
+            Purpose::Verify | Purpose::Smaller if candidate > MIN_MTU => {
+                self.start(now, Purpose::Smaller, MIN_MTU)
+            }
             // No packet arrives: the cause is not the size.
-            Purpose::Verify | Purpose::MinMtu => self.finish(now),
+            Purpose::Verify | Purpose::Smaller => self.finish(now),
             Purpose::Down | Purpose::Up => {
                 self.upper = candidate;
                 self.bisect(now, purpose)
@@ -234,16 +263,28 @@ impl Search {
         self.start(now, purpose, self.lower.midpoint(self.upper))
     }
 
+    /// Tests whether the path carries more than the MTU in use, which is known to work.
+    fn try_larger(&mut self, now: Now) -> Option<u16> {
+        if self.mtu >= self.ceiling {
+            return self.finish(now);
+        }
+        (self.lower, self.upper) = (self.mtu, self.ceiling.saturating_add(1));
+        self.start(now, Purpose::Up, self.mtu + 1)
+    }
+
+    /// Returns the time between two tests of the MTU in use.
+    fn interval(&self) -> Duration {
+        match (self.standby, self.mtu < self.ceiling) {
+            (false, _) => VERIFY_INTERVAL,
+            (true, true) => NARROW_VERIFY_INTERVAL,
+            (true, false) => STANDBY_VERIFY_INTERVAL,
+        }
+    }
+
     fn finish(&mut self, now: Now) -> Option<u16> {
         self.confirmed = true;
         self.test = None;
-        self.verify_at = Some(
-            now + if self.standby {
-                STANDBY_VERIFY_INTERVAL
-            } else {
-                VERIFY_INTERVAL
-            },
-        );
+        self.verify_at = Some(now + self.interval());
         None
     }
 }
@@ -433,6 +474,49 @@ mod tests {
         assert_eq!(search.mtu(), 1438);
     }
 
+    /// Lets the test of the MTU in use go unanswered until a hint is wanted.
+    fn lose_tests(search: &mut Search, now: &mut Now) {
+        while !search.wants_hint() {
+            *now = search.next_deadline().unwrap();
+            search.tick(*now);
+        }
+    }
+
+    #[test]
+    fn a_false_hint_changes_nothing() {
+        let (mut search, mut now, _) = confirmed(1500, 1500);
+        assert_eq!(search.on_hint(now, 700), Some(1438));
+        assert_eq!(search.on_hint(now, 700), None);
+        // On a slow path the hinted size is tested too, but the earlier tests are answered first.
+        lose_tests(&mut search, &mut now);
+        assert_eq!(search.on_hint(now, 700), Some(638));
+        search.on_test_acknowledged(now, 1438);
+        search.on_test_acknowledged(now, 638);
+        assert_eq!((search.mtu(), search.path_mtu()), (1438, Some(1500)));
+    }
+
+    #[test]
+    fn a_hint_shortens_the_search_and_does_not_decide_it() {
+        for hint in [1300, 700, 1400] {
+            let (mut search, mut now, _) = confirmed(1500, 1500);
+            search.on_hint(now, hint);
+            lose_tests(&mut search, &mut now);
+            let test = search.on_hint(now, hint);
+            simulate(&mut search, &mut now, test, 1300, 1500);
+            assert_eq!(search.path_mtu(), Some(1300));
+            assert!(hint != 1300 || now < Duration::from_secs(3), "{now:?}");
+        }
+    }
+
+    #[test]
+    fn a_path_that_has_become_wider_is_noticed() {
+        let (mut search, mut now, _) = confirmed(1300, 1500);
+        search.set_standby(now, true);
+        assert_eq!(search.next_deadline(), Some(now + NARROW_VERIFY_INTERVAL));
+        verify(&mut search, &mut now, 1500, 1500);
+        assert_eq!(search.path_mtu(), Some(1500));
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
 
@@ -455,13 +539,14 @@ mod tests {
         }
 
         #[test]
-        fn the_mtu_stays_within_bounds_for_any_events(events in prop::collection::vec((0u8..3, any::<u16>()), 0..200)) {
+        fn the_mtu_stays_within_bounds_for_any_events(events in prop::collection::vec((0u8..4, any::<u16>()), 0..200)) {
             let (mut search, mut now, mut under_test) = (Search::new(HEADERS), Now::ZERO, u16::MAX);
             for (event, value) in events {
                 now += Duration::from_millis(u64::from(value));
                 match event {
                     0 => search.on_too_big(now, value),
                     1 => search.on_test_acknowledged(now, if value & 1 == 0 { value } else { under_test }),
+                    2 => search.on_hint(now, value),
                     _ => search.tick(now),
                 }.inspect(|test| under_test = *test);
                 prop_assert!(search.mtu() >= MIN_MTU);
@@ -473,7 +558,7 @@ mod tests {
 
     #[test]
     fn a_standby_path_is_tested_rarely_and_at_once_when_used_again() {
-        let (mut search, now, _) = confirmed(1400, 1500);
+        let (mut search, now, _) = confirmed(1500, 1500);
         search.set_standby(now, true);
         assert_eq!(search.tick(now + 20 * VERIFY_INTERVAL), None);
         let later = now + 21 * VERIFY_INTERVAL;

@@ -1,0 +1,33 @@
+//! Neighbours that share an address, as behind NAT. A VXLAN packet shows only the address of the neighbour that sent it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_common::{Ipv6, NextHop};
+
+use crate::forwarding::Tables;
+
+/// Attributes the packets from each address to the neighbour whose fast path is in use. If there are several, which
+/// needs a port for each, one of them stands for all.
+pub(crate) fn tell_apart(tables: &mut Tables) {
+    let is_fast = |hop: &NextHop| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE;
+    let mut at_address = BTreeMap::<Ipv6, BTreeSet<u32>>::new();
+    for hop in tables.peers.values().filter(|hop| is_fast(hop)) {
+        at_address.entry(hop.remote_ip).or_default().insert(hop.via);
+    }
+    let mut stand_ins = BTreeMap::new();
+    for (address, neighbours) in &at_address {
+        if let (Some(sender), Some(first)) = (tables.senders.get_mut(address), neighbours.first()) {
+            if !neighbours.contains(&sender.short_id) {
+                sender.short_id = *first;
+            }
+            stand_ins.extend(neighbours.iter().map(|id| (*id, sender.short_id)));
+        }
+    }
+    for hop in tables.peers.values_mut().filter(|hop| is_fast(hop)) {
+        let is_shared = at_address.get(&hop.remote_ip).is_some_and(|all| all.len() > 1);
+        hop.flags = hop.flags & !NextHop::SHARED | if is_shared { NextHop::SHARED } else { 0 };
+    }
+    for flood in tables.floods.values_mut() {
+        flood.from = stand_ins.get(&flood.from).copied().unwrap_or(flood.from);
+    }
+}
