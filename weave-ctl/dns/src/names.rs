@@ -203,6 +203,21 @@ impl Names {
             .map(|(id, _)| &**id)
     }
 
+    /// Returns the projects that have deleted a lower-cased name within the life of a tombstone.
+    #[must_use]
+    pub fn former_projects(&self, lower: &str) -> Vec<Scope> {
+        let named = self
+            .entries
+            .range::<Id, _>(Id::lower_bound(lower)..)
+            .take_while(|(id, _)| **id.lower() == *lower);
+        let scopes = named
+            .filter(|(_, stored)| !stored.state.is_live())
+            .map(|(id, _)| id.scope());
+        Vec::from_iter(BTreeSet::from_iter(
+            scopes.filter(|scope| scope.project().is_some()),
+        ))
+    }
+
     /// Returns the first live entry with this address in storage order.
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
@@ -290,11 +305,21 @@ impl Names {
         };
         hostname.parse::<Hostname>()?;
         let (owner, scope) = Scope::split(container);
-        let is_rescoped = |id: &Id| id.container() == owner && id.ip() == addr && id.scope() != scope;
-        let mut earlier = self.by_addr.get(&addr).into_iter().flatten();
-        if earlier.any(|id| {
-            id.hostname() == hostname && is_rescoped(id) && self.state(id).is_some_and(State::is_live)
-        }) {
+        // The entries of one name and container are adjacent, whatever their scope.
+        let first = Id::new(
+            owner,
+            self.local_peer,
+            std::net::Ipv4Addr::UNSPECIFIED.into(),
+            &hostname,
+        );
+        let is_rescoped = first.is_some_and(|first| {
+            let same = self.entries.range::<Id, _>(&first..).take_while(|(id, _)| {
+                (id.lower(), id.origin(), id.container()) == (first.lower(), first.origin(), owner)
+            });
+            let mut live = same.filter(|(_, stored)| stored.state.is_live());
+            live.any(|(id, _)| id.hostname() == hostname && id.ip() == addr && id.scope() != scope)
+        });
+        if is_rescoped {
             let earlier = Filter {
                 container: Some(owner.to_owned()),
                 addr: Some(addr),
@@ -498,7 +523,7 @@ impl Names {
                 }
             }
             self.shares.remove(id.origin(), 1);
-            if stored.state.is_live() {
+            if stored.state.is_live() || id.scope().project().is_some() {
                 self.mark_answer_changed(&id);
             }
         }
