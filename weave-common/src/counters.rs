@@ -103,6 +103,8 @@ counters! {
     drop_ttl,
     /// Dropped: longer than the path carries, and no ICMP error could be sent.
     drop_too_big,
+    /// Dropped: a router has marked the outer packet as congested, but the inner packet does not use ECN.
+    drop_congested,
     /// Dropped: the VXLAN header or the heartbeat is malformed, or a container's frame claims two protocols.
     drop_malformed,
     /// Dropped: the source MAC address is zero or a group address.

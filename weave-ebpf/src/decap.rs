@@ -2,7 +2,9 @@
 
 use aya_ebpf::bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_ADJ_ROOM_NO_CSUM_RESET, bpf_adj_room_mode};
 use aya_ebpf::programs::TcContext;
+use weave_common::ecn::may_mark;
 
+use crate::ecn;
 use crate::maps::{count, count_received};
 use crate::outer::{Outer, OuterIp};
 use crate::packet::{DROP, NEXT, Size, eth_words, redirect_peer, set_eth_words, start_mut};
@@ -22,7 +24,7 @@ pub struct Delivery {
 /// Removes the outer headers of an IP frame, and sends it into the container.
 #[inline(always)]
 pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery) -> i32 {
-    let inner = eth_words(&outer.inner);
+    let (inner, mark) = (eth_words(&outer.inner), outer.ip.ecn());
     let other = if outer.inner.ether_type == I::ETHER_TYPE {
         0
     } else {
@@ -47,6 +49,10 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery
         return DROP;
     };
     set_eth_words(eth, inner);
+    if may_mark(mark) && !ecn::decapsulate(ctx, mark) {
+        count!(ctx, drop_congested);
+        return DROP;
+    }
     count!(decap);
     count_received(delivery.neighbour, size);
     redirect_peer(ctx, delivery.port)

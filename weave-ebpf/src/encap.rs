@@ -16,6 +16,7 @@ use network_types::udp::UdpHdr;
 use network_types::vxlan::VxlanHdr;
 use weave_common::{Ipv6, NextHop, ROUTED, ipv4};
 
+use crate::ecn;
 use crate::maps::{count, count_sent};
 use crate::outer::{Outer, OuterIp, outer_eth};
 use crate::packet::{DROP, NEXT, Size, redirect, set_tc_index, set_word, start_mut, word};
@@ -40,6 +41,8 @@ pub struct Tunnel {
     /// Maximum length of an inner IP packet, in bytes; 0 in the flow cache if there is no tunnel.
     pub mtu: u32,
     egress: Egress,
+    /// Bits of the traffic class that the outer header gets.
+    copied: u8,
     /// [`Outer`] headers of either family, without lengths and source port.
     headers: MaybeUninit<[u64; size_of::<Outer<Ipv6Hdr>>().div_ceil(8)]>,
 }
@@ -60,6 +63,7 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
     let mut tunnel = Tunnel {
         mtu: 0,
         egress: Egress::from_next_hop(hop),
+        copied: 0,
         headers: MaybeUninit::uninit(),
     };
     prepare(&mut tunnel, inner, hop, vni);
@@ -70,6 +74,7 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
 #[inline(always)]
 pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
     (tunnel.mtu, tunnel.egress) = (hop.mtu, Egress::from_next_hop(hop));
+    tunnel.copied = ecn::copied();
     if tunnel.egress.flags & NextHop::IPV6 == 0 {
         tunnel.set_headers::<Ipv4Hdr>(inner, hop, vni);
     } else {
@@ -117,7 +122,7 @@ impl Tunnel {
     /// Adds the headers; the error is the frame's verdict.
     #[inline(always)]
     fn write<I: OuterIp>(&self, ctx: &TcContext, size: Size) -> Result<(), i32> {
-        let hash = flow_hash(ctx);
+        let (hash, class) = (flow_hash(ctx), ecn::class(ctx) & self.copied);
         let grow = |flags| {
             ctx.adjust_room(
                 Outer::<I>::LEN as i32,
@@ -141,7 +146,7 @@ impl Tunnel {
         }
         // The length of a GSO packet may overflow here: segmentation writes it anew for each segment.
         let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
-        outer.ip.complete(udp_len, hash);
+        outer.ip.complete(udp_len, hash, class);
         set_word(&mut outer.udp.len, 0, udp_len.to_be());
         // The source port is a hash of the flow in the ephemeral range, as with the kernel's VXLAN device (RFC 7348
         // section 5).
@@ -203,7 +208,8 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
         __bindgen_anon_1: bpf_tunnel_key__bindgen_ty_1 {
             remote_ipv6: key_address(&hop.remote_ip, ipv6),
         },
-        tunnel_tos: 0,
+        // The device adds the ECN field.
+        tunnel_tos: ecn::class(ctx) & ecn::copied() & !weave_common::ecn::MASK,
         tunnel_ttl: ttl,
         __bindgen_anon_2: bpf_tunnel_key__bindgen_ty_2 { tunnel_ext: 0 },
         tunnel_label: 0,

@@ -19,6 +19,7 @@
 
 mod answer;
 mod decap;
+mod ecn;
 mod encap;
 mod flood;
 mod flow_cache;

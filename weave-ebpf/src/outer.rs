@@ -48,8 +48,9 @@ pub trait OuterIp: Copy + 'static {
 
     /// Returns the header of new packets to a next hop, which [`OuterIp::complete`] adapts to each packet.
     fn new(hop: &NextHop) -> Self;
-    /// Adapts a new header in the packet. `udp_len` is the length behind the header; `hash` is that of the inner flow.
-    fn complete(&mut self, udp_len: u16, hash: u32);
+    /// Adapts a new header in the packet. `udp_len` is the length behind the header; `hash` is that of the inner flow;
+    /// `class` is the traffic class.
+    fn complete(&mut self, udp_len: u16, hash: u32, class: u8);
     /// Returns the header with which a relay passes the packet on.
     fn relayed(&self, hop: &NextHop) -> Self;
     /// Returns whether a whole UDP datagram follows directly.
@@ -57,6 +58,8 @@ pub trait OuterIp: Copy + 'static {
     fn src(&self) -> Ipv6;
     fn dst(&self) -> Ipv6;
     fn ttl(&self) -> u8;
+    /// Returns a value whose two lowest bits are the ECN field.
+    fn ecn(&self) -> u8;
 }
 
 impl OuterIp for Ipv4Hdr {
@@ -81,12 +84,14 @@ impl OuterIp for Ipv4Hdr {
     }
 
     #[inline(always)]
-    fn complete(&mut self, udp_len: u16, _hash: u32) {
+    fn complete(&mut self, udp_len: u16, _hash: u32, class: u8) {
         let len = udp_len.wrapping_add(Self::LEN as u16).to_be();
         // Incremental update of the checksum (RFC 1624, equation 3).
         let sum = !word::<u16, _>(&self.check, 0);
         set_word(&mut self.tot_len, 0, len);
-        set_word(&mut self.check, 0, !fold(u32::from(sum) + u32::from(len)));
+        set_word(&mut self.tos, 0, class);
+        let added = u32::from(len) + u32::from(u16::from_ne_bytes([0, class]));
+        set_word(&mut self.check, 0, !fold(u32::from(sum) + added));
     }
 
     #[inline(always)]
@@ -120,6 +125,11 @@ impl OuterIp for Ipv4Hdr {
     fn ttl(&self) -> u8 {
         self.ttl
     }
+
+    #[inline(always)]
+    fn ecn(&self) -> u8 {
+        self.tos
+    }
 }
 
 impl OuterIp for Ipv6Hdr {
@@ -140,9 +150,13 @@ impl OuterIp for Ipv6Hdr {
     }
 
     #[inline(always)]
-    fn complete(&mut self, udp_len: u16, hash: u32) {
-        // The version, and the flow label, by which routers may choose among several paths (RFC 6438).
-        set_word(&mut self.vcf, 0, (6 << 28 | hash & 0xf_ffff).to_be());
+    fn complete(&mut self, udp_len: u16, hash: u32, class: u8) {
+        // The version, the class, and the flow label, by which routers may choose among several paths (RFC 6438).
+        set_word(
+            &mut self.vcf,
+            0,
+            (6 << 28 | u32::from(class) << 20 | hash & 0xf_ffff).to_be(),
+        );
         set_word(&mut self.payload_len, 0, udp_len.to_be());
     }
 
@@ -174,6 +188,11 @@ impl OuterIp for Ipv6Hdr {
     #[inline(always)]
     fn ttl(&self) -> u8 {
         self.hop_limit
+    }
+
+    #[inline(always)]
+    fn ecn(&self) -> u8 {
+        self.vcf[1] >> 4
     }
 }
 

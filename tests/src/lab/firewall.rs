@@ -25,6 +25,10 @@ pub struct Block {
 
 impl Block {
     fn new(lab: &Lab, rules: &[String]) -> Result<Self> {
+        Self::with_verdict(lab, rules, "drop")
+    }
+
+    fn with_verdict(lab: &Lab, rules: &[String], verdict: &str) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let block = Self {
             netns: lab.underlay(),
@@ -32,7 +36,7 @@ impl Block {
         };
         let rules: String = rules
             .iter()
-            .map(|rule| format!("    {rule} counter drop\n"))
+            .map(|rule| format!("    {rule} counter {verdict}\n"))
             .collect();
         // With br_netfilter, older kernels skip chains of priority 0.
         let text = format!(
@@ -134,6 +138,26 @@ impl Lab {
     /// If nft fails.
     pub fn block_esp(&self) -> Result<Block> {
         Block::new(self, &["meta l4proto 50".to_owned()])
+    }
+
+    /// Applies an nftables rule to the packets between two hosts, as a router that marks them. `IP` in the rule stands
+    /// for `ip` or `ip6`.
+    ///
+    /// # Errors
+    /// As [`Lab::block_vxlan`].
+    pub fn change_packets(&self, a: &Host, b: &Host, rule: &str) -> Result<Block> {
+        let complete = |path: String| {
+            let family = path.split(' ').next().unwrap_or_default();
+            let mut rule = rule.replace("IP", family);
+            // Recent kernels refuse the write of a single byte into which nft turns this statement.
+            for (name, bits) in [("not-ect", 0), ("ect1", 0x10), ("ect0", 0x20), ("ce", 0x30)] {
+                let raw = format!("@nh,0,16 set @nh,0,16 & 0xffcf | {bits}");
+                rule = rule.replace(&format!("ip6 ecn set {name}"), &raw);
+            }
+            format!("{path} {rule}")
+        };
+        let rules = Vec::from_iter(match_both_directions(a, b)?.into_iter().map(complete));
+        Block::with_verdict(self, &rules, "accept")
     }
 
     fn block_udp(&self, a: &Host, b: &Host, port: u16) -> Result<Block> {

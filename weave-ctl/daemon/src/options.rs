@@ -59,6 +59,8 @@ pub struct LaunchOptions {
     pub spoof_check: bool,
     /// Give new containers veth pairs, even if the kernel has netkit.
     pub no_netkit: bool,
+    /// Give packets between hosts the DSCP of the containers' packets.
+    pub copy_dscp: bool,
     /// Network policy.
     pub policy: PolicyOptions,
     /// Whether encrypted connections use sleeve only.

@@ -100,6 +100,7 @@ impl Start<'_> {
         devices::remove(self.nl).await?;
         self.connect(&mut datapath).await?;
         datapath.set_host_nat(self.config.is_kubernetes)?;
+        datapath.set_copy_dscp(self.config.copy_dscp)?;
         datapath.enable(true)?;
         Ok(Box::new(datapath))
     }
@@ -134,6 +135,9 @@ impl Start<'_> {
             "The fast path uses the Open vSwitch datapath {}",
             devices::DATAPATH
         );
+        if self.config.copy_dscp {
+            tracing::warn!("Open vSwitch does not copy the DSCP: --copy-dscp applies to sleeve only");
+        }
         if let Err(why) = backend.programs() {
             tracing::warn!("{UNCHECKED} ({why})");
         }

@@ -288,6 +288,7 @@ fn start_sleeve() -> engine::Engine {
     run("ip", "link set lo up");
     let (own_name, source, tap) = (name(OWN), sleeve::FrameSource::Bridge, "sleeve".to_owned());
     let config = engine::Config {
+        copy_dscp: false,
         own_name,
         port: PORT,
         host: Some(address(OWN).into()),
@@ -303,6 +304,7 @@ fn start_sleeve() -> engine::Engine {
             remote: name(peer),
             session: None,
             strict_source: true,
+            ecn: true,
         };
         let limits = sleeve::Limits {
             mtu: 1400,

@@ -11,6 +11,8 @@ pub const IPV6_PREFIX: &str = "IPv6Prefix";
 pub(crate) const QUICK_HEARTBEATS: (&str, &str) = ("Pace", "quick");
 /// Sleeve uses AES-GCM if both ends announce this, which processors with instructions for AES do (wire.md 6.3).
 pub(crate) const AES: (&str, &str) = ("SleeveCipher", "aes-gcm");
+/// Sleeve passes marks of congestion on to the frames (wire.md 6.8).
+pub(crate) const ECN: (&str, &str) = ("SleeveECN", "rfc6040");
 /// The peer knows the control messages 0x43 to 0x45 (wire.md 8.9).
 pub(crate) const ESP: (&str, &str) = ("ESP", "lanes");
 

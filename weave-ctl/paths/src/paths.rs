@@ -113,6 +113,7 @@ impl Paths {
         let mtu = self.mtu().bytes().to_string();
         let always = [
             (feature::MTU, mtu.as_str()),
+            feature::ECN,
             feature::ESP,
             feature::QUICK_HEARTBEATS,
         ];
@@ -164,6 +165,7 @@ impl Paths {
                     aes_gcm,
                 }),
                 strict_source: !neighbour.is_weave_net(),
+                ecn: feature::has(&new.features.extra, feature::ECN),
             };
             self.sleeve(SleeveCommand::Add(connection, state));
         }

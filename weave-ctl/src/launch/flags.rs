@@ -130,6 +130,9 @@ pub struct LaunchArgs {
     /// Give new containers veth pairs even if the kernel supports the faster netkit (for Kata Containers, for example)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_netkit: Option<bool>,
+    /// Give packets between hosts the DSCP (priority) that containers have chosen for the packets inside
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) copy_dscp: Option<bool>,
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_spoof_check: Option<bool>,

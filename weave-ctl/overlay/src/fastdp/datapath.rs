@@ -472,6 +472,11 @@ impl Datapath {
         self.set_flag(Config::HOST_NAT, on)
     }
 
+    /// Sets whether outer headers get the DSCP of the inner packet.
+    pub fn set_copy_dscp(&mut self, on: bool) -> Result<(), DatapathError> {
+        self.set_flag(Config::COPY_DSCP, on)
+    }
+
     /// Sets the ID of the network namespace behind a port, in which the programs look for the container's sockets. The
     /// ID is stored only while [`Config::HOST_NAT`] is set.
     pub fn set_namespace(&mut self, ifindex: u32, id: Option<i32>) -> Result<(), DatapathError> {

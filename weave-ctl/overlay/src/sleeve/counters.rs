@@ -111,6 +111,8 @@ counters! {
     drop_no_contact,
     /// Dropped: too long for the path, and no ICMP error possible.
     drop_too_big,
+    /// Dropped: a router has marked the packet as congested, but the frame does not use ECN.
+    drop_congested,
     /// Packets dropped: longer than the path's MTU known to the kernel.
     drop_path_mtu,
     /// Packets dropped: the kernel's queues are full.

@@ -41,6 +41,8 @@ pub struct Config {
     pub source: FrameSource,
     /// Number of TAP queues, each with two threads. At least one.
     pub workers: usize,
+    /// Whether packets get the DSCP of their frames.
+    pub copy_dscp: bool,
 }
 
 /// Learnt MAC address.
@@ -114,6 +116,7 @@ impl Engine {
         let context = ThreadContext {
             own_name: config.own_name,
             source: config.source,
+            copied: weave_common::ecn::copied(config.copy_dscp),
             sockets: Arc::clone(first),
             counters: Arc::default(),
             events,
@@ -290,6 +293,7 @@ impl Engine {
             local: connection.state.local,
             contents: &packet,
             segment: None,
+            class: 0,
         };
         match self.context.socket(df).send(&[message]) {
             Ok(_) => {

@@ -47,6 +47,7 @@ impl Host {
         let events = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&events);
         let config = Config {
+            copy_dscp: false,
             own_name: name,
             port: PORT,
             host: None,
@@ -145,6 +146,7 @@ impl Host {
                 remote: remote.name,
                 session,
                 strict_source: true,
+                ecn: true,
             };
             let limits = Limits {
                 mtu: 1500 - headers.mtu_overhead(),
@@ -515,6 +517,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
             remote: absent_peer,
             session,
             strict_source: false,
+            ecn: false,
         },
         state,
     );

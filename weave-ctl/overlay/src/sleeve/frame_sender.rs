@@ -13,7 +13,7 @@ use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
 use super::snapshot::Snapshot;
 use super::tap::Tap;
-use super::{FrameSource, Limits, NextHop};
+use super::{FrameSource, Limits, NextHop, ecn};
 
 /// Handling of a frame, depending on its length and the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,9 +125,18 @@ impl FrameSender {
         frames: &Frames<'_>,
         flooded: bool,
     ) {
+        let class = ecn::class(frames.head()) & self.context.copied;
         let (resolved, limits) = match next_hop {
             NextHop::Sleeve(conn) => match snapshot.connections.get(&conn) {
-                Some(connection) => (ResolvedNextHop::Sleeve(connection), connection.limits()),
+                Some(connection) => {
+                    // Routers must drop, not mark, the packets for a neighbour that would discard the mark.
+                    let class = if connection.ecn {
+                        class
+                    } else {
+                        class & !weave_common::ecn::MASK
+                    };
+                    (ResolvedNextHop::Sleeve(connection, class), connection.limits())
+                }
                 None => return self.context.counters.drop_no_route.count(),
             },
             NextHop::Vxlan { mtu, .. } => {
@@ -140,7 +149,7 @@ impl FrameSender {
                     max_payload: u16::MAX,
                     fragmentation: false,
                 };
-                (ResolvedNextHop::Vxlan(next_hop, dst << 12 | src), limits)
+                (ResolvedNextHop::Vxlan(next_hop, dst << 12 | src, class), limits)
             }
         };
         let kind = fragment::kind(frames.head());

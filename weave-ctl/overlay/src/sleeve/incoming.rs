@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use quinn_udp::RecvMeta;
 use weave_common::LEAF_TAG;
+use weave_common::ecn::may_mark;
 use weave_types::name::PeerName;
 
 use super::coalesce::Coalescer;
@@ -21,7 +22,7 @@ use super::segment::Frames;
 use super::send_queue::PeerPair;
 use super::snapshot::{Connection, Snapshot, SnapshotReader};
 use super::socket::{Socket, wait};
-use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame};
+use super::{FrameSource, NextHop, OVS_LEAF_TAG, PathEvent, SpecialFrame, ecn};
 
 /// Maximum number of messages received by one system call.
 const MAX_MESSAGES: usize = 16;
@@ -111,14 +112,15 @@ impl Incoming {
             while at < end {
                 let range = at..(at + stride).min(end);
                 at = range.end;
-                self.on_packet(&snapshot, meta.addr, buffer, range);
+                self.on_packet(&snapshot, meta, buffer, range);
             }
         }
         self.coalescer.flush(buffer, &mut self.sender);
         self.sender.flush();
     }
 
-    fn on_packet(&mut self, snapshot: &Snapshot, from: SocketAddr, buffer: &mut [u8], range: Range<usize>) {
+    fn on_packet(&mut self, snapshot: &Snapshot, meta: &RecvMeta, buffer: &mut [u8], range: Range<usize>) {
+        let (from, mark) = (meta.addr, meta.ecn.map_or(0, |mark| mark as u8));
         let counters = &self.sender.context.counters;
         counters.received_packets.count();
         let Some(bytes) = buffer.get_mut(range.clone()) else {
@@ -159,11 +161,15 @@ impl Incoming {
             }
         };
         connection.shared.traffic.record_received(1, range.len() as u64);
+        if may_mark(mark) {
+            ecn::mark_all(bytes.get_mut(start..).unwrap_or_default(), mark);
+        }
         let buffer = &*buffer;
         let records = buffer.get(range.start + start..range.end).unwrap_or_default();
         for record in packet::records(records) {
             let counters = &self.sender.context.counters;
             match record {
+                Ok(record) if ecn::refuses(record.frame, mark) => counters.drop_congested.count(),
                 Ok(record) => {
                     counters.received_frames.count();
                     self.on_record(snapshot, &connection, from, trusted, record, buffer);

@@ -13,6 +13,7 @@ mod checksum;
 pub(crate) mod cipher;
 mod coalesce;
 pub mod counters;
+mod ecn;
 pub mod engine;
 #[cfg(test)]
 pub(crate) mod engine_tests;

@@ -28,10 +28,10 @@ pub(crate) struct PeerPair {
 
 /// Next hop with everything needed to write a packet.
 pub(crate) enum ResolvedNextHop<'a> {
-    /// Sleeve packets on this connection.
-    Sleeve(&'a Arc<Connection>),
-    /// VXLAN packets with this VNI.
-    Vxlan(NextHop, u32),
+    /// Sleeve packets on this connection, with this traffic class.
+    Sleeve(&'a Arc<Connection>, u8),
+    /// VXLAN packets with this VNI and traffic class.
+    Vxlan(NextHop, u32, u8),
 }
 
 /// Packets that one thread is about to send.
@@ -46,6 +46,8 @@ pub(crate) struct SendQueue {
 struct PacketBuilder {
     connection: Arc<Connection>,
     df: bool,
+    /// Traffic class of all packets in `buffer`.
+    class: u8,
     /// Finished packets of `segment` bytes each, followed by the packet that still takes frames.
     buffer: Vec<u8>,
     /// Offset of the unfinished packet in `buffer`.
@@ -76,11 +78,18 @@ impl SendQueue {
         &mut self,
         connection: &Arc<Connection>,
         df: bool,
+        class: u8,
         peers: PeerPair,
         len: usize,
     ) -> Option<&mut [u8]> {
         let index = self.builder(connection, df)?;
         let builder = self.builders.get_mut(index)?;
+        // A builder for each class would reorder a TCP connection, only some of whose packets use ECN.
+        if builder.class != class {
+            builder.finish(&self.context);
+            builder.send(&self.context, builder.buffer.len());
+            builder.class = class;
+        }
         builder.reserve_frame(&self.context, peers, len)
     }
 
@@ -95,9 +104,11 @@ impl SendQueue {
         len: usize,
     ) -> Option<&mut [u8]> {
         match resolved {
-            ResolvedNextHop::Sleeve(connection) => self.reserve_frame(connection, df, peers, len),
-            ResolvedNextHop::Vxlan(next_hop, vni) => {
-                let space = self.vxlan.reserve_frame(*next_hop, *vni, len)?;
+            ResolvedNextHop::Sleeve(connection, class) => {
+                self.reserve_frame(connection, df, *class, peers, len)
+            }
+            ResolvedNextHop::Vxlan(next_hop, vni, class) => {
+                let space = self.vxlan.reserve_frame(*next_hop, *vni, *class, len)?;
                 self.context.counters.relayed_vxlan.count();
                 Some(space)
             }
@@ -120,6 +131,7 @@ impl SendQueue {
         self.builders.push(PacketBuilder {
             connection: Arc::clone(connection),
             df,
+            class: 0,
             buffer,
             start: 0,
             frames: 0,
@@ -180,6 +192,7 @@ impl PacketBuilder {
             remote: self.connection.state.remote?,
             local: self.connection.state.local,
             contents: &self.buffer,
+            class: self.class,
             segment: match self.finished {
                 0 | 1 => None,
                 _ => Some(u16::try_from(self.segment).ok()?),
@@ -274,7 +287,14 @@ impl PacketBuilder {
     /// Sends the packets in front of offset `end`.
     fn send(&mut self, context: &ThreadContext, end: usize) {
         if let Some(packets) = self.buffer.get(..end).filter(|packets| !packets.is_empty()) {
-            transmit(context, &self.connection, self.df, packets, self.segment);
+            transmit(
+                context,
+                &self.connection,
+                self.df,
+                self.class,
+                packets,
+                self.segment,
+            );
         }
         self.buffer.drain(..end);
         self.start -= end.min(self.start);
@@ -283,7 +303,14 @@ impl PacketBuilder {
 }
 
 /// Sends packets of `segment` bytes each to a neighbour. The last packet may be shorter.
-fn transmit(context: &ThreadContext, connection: &Connection, df: bool, packets: &[u8], segment: usize) {
+fn transmit(
+    context: &ThreadContext,
+    connection: &Connection,
+    df: bool,
+    class: u8,
+    packets: &[u8],
+    segment: usize,
+) {
     let Some(remote) = connection.state.remote else {
         return context.counters.drop_no_contact.count();
     };
@@ -294,6 +321,7 @@ fn transmit(context: &ThreadContext, connection: &Connection, df: bool, packets:
         local: connection.state.local,
         contents,
         segment,
+        class,
     };
     connection.shared.traffic.record_sent(count, packets.len() as u64);
     if count > 1 && socket.supports_gso() {

@@ -31,6 +31,8 @@ pub(crate) struct ThreadContext {
     pub(crate) own_name: PeerName,
     /// Source of the forwarding decisions.
     pub(crate) source: FrameSource,
+    /// Bits of a frame's traffic class that its packet gets.
+    pub(crate) copied: u8,
     /// Sockets shared by the two threads of a worker.
     pub(crate) sockets: Arc<Sockets>,
     /// Counters of this thread.

@@ -22,6 +22,8 @@ pub(crate) struct Connection {
     pub remote: PeerName,
     /// Unencrypted data is accepted from the neighbour's own address only.
     pub(crate) strict_source: bool,
+    /// The neighbour passes marks of congestion on to the frames.
+    pub(crate) ecn: bool,
     /// Addresses and limits, which may change.
     pub(crate) state: PathState,
     /// Parts shared by all versions of this connection.
@@ -56,6 +58,7 @@ impl Connection {
             conn: connection.conn,
             remote: connection.remote,
             strict_source: connection.strict_source,
+            ecn: connection.ecn,
             state,
             shared: Arc::new(Shared {
                 sealer: session.map(Sealer::new),

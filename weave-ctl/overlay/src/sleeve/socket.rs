@@ -46,6 +46,8 @@ pub(crate) struct Message<'a> {
     pub(crate) contents: &'a [u8],
     /// Length of each packet except the last in bytes, if there are several.
     pub(crate) segment: Option<u16>,
+    /// Traffic class: DSCP and ECN field.
+    pub(crate) class: u8,
 }
 
 /// Purpose of a socket.
@@ -184,13 +186,16 @@ struct Controls {
     segment: libc::cmsghdr,
     /// Length of the segments, and padding.
     size: [u16; 4],
+    class: libc::cmsghdr,
+    /// Traffic class, and padding.
+    class_value: [libc::c_int; 2],
     source: libc::cmsghdr,
     /// An `in_pktinfo` or `in6_pktinfo` with the source address, and padding.
     pktinfo: [u8; 24],
 }
 
 // The layout of `CMSG_SPACE`.
-const _: () = assert!(size_of::<Controls>() == 64 && align_of::<Controls>() == 8);
+const _: () = assert!(size_of::<Controls>() == 88 && align_of::<Controls>() == 8);
 
 impl Controls {
     fn new(message: &Message<'_>) -> Self {
@@ -212,9 +217,15 @@ impl Controls {
             SocketAddr::V4(_) => header(libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<in_pktinfo>()),
             SocketAddr::V6(_) => header(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, size_of::<in6_pktinfo>()),
         };
+        let class = match message.remote {
+            SocketAddr::V4(_) => header(libc::IPPROTO_IP, libc::IP_TOS, size_of::<libc::c_int>()),
+            SocketAddr::V6(_) => header(libc::IPPROTO_IPV6, libc::IPV6_TCLASS, size_of::<libc::c_int>()),
+        };
         Self {
             segment: header(libc::SOL_UDP, libc::UDP_SEGMENT, size_of::<u16>()),
             size: [message.segment.unwrap_or(0), 0, 0, 0],
+            class,
+            class_value: [message.class.into(), 0],
             source,
             pktinfo,
         }
@@ -234,9 +245,13 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
         let header = &mut unsafe { header.assume_init_mut() }.msg_hdr;
         header.msg_name = address.as_ptr().cast_mut().cast();
         header.msg_namelen = address.len();
-        // A single packet gets the source address only, which the kernel reads without allocating memory.
+        // A single packet without a class gets the source address only, which the kernel reads without allocating memory.
         let source = std::mem::offset_of!(Controls, source);
-        let skipped = message.segment.map_or(source, |_| 0);
+        let skipped = match (message.segment, message.class) {
+            (Some(_), _) => 0,
+            (None, 0) => source,
+            (None, _) => std::mem::offset_of!(Controls, class),
+        };
         // `CMSG_SPACE` of the source address.
         let pktinfo = if message.remote.is_ipv4() { 32 } else { 40 };
         header.msg_controllen = (source - skipped + pktinfo) as _;

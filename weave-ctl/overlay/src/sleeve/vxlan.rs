@@ -18,7 +18,7 @@ const MAX_PAYLOAD: usize = 65507;
 pub(crate) struct VxlanOut {
     context: Arc<ThreadContext>,
     buffer: Vec<u8>,
-    packets: Vec<(SocketAddr, IpAddr, Range<usize>)>,
+    packets: Vec<(SocketAddr, IpAddr, u8, Range<usize>)>,
 }
 
 impl VxlanOut {
@@ -34,7 +34,13 @@ impl VxlanOut {
 
     /// Reserves space for a frame of `len` bytes. Returns `None` if the next hop is not [`NextHop::Vxlan`],
     /// or if the frame is too long.
-    pub(crate) fn reserve_frame(&mut self, next_hop: NextHop, vni: u32, len: usize) -> Option<&mut [u8]> {
+    pub(crate) fn reserve_frame(
+        &mut self,
+        next_hop: NextHop,
+        vni: u32,
+        class: u8,
+        len: usize,
+    ) -> Option<&mut [u8]> {
         let NextHop::Vxlan { remote, local, .. } = next_hop else {
             return None;
         };
@@ -50,7 +56,8 @@ impl VxlanOut {
         self.buffer.extend_from_slice(&[8, 0, 0, 0]);
         self.buffer.extend_from_slice(&(vni << 8).to_be_bytes());
         self.buffer.resize(start + HEADER_LEN + len, 0);
-        self.packets.push((remote, local, start..self.buffer.len()));
+        self.packets
+            .push((remote, local, class, start..self.buffer.len()));
         self.buffer.get_mut(start + HEADER_LEN..)
     }
 
@@ -63,11 +70,12 @@ impl VxlanOut {
         let messages: Vec<_> = self
             .packets
             .iter()
-            .map(|(remote, local, range)| Message {
+            .map(|(remote, local, class, range)| Message {
                 remote: *remote,
                 local: *local,
                 contents: self.buffer.get(range.clone()).unwrap_or_default(),
                 segment: None,
+                class: *class,
             })
             .collect();
         let mut rest = messages.as_slice();

@@ -92,6 +92,8 @@ pub struct SleeveConnection {
     /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off for Weave
     /// Net 2, which may send packets without DF from another address.
     pub strict_source: bool,
+    /// The neighbour passes marks of congestion on to the frames, so packets may have their ECN field (wire.md 6.8).
+    pub ecn: bool,
 }
 
 /// Addresses and limits of a connection, which may change.

@@ -1,0 +1,59 @@
+//! Traffic class of the frames that sleeve carries (RFC 6040, wire.md 6.8). No I/O.
+
+use std::ops::Range;
+
+use weave_common::ecn;
+
+use super::checksum;
+use super::packet::{self, ETH_LEN};
+
+/// Offset of the checksum of an IPv4 header in a frame, in bytes.
+const IPV4_CHECKSUM: usize = ETH_LEN + 10;
+
+/// Returns the first 16 bits of a frame's IP header, and whether it is IPv6; `None` for other protocols.
+fn ip_start(frame: &[u8]) -> Option<(u16, bool)> {
+    match *frame.get(ETH_LEN - 2..)?.first_chunk()? {
+        [0x08, 0, high, low] => Some((u16::from_be_bytes([high, low]), false)),
+        [0x86, 0xdd, high, low] => Some((u16::from_be_bytes([high, low]), true)),
+        _ => None,
+    }
+}
+
+/// Returns the traffic class of a frame; 0 unless it is IP.
+pub(super) fn class(frame: &[u8]) -> u8 {
+    ip_start(frame).map_or(0, |(start, is_ipv6)| (start >> ecn::shift(is_ipv6)) as u8)
+}
+
+/// Returns whether a frame must be dropped, because it cannot take the mark of its packet.
+pub(super) fn refuses(frame: &[u8], outer: u8) -> bool {
+    outer == ecn::CE
+        && ip_start(frame).is_some_and(|(start, is_ipv6)| ecn::decapsulate(start, is_ipv6, outer).is_none())
+}
+
+/// Passes the mark of a packet on to the frames in its records.
+pub(super) fn mark_all(records: &mut [u8], outer: u8) {
+    let place = |frame: &[u8]| {
+        let start = frame.as_ptr().addr() - records.as_ptr().addr();
+        start..start + frame.len()
+    };
+    let frames: Vec<Range<usize>> = packet::records(records)
+        .flatten()
+        .map(|record| place(record.frame))
+        .collect();
+    for frame in frames {
+        records.get_mut(frame).and_then(|frame| mark(frame, outer));
+    }
+}
+
+fn mark(frame: &mut [u8], outer: u8) -> Option<()> {
+    let (old, is_ipv6) = ip_start(frame)?;
+    let new = ecn::decapsulate(old, is_ipv6, outer)?;
+    if !is_ipv6 {
+        // Incremental update of the checksum (RFC 1624, equation 3).
+        let check = frame.get_mut(IPV4_CHECKSUM..)?.first_chunk_mut()?;
+        let sum = u64::from(!u16::from_be_bytes(*check)) + u64::from(!old) + u64::from(new);
+        *check = (!checksum::fold(sum)).to_be_bytes();
+    }
+    *frame.get_mut(ETH_LEN..)?.first_chunk_mut()? = new.to_be_bytes();
+    Some(())
+}
