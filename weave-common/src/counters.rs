@@ -69,6 +69,8 @@ counters! {
     relay_sleeve,
     /// Copies of floods handed to sleeve, which sends them to each peer that it reaches.
     flood_sleeve,
+    /// Copies of multicast not sent, as nobody listens behind the port or the neighbour.
+    multicast_spared,
     /// Heartbeats passed to the controller.
     heartbeat,
     /// Refused with an ICMP error: the packet is longer than the path carries.

@@ -5,6 +5,7 @@
 //! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
 //! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
 //! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
+//! container's port  --egress---> weave_groups      drops multicast to which the container does not listen
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others, heartbeats
 //! underlay device   --egress---> weave_guard       only with ESP: drops VXLAN packets that should be encrypted
@@ -30,6 +31,7 @@ mod learn;
 #[cfg(feature = "log")]
 mod log;
 mod maps;
+mod multicast;
 mod outer;
 mod packet;
 mod policy;
@@ -67,6 +69,12 @@ pub fn weave_netkit(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn weave_pod_out(ctx: TcContext) -> i32 {
     policy::filter(&ctx, Direction::Egress)
+}
+
+/// Egress of a container's port, once its multicast groups are known.
+#[classifier]
+pub fn weave_groups(ctx: TcContext) -> i32 {
+    multicast::egress(&ctx)
 }
 
 /// Egress of a container's port, while network policies exist.

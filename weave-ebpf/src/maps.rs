@@ -3,6 +3,7 @@
 use aya_ebpf::btf_maps::{Array, HashMap, LruHashMap, PerCpuArray, RingBuf};
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
+use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_MACS, MAX_OWNERS, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -32,6 +33,10 @@ pub static PEERS: HashMap<u32, NextHop, { MAX_PEERS as usize }> = HashMap::new()
 /// Next hops of floods, by the short ID of their origin.
 #[btf_map]
 pub static FLOODS: HashMap<u32, FloodHops, { MAX_PEERS as usize }> = HashMap::new();
+
+/// Multicast groups of ports and neighbours; the values are 1.
+#[btf_map]
+pub static LISTENERS: HashMap<Listener, u32, { MAX_LISTENERS as usize }, ON_DEMAND> = HashMap::new();
 
 /// Neighbours, by the outer source address of their packets.
 #[btf_map]

@@ -170,6 +170,7 @@ impl Daemon {
             }
             Output::FindAttached => self.paths.find_attached(),
             Output::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),
+            Output::Multicast(filters) => self.paths.set_filters(&filters),
             Output::Renamed => {
                 self.stop(ExitReason::Renamed);
                 return true;

@@ -12,6 +12,7 @@ use tokio::io::unix::AsyncFd;
 use weave_common::Heartbeat;
 use weave_mesh::core::Input as MeshInput;
 use weave_node::Input;
+use weave_node::multicast::Filters;
 use weave_node::policy::PolicyOutput;
 use weave_overlay::fastdp::maps;
 use weave_overlay::fastdp::sender::Sender;
@@ -152,6 +153,21 @@ impl PathDriver {
         if self.host.config.no_masq_local {
             self.host.firewall.set_local_ranges(ranges);
         }
+    }
+
+    /// Sets the multicast groups that the neighbours need.
+    pub fn set_filters(&self, filters: &Filters) {
+        if let Some(sleeve) = &self.sleeve {
+            sleeve
+                .engine()
+                .set_groups(filters.iter().map(|(name, (_, groups))| (*name, groups.clone())));
+        }
+        let by_id = filters
+            .values()
+            .filter_map(|(id, groups)| Some((u32::from((*id)?), groups.clone())));
+        self.host
+            .listeners
+            .send_modify(|listeners| listeners.neighbours = by_id.collect());
     }
 
     /// Starts a search for attached containers, which ends with [`Input::Attached`].

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use weave_handle::NodeHandle;
 use weave_net::gateway::Use;
 use weave_net::link::Link;
@@ -16,6 +16,7 @@ use weave_types::address::IpNetwork;
 
 use crate::exposure::Exposure;
 use crate::firewall::Firewall;
+use crate::multicast::Listeners;
 use crate::policy::Kernel;
 use crate::worker::Command;
 use crate::{Config, RepairLog, TrafficRules};
@@ -36,6 +37,10 @@ pub(crate) struct Shared {
     pub(crate) firewall: Firewall,
     pub(crate) exposure: Exposure,
     pub(crate) policy: Kernel,
+    /// Multicast groups for the worker to write.
+    pub(crate) listeners: watch::Sender<Listeners>,
+    /// Tells the task for multicast that an interface has changed.
+    pub(crate) links_changed: Notify,
     pub(crate) commands: mpsc::UnboundedSender<Command>,
     /// Number of commands that the worker has not taken yet.
     pub(crate) backlog: AtomicUsize,

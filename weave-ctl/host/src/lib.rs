@@ -6,6 +6,7 @@
 //! | the caller's loop, through [`PathDriver`] | nothing | heartbeats, sleeve's tables |
 //! | worker | netlink, BPF | devices, ports, routes, tunnels, maps |
 //! | firewall | `nft`, `iptables`, `firewall-cmd` | rules |
+//! | multicast | netlink, namespaces | finds the groups of the containers |
 //! | policy | all of these | rules of network policy |
 
 mod devices;
@@ -18,6 +19,7 @@ mod failures;
 mod fast_path;
 mod firewall;
 mod handle;
+mod multicast;
 mod overlays;
 pub mod policy;
 mod ports;

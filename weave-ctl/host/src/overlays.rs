@@ -220,7 +220,7 @@ impl Overlays {
         let Some(datapath) = self.programs_mut() else {
             return;
         };
-        if let Err(error) = datapath.repair(now) {
+        if let Err(error) = datapath.confirm_listeners().and(datapath.repair(now)) {
             tracing::debug!("cannot check the BPF maps, trying again: {error}");
         }
         if let Err(error) = datapath.link_next_port() {

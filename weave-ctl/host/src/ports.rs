@@ -68,6 +68,11 @@ fn checked<'a>(config: &Config, port: &'a PortInfo) -> Option<&'a Sender> {
         .filter(|sender| config.spoof_check && sender.sources != Sources::Any)
 }
 
+/// Returns the MAC address of a port's container; `None` if it is not checked.
+pub(crate) fn checked_mac(config: &Config, link: &Link) -> Option<weave_net::Mac> {
+    checked(config, &info(link)).map(|sender| sender.mac)
+}
+
 /// Returns the sources that a port's container may use; `None` for all.
 fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<Source> {
     let Sender {

@@ -170,6 +170,8 @@ impl Guarded {
             nl: nl.clone(),
             node: node.clone(),
             repairs: RepairLog::default(),
+            listeners: Default::default(),
+            links_changed: Default::default(),
             commands: sender,
             backlog: 0.into(),
         };
@@ -287,6 +289,7 @@ impl Prepared {
         let mut others = JoinSet::new();
         others.spawn(crate::firewall::follow(Arc::clone(host)));
         others.spawn(crate::firewall::repair(Arc::clone(host)));
+        others.spawn(crate::multicast::follow(Arc::clone(host)));
         others.spawn(crate::policy::run(Arc::clone(host)));
         others.spawn(crate::policy::folder::watch(
             host.config.policy.dir.clone(),

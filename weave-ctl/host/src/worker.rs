@@ -140,6 +140,8 @@ impl Worker {
         mut watcher: Watcher,
         mut commands: mpsc::UnboundedReceiver<Command>,
     ) -> anyhow::Result<()> {
+        let mut listeners = self.host.listeners.subscribe();
+        listeners.mark_changed();
         let keeps_traffic = loop {
             let deadline = tokio::time::Instant::from_std(self.started + self.next_deadline());
             tokio::select! {
@@ -161,6 +163,14 @@ impl Worker {
                 change = watcher.next() => {
                     self.on_change(change?).await;
                     self.on_waiting_changes(&mut watcher).await?;
+                }
+                Ok(()) = listeners.changed() => {
+                    let wanted = listeners.borrow_and_update().clone();
+                    if let Some(datapath) = self.overlays.programs_mut()
+                        && let Err(error) = datapath.set_listeners(&wanted.ports, &wanted.neighbours)
+                    {
+                        tracing::warn!("all containers and hosts get all multicast for now: {error}");
+                    }
                 }
                 () = tokio::time::sleep_until(deadline) => {}
             }
@@ -276,6 +286,9 @@ impl Worker {
     async fn on_change(&mut self, change: Change) {
         let (host, overlays) = (&self.host, &mut self.overlays);
         let (mut is_broken, mut may_reach_more) = (true, false);
+        if matches!(change, Change::Link(_) | Change::LinkDeleted(_) | Change::Lost) {
+            host.links_changed.notify_one();
+        }
         match change {
             Change::LinkDeleted(link) => {
                 let Link { index, name, .. } = *link;

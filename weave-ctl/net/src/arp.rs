@@ -98,7 +98,7 @@ fn send(socket: &Socket, index: u32, mac: Mac, address: IpAddr) -> io::Result<()
 }
 
 /// Returns the socket address for a frame, with the frame's destination and protocol.
-fn packet_address(index: u32, frame: &[u8]) -> io::Result<SockAddr> {
+pub(crate) fn packet_address(index: u32, frame: &[u8]) -> io::Result<SockAddr> {
     let [d0, d1, d2, d3, d4, d5, _, _, _, _, _, _, p0, p1, ..] = *frame else {
         return Err(io::ErrorKind::InvalidInput.into());
     };

@@ -23,6 +23,7 @@ pub mod identity;
 pub mod interconnect;
 pub mod ipv6;
 pub mod link;
+pub mod listeners;
 pub mod marks;
 pub mod migration;
 pub mod multicast;

@@ -91,7 +91,7 @@ pub struct Port {
     /// Whether the port forwards frames.
     pub(crate) forwarding: bool,
     /// Whether the bridge forwards no frames between this port and other isolated ports.
-    pub(crate) isolated: bool,
+    pub isolated: bool,
     /// Whether the bridge learns addresses from frames that arrive on the port.
     pub(crate) learning: bool,
     /// Whether the bridge floods unknown unicast, multicast and broadcast frames to the port.
@@ -261,7 +261,7 @@ impl Netlink {
     }
 
     /// Returns the ports of the bridge with this index.
-    pub(crate) async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
+    pub async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::Controller(bridge));
         let answers = self.dump("list bridge ports", Message::GetLink(message)).await?;

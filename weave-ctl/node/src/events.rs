@@ -12,6 +12,7 @@ use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
 use weave_types::address::Cidr;
 
+use crate::multicast::{Filters, Groups};
 use crate::names::ZoneUpdate;
 use crate::policy::{PolicyInput, PolicyOutput};
 use crate::{Reply, Request, RequestError, RequestId, Save, SaveFailure};
@@ -48,6 +49,8 @@ pub enum Input {
     Attached(Vec<(String, Vec<Cidr>)>),
     /// IPv6 addresses that the containers of this host have.
     ContainerIpv6(BTreeSet<Ipv6Addr>),
+    /// Multicast groups to which this host and its containers listen; `None` for all.
+    Groups(Option<Groups>),
     Container(ContainerLife),
     /// Same as [`Request::Save`], for a value whose owner does not wait for the disk.
     Save(String, Option<serde_json::Value>),
@@ -107,6 +110,8 @@ pub enum Output {
     FindAttached,
     /// The parts of the address range that this host owns have changed.
     OwnRanges(Vec<Cidr>),
+    /// The multicast groups that the neighbours need have changed.
+    Multicast(Filters),
     /// This host has taken another peer name. The node has to be stopped, and a new one created from the saved state.
     Renamed,
 }

@@ -23,6 +23,7 @@ use weave_types::ipv6_range::Ipv6Range;
 
 use crate::addresses::Addresses;
 use crate::links::Links;
+use crate::multicast::Multicast;
 use crate::names::{self, NameTable};
 use crate::parts::{Gossip, Parts};
 use crate::passwords::Keyring;
@@ -178,6 +179,7 @@ impl Node {
                 .as_ref()
                 .map(|domain| NameTable::new(name, domain, config.ipv6)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
+            multicast: Multicast::new(name, uid),
         };
         let mut gossip = Gossip::new(mesh, parts);
         let names = saved.prefixed(names::PREFIX)?;
@@ -296,6 +298,9 @@ impl Node {
                 self.gossip
                     .names(time, |names, out| names.set_container_ipv6(out, &present)),
             ),
+            Input::Groups(groups) => self
+                .gossip
+                .multicast(time, |multicast, out| multicast.listen(out, groups)),
             Input::Container(life) => {
                 self.gossip
                     .names(time, |names, out| names.on_container(out, &life));
@@ -321,6 +326,8 @@ impl Node {
             self.gossip.relay_takeovers(time);
             self.settle(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
+            let filters = self.gossip.parts.multicast.take_filters(&self.gossip.mesh);
+            self.out.extend(filters.map(Output::Multicast));
             if let Some(names) = &mut self.gossip.parts.names {
                 self.out.extend(names.take_zone_update().map(Output::Zone));
                 self.saving.update(names.take_unsaved());
@@ -388,6 +395,7 @@ impl Node {
             .addresses(time, |addresses, out| addresses.allocator_mut().tick(out));
         self.announce_own_ranges();
         self.gossip.names(time, |names, out| names.channel().tick(out));
+        self.gossip.multicast(time, Multicast::tick);
         self.update_claim();
         if self.gossip.allocator().is_some_and(Allocator::has_ring)
             && !std::mem::replace(&mut self.is_member_saved, true)
@@ -492,12 +500,16 @@ impl Node {
             mesh::Output::RoutesChanged => {
                 self.paths.topology_changed();
                 self.gossip.parts.policy.topology_changed();
+                self.gossip.parts.multicast.topology_changed();
                 let reachable = self.gossip.mesh.unicast_routes().map(|(peer, _)| peer).collect();
                 self.gossip
                     .names(time, |names, out| names.set_reachable(out, reachable));
                 self.announce_known_peers();
             }
-            mesh::Output::ShortIdsChanged => self.paths.topology_changed(),
+            mesh::Output::ShortIdsChanged => {
+                self.paths.topology_changed();
+                self.gossip.parts.multicast.topology_changed();
+            }
             mesh::Output::OwnShortIdChanged(id) => {
                 tracing::info!("our short ID is now {}", id.get());
                 self.out

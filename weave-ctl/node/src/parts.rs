@@ -15,6 +15,7 @@ use weave_types::name::PeerName;
 
 use crate::Time;
 use crate::addresses::Addresses;
+use crate::multicast::{self, Multicast};
 use crate::names::NameTable;
 use crate::policy::{Context, Policy};
 
@@ -27,6 +28,7 @@ pub(crate) struct Parts {
     /// `None` if WeaveDNS is disabled.
     pub(crate) names: Option<NameTable>,
     pub(crate) policy: Policy,
+    pub(crate) multicast: Multicast,
 }
 
 impl Channels for Parts {
@@ -36,7 +38,7 @@ impl Channels for Parts {
         addresses
             .chain([takeover_channel::CHANNEL])
             .chain(self.names.iter().map(|_| names::CHANNEL))
-            .chain([policy::CHANNEL])
+            .chain([policy::CHANNEL, multicast::CHANNEL])
             .collect()
     }
 
@@ -46,6 +48,7 @@ impl Channels for Parts {
             (takeover_channel::CHANNEL, ..) => Some(&mut self.takeovers),
             (names::CHANNEL, _, Some(names)) => Some(names.channel()),
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
+            (multicast::CHANNEL, ..) => Some(&mut self.multicast),
             _ => None,
         }
     }
@@ -126,6 +129,17 @@ impl Gossip {
         self.with(time, names::CHANNEL, |parts, out| {
             Some(act(parts.names.as_mut()?, out))
         })
+    }
+
+    /// Lends multicast its channel.
+    pub(crate) fn multicast(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Multicast, &mut dyn ChannelContext),
+    ) {
+        self.with(time, multicast::CHANNEL, |parts, out| {
+            act(&mut parts.multicast, out)
+        });
     }
 
     /// Returns network policy, with what it may read of the other parts.

@@ -50,6 +50,8 @@ pub enum Hook {
     Port,
     /// Container's end of a netkit pair, in addition to [`Hook::Port`].
     Netkit,
+    /// Port of a container: multicast into the container. Always a clsact filter, which is quick to attach.
+    Groups,
     /// Underlay interface.
     Underlay,
     /// Underlay interface that carries ESP: packets that leave.
@@ -70,8 +72,9 @@ pub enum Hook {
 
 impl Hook {
     /// Hooks of the fast path whose programs are loaded at the start.
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Port,
+        Self::Groups,
         Self::Underlay,
         Self::Guard,
         Self::VxlanIn,
@@ -86,6 +89,7 @@ impl Hook {
         match self {
             Self::Port => "weave_port",
             Self::Netkit => "weave_netkit",
+            Self::Groups => "weave_groups",
             Self::Underlay => "weave_underlay",
             Self::Guard => "weave_guard",
             Self::VxlanIn => "weave_vxlan_in",
@@ -100,7 +104,10 @@ impl Hook {
     /// Returns whether the program handles frames that leave by the interface, instead of frames that arrive.
     #[must_use]
     pub fn is_egress(self) -> bool {
-        matches!(self, Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn)
+        matches!(
+            self,
+            Self::Groups | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn
+        )
     }
 
     /// Returns the priority of the clsact filter. The filters of network policy run after that of the fast path, which
@@ -182,7 +189,7 @@ pub(crate) fn attach(
     Ok(Mode::Clsact)
 }
 
-/// Attaches a program to a new interface with a clsact filter, which [`attach`] and [`remove_filter`] replace by a TCX
+/// Attaches a program to a new interface with a clsact filter, which [`attach`] and [`remove_filter_of`] replace by a TCX
 /// link later. The kernel takes about 20 ms to create a link, during which it changes no other interface.
 pub(crate) fn attach_filter(
     program: &mut SchedClassifier,
@@ -312,7 +319,7 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
 /// Removes the clsact filters from a container's interface or an underlay interface, if there are any. The
 /// qdisc stays, because other filters may use it.
 pub fn remove_filter(interface: &str) {
-    // This also removes the filter of `Hook::Port`, which has the same direction and priority.
+    // This also removes the filters of `Hook::Port` and `Hook::Groups`, which have the same directions and priority.
     remove_filter_of(Hook::Underlay, interface);
     remove_filter_of(Hook::Guard, interface);
 }

@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use aya::Ebpf;
 use aya::programs::{SchedClassifier, Xdp};
+use nix::time::ClockId;
+use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::{
     Config, Counters, MAX_LOCAL_IPS, MAX_PORTS, MacEntry, MacKey, NeighbourTraffic, NextHop, Refusal, Source,
     Span, host_ip,
@@ -20,6 +23,9 @@ use super::maps::{MapUsage, Maps, MapsError};
 use super::repairs::Repairs;
 use super::{netkit, xdp};
 use crate::forwarding::Tables;
+
+/// Time for which the multicast filters stay in force after [`Datapath::confirm_listeners`].
+const LISTENERS_LEASE: Duration = Duration::from_millis(1500);
 
 /// Error of the fast path.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +71,10 @@ pub struct Datapath {
     unlinked: BTreeSet<u32>,
     /// Ports that also have [`Hook::Netkit`].
     netkits: BTreeSet<u32>,
+    /// Ports that also have [`Hook::Groups`].
+    filtered: BTreeSet<u32>,
+    /// Whether this daemon has written all multicast groups.
+    has_listeners: bool,
     /// Whether ports were added since the last call of [`Datapath::link_next_port`].
     has_new_ports: bool,
     underlays: BTreeMap<u32, Underlay>,
@@ -83,6 +93,7 @@ impl Datapath {
         // The TAP of an earlier daemon was removed with that daemon.
         let config = Config {
             sleeve_ifindex: 0,
+            listeners_until_ns: 0,
             ..maps.config()?
         };
         Ok(Self {
@@ -96,6 +107,8 @@ impl Datapath {
             ports: BTreeMap::new(),
             unlinked: BTreeSet::new(),
             netkits: BTreeSet::new(),
+            filtered: BTreeSet::new(),
+            has_listeners: false,
             has_new_ports: false,
             underlays: BTreeMap::new(),
             vxlans: BTreeMap::new(),
@@ -194,7 +207,7 @@ impl Datapath {
         };
         self.attach(Hook::Port, &name, ifindex)?;
         if self.mode == Mode::Tcx {
-            attach::remove_filter(&name);
+            attach::remove_filter_of(Hook::Port, &name);
         }
         self.link_netkit(&name, ifindex)
     }
@@ -256,6 +269,9 @@ impl Datapath {
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);
+            if self.filtered.remove(&ifindex) {
+                attach::remove_filter_of(Hook::Groups, &name);
+            }
             if self.netkits.remove(&ifindex) {
                 attach::detach(&self.bpf_dir, Hook::Netkit, &name, ifindex);
             }
@@ -492,6 +508,49 @@ impl Datapath {
     #[must_use]
     pub fn namespaces(&self) -> &BTreeMap<u32, u32> {
         self.maps.namespaces.written()
+    }
+
+    /// Sets the multicast groups of ports (by interface index) and neighbours (by short ID). Those that are not listed, or
+    /// for which the map has no room, get all groups.
+    pub fn set_listeners(
+        &mut self,
+        ports: &BTreeMap<u32, BTreeSet<IpAddr>>,
+        neighbours: &BTreeMap<u32, BTreeSet<IpAddr>>,
+    ) -> Result<(), DatapathError> {
+        let mut wanted = BTreeMap::new();
+        for (kind, lists) in [(Listener::PORT, ports), (0, neighbours)] {
+            // Each kind has half of the map, in which old and new entries must fit at once. Short lists come first.
+            let (mut lists, end) = (Vec::from_iter(lists), wanted.len() + MAX_LISTENERS as usize / 4);
+            lists.sort_by_key(|(_, groups)| groups.len());
+            for (id, groups) in lists {
+                if wanted.len() + groups.len() < end {
+                    let behind = kind | u64::from(*id);
+                    let groups = groups.iter().copied().map(host_ip).chain([Listener::COMPLETE]);
+                    wanted.extend(groups.map(|group| (Listener { group, behind }, 1)));
+                }
+            }
+        }
+        self.has_listeners = false;
+        self.maps.sync_listeners(&wanted)?;
+        self.has_listeners = true;
+        for ifindex in ports.keys().copied() {
+            // If this fails, the container has ended, or gets all groups until the next call.
+            if !self.filtered.contains(&ifindex)
+                && let Some(name) = self.ports.get(&ifindex).cloned()
+                && attach::attach_filter(self.program(Hook::Groups)?, Hook::Groups, &name).is_ok()
+            {
+                self.filtered.insert(ifindex);
+            }
+        }
+        self.confirm_listeners()
+    }
+
+    /// Keeps the multicast filters in force. Must be called every second.
+    pub fn confirm_listeners(&mut self) -> Result<(), DatapathError> {
+        let now = ClockId::CLOCK_MONOTONIC.now().ok().filter(|_| self.has_listeners);
+        let until = now.map(|now| Duration::from(now) + LISTENERS_LEASE);
+        self.config.listeners_until_ns = until.unwrap_or_default().as_nanos() as u64;
+        self.write_config()
     }
 
     /// Sets the short ID of this host.

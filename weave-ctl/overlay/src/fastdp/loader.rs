@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use aya::maps::MapData;
 use aya::programs::{ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
+use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -76,12 +77,13 @@ impl MapLayout {
     }
 }
 
-const MAPS: [MapLayout; 15] = [
+const MAPS: [MapLayout; 16] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
     MapLayout::of::<MacKey, MacEntry>("MACS", MAX_MACS),
     MapLayout::of::<u32, NextHop>("PEERS", MAX_PEERS),
     MapLayout::of::<u32, FloodHops>("FLOODS", MAX_PEERS),
+    MapLayout::of::<Listener, u32>("LISTENERS", MAX_LISTENERS),
     MapLayout::of::<Ipv6, Sender>("SENDERS", MAX_PEERS),
     MapLayout::of::<u32, Source>("SOURCES", MAX_SOURCES),
     MapLayout::of::<u32, Refusal>("REFUSED", MAX_SOURCES),

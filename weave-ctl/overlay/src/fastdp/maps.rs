@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
+use weave_common::multicast::Listener;
 use weave_common::{
     Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES, MacEntry,
     MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -27,6 +28,7 @@ pub struct Maps {
     macs: Hash<MacKey, MacEntry>,
     peers: Table<u32, NextHop>,
     floods: Table<u32, FloodHops>,
+    listeners: Table<Listener, u32>,
     senders: Table<Ipv6, Sender>,
     sources: Table<u32, Source>,
     refused: Hash<u32, Refusal>,
@@ -91,6 +93,7 @@ impl Maps {
             macs: Hash::open(bpf_dir, "MACS")?,
             peers: Table::open(bpf_dir, "PEERS")?,
             floods: Table::open(bpf_dir, "FLOODS")?,
+            listeners: Table::open(bpf_dir, "LISTENERS")?,
             senders: Table::open(bpf_dir, "SENDERS")?,
             sources: Table::open(bpf_dir, "SOURCES")?,
             refused: Hash::open(bpf_dir, "REFUSED")?,
@@ -172,6 +175,15 @@ impl Maps {
         self.floods.replace(wanted).map(drop)
     }
 
+    /// Replaces the multicast groups. No filter is in force with only a part of its groups.
+    pub(crate) fn sync_listeners(&mut self, wanted: &BTreeMap<Listener, u32>) -> Result<(), MapsError> {
+        let ends = |key: &&Listener| key.group == Listener::COMPLETE && !wanted.contains_key(key);
+        for key in Vec::from_iter(self.listeners.written().keys().filter(ends).copied()) {
+            self.listeners.set(key, None)?;
+        }
+        self.listeners.replace(wanted).map(drop)
+    }
+
     /// Replaces the permitted senders.
     pub fn sync_senders(&mut self, wanted: &BTreeMap<Ipv6, Sender>) -> Result<(), MapsError> {
         self.change(|maps| maps.senders.replace(wanted)).map(drop)
@@ -197,11 +209,11 @@ impl Maps {
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 9], MapsError> {
         self.change(Self::repair_each)
     }
 
-    fn repair_each(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
+    fn repair_each(&mut self) -> Result<[(&'static str, usize); 9], MapsError> {
         if let Some(config) = self.written_config
             && self.is_config_changed()?
         {
@@ -211,6 +223,7 @@ impl Maps {
             ("CONFIG", std::mem::take(&mut self.config_repaired)),
             ("PEERS", self.peers.take_repaired()?),
             ("FLOODS", self.floods.take_repaired()?),
+            ("LISTENERS", self.listeners.take_repaired()?),
             ("SENDERS", self.senders.take_repaired()?),
             ("SOURCES", self.sources.take_repaired()?),
             ("NAMESPACES", self.namespaces.take_repaired()?),

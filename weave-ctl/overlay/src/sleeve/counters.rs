@@ -84,6 +84,8 @@ counters! {
     relayed_vxlan,
     /// Copies of broadcast frames sent to other peers.
     flood_copies,
+    /// Copies of multicast not sent, as nobody listens behind the neighbour.
+    multicast_spared,
     /// Broadcast frames received from a neighbour that is not upstream in the spanning tree. Delivered to this host
     /// only.
     flood_astray,

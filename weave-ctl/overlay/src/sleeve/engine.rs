@@ -267,6 +267,12 @@ impl Engine {
             .change(|snapshot| snapshot.tables = Arc::new(tables));
     }
 
+    /// Sets the multicast groups that each neighbour needs. Those that are not listed get all.
+    pub fn set_groups(&self, groups: impl Iterator<Item = (PeerName, BTreeSet<IpAddr>)>) {
+        let groups = Arc::new(groups.collect());
+        self.published.change(|snapshot| snapshot.groups = groups);
+    }
+
     /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too long for
     /// the path is reported as [`PathEvent::TooBig`], and is not an error.
     ///

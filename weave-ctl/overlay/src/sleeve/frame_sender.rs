@@ -4,6 +4,8 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
+use weave_common::{ip_addr, multicast};
+
 use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
@@ -101,11 +103,21 @@ impl FrameSender {
         let Some(tree) = snapshot.tables.floods.get(&peers.src) else {
             return;
         };
+        let group = multicast::group(frames.head()).map(ip_addr);
         for (neighbour, next_hop) in &tree.hops {
             // If there is a fast path, it has already sent the copies for its own next hops.
             let in_userspace =
                 self.context.source == FrameSource::Bridge || matches!(next_hop, NextHop::Sleeve(_));
             if in_userspace && *neighbour != peers.dst {
+                if group.is_some_and(|group| {
+                    snapshot
+                        .groups
+                        .get(neighbour)
+                        .is_some_and(|needed| !needed.contains(&group))
+                }) {
+                    self.context.counters.multicast_spared.count();
+                    continue;
+                }
                 self.context.counters.flood_copies.count();
                 let peers = PeerPair {
                     src: peers.src,

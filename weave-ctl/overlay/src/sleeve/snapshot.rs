@@ -1,7 +1,8 @@
 //! Snapshot of connections and forwarding tables for sleeve's worker threads. The daemon replaces the snapshot as
 //! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -108,6 +109,8 @@ pub(crate) struct Snapshot {
     pub(crate) by_peer: HashMap<PeerName, Arc<Connection>>,
     /// Forwarding tables.
     pub(crate) tables: Arc<Tables>,
+    /// Multicast groups that each neighbour needs. Those that are not listed need all.
+    pub(crate) groups: Arc<HashMap<PeerName, BTreeSet<IpAddr>>>,
 }
 
 impl Snapshot {

@@ -1,0 +1,255 @@
+//! Multicast reaches the hosts and containers that listen, and no others (docs/traffic.md).
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use weave_tests::endpoints::{Endpoint, attach_all, wait_all_pings};
+use weave_tests::lab::{Container, Lab, Options, Plan, netns};
+use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
+use weave_tests::sleeve::PASSWORD;
+
+/// Groups of both families. The first has the MAC address of the link-local group 224.0.0.1.
+const GROUPS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(239, 0, 0, 1)),
+    IpAddr::V6(Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 7)),
+];
+const OTHER_GROUP: IpAddr = IpAddr::V4(Ipv4Addr::new(239, 9, 9, 9));
+const LINK_LOCAL: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)),
+    IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb)),
+];
+const PORT: u16 = 9000;
+const DATAGRAM: [u8; 777] = [0; 777];
+/// Number of datagrams by which the way of a group is found.
+const BURST: u64 = 20;
+
+fn open(namespace: &str, group: IpAddr, port: u16) -> Result<UdpSocket> {
+    let any = match group {
+        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = netns::inside(namespace, || Ok(UdpSocket::bind((any, port))?))?;
+    socket.set_read_timeout(Some(Duration::from_millis(50)))?;
+    Ok(socket)
+}
+
+/// Returns a socket that listens to a group until it is dropped.
+fn join(container: &Container, group: IpAddr) -> Result<UdpSocket> {
+    let socket = open(container.netns(), group, PORT)?;
+    match group {
+        IpAddr::V4(group) => socket.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED)?,
+        IpAddr::V6(group) => socket.join_multicast_v6(&group, 0)?,
+    }
+    Ok(socket)
+}
+
+fn wait_stream(from: &Container, group: IpAddr, listener: &UdpSocket) -> Result<()> {
+    let sender = open(from.netns(), group, 0)?;
+    wait_for_without_backoff(&format!("a datagram for {group}"), LIMIT, || {
+        sender.send_to(&DATAGRAM, (group, PORT))?;
+        Ok(listener.recv(&mut [0]).ok().map(drop))
+    })
+}
+
+fn received_bytes(container: &Container) -> Result<u64> {
+    let read = || Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?);
+    let devices = netns::inside(container.netns(), read)?;
+    let (_, counters) = devices.split_once("ethwe:").context("no interface")?;
+    Ok(counters.split_whitespace().next().unwrap_or_default().parse()?)
+}
+
+/// Waits until the datagrams of the first container for a group take exactly the links between successive hosts, and
+/// reach exactly the other containers, for which `links` and `containers` have an `x`.
+fn wait_spread(lab: &Lab, ends: &[Endpoint], group: IpAddr, links: &str, containers: &str) -> Result<()> {
+    let (first, others) = ends.split_first().context("no container")?;
+    let sender = open(first.container.netns(), group, 0)?;
+    let count = |link: &[_]| lab.change_packets(&link[0], &link[1], "meta length 800-1000");
+    let counters = lab.hosts().windows(2).map(count).collect::<Result<Vec<_>>>()?;
+    let datagrams = || -> Result<Vec<u64>> {
+        let at_ports = others
+            .iter()
+            .map(|end| Ok(received_bytes(&end.container)? / DATAGRAM.len() as u64));
+        counters
+            .iter()
+            .map(|counter| counter.dropped())
+            .chain(at_ports)
+            .collect()
+    };
+    wait_for(
+        &format!("{group} to spread as {links} {containers}"),
+        LIMIT,
+        || {
+            let before = datagrams()?;
+            for _ in 0..BURST {
+                sender.send_to(&DATAGRAM, (group, PORT))?;
+            }
+            // The answers follow the datagrams.
+            others
+                .iter()
+                .try_for_each(|end| first.container.wait_ping(end.ip))?;
+            let sign = |(now, before): (u64, u64)| match now - before {
+                0..5 => '-',
+                BURST.. => 'x',
+                _ => '?',
+            };
+            let seen: String = datagrams()?.into_iter().zip(before).map(sign).collect();
+            ensure!(seen == format!("{links}{containers}"), "it spreads as {seen}");
+            Ok(Some(()))
+        },
+    )
+}
+
+/// Returns a container on each host, and a second one on the last.
+fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
+    // Sleeve's batches become single packets, which can be counted.
+    lab.disable_offloads()?;
+    lab.launch_all(&[])?;
+    let mut ends = attach_all(lab)?;
+    ends.push(lab.host(lab.hosts().len())?.endpoint("second")?);
+    wait_all_pings(&ends)?;
+    Ok(ends)
+}
+
+/// Follows listeners in a line of three hosts. Without BPF, the containers of one host get the same.
+fn check_line(lab: &Lab, has_bpf: bool) -> Result<()> {
+    let (ends, mut fastest) = (launch(lab)?, Duration::MAX);
+    for (group, link_local) in GROUPS.into_iter().zip(LINK_LOCAL) {
+        wait_spread(lab, &ends, group, "--", "---")?;
+        wait_spread(lab, &ends, link_local, "xx", "xxx")?;
+        for (listener, links, containers) in
+            [(2, "xx", if has_bpf { "-x-" } else { "-xx" }), (1, "x-", "x--")]
+        {
+            let (socket, joined) = (join(&ends[listener].container, group)?, Instant::now());
+            wait_stream(&ends[0].container, group, &socket)?;
+            fastest = fastest.min(joined.elapsed());
+            wait_spread(lab, &ends, group, links, containers)?;
+        }
+    }
+    // The machine may be busy, so one of the four is enough. Without IGMP and MLD it would take up to a minute.
+    ensure!(
+        fastest < Duration::from_secs(1),
+        "the first datagram took {fastest:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_fast_path_carries_a_group_only_to_its_listeners() {
+    Plan::line(3).test("groups-fast", |lab| check_line(lab, true));
+}
+
+#[test]
+fn sleeve_carries_a_group_only_to_its_listeners() {
+    let options = Options::new().no_fastdp().password(PASSWORD);
+    Plan::line(3)
+        .options(options)
+        .test("groups-sleeve", |lab| check_line(lab, false));
+}
+
+#[test]
+fn a_relay_between_the_overlays_carries_a_group_only_to_its_listeners() {
+    let plan = Plan::line(3).host_options(3, Options::new().no_fastdp());
+    plan.test("groups-mixed", |lab| check_line(lab, false));
+}
+
+/// Sends datagrams until `done` is set, each of which must arrive.
+fn stream_without_loss(from: &Container, listener: &UdpSocket, done: &AtomicBool) -> Result<()> {
+    let sender = open(from.netns(), GROUPS[0], 0)?;
+    for number in (0u32..).take_while(|_| !done.load(Ordering::Relaxed)) {
+        sender.send_to(&number.to_be_bytes(), (GROUPS[0], PORT))?;
+        let mut arrived = [0xff; 4];
+        wait_for_without_backoff(&format!("datagram {number}"), LIMIT, || {
+            while arrived != number.to_be_bytes() {
+                listener.recv(&mut arrived)?;
+            }
+            Ok(Some(()))
+        })?;
+        // This sets the rate of the stream.
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
+}
+
+#[test]
+fn listeners_lose_nothing_while_a_daemon_is_away() {
+    Plan::mesh(2).test("groups-restart", |lab| {
+        let (ends, done) = (launch(lab)?, AtomicBool::new(false));
+        let sender = &ends[0].container;
+        let listener = join(&ends[1].container, GROUPS[0])?;
+        wait_stream(sender, GROUPS[0], &listener)?;
+        let restart_each = || {
+            for host in lab.hosts() {
+                wait_spread(lab, &ends, GROUPS[1], "-", "--")?;
+                host.kill_daemon()?;
+                let newcomer = join(&ends[2].container, GROUPS[1])?;
+                wait_stream(sender, GROUPS[1], &newcomer)?;
+                host.launch(&["--resume"])?;
+                // The new daemon has seen no report of either listener.
+                wait_spread(lab, &ends, OTHER_GROUP, "-", "--")?;
+                wait_spread(lab, &ends, GROUPS[1], "x", "-x")?;
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            let stream = scope.spawn(|| stream_without_loss(sender, &listener, &done));
+            let restarted: Result<()> = restart_each();
+            done.store(true, Ordering::Relaxed);
+            stream
+                .join()
+                .ok()
+                .context("the stream has panicked")?
+                .and(restarted)
+        })
+    });
+}
+
+#[test]
+fn hosts_routers_and_greedy_containers_get_their_groups() {
+    Plan::mesh(2).test("groups-special", |lab| {
+        let (mut ends, host) = (launch(lab)?, lab.host(2)?);
+        let (sender, container) = (ends[0].container.clone(), ends[1].container.clone());
+        let wait_nothing = |ends: &[Endpoint]| wait_spread(lab, ends, OTHER_GROUP, "-", "--");
+
+        // The host itself.
+        let exposed: Ipv4Addr = host
+            .weave(&["expose"])?
+            .ok()?
+            .split_whitespace()
+            .next()
+            .unwrap_or_default()
+            .parse()?;
+        let socket = open(host.netns(), OTHER_GROUP, PORT)?;
+        wait_nothing(&ends)?;
+        socket.join_multicast_v4(&OTHER_GROUP.to_string().parse()?, &exposed)?;
+        wait_spread(lab, &ends, OTHER_GROUP, "x", "--")?;
+        drop(socket);
+        wait_nothing(&ends)?;
+
+        // Version 2 of IGMP sends its reports to the group itself.
+        let old = "echo 2 > /proc/sys/net/ipv4/conf/ethwe/force_igmp_version";
+        container.exec(&["sh", "-ec", old])?.ok()?;
+        wait_stream(&sender, OTHER_GROUP, &join(&container, OTHER_GROUP)?)?;
+        wait_nothing(&ends)?;
+
+        // A container with too many groups gets all, and its neighbour still gets none.
+        let join_many = |high| {
+            let socket = open(container.netns(), GROUPS[1], 0)?;
+            (0..100).try_for_each(|low| {
+                socket.join_multicast_v6(&Ipv6Addr::new(0xff05, 0, 0, 0, 0, 1, high, low), 0)
+            })?;
+            Ok(socket)
+        };
+        let sockets = (0..3).map(join_many).collect::<Result<Vec<_>>>()?;
+        wait_spread(lab, &ends, OTHER_GROUP, "x", "x-")?;
+        drop(sockets);
+        wait_nothing(&ends)?;
+
+        // A container that may send for others also listens for them.
+        let router = host.container("router")?;
+        let addresses = host.attach(&router, &["--allow-source=any"])?;
+        ends.push((router, addresses[0]).into());
+        wait_spread(lab, &ends, OTHER_GROUP, "x", "--x")
+    });
+}

@@ -1,0 +1,56 @@
+//! Filters that keep multicast from the ports and neighbours behind which nobody listens (wire.md 6.12).
+
+use bytemuck::{Pod, Zeroable};
+
+use crate::{Ipv6, ip_bytes, ipv4_mapped, ipv6};
+
+/// Maximum number of entries of `LISTENERS`.
+pub const MAX_LISTENERS: u32 = 32768;
+
+/// Key of `LISTENERS`: somebody behind a port or a neighbour listens to a group.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct Listener {
+    /// Address of the group, as in [`crate::host_ip`], or [`Listener::COMPLETE`].
+    pub group: Ipv6,
+    /// Short ID of a neighbour, or [`Listener::PORT`] plus the interface index of a port.
+    pub behind: u64,
+}
+
+impl Listener {
+    /// Distinguishes ports from neighbours.
+    pub const PORT: u64 = 1 << 32;
+    /// Says that all groups of this port or neighbour are listed. Without such an entry it gets every group. The value
+    /// sorts last, so it is written after the groups.
+    pub const COMPLETE: Ipv6 = [u64::MAX; 2];
+}
+
+crate::map_types!(Listener);
+
+/// Returns whether an address is a group that only its listeners get: any but those of link-local scope.
+#[must_use]
+#[inline(always)]
+pub fn is_filtered(address: Ipv6) -> bool {
+    match ip_bytes(address) {
+        [0xff, scope, ..] => scope & 0xf > 2,
+        [.., 224, 0, 0, _] => false,
+        [.., first, _, _, _] => address[0] == 0 && first >> 4 == 0xe,
+    }
+}
+
+/// Returns the group of a frame that only listeners get. IGMP and MLD are not among these frames.
+#[must_use]
+#[inline(always)]
+pub fn group(frame: &[u8]) -> Option<Ipv6> {
+    const IGMP: u8 = 2;
+    /// Extension header with which all messages of MLD begin.
+    const HOP_BY_HOP: u8 = 0;
+    let ([first, .., high, low], ip) = frame.split_first_chunk::<14>()?;
+    let address = match [*high, *low] {
+        _ if first & 1 == 0 => return None,
+        [0x08, 0] if *ip.get(9)? != IGMP => ipv4_mapped(*ip.get(16..)?.first_chunk()?),
+        [0x86, 0xdd] if *ip.get(6)? != HOP_BY_HOP => ipv6(*ip.get(24..)?.first_chunk()?),
+        _ => return None,
+    };
+    is_filtered(address).then_some(address)
+}

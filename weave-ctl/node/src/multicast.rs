@@ -1,0 +1,319 @@
+//! Gossip channel `weave-multicast` (wire.md 6.12): the groups to which each host listens, and from them the groups that
+//! each neighbour needs. Whatever is unknown or has no room counts as listening to everything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected};
+use weave_mesh::core::Mesh;
+use weave_mesh::reconcile::{Reconcile, Stamp, Stamps, hash};
+use weave_mesh::records::{Limits, Shares, correction};
+use weave_mesh::serial;
+use weave_types::name::PeerName;
+
+/// Name of the mesh channel.
+pub const CHANNEL: &str = "weave-multicast";
+/// Limits, in groups. The longest message has room for all records.
+pub const LIMITS: Limits = Limits {
+    message: 4 << 20,
+    per_origin: 1024,
+    total: 65536,
+    reserve: 0,
+};
+
+/// Addresses of multicast groups.
+pub type Groups = BTreeSet<IpAddr>;
+/// Peer names as numbers, which are the keys of their records.
+type Keys = BTreeSet<u64>;
+
+/// Groups that each neighbour needs for itself and the peers behind it, with its short ID. A neighbour that is not listed
+/// needs all.
+pub type Filters = BTreeMap<PeerName, (Option<u16>, Groups)>;
+
+/// What one host listens to.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    peer: PeerName,
+    /// UID of the daemon. The record says nothing about a later one, which may be of another version.
+    uid: u64,
+    version: u64,
+    /// `None` for all groups.
+    groups: Option<Groups>,
+}
+
+impl Record {
+    fn size(&self) -> usize {
+        self.groups.as_ref().map_or(0, Groups::len)
+    }
+
+    fn line(&self) -> Vec<u8> {
+        [serde_json::to_vec(self).unwrap_or_default(), vec![b'\n']].concat()
+    }
+
+    /// Of two records with one version the higher tag wins, so all groups win over a list.
+    fn stamp(&self) -> Stamp {
+        let tag = self
+            .groups
+            .as_ref()
+            .map_or(u32::MAX, |_| hash(&self.line()) as u32 >> 1);
+        Stamp {
+            version: self.version,
+            tag,
+        }
+    }
+}
+
+/// State of the channel.
+pub struct Multicast {
+    /// Record of this host, as it should be. The version is 0 until it has been published.
+    own: Record,
+    records: BTreeMap<u64, (Stamp, Record)>,
+    shares: Shares,
+    /// Keys for [`Reconcile::changed`].
+    changed: Keys,
+    /// Whether this host's record has changed since the last tick.
+    must_repeat: bool,
+    /// Whether `filters` have to be computed again.
+    is_stale: bool,
+    filters: Filters,
+}
+
+impl Multicast {
+    /// Creates the channel of the daemon with this name and UID.
+    #[must_use]
+    pub fn new(peer: PeerName, uid: u64) -> Self {
+        Self {
+            own: Record {
+                peer,
+                uid,
+                version: 0,
+                groups: None,
+            },
+            records: BTreeMap::new(),
+            shares: Shares::new(peer, LIMITS),
+            changed: Keys::new(),
+            must_repeat: false,
+            is_stale: false,
+            filters: Filters::new(),
+        }
+    }
+
+    /// Sets the groups to which this host listens; `None` for all.
+    pub fn listen(&mut self, out: &mut dyn ChannelContext, groups: Option<Groups>) {
+        self.own.groups = groups.filter(|groups| groups.len() <= LIMITS.per_origin);
+        let published = self.records.get(&self.own.peer.as_u64());
+        if published.is_none_or(|(_, record)| *record != self.own) {
+            // The clock makes the first version higher than those of an earlier daemon, as a rule.
+            let first = out.unix_now().unsigned_abs() << 20;
+            self.publish(out, published.map_or(first, |_| self.own.version.wrapping_add(1)));
+        }
+    }
+
+    fn publish(&mut self, out: &mut dyn ChannelContext, version: u64) {
+        (self.own.version, self.must_repeat) = (version, true);
+        self.store(self.own.clone());
+        self.changed.insert(self.own.peer.as_u64());
+        out.broadcast(Arc::new(Keys::from([self.own.peer.as_u64()])));
+    }
+
+    /// Repeats the latest change once, as a broadcast misses peers while the topology changes.
+    pub fn tick(&mut self, out: &mut dyn ChannelContext) {
+        self.topology_changed();
+        if std::mem::take(&mut self.must_repeat) {
+            out.broadcast(Arc::new(Keys::from([self.own.peer.as_u64()])));
+        }
+    }
+
+    /// Notes a change of routes or short IDs.
+    pub fn topology_changed(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Returns the filters, if they have changed. They hold for all origins: the peers to which a neighbour passes a
+    /// flood on are among those whose route leads through this neighbour, as both come from the same search.
+    pub fn take_filters(&mut self, mesh: &Mesh) -> Option<Filters> {
+        std::mem::take(&mut self.is_stale).then_some(())?;
+        let current = mesh.peers().filter_map(|peer| {
+            let (_, record) = self.records.get(&peer.name.as_u64())?;
+            Some((
+                peer.name,
+                record.groups.as_ref().filter(|_| record.uid == peer.uid)?,
+            ))
+        });
+        let current: BTreeMap<PeerName, &Groups> = current.collect();
+        let (mut filters, mut unfiltered) = (Filters::new(), BTreeSet::new());
+        for (to, via) in mesh.unicast_routes().filter_map(|(to, via)| Some((to, via?))) {
+            let id = mesh
+                .short_id_of(via)
+                .filter(|id| mesh.short_id_owner(*id) == Some(via));
+            let (_, needed) = filters
+                .entry(via)
+                .or_insert((id.map(|id| id.get()), Groups::new()));
+            match current.get(&to) {
+                Some(groups) => needed.extend(*groups),
+                None => drop(unfiltered.insert(via)),
+            }
+        }
+        filters.retain(|via, _| !unfiltered.contains(via));
+        (filters != self.filters).then(|| self.filters.clone_from(&filters))?;
+        Some(filters)
+    }
+
+    fn remove(&mut self, peer: PeerName) {
+        if let Some((_, old)) = self.records.remove(&peer.as_u64()) {
+            self.shares.remove(peer, old.size());
+        }
+        self.is_stale = true;
+    }
+
+    fn store(&mut self, mut record: Record) {
+        self.remove(record.peer);
+        if !self.shares.admits(record.peer, record.size(), false) {
+            record.groups = None;
+        }
+        self.shares.add(record.peer, record.size());
+        self.records
+            .insert(record.peer.as_u64(), (record.stamp(), record));
+    }
+
+    /// Merges the records of a message. Returns the keys of those about known peers, and of the new ones among them.
+    fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
+        let (mut valid, mut new) = (Keys::new(), Keys::new());
+        let lines = payload.split(|byte| *byte == b'\n');
+        for record in lines.filter_map(|line| serde_json::from_slice::<Record>(line).ok()) {
+            let (key, stamp) = (record.peer.as_u64(), record.stamp());
+            if !out.is_known(record.peer) || !valid.insert(key) {
+                continue;
+            }
+            // A peer without room has widened this host's record. That stands until the next call of `listen`.
+            let is_widened =
+                record.groups.is_none() && (record.uid, record.version) == (self.own.uid, self.own.version);
+            let beats = |old: Stamp| {
+                serial::order(stamp.version, old.version, u64::MAX).then(stamp.tag.cmp(&old.tag))
+            };
+            if record.peer == self.own.peer && !is_widened {
+                if let Some(version) =
+                    correction(self.own.version, record.version, record != self.own, u64::MAX)
+                {
+                    self.publish(out, version);
+                }
+            } else if self.stamp(key).is_none_or(|old| beats(old).is_gt()) {
+                self.store(record);
+                new.insert(key);
+            }
+        }
+        (valid, new)
+    }
+
+    fn lines(&self, keys: impl Iterator<Item = u64>) -> Vec<u8> {
+        let records = keys.filter_map(|key| self.records.get(&key));
+        records.flat_map(|(_, record)| record.line()).collect()
+    }
+
+    /// Returns records to pass on.
+    fn forward(&mut self, keys: Keys) -> Option<GossipData> {
+        self.changed.extend(&keys);
+        self.gossip_for(&keys)
+    }
+}
+
+fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
+    data.downcast_ref::<Keys>().into_iter().flatten().copied()
+}
+
+impl Channel for Multicast {
+    fn limits(&self) -> Limits {
+        LIMITS
+    }
+
+    fn on_unicast(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Result<(), Rejected> {
+        Ok(())
+    }
+
+    fn on_broadcast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        _: PeerName,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
+        let (valid, _) = self.receive(out, payload);
+        Ok(self.forward(valid))
+    }
+
+    fn on_gossip(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        payload: &[u8],
+    ) -> Result<Option<GossipData>, Rejected> {
+        let (_, new) = self.receive(out, payload);
+        Ok(self.forward(new))
+    }
+
+    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
+        self.gossip_for(&self.records.keys().copied().collect())
+    }
+
+    fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
+        Arc::new(keys(&old).chain(keys(&new)).collect::<Keys>())
+    }
+
+    fn encode(&mut self, _: i64, data: &GossipData) -> Vec<u8> {
+        self.lines(keys(data))
+    }
+
+    fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
+        Some(self)
+    }
+
+    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, _: &str) {
+        self.remove(peer);
+        self.changed.insert(peer.as_u64());
+    }
+}
+
+impl Reconcile for Multicast {
+    fn scope(&self) -> u32 {
+        0
+    }
+
+    fn atomic(&self) -> bool {
+        false
+    }
+
+    fn max_version(&self) -> u64 {
+        u64::MAX
+    }
+
+    fn forwards_by_gossip(&self) -> bool {
+        false
+    }
+
+    fn stamps(&self) -> Stamps {
+        self.records
+            .iter()
+            .map(|(key, (stamp, _))| (*key, *stamp))
+            .collect()
+    }
+
+    fn stamp(&self, key: u64) -> Option<Stamp> {
+        self.records.get(&key).map(|(stamp, _)| *stamp)
+    }
+
+    fn changed(&mut self) -> Keys {
+        std::mem::take(&mut self.changed)
+    }
+
+    fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
+        self.lines(std::mem::take(wanted).into_keys())
+    }
+
+    fn apply(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Option<Keys> {
+        Some(self.receive(out, payload).1)
+    }
+
+    fn gossip_for(&self, keys: &Keys) -> Option<GossipData> {
+        (!keys.is_empty()).then(|| Arc::new(keys.clone()) as GossipData)
+    }
+}

@@ -1,0 +1,50 @@
+//! Multicast is kept from the ports and neighbours behind which nobody listens (wire.md 6.12).
+
+use aya_ebpf::helpers::bpf_ktime_get_ns;
+use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
+use aya_ebpf::programs::TcContext;
+use network_types::eth::EthHdr;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
+use weave_common::multicast::{Listener, group};
+
+use crate::maps::{LISTENERS, config, count};
+use crate::packet::{DROP, ETH_LEN, NEXT, header_at, ifindex, is_group};
+
+/// Handles a frame that the bridge sends to a container.
+#[inline(always)]
+pub fn egress(ctx: &TcContext) -> i32 {
+    let eth = header_at::<EthHdr>(ctx.data(), ctx.data_end(), 0);
+    if eth.is_some_and(|eth| is_group(eth.dst_addr))
+        && is_unwanted(ctx, Listener::PORT | u64::from(ifindex(ctx)))
+    {
+        return DROP;
+    }
+    NEXT
+}
+
+/// Returns whether the frame is for a group to which certainly nobody listens `behind` a port or neighbour, and counts
+/// that.
+///
+/// This function is not inlined, to save stack space.
+#[inline(never)]
+pub fn is_unwanted(ctx: &TcContext, behind: u64) -> bool {
+    let mut start = [0u8; ETH_LEN + Ipv6Hdr::LEN];
+    // SAFETY: `start` has room for both lengths.
+    let mut load = |len: usize| unsafe {
+        bpf_skb_load_bytes(ctx.skb.skb.cast(), 0, start.as_mut_ptr().cast(), len as u32) == 0
+    };
+    if !load(ETH_LEN + Ipv6Hdr::LEN) && !load(ETH_LEN + Ipv4Hdr::LEN) {
+        return false;
+    }
+    let (Some(group), Some(config)) = (group(&start), config()) else {
+        return false;
+    };
+    let is_listed = |group| LISTENERS.get_ptr(Listener { group, behind }).is_some();
+    // SAFETY: plain helper call.
+    let is_current = unsafe { bpf_ktime_get_ns() } < config.listeners_until_ns;
+    let is_unwanted = is_current && is_listed(Listener::COMPLETE) && !is_listed(group);
+    if is_unwanted {
+        count!(multicast_spared);
+    }
+    is_unwanted
+}
