@@ -112,15 +112,14 @@ fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
     Ok(ends)
 }
 
-/// Follows listeners in a line of three hosts. Without BPF, the containers of one host get the same.
-fn check_line(lab: &Lab, has_bpf: bool) -> Result<()> {
+/// Follows listeners in a line of three hosts. `reached` are the containers that get a group to which the first one on
+/// the last host listens: without BPF, all those of a host through which it passes.
+fn check_line(lab: &Lab, reached: &str) -> Result<()> {
     let (ends, mut fastest) = (launch(lab)?, Duration::MAX);
     for (group, link_local) in GROUPS.into_iter().zip(LINK_LOCAL) {
         wait_spread(lab, &ends, group, "--", "---")?;
         wait_spread(lab, &ends, link_local, "xx", "xxx")?;
-        for (listener, links, containers) in
-            [(2, "xx", if has_bpf { "-x-" } else { "-xx" }), (1, "x-", "x--")]
-        {
+        for (listener, links, containers) in [(2, "xx", reached), (1, "x-", "x--")] {
             let (socket, joined) = (join(&ends[listener].container, group)?, Instant::now());
             wait_stream(&ends[0].container, group, &socket)?;
             fastest = fastest.min(joined.elapsed());
@@ -137,7 +136,7 @@ fn check_line(lab: &Lab, has_bpf: bool) -> Result<()> {
 
 #[test]
 fn the_fast_path_carries_a_group_only_to_its_listeners() {
-    Plan::line(3).test("groups-fast", |lab| check_line(lab, true));
+    Plan::line(3).test("groups-fast", |lab| check_line(lab, "-x-"));
 }
 
 #[test]
@@ -145,13 +144,13 @@ fn sleeve_carries_a_group_only_to_its_listeners() {
     let options = Options::new().no_fastdp().password(PASSWORD);
     Plan::line(3)
         .options(options)
-        .test("groups-sleeve", |lab| check_line(lab, false));
+        .test("groups-sleeve", |lab| check_line(lab, "xxx"));
 }
 
 #[test]
 fn a_relay_between_the_overlays_carries_a_group_only_to_its_listeners() {
     let plan = Plan::line(3).host_options(3, Options::new().no_fastdp());
-    plan.test("groups-mixed", |lab| check_line(lab, false));
+    plan.test("groups-mixed", |lab| check_line(lab, "-xx"));
 }
 
 /// Sends datagrams until `done` is set, each of which must arrive.
