@@ -69,6 +69,8 @@ counters! {
     relay_sleeve,
     /// Copies of floods handed to sleeve, which sends them to each peer that it reaches.
     flood_sleeve,
+    /// Copies of multicast not sent, as nobody listens behind the port or the neighbour.
+    multicast_spared,
     /// Heartbeats passed to the controller.
     heartbeat,
     /// Refused with an ICMP error: the packet is longer than the path carries.
@@ -103,6 +105,8 @@ counters! {
     drop_ttl,
     /// Dropped: longer than the path carries, and no ICMP error could be sent.
     drop_too_big,
+    /// Dropped: a router has marked the outer packet as congested, but the inner packet does not use ECN.
+    drop_congested,
     /// Dropped: the VXLAN header or the heartbeat is malformed, or a container's frame claims two protocols.
     drop_malformed,
     /// Dropped: the source MAC address is zero or a group address.

@@ -220,7 +220,7 @@ impl Overlays {
         let Some(datapath) = self.programs_mut() else {
             return;
         };
-        if let Err(error) = datapath.repair(now) {
+        if let Err(error) = datapath.confirm_listeners().and(datapath.repair(now)) {
             tracing::debug!("cannot check the BPF maps, trying again: {error}");
         }
         if let Err(error) = datapath.link_next_port() {
@@ -393,6 +393,7 @@ async fn start_sleeve(
             tap: TAP.to_owned(),
             source,
             workers,
+            copy_dscp: config.copy_dscp,
         },
         Arc::new(move |conn, arrived| node.offer(Input::Path(PathInput::Sleeve(conn, arrived)))),
     )?;

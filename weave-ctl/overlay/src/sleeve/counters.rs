@@ -84,6 +84,8 @@ counters! {
     relayed_vxlan,
     /// Copies of broadcast frames sent to other peers.
     flood_copies,
+    /// Copies of multicast not sent, as nobody listens behind the neighbour.
+    multicast_spared,
     /// Broadcast frames received from a neighbour that is not upstream in the spanning tree. Delivered to this host
     /// only.
     flood_astray,
@@ -111,6 +113,8 @@ counters! {
     drop_no_contact,
     /// Dropped: too long for the path, and no ICMP error possible.
     drop_too_big,
+    /// Dropped: a router has marked the packet as congested, but the frame does not use ECN.
+    drop_congested,
     /// Packets dropped: longer than the path's MTU known to the kernel.
     drop_path_mtu,
     /// Packets dropped: the kernel's queues are full.

@@ -41,6 +41,8 @@ pub struct Config {
     pub source: FrameSource,
     /// Number of TAP queues, each with two threads. At least one.
     pub workers: usize,
+    /// Whether packets get the DSCP of their frames.
+    pub copy_dscp: bool,
 }
 
 /// Learnt MAC address.
@@ -114,6 +116,7 @@ impl Engine {
         let context = ThreadContext {
             own_name: config.own_name,
             source: config.source,
+            copied: weave_common::ecn::copied(config.copy_dscp),
             sockets: Arc::clone(first),
             counters: Arc::default(),
             events,
@@ -264,6 +267,12 @@ impl Engine {
             .change(|snapshot| snapshot.tables = Arc::new(tables));
     }
 
+    /// Sets the multicast groups that each neighbour needs. Those that are not listed get all.
+    pub fn set_groups(&self, groups: impl Iterator<Item = (PeerName, BTreeSet<IpAddr>)>) {
+        let groups = Arc::new(groups.collect());
+        self.published.change(|snapshot| snapshot.groups = groups);
+    }
+
     /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too long for
     /// the path is reported as [`PathEvent::TooBig`], and is not an error.
     ///
@@ -290,6 +299,7 @@ impl Engine {
             local: connection.state.local,
             contents: &packet,
             segment: None,
+            class: 0,
         };
         match self.context.socket(df).send(&[message]) {
             Ok(_) => {

@@ -4,6 +4,8 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
+use weave_common::{ip_addr, multicast};
+
 use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
@@ -13,7 +15,7 @@ use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
 use super::snapshot::Snapshot;
 use super::tap::Tap;
-use super::{FrameSource, Limits, NextHop};
+use super::{FrameSource, Limits, NextHop, ecn};
 
 /// Handling of a frame, depending on its length and the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,11 +108,21 @@ impl FrameSender {
         let Some(tree) = snapshot.tables.floods.get(&peers.src) else {
             return;
         };
+        let group = multicast::group(frames.head()).map(ip_addr);
         for (neighbour, next_hop) in &tree.hops {
             // If there is a fast path, it has already sent the copies for its own next hops.
             let in_userspace =
                 self.context.source == FrameSource::Bridge || matches!(next_hop, NextHop::Sleeve(_));
             if in_userspace && *neighbour != peers.dst {
+                if group.is_some_and(|group| {
+                    snapshot
+                        .groups
+                        .get(neighbour)
+                        .is_some_and(|needed| !needed.contains(&group))
+                }) {
+                    self.context.counters.multicast_spared.count();
+                    continue;
+                }
                 self.context.counters.flood_copies.count();
                 let peers = PeerPair {
                     src: peers.src,
@@ -130,9 +142,18 @@ impl FrameSender {
         frames: &Frames<'_>,
         flooded: bool,
     ) {
+        let class = ecn::class(frames.head()) & self.context.copied;
         let (resolved, limits) = match next_hop {
             NextHop::Sleeve(conn) => match snapshot.connections.get(&conn) {
-                Some(connection) => (ResolvedNextHop::Sleeve(connection), connection.limits()),
+                Some(connection) => {
+                    // Routers must drop, not mark, the packets for a neighbour that would discard the mark.
+                    let class = if connection.ecn {
+                        class
+                    } else {
+                        class & !weave_common::ecn::MASK
+                    };
+                    (ResolvedNextHop::Sleeve(connection, class), connection.limits())
+                }
                 None => return self.context.counters.drop_no_route.count(),
             },
             NextHop::Vxlan { mtu, .. } => {
@@ -145,7 +166,7 @@ impl FrameSender {
                     max_payload: u16::MAX,
                     fragmentation: false,
                 };
-                (ResolvedNextHop::Vxlan(next_hop, dst << 12 | src), limits)
+                (ResolvedNextHop::Vxlan(next_hop, dst << 12 | src, class), limits)
             }
         };
         let kind = fragment::kind(frames.head());

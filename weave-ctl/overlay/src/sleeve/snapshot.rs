@@ -1,7 +1,8 @@
 //! Snapshot of connections and forwarding tables for sleeve's worker threads. The daemon replaces the snapshot as
 //! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -22,6 +23,8 @@ pub(crate) struct Connection {
     pub remote: PeerName,
     /// Unencrypted data is accepted from the neighbour's own address only.
     pub(crate) strict_source: bool,
+    /// The neighbour passes marks of congestion on to the frames.
+    pub(crate) ecn: bool,
     /// Addresses and limits, which may change.
     pub(crate) state: PathState,
     /// Parts shared by all versions of this connection.
@@ -58,6 +61,7 @@ impl Connection {
             conn: connection.conn,
             remote: connection.remote,
             strict_source: connection.strict_source,
+            ecn: connection.ecn,
             state,
             shared: Arc::new(Shared {
                 sealer: session.map(Sealer::new),
@@ -108,6 +112,8 @@ pub(crate) struct Snapshot {
     pub(crate) by_peer: HashMap<PeerName, Arc<Connection>>,
     /// Forwarding tables.
     pub(crate) tables: Arc<Tables>,
+    /// Multicast groups that each neighbour needs. Those that are not listed need all.
+    pub(crate) groups: Arc<HashMap<PeerName, BTreeSet<IpAddr>>>,
 }
 
 impl Snapshot {
