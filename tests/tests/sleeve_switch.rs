@@ -222,7 +222,7 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             for uid in 0..2000 {
                 // Arguments: destination and source short IDs, connection UID, MTU.
-                socket.send_to(&heartbeat::packet(1, 2, uid, 100), to)?;
+                socket.send_to(&heartbeat::packet((1, 2), uid, 100, 0), to)?;
             }
             Ok(())
         });

@@ -17,6 +17,8 @@ pub struct Delivery {
     pub port: u32,
     /// Short ID of the neighbour that has sent the packet.
     pub neighbour: u32,
+    /// Index of the interface at which the packet must have arrived.
+    pub underlay: u32,
 }
 
 /// Removes the outer headers of an IP frame, and sends it into the container.

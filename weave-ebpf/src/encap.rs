@@ -14,7 +14,7 @@ use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::udp::UdpHdr;
 use network_types::vxlan::VxlanHdr;
-use weave_common::{Ipv6, NextHop, ROUTED, ipv4};
+use weave_common::{Ipv6, MAX_PEERS, NextHop, ROUTED, ipv4};
 
 use crate::maps::{count, count_sent};
 use crate::outer::{Outer, OuterIp, outer_eth};
@@ -110,7 +110,9 @@ impl Tunnel {
         if let Err(verdict) = written {
             return verdict;
         }
-        count!(encap);
+        if self.egress.via < MAX_PEERS {
+            count!(encap);
+        }
         self.egress.send(size)
     }
 

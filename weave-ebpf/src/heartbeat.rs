@@ -1,35 +1,82 @@
-//! Heartbeats of connections, which arrive as VXLAN packets (wire.md 8.6): the daemon gets them as events.
+//! Heartbeats of connections (wire.md 8.6). They prove a path, so they leave by the code that sends containers' frames,
+//! and count only after they have passed the receiver's stack, which is the longest way that a frame takes.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
-use weave_common::{Heartbeat, Ipv6, MIN_HEARTBEAT_LEN};
+use weave_common::{Heartbeat, Ipv6, MAX_PEERS, MIN_HEARTBEAT_LEN, NextHop};
 
-use crate::maps::{EVENTS, count, sender};
-use crate::packet::{DROP, ETH_LEN};
+use crate::encap;
+use crate::maps::{EVENTS, config, count, sender, usable_next_hop};
+use crate::outer::TTL;
+use crate::packet::{DROP, ETH_LEN, NEXT, OK, store_at, vni};
 use crate::receive::is_protected;
 
-/// Passes a heartbeat on to the daemon. The heartbeat's frame begins with `eth`, after `outer_len` bytes of outer
-/// headers. An unknown source address `outer_src` is accepted here and left to the daemon, because the address of a
-/// peer may change. `dst` and `src` are the short IDs of the peers. The packet itself is always dropped.
+/// Source address that a heartbeat may get on its way to the receiver's VXLAN device.
+pub const SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 0];
+
+/// Sends a heartbeat that the daemon has written to the VXLAN device. No other sender gets there: ports and the bridge
+/// drop frames without a source address.
+///
+/// The frame contains the next hop to test, because a path must be proved before it is in the map. Once it is in use
+/// ([`NextHop::USABLE`]), the map's entry is tested instead.
+#[inline(never)]
+pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
+    let (Some(config), Ok(mut hop), Ok(kind)) = (
+        config(),
+        ctx.load::<NextHop>(Heartbeat::HOP_OFFSET),
+        ctx.load::<u8>(Heartbeat::KIND_OFFSET),
+    ) else {
+        return DROP;
+    };
+    let neighbour = hop.via;
+    if hop.flags & NextHop::USABLE != 0
+        && let Some(in_use) = usable_next_hop(neighbour)
+        && in_use.via == neighbour
+        && in_use.flags & NextHop::SLEEVE == 0
+    {
+        hop = *in_use;
+    }
+    // No neighbour has this short ID, so the heartbeat does not count as traffic.
+    hop.via = MAX_PEERS;
+    if !store_at(ctx, Heartbeat::HOP_OFFSET, &[0_u64; size_of::<NextHop>() / 8]) {
+        return DROP;
+    }
+    let vni = vni(neighbour, config.short_id);
+    if u16::from(kind) != Heartbeat::DIRECT {
+        return if encap::set_key(ctx, &hop, vni, TTL, false) {
+            OK
+        } else {
+            DROP
+        };
+    }
+    match encap::send(ctx, eth, &hop, vni) {
+        NEXT => DROP,
+        verdict => verdict,
+    }
+}
+
+/// Passes a heartbeat that the VXLAN device has received on to the daemon. An unknown source address `outer_src` is
+/// accepted here and left to the daemon, because the address of a peer may change. `dst` and `src` are the short IDs of
+/// the peers. The frame itself is always dropped.
 #[inline(always)]
-pub fn report(ctx: &TcContext, eth: &EthHdr, outer_len: u32, outer_src: Ipv6, (dst, src): (u32, u32)) -> i32 {
+pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, u32)) -> i32 {
     if sender(&outer_src).is_some_and(|sender| !is_protected(ctx, sender)) {
         return DROP;
     }
-    let frame_len = ctx.len() - outer_len;
+    let frame_len = ctx.len();
     if eth.ether_type != 0 || frame_len < MIN_HEARTBEAT_LEN {
         count!(ctx, drop_malformed);
         return DROP;
     }
-    let payload = outer_len as usize + ETH_LEN;
-    let (Ok(uid), Ok(claimed)) = (ctx.load::<[u8; 8]>(payload), ctx.load::<[u8; 2]>(payload + 8)) else {
+    let (Ok(uid), Ok(claimed)) = (ctx.load::<[u8; 8]>(ETH_LEN), ctx.load::<[u8; 2]>(ETH_LEN + 8)) else {
         count!(ctx, drop_malformed);
         return DROP;
     };
     let event = Heartbeat {
         conn_uid: u64::from_be_bytes(uid),
         frame_len,
-        claimed_len: u32::from(u16::from_be_bytes(claimed)),
+        claimed_len: u16::from_be_bytes(claimed),
+        kind: ctx.load::<u8>(Heartbeat::KIND_OFFSET).unwrap_or(0).into(),
         outer_src,
         src,
         dst,

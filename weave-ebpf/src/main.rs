@@ -6,10 +6,10 @@
 //! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
 //! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
-//! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others, heartbeats
+//! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others
 //! underlay device   --egress---> weave_guard       only with ESP: drops VXLAN packets that should be encrypted
-//! VXLAN device      --ingress--> weave_vxlan_in    frames that the host's stack has decapsulated: floods, ARP
-//! VXLAN device      --egress---> weave_vxlan_out   frames that the bridge floods or sends to the overlay
+//! VXLAN device      --ingress--> weave_vxlan_in    frames that the host's stack has decapsulated: floods, ARP, heartbeats
+//! VXLAN device      --egress---> weave_vxlan_out   frames that the bridge floods or sends to the overlay, heartbeats
 //! TAP of sleeve     --ingress--> weave_sleeve_in   frames that userspace has received for this host
 //! TAP of sleeve     --egress---> weave_sleeve_out  frames for peers that only userspace reaches
 //! underlay device   --XDP------> weave_xdp         drops packets of unknown senders early, relays where it pays

@@ -185,7 +185,7 @@ pub fn can_relay_directly<I: OuterIp>(hop: &NextHop) -> bool {
     } else {
         0
     };
-    hop.flags & (NextHop::IPV6 | NextHop::ENCRYPTED) == family
+    hop.flags & (NextHop::IPV6 | NextHop::NOT_DIRECT) == family
 }
 
 /// Returns the outer Ethernet header for a next hop.

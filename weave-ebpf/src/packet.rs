@@ -285,11 +285,17 @@ impl Size {
 /// Overwrites the start of the packet; `false` if the kernel refuses.
 #[inline(always)]
 pub fn store<T>(ctx: &TcContext, value: &T) -> bool {
+    store_at(ctx, 0, value)
+}
+
+/// Overwrites the bytes at `offset`; `false` if the kernel refuses.
+#[inline(always)]
+pub fn store_at<T>(ctx: &TcContext, offset: usize, value: &T) -> bool {
     // SAFETY: `value` is readable for its size; the kernel checks the packet's bounds.
     unsafe {
         bpf_skb_store_bytes(
             ctx.skb.skb,
-            0,
+            offset as u32,
             core::ptr::from_ref(value).cast(),
             size_of::<T>() as u32,
             0,

@@ -106,7 +106,7 @@ pub fn send_to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, or
     }
     let fragment = fit == Fit::Fragment;
     let is_ip = matches!(eth.ether_type, ETH_P_IP | ETH_P_IPV6);
-    if from_port && is_ip && !fragment && hop.flags & NextHop::ENCRYPTED == 0 {
+    if from_port && is_ip && !fragment && hop.flags & NextHop::NOT_DIRECT == 0 {
         match encap::send(ctx, eth, hop, vni(dst, config.short_id)) {
             // The kernel has refused to add the headers. The VXLAN device, used below, can send such frames.
             NEXT => {}

@@ -15,8 +15,8 @@ use crate::flow_cache::{self, Entry, Key, RX_CACHE};
 use crate::maps::{config, count, count_received, mac};
 use crate::outer::{Outer, OuterIp, can_relay_directly};
 use crate::packet::{
-    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, is_group, is_heartbeat, protocol, store,
-    vni_peers, word,
+    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, ifindex, is_group, is_heartbeat,
+    protocol, store, store_at, vni_peers, word,
 };
 use crate::{heartbeat, host_nat, learn, receive, relay, resolve, too_big};
 
@@ -63,7 +63,7 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
 #[inline(always)]
 fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 {
     let delivery = match cache_entry(config, outer) {
-        Some(delivery) if delivery.port != 0 => *delivery,
+        Some(delivery) if delivery.port != 0 && delivery.underlay == ifindex(ctx) => *delivery,
         slot => match look_up(ctx, config, outer) {
             Break(verdict) => return verdict,
             Continue(delivery) => {
@@ -116,19 +116,18 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
     let (dst, src) = vni_peers(outer.vxlan.vni());
     let ip = outer.ip.src();
     if is_heartbeat(&outer.inner) {
-        return Break(heartbeat::report(
-            ctx,
-            &outer.inner,
-            Outer::<I>::LEN,
-            ip,
-            (dst, src),
-        ));
+        // The VXLAN device of some kernels of 2024 drops frames without a source address (commit f58f45c1e5b9).
+        if outer.udp.check == [0; 2] {
+            store_at(ctx, size_of::<Outer<I>>() - ETH_LEN + 6, &heartbeat::SOURCE);
+        }
+        return Break(NEXT);
     }
     let Some(sender) = receive::sender(ctx, config, &ip, src) else {
         return Break(DROP);
     };
-    // With ESP offload, decrypted packets arrive here once more. The host's stack checks them against the IPsec policy.
-    if sender.mark != 0 {
+    // With ESP offload, decrypted packets arrive here once more. The host's stack checks them against the IPsec policy,
+    // and packets at another interface against its reverse-path filter.
+    if sender.mark != 0 || sender.ifindex != ifindex(ctx) {
         count!(to_stack);
         return Break(NEXT);
     }
@@ -167,6 +166,7 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         return Continue(Delivery {
             port: to.ifindex,
             neighbour: sender.short_id,
+            underlay: sender.ifindex,
         });
     }
     count!(to_stack);

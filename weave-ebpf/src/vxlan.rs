@@ -25,8 +25,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         return DROP;
     };
     let (dst, src) = vni_peers(key.tunnel_id);
-    if is_heartbeat(&eth) {
-        return heartbeat::report(ctx, &eth, 0, ip, (dst, src));
+    if is_heartbeat(&eth) || eth.dst_addr == [0; 6] && eth.src_addr == heartbeat::SOURCE {
+        return heartbeat::report(ctx, &eth, ip, (dst, src));
     }
     let Some(neighbour) = receive::sender(ctx, config, &ip, src) else {
         return DROP;
@@ -77,7 +77,7 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     }
 }
 
-/// Handles a frame that leaves through the device: one that already has a tunnel key, or one from the bridge.
+/// Handles a frame that leaves through the device: one that already has a tunnel key, a heartbeat, or one from the bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
     // By this priority the firewall tells weave's VXLAN packets from those that a user has forged.
@@ -86,5 +86,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
         set_tc_index(ctx, 0);
         return OK;
     }
-    transmit::from_bridge(ctx)
+    match eth(ctx) {
+        Some(eth) if is_heartbeat(&eth) => heartbeat::send(ctx, &eth),
+        _ => transmit::from_bridge(ctx),
+    }
 }

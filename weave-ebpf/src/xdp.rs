@@ -45,9 +45,12 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     let Some(hop) = peer(dst) else {
         return XDP_PASS;
     };
+    // SAFETY: reads a field of the context.
+    let arrived_at = unsafe { (*ctx.ctx).ingress_ifindex };
     let wanted = NextHop::USABLE | NextHop::HAS_MACS;
-    if hop.flags & (wanted | NextHop::SLEEVE) != wanted
+    if hop.flags & wanted != wanted
         || neighbour.mark != 0
+        || neighbour.ifindex != arrived_at
         || !can_relay_directly::<I>(hop)
         || relay::is_same_ip(&hop.remote_ip, &ip)
         || outer.ip.ttl() <= 1
@@ -72,12 +75,9 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     };
     count_received(neighbour.short_id, size);
     count_sent(hop.via, size);
-    // SAFETY: reads a field of the context; plain helper call.
-    unsafe {
-        if hop.ifindex == (*ctx.ctx).ingress_ifindex {
-            XDP_TX
-        } else {
-            bpf_redirect(hop.ifindex, 0) as u32
-        }
+    if hop.ifindex == arrived_at {
+        return XDP_TX;
     }
+    // SAFETY: plain helper call.
+    unsafe { bpf_redirect(hop.ifindex, 0) as u32 }
 }

@@ -453,7 +453,8 @@ fn connections_aligned(report: &Report) -> String {
 fn connections(report: &Report) -> String {
     let mut out = String::new();
     for c in &report.router.connections {
-        let attrs: String = attributes(c).collect();
+        // Scripts expect only Weave Net's attributes. A reason names any way that is not the usual one.
+        let attrs: String = attributes(c).filter(|text| !text.starts_with("way=")).collect();
         let (arrow, state) = (arrow(c.outbound), c.state.as_str());
         // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.
         let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();

@@ -59,6 +59,8 @@ pub struct LaunchOptions {
     pub spoof_check: bool,
     /// Give new containers veth pairs, even if the kernel has netkit.
     pub no_netkit: bool,
+    /// Pass all packets of the fast path through the host's stack.
+    pub no_direct: bool,
     /// Network policy.
     pub policy: PolicyOptions,
     /// Whether encrypted connections use sleeve only.

@@ -8,7 +8,7 @@ use weave_report::{Attempt, Connection, State};
 use super::{Finding, Fix, View, clocks, list, ring, seconds};
 
 /// Time in seconds after which a connection without a working overlay is reported.
-const MAX_PENDING: u64 = 10;
+const MAX_PENDING: u64 = 2;
 
 impl View<'_> {
     /// Target that resolves to `address`, as it was given; `None` for a peer that was discovered.
@@ -51,6 +51,21 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             }
         }
         if let (State::Pending, Some(remote)) = (connection.state, &connection.remote)
+            && let Some(why) = &remote.failure
+        {
+            let peer = view.names.display(&remote.name);
+            found.push(
+                Finding::problem(
+                    "path-broken",
+                    format!(
+                        "no overlay works between this host and {peer} ({}): {why}",
+                        connection.address
+                    ),
+                )
+                .why("container traffic does not get through, unless only the peer's daemon hangs")
+                .run(allow_udp(router.port)),
+            );
+        } else if let (State::Pending, Some(remote)) = (connection.state, &connection.remote)
             && remote.overlay_seconds >= MAX_PENDING
         {
             let reason = remote

@@ -48,6 +48,8 @@ pub struct HostFacts {
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
     pub blocking_chains: Vec<BlockingChain>,
+    /// Firewall chains and tc filters of other programs that are meant to see packets which now skip them.
+    pub skipped: Vec<String>,
     /// Message about an overlap of the allocation range with the host's routes.
     pub overlap: Option<String>,
     /// Message about an overlap of the containers' IPv6 prefix with the host's routes.

@@ -29,6 +29,13 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     bridge(report, facts, &mut found);
     found.extend(port_rules(&facts.port_rules));
     found.extend(facts.blocking_chains.iter().map(firewall_drops));
+    if !facts.skipped.is_empty() {
+        found.push(
+            Finding::note("stack-skipped", format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
+                .why("they take the direct way, so only heartbeats and broadcasts are limited, logged or changed there")
+                .run("weave options set --no-direct, if all packets must pass there"),
+        );
+    }
     if let Some(repairs) = report.and_then(|report| report.repairs.as_ref()) {
         check_repairs(repairs, &mut found);
     }

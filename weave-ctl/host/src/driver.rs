@@ -44,6 +44,8 @@ impl AsRawFd for Ring {
 pub struct PathDriver {
     host: Arc<Shared>,
     sender: Sender,
+    /// Whether BPF programs forward frames, and not Open vSwitch.
+    is_bpf: bool,
     ring: Option<AsyncFd<Ring>>,
     sleeve: Option<Sleeve>,
     tables: NewTables,
@@ -62,6 +64,7 @@ impl PathDriver {
             ring: overlays.programs().map(open).transpose()?,
             sleeve: overlays.sleeve.as_ref().ok().cloned(),
             sender: Sender::default(),
+            is_bpf: overlays.is_bpf(),
             tables: NewTables::default(),
             host,
         })
@@ -92,11 +95,14 @@ impl PathDriver {
         match command {
             PathCommand::Heartbeat {
                 conn,
-                local,
-                remote,
-                packet,
+                hop,
+                mut packet,
             } => {
-                let result = match self.sender.send(local, remote.ip(), remote.port(), &packet) {
+                let sent = match self.is_bpf {
+                    true => self.sender.send_by_programs(&hop, &mut packet),
+                    false => self.sender.send(&hop, &packet),
+                };
+                let result = match sent {
                     Ok(()) => Ok(()),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
                     Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => Err(SendError::TooBig),

@@ -72,6 +72,7 @@ pub struct Config {
     pub xdp: XdpPolicy,
     pub no_fastdp: bool,
     pub no_netkit: bool,
+    pub no_direct: bool,
     pub no_esp: bool,
     pub no_masq_local: bool,
     /// Whether frames that containers send from foreign addresses are dropped.

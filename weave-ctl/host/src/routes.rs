@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weave_mesh::ConnId;
+use weave_net::steering::Steering;
 use weave_net::{Mac, NetError, Netlink, underlay};
 use weave_node::Input;
 use weave_paths::{NewPath, PathInput, UnderlayRoute};
@@ -23,9 +24,9 @@ struct Followed {
     route: Option<(UnderlayRoute, IpAddr)>,
 }
 
-/// Routes of all connections.
+/// Routes of all connections, and the rules and policies with which they were looked up.
 #[derive(Default)]
-pub(crate) struct Routes(BTreeMap<ConnId, Followed>);
+pub(crate) struct Routes(BTreeMap<ConnId, Followed>, Option<Steering>);
 
 impl Routes {
     pub(crate) fn add(&mut self, conn: ConnId, path: &NewPath) {
@@ -74,6 +75,15 @@ impl Routes {
         has_tunnels: bool,
         only: Option<ConnId>,
     ) -> anyhow::Result<()> {
+        let known = self.1.take().filter(|_| only.is_some());
+        let steering = self.1.insert(match known {
+            Some(known) => known,
+            None => Steering::read(&host.nl).await,
+        });
+        let always = match (overlays.is_bpf(), host.config.no_direct) {
+            (false, _) => Some(""),
+            (true, no_direct) => no_direct.then_some("--no-direct"),
+        };
         for (conn, followed) in self
             .0
             .range_mut(only.unwrap_or(ConnId::MIN)..=only.unwrap_or(ConnId::MAX))
@@ -81,7 +91,7 @@ impl Routes {
             let vxlan = overlays
                 .backend()
                 .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
-            let input = match followed.look_up(&host.nl, vxlan).await {
+            let input = match followed.look_up(&host.nl, vxlan, steering, always).await {
                 Ok(found) if followed.route.as_ref() == Some(&found) => continue,
                 Ok(found) => {
                     let (route, _) = followed.route.insert(found);
@@ -135,12 +145,25 @@ impl Routes {
 }
 
 impl Followed {
+    /// `always`: reason why all packets of this host take its stack.
     async fn look_up(
         &self,
         nl: &Netlink,
         vxlan_ifindex: Option<u32>,
+        steering: &Steering,
+        always: Option<&str>,
     ) -> Result<(UnderlayRoute, IpAddr), NetError> {
-        let path = underlay::path_in_zone(nl, self.remote.ip(), self.zone).await?;
+        let flow = underlay::Flow {
+            local: Some(self.local),
+            zone: self.zone,
+            ports: Some((underlay::FIRST_SOURCE_PORT, self.remote.port())),
+            ..underlay::Flow::to(self.remote.ip())
+        };
+        let path = underlay::path_of(nl, flow).await?;
+        let needs_stack = match always {
+            Some(why) => Some(why.to_owned()),
+            None => steering.objection(nl, flow, &path).await,
+        };
         let next_hop = path.next_hop(self.remote.ip());
         let neighbour = underlay::neighbour(nl, path.oif, next_hop)
             .await?
@@ -159,6 +182,7 @@ impl Followed {
             dst_mac,
             src_mac: path.mac,
             vxlan_ifindex,
+            needs_stack,
         };
         Ok((route, next_hop))
     }

@@ -90,27 +90,28 @@ pub(crate) async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) ->
 
 /// Sends the announcement of one address.
 fn send(socket: &Socket, index: u32, mac: Mac, address: IpAddr) -> io::Result<()> {
-    let frame = match address {
-        IpAddr::V4(address) => gratuitous(mac, address),
-        IpAddr::V6(address) => advertisement(mac, address),
+    let (frame, protocol) = match address {
+        IpAddr::V4(address) => (gratuitous(mac, address), libc::ETH_P_ARP),
+        IpAddr::V6(address) => (advertisement(mac, address), libc::ETH_P_IPV6),
     };
-    socket.send_to(&frame, &packet_address(index, &frame)?).map(drop)
+    socket
+        .send_to(&frame, &packet_address(index, protocol as u16)?)
+        .map(drop)
 }
 
-/// Returns the socket address for a frame, with the frame's destination and protocol.
-fn packet_address(index: u32, frame: &[u8]) -> io::Result<SockAddr> {
-    let [d0, d1, d2, d3, d4, d5, _, _, _, _, _, _, p0, p1, ..] = *frame else {
-        return Err(io::ErrorKind::InvalidInput.into());
-    };
+/// Returns the address with which a raw packet socket sends through a device. `protocol` is the EtherType, in host byte
+/// order.
+///
+/// # Errors
+/// If the index is invalid.
+pub fn packet_address(index: u32, protocol: u16) -> io::Result<SockAddr> {
     let mut storage = SockAddrStorage::zeroed();
     // SAFETY: sockaddr_ll is one of the address types that a sockaddr_storage has room and
     // alignment for, and all its bit patterns are valid.
     let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
-    address.sll_protocol = u16::from_ne_bytes([p0, p1]);
+    address.sll_protocol = protocol.to_be();
     address.sll_ifindex = i32::try_from(index).map_err(io::Error::other)?;
-    address.sll_halen = 6;
-    address.sll_addr = [d0, d1, d2, d3, d4, d5, 0, 0];
     let length = libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).map_err(io::Error::other)?;
     // SAFETY: the storage holds a complete sockaddr_ll of that length.
     Ok(unsafe { SockAddr::new(storage, length) })

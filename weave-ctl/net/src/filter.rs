@@ -8,6 +8,14 @@ use super::{NetError, Netlink};
 impl Netlink {
     /// Returns whether the device has a filter of this priority, for outgoing (`egress`) or for incoming packets.
     pub async fn has_filter(&self, ifindex: u32, egress: bool, priority: u16) -> Result<bool, NetError> {
+        Ok(self.filter_priorities(ifindex, egress).await?.contains(&priority))
+    }
+
+    /// Returns the priorities of the clsact filters of an interface, in one direction.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn filter_priorities(&self, ifindex: u32, egress: bool) -> Result<Vec<u16>, NetError> {
         let parent = TcHandle {
             major: TcHandle::CLSACT.major,
             // `TC_H_MIN_EGRESS` and `TC_H_MIN_INGRESS` of the kernel.
@@ -22,11 +30,12 @@ impl Netlink {
         let answers = self
             .dump("list filters", Message::GetTrafficFilter(message))
             .await?;
-        Ok(answers.iter().any(|answer| match answer {
+        let priorities = answers.iter().filter_map(|answer| match answer {
             // The upper 16 bits are the priority, the lower 16 bits the protocol.
-            Message::NewTrafficFilter(filter) => filter.header.info >> 16 == u32::from(priority),
-            _ => false,
-        }))
+            Message::NewTrafficFilter(filter) => Some((filter.header.info >> 16) as u16),
+            _ => None,
+        });
+        Ok(priorities.collect())
     }
 }
 

@@ -3,7 +3,7 @@
 //! Most functions take a [`netlink::Netlink`] or a [`netns::Netns`], which selects the network namespace. Those that
 //! access the network without such an argument use the namespace of the calling thread.
 
-pub(crate) mod arp;
+pub mod arp;
 pub mod attach;
 pub mod bandwidth;
 pub mod bridge;
@@ -42,6 +42,7 @@ pub mod resolv_conf;
 pub mod restore_guard;
 pub mod routes;
 pub mod service;
+pub mod steering;
 #[cfg(test)]
 mod testing;
 pub mod time_limit;

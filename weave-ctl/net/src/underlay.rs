@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
+use netlink_packet_core::DefaultNla;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -54,15 +55,46 @@ pub struct Neighbour {
     pub usable: bool,
 }
 
-/// Looks up the route to a remote address.
-pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, NetError> {
-    path_in_zone(nl, remote.into(), None).await
+/// Lowest UDP source port of VXLAN packets.
+pub const FIRST_SOURCE_PORT: u16 = 0x8000;
+
+/// Properties of packets by which the kernel's rules select their route.
+#[derive(Clone, Copy, Debug)]
+pub struct Flow {
+    pub remote: IpAddr,
+    /// Source address; `None` for that of the route.
+    pub local: Option<IpAddr>,
+    /// Index of the interface, if the remote address is link-local.
+    pub zone: Option<u32>,
+    /// UDP source and destination port.
+    pub ports: Option<(u16, u16)>,
+    /// Mark that a firewall rule has set.
+    pub mark: Option<u32>,
 }
 
-/// Looks up the route to a remote address. `zone` is the index of the interface of a link-local address.
-pub async fn path_in_zone(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Result<Path, NetError> {
-    let action = format!("find a route to {remote}");
-    let route = look_up(nl, &action, remote, zone).await?;
+impl Flow {
+    /// Returns the flow of which only the destination is known.
+    #[must_use]
+    pub fn to(remote: IpAddr) -> Self {
+        Self {
+            remote,
+            local: None,
+            zone: None,
+            ports: None,
+            mark: None,
+        }
+    }
+}
+
+/// Looks up the route to a remote address.
+pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, NetError> {
+    path_of(nl, Flow::to(remote.into())).await
+}
+
+/// Looks up the route that the kernel gives a flow.
+pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
+    let action = format!("find a route to {}", flow.remote);
+    let route = look_up(nl, &action, flow).await?;
     let none = || NetError::kernel(action.clone(), io::Error::from_raw_os_error(libc::ENETUNREACH));
     let route = route.ok_or_else(none)?;
     let (mut oif, mut source, mut gateway, mut limit) = (None, None, None, None);
@@ -81,7 +113,7 @@ pub async fn path_in_zone(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Re
             _ => {}
         }
     }
-    let (oif, source) = oif.zip(source).ok_or_else(none)?;
+    let (oif, source) = oif.zip(flow.local.or(source)).ok_or_else(none)?;
     let link = nl.link_by_index(oif).await?.ok_or_else(none)?;
     Ok(Path {
         oif,
@@ -96,16 +128,14 @@ pub async fn path_in_zone(nl: &Netlink, remote: IpAddr, zone: Option<u32>) -> Re
 
 /// Returns whether the kernel accepts packets to this address as its own.
 pub(crate) async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
-    let route = look_up(nl, "find a route", address, None).await;
+    let route = look_up(nl, "find a route", Flow::to(address)).await;
     matches!(route, Ok(Some(route)) if route.header.kind == RouteType::Local)
 }
 
-async fn look_up(
-    nl: &Netlink,
-    action: &str,
-    remote: IpAddr,
-    zone: Option<u32>,
-) -> Result<Option<RouteMessage>, NetError> {
+async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteMessage>, NetError> {
+    /// `RTA_IP_PROTO`, `RTA_SPORT` and `RTA_DPORT` (Linux 4.17).
+    const UDP_ATTRIBUTES: [u16; 3] = [27, 28, 29];
+    let Flow { remote, zone, .. } = flow;
     let mut message = RouteMessage::default();
     message.header.address_family = family(remote);
     message.header.destination_prefix_length = if remote.is_ipv4() { 32 } else { 128 };
@@ -113,6 +143,22 @@ async fn look_up(
         .attributes
         .push(RouteAttribute::Destination(RouteAddress::from(remote)));
     message.attributes.extend(zone.map(RouteAttribute::Oif));
+    message.attributes.extend(flow.mark.map(RouteAttribute::Mark));
+    if let Some(local) = flow.local {
+        message.header.source_prefix_length = message.header.destination_prefix_length;
+        message.attributes.push(RouteAttribute::Source(local.into()));
+    }
+    if let Some((from, to)) = flow.ports {
+        let values = [
+            vec![libc::IPPROTO_UDP as u8],
+            from.to_be_bytes().into(),
+            to.to_be_bytes().into(),
+        ];
+        let attribute = |(kind, value)| RouteAttribute::Other(DefaultNla::new(kind, value));
+        message
+            .attributes
+            .extend(UDP_ATTRIBUTES.into_iter().zip(values).map(attribute));
+    }
     let answers = nl
         .request(action, RequestKind::Get, Message::GetRoute(message))
         .await?;

@@ -5,21 +5,24 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::protocols::{NETLINK_ROUTE, NETLINK_XFRM};
 use rtnetlink::MulticastGroup;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 
 use super::link::Link;
-use super::{Mac, NetError, Netns, underlay};
+use super::{Mac, NetError, Netns, underlay, xfrm};
 use crate::raw_netlink;
 
-const GROUPS: [MulticastGroup; 6] = [
+const GROUPS: [MulticastGroup; 8] = [
+    MulticastGroup::Ipv4Rule,
+    MulticastGroup::Ipv6Rule,
     MulticastGroup::Link,
     MulticastGroup::Neigh,
     MulticastGroup::Ipv4Ifaddr,
@@ -27,6 +30,8 @@ const GROUPS: [MulticastGroup; 6] = [
     MulticastGroup::Ipv6Ifaddr,
     MulticastGroup::Ipv6Route,
 ];
+/// `XFRMNLGRP_POLICY`: changes of IPsec policies.
+const POLICY_GROUP: u32 = 4;
 /// Requested size of the receive buffer, in bytes. The kernel may grant less.
 const RECEIVE_BUFFER: usize = 1 << 20;
 
@@ -45,7 +50,7 @@ pub enum Change {
     LinkDeleted(Box<Link>),
     /// IP addresses changed.
     Address,
-    /// IP routes changed.
+    /// IP routes, routing rules or IPsec policies of other programs changed.
     Route,
     /// An entry of the neighbour table was created, changed or deleted.
     Neighbour {
@@ -65,6 +70,8 @@ pub enum Change {
 /// buffer.
 pub struct Watcher {
     socket: AsyncFd<Socket>,
+    /// Subscription to IPsec policies, if the kernel has IPsec.
+    policies: Option<AsyncFd<Socket>>,
     buffer: Vec<u8>,
     ready: VecDeque<Change>,
     /// End of the delay after an error, which prevents a busy loop.
@@ -76,11 +83,15 @@ impl Watcher {
     pub async fn open(ns: &Netns) -> Result<Self, NetError> {
         let failed = |e| NetError::kernel("watch network changes", e);
         let socket = ns.run(subscribe).await?.map_err(failed)?;
+        let policies = ns
+            .run(|| raw_netlink::subscribe(NETLINK_XFRM, &[POLICY_GROUP]).ok())
+            .await?;
         // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is
         // dropped together with the registration.
-        let socket = unsafe { AsyncFd::register(socket) }.map_err(|e| failed(e.into()))?;
+        let register = |socket| unsafe { AsyncFd::register(socket) }.map_err(|e| failed(e.into()));
         Ok(Self {
-            socket,
+            socket: register(socket)?,
+            policies: policies.map(register).transpose()?,
             buffer: Vec::with_capacity(MAX_DATAGRAM),
             ready: VecDeque::new(),
             delay_until: None,
@@ -98,9 +109,18 @@ impl Watcher {
                 self.delay_until = None;
             }
             let failed = |e| NetError::kernel("read network changes", e);
-            let mut guard = self.socket.readable().await.map_err(failed)?;
+            let (guard, is_policy) = tokio::select! {
+                guard = self.socket.readable() => (guard, false),
+                Some(guard) = OptionFuture::from(self.policies.as_ref().map(AsyncFd::readable)) => (guard, true),
+            };
+            let mut guard = guard.map_err(failed)?;
             self.buffer.clear();
             match guard.try_io(|socket| socket.get_ref().recv_from(&mut self.buffer, 0)) {
+                Ok(Ok(_)) if is_policy => {
+                    if !xfrm::is_own_change(&self.buffer) {
+                        return Ok(Change::Route);
+                    }
+                }
                 Ok(Ok((_, from))) if from.port_number() == 0 => read(&self.buffer, &mut self.ready),
                 // Messages from senders other than the kernel are ignored.
                 Ok(Ok(_)) | Err(_) => {}
@@ -151,6 +171,7 @@ fn change(message: &Message) -> Option<Change> {
         Message::NewRoute(route) | Message::DelRoute(route) => {
             (!is_automatic(route)).then_some(Change::Route)
         }
+        Message::NewRule(_) | Message::DelRule(_) => Some(Change::Route),
         Message::NewNeighbour(neighbour) => {
             let now = underlay::read(neighbour);
             neighbour_change(neighbour, now.mac.filter(|_| now.usable))

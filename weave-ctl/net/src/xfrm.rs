@@ -7,13 +7,14 @@ use std::net::{IpAddr, SocketAddr};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::{
     Address, AlgAead, Id, ReplayEsn, Selector, UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo,
-    UserTemplate, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN,
-    XfrmAttrs, XfrmMessage, policy, state,
+    UserTemplate, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA, XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT,
+    XFRM_STATE_ESN, XfrmAttrs, XfrmMessage, policy, state,
 };
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 
 use crate::raw_netlink;
 use weave_common::DECRYPTED_MARK;
+use weave_types::address::IpNetwork;
 
 use crate::{NetError, Netns};
 
@@ -86,6 +87,46 @@ impl Policy {
             ..UserPolicyInfo::default()
         }
     }
+}
+
+/// Policy of another program that encrypts or blocks packets from or to this host.
+#[derive(Clone, Debug)]
+pub(crate) struct ForeignPolicy(UserPolicyInfo);
+
+impl ForeignPolicy {
+    /// Returns whether the policy may apply to VXLAN between `local` and a neighbour. Marks are ignored.
+    pub(crate) fn covers(&self, local: IpAddr, remote: SocketAddr) -> bool {
+        let selector = &self.0.selector;
+        let contains = |address, prefix, wanted| {
+            IpNetwork::new(ip(selector.family, address), prefix).is_ok_and(|network| network.contains(wanted))
+        };
+        let (from, to) = match self.0.direction {
+            XFRM_POLICY_IN => (remote.ip(), local),
+            _ => (local, remote.ip()),
+        };
+        contains(selector.saddr, selector.prefixlen_s, from)
+            && contains(selector.daddr, selector.prefixlen_d, to)
+            && matches!(selector.proto, 0 | UDP)
+            && (selector.dport ^ remote.port()) & selector.dport_mask == 0
+    }
+}
+
+/// Returns the first template of a policy in a message of the kernel: `Some(None)` if it has none, `None` if the message
+/// cannot be parsed or has another subject.
+fn template_in(message: &[u8]) -> Option<Option<UserTemplate>> {
+    match NetlinkMessage::deserialize(message).ok()?.payload {
+        NetlinkPayload::InnerMessage(XfrmMessage::AddPolicy(policy) | XfrmMessage::UpdatePolicy(policy)) => {
+            Some(template(&policy).copied())
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether a notification is about a policy that weave has set.
+pub(crate) fn is_own_change(message: &[u8]) -> bool {
+    template_in(message)
+        .flatten()
+        .is_some_and(|template| template.reqid == REQUEST_ID)
 }
 
 /// Netlink connection to IPsec in one network namespace. The kernel answers each request at once.
@@ -228,6 +269,29 @@ impl Xfrm {
             Some((Policy { remote, lane }, template.id.spi))
         };
         Ok(self.all_policies()?.filter_map(policy).collect())
+    }
+
+    /// Returns the policies of other programs for this host's own packets, except those that only exempt some.
+    pub(crate) fn foreign_policies(&self) -> Result<Vec<ForeignPolicy>, NetError> {
+        let (request, mut found) = (
+            raw_netlink::request(XFRM_MSG_GETPOLICY, NLM_F_DUMP, 0, &[]),
+            Vec::new(),
+        );
+        raw_netlink::exchange(&self.0, &request, |reply| {
+            // A policy counts even if its attributes cannot be parsed.
+            let info = UserPolicyInfo::parse(reply.body).ok();
+            let has_effect = |info: &UserPolicyInfo| {
+                matches!(info.direction, XFRM_POLICY_IN | XFRM_POLICY_OUT)
+                    && match template_in(reply.whole) {
+                        Some(Some(template)) => template.reqid != REQUEST_ID,
+                        Some(None) => info.action != XFRM_POLICY_ALLOW,
+                        None => true,
+                    }
+            };
+            found.extend(info.filter(has_effect).map(ForeignPolicy));
+        })
+        .map_err(|e| NetError::kernel("read the IPsec policies", e))?;
+        Ok(found)
     }
 
     /// Deletes all states and policies of weave. The caller must have stopped VXLAN to their neighbours, which would

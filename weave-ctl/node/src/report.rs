@@ -250,6 +250,13 @@ impl Sources<'_> {
         let conflict = gossip
             .allocator()
             .and_then(|allocator| allocator.conflicts().find(|conflict| conflict.peer == name));
+        let failure = path
+            .failure
+            .as_ref()
+            .map(|why| format!("no overlay works: {why}"));
+        if failure.is_some() {
+            connection.state = State::Pending;
+        }
         let attrs = [
             ("name", json!(path.name)),
             ("mtu", json!(path.mtu)),
@@ -257,7 +264,19 @@ impl Sources<'_> {
             ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
             (
                 "reason",
-                json!(path.fallback.as_ref().filter(|_| path.name != FASTDP)),
+                json!(
+                    failure
+                        .as_ref()
+                        .or(path.detour.as_ref())
+                        .or(path.fallback.as_ref().filter(|_| path.name != FASTDP))
+                ),
+            ),
+            (
+                "way",
+                json!(
+                    path.is_direct
+                        .map(|is_direct| if is_direct { "direct" } else { "stack" })
+                ),
             ),
             (
                 "password",
@@ -287,6 +306,7 @@ impl Sources<'_> {
             overlay: path.overlay.map_or("none", |_| path.name).to_owned(),
             overlay_seconds: self.time.now.saturating_sub(path.since).as_secs(),
             fallback: path.fallback,
+            failure: path.failure,
             ..Remote::default()
         }
     }

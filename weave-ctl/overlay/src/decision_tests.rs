@@ -129,6 +129,7 @@ pub(crate) fn tables() -> Tables {
         tables.senders.insert(
             hop.remote_ip,
             Sender {
+                ifindex: 1,
                 short_id: hop.via,
                 mark: 0,
             },

@@ -139,7 +139,11 @@ impl Fixture {
         };
         maps.sync_peers(&[(THEIR_ID, hop(THEIR_IP)), (OTHER_ID, hop(OTHER_IP))].into())
             .unwrap();
-        let sender = |short_id| Sender { short_id, mark: 0 };
+        let sender = |short_id| Sender {
+            ifindex: 1,
+            short_id,
+            mark: 0,
+        };
         maps.sync_senders(
             &[
                 (ipv4_mapped(THEIR_IP), sender(THEIR_ID)),

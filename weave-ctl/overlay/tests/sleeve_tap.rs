@@ -136,10 +136,18 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
     }
     let short_id = NEIGHBOUR.into();
     tables.senders = [
-        (ipv4_mapped([127, 0, 0, 1]), Sender { short_id, mark: 0 }),
+        (
+            ipv4_mapped([127, 0, 0, 1]),
+            Sender {
+                ifindex: 1,
+                short_id,
+                mark: 0,
+            },
+        ),
         (
             ipv4_mapped([127, 0, 0, 2]),
             Sender {
+                ifindex: 1,
                 short_id: 0xeee,
                 mark: 0,
             },

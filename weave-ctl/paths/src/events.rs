@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use weave_common::Heartbeat;
+use weave_common::{Heartbeat, NextHop};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_types::name::{PeerName, ShortId};
@@ -66,6 +66,8 @@ pub struct UnderlayRoute {
     pub src_mac: Option<[u8; 6]>,
     /// Index of the VXLAN device for the neighbour's port; `None` without the fast path.
     pub vxlan_ifindex: Option<u32>,
+    /// Reason why packets from and to the neighbour must not skip the host's stack; empty if none ever do.
+    pub needs_stack: Option<String>,
 }
 
 /// Addresses and key of a new neighbour, for which the host sets up a route and a tunnel.
@@ -120,8 +122,8 @@ pub enum PathCommand {
     /// Sends a heartbeat on the fast path, which must not be fragmented. Answered by [`PathInput::HeartbeatSent`].
     Heartbeat {
         conn: ConnId,
-        local: IpAddr,
-        remote: SocketAddr,
+        /// Next hop to test. It has [`NextHop::USABLE`] if it is in use.
+        hop: NextHop,
         /// UDP payload.
         packet: Vec<u8>,
     },

@@ -9,6 +9,8 @@ pub const IPV6_PREFIX: &str = "IPv6Prefix";
 /// If both ends announce this, a failed path in use is detected within two seconds, and both ends report whether they
 /// receive heartbeats and use the path.
 pub(crate) const QUICK_HEARTBEATS: (&str, &str) = ("Pace", "quick");
+/// The peer reports whether heartbeats arrive that were sent by the direct way (wire.md 8.6).
+pub(crate) const DIRECT_HEARTBEATS: (&str, &str) = ("Probes", "direct");
 /// Sleeve uses AES-GCM if both ends announce this, which processors with instructions for AES do (wire.md 6.3).
 pub(crate) const AES: (&str, &str) = ("SleeveCipher", "aes-gcm");
 /// The peer knows the control messages 0x43 to 0x45 (wire.md 8.9).

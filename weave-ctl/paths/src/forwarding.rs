@@ -37,6 +37,10 @@ pub struct FastPath {
     pub narrow: bool,
     /// Packets in both directions must be protected by ESP.
     pub encrypted: bool,
+    /// Packets from the neighbour may skip this host's stack.
+    pub receives_directly: bool,
+    /// Packets to the neighbour skip this host's stack.
+    pub sends_directly: bool,
     /// Outer Ethernet destination and source addresses, if known.
     pub macs: Option<([u8; 6], [u8; 6])>,
     /// The path is established and healthy.
@@ -281,9 +285,9 @@ impl Forwarding {
     fn senders(&self, view: &View) -> BTreeMap<Ipv6, Sender> {
         let mut senders = BTreeMap::<_, Sender>::new();
         // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
-        let mut add = |ip, short_id, encrypted: bool| {
+        let mut add = |ip, short_id, encrypted: bool, direct: Option<u32>| {
             let sender = senders.entry(ip).or_default();
-            sender.short_id = short_id;
+            (sender.short_id, sender.ifindex) = (short_id, direct.unwrap_or(0));
             sender.mark |= if encrypted { DECRYPTED_MARK } else { 0 };
         };
         for (id, retained) in &self.retained {
@@ -291,11 +295,14 @@ impl Forwarding {
                 retained.hop.remote_ip,
                 *id,
                 retained.hop.flags & NextHop::ENCRYPTED != 0,
+                (retained.hop.flags & NextHop::NOT_DIRECT == 0).then_some(retained.hop.ifindex),
             );
         }
         for (name, path) in &view.fast_paths {
             let short_id = view.peers.get(name).map_or(0, |id| id.get().into());
-            add(host_ip(path.remote), short_id, path.encrypted);
+            // Until heartbeats have passed the stack, the host's firewall may be against this traffic.
+            let direct = (path.usable && path.receives_directly).then_some(path.ifindex);
+            add(host_ip(path.remote), short_id, path.encrypted, direct);
         }
         senders
     }
@@ -309,7 +316,11 @@ fn survives_daemon(hop: &NextHop) -> bool {
 fn next_hop(view: &View, via: PeerName) -> Option<NextHop> {
     let id = *view.peers.get(&via)?;
     match view.overlays.get(&via)? {
-        Overlay::Fastdp => fast_path_next_hop(view.fast_paths.get(&via)?, id),
+        Overlay::Fastdp => view
+            .fast_paths
+            .get(&via)
+            .filter(|path| path.usable)
+            .map(|path| path.next_hop(id)),
         Overlay::Sleeve => sleeve_next_hop(view.sleeve_paths.get(&via)?, id),
     }
 }
@@ -323,29 +334,30 @@ fn sleeve_next_hop(path: &SleevePath, via: ShortId) -> Option<NextHop> {
     })
 }
 
-fn fast_path_next_hop(path: &FastPath, via: ShortId) -> Option<NextHop> {
-    if !path.usable {
-        return None;
+impl FastPath {
+    /// Returns the path as the BPF programs have it. `via` is the short ID of the neighbour.
+    pub(crate) fn next_hop(&self, via: ShortId) -> NextHop {
+        let (dst_mac, src_mac) = self.macs.unwrap_or_default();
+        let flag = |on: bool, flag: u32| if on { flag } else { 0 };
+        NextHop {
+            flags: flag(self.usable, NextHop::USABLE)
+                | flag(self.macs.is_some(), NextHop::HAS_MACS)
+                | flag(self.encrypted, NextHop::ENCRYPTED)
+                | flag(!self.sends_directly, NextHop::STACK)
+                | flag(self.narrow, NextHop::NARROW)
+                | flag(self.remote.is_ipv6(), NextHop::IPV6),
+            via: via.get().into(),
+            remote_ip: host_ip(self.remote),
+            local_ip: host_ip(self.local),
+            ifindex: self.ifindex,
+            vxlan_ifindex: self.vxlan_ifindex,
+            mtu: self.mtu,
+            port: self.port,
+            dst_mac,
+            src_mac,
+            zero: [0; 3],
+        }
     }
-    let (dst_mac, src_mac) = path.macs.unwrap_or_default();
-    let flag = |on: bool, flag: u32| if on { flag } else { 0 };
-    Some(NextHop {
-        flags: NextHop::USABLE
-            | flag(path.macs.is_some(), NextHop::HAS_MACS)
-            | flag(path.encrypted, NextHop::ENCRYPTED)
-            | flag(path.narrow, NextHop::NARROW)
-            | flag(path.remote.is_ipv6(), NextHop::IPV6),
-        via: via.get().into(),
-        remote_ip: host_ip(path.remote),
-        local_ip: host_ip(path.local),
-        ifindex: path.ifindex,
-        vxlan_ifindex: path.vxlan_ifindex,
-        mtu: path.mtu,
-        port: path.port,
-        dst_mac,
-        src_mac,
-        zero: [0; 3],
-    })
 }
 
 #[cfg(test)]

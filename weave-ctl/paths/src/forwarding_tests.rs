@@ -19,6 +19,8 @@ fn fast_path(n: u8) -> FastPath {
         mtu: 1416,
         narrow: false,
         encrypted: false,
+        receives_directly: true,
+        sends_directly: true,
         macs: Some(([n; 6], [1; 6])),
         usable: true,
     }

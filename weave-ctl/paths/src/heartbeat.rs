@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_common::MIN_HEARTBEAT_LEN;
+use weave_common::{Heartbeat, NextHop};
 use weave_types::Now;
 
 use crate::heartbeat_timing::{HeartbeatTiming, Intervals};
@@ -13,6 +13,9 @@ pub(crate) const CONTROL_ACK: u8 = 0;
 /// Time for which heartbeats stay frequent after the last frame, so that the remote learns of the change
 /// before the heartbeats become rare.
 const SLOWDOWN_DELAY: Duration = Duration::from_secs(3);
+
+/// Number of heartbeats in a row that must be missing on the direct way, while those through the stack arrive.
+const MAX_DIRECT_LOSSES: u8 = 3;
 
 /// Action that the caller must carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +34,8 @@ pub(crate) enum Action {
     ReportReception(bool),
     /// Report over TCP whether this host sends frames on the path.
     ReportTraffic(bool),
+    /// Report over TCP whether the remote's heartbeats arrive by the direct way.
+    ReportDirect(bool),
 }
 
 /// Fast path of one connection.
@@ -40,6 +45,13 @@ pub struct Path {
     remote: IpAddr,
     timing: HeartbeatTiming,
     traffic_state: Option<Traffic>,
+    /// Whether this host's heartbeats arrive by the direct way, once the remote has reported it.
+    direct: Option<bool>,
+    /// What this host has reported about the remote's.
+    reported_direct: Option<bool>,
+    /// Number of heartbeats that have arrived through the stack since the last direct one. Counting them needs no timer,
+    /// which a busy remote could miss.
+    since_direct: u8,
 }
 
 /// Traffic on a path. Between peers that support it, heartbeats are frequent only while frames use the path.
@@ -61,7 +73,9 @@ pub struct ReceivedHeartbeat {
     /// Length of the inner frame, in bytes.
     pub frame_len: u32,
     /// Length stated in the heartbeat, in bytes modulo 2^16.
-    pub claimed_len: u32,
+    pub claimed_len: u16,
+    /// See [`Heartbeat::kind`].
+    pub kind: u16,
     /// Outer source address.
     pub from: IpAddr,
 }
@@ -80,7 +94,40 @@ impl Path {
                 theirs: true,
                 slow_at: None,
             }),
+            direct: None,
+            reported_direct: None,
+            since_direct: 0,
         }
+    }
+
+    /// Returns whether this host's heartbeats arrive by the direct way; `None` until the remote has reported it.
+    #[must_use]
+    pub(crate) fn direct(&self) -> Option<bool> {
+        self.direct
+    }
+
+    /// Returns whether the direct way has to be tested. On an idle path, a proof lasts until the next frame.
+    #[must_use]
+    pub(crate) fn tests_direct(&self) -> bool {
+        self.direct != Some(true) || self.has_traffic() == Some(true)
+    }
+
+    /// Handles the remote's report on whether this host's heartbeats arrive by the direct way.
+    pub(crate) fn on_direct_report(&mut self, arrives: bool) -> Vec<Action> {
+        Vec::from_iter((self.direct.replace(arrives) != Some(arrives)).then_some(Action::Changed))
+    }
+
+    /// Counts a heartbeat of a pair, and returns the report if it has changed.
+    fn count_pair(&mut self, kind: u16) -> Option<Action> {
+        self.since_direct = match kind {
+            Heartbeat::DIRECT => 0,
+            Heartbeat::PAIRED => self.since_direct.saturating_add(1),
+            _ => return None,
+        };
+        let arrives = self.since_direct == 0;
+        let is_certain = arrives || self.since_direct > MAX_DIRECT_LOSSES;
+        (is_certain && self.reported_direct.replace(arrives) != Some(arrives))
+            .then_some(Action::ReportDirect(arrives))
     }
 
     /// Destination address of VXLAN packets.
@@ -169,11 +216,17 @@ impl Path {
     pub(crate) fn on_heartbeat(&mut self, now: Now, heartbeat: ReceivedHeartbeat) -> Vec<Action> {
         // This host sends from the address of the TCP connection, so it cannot answer a sender of the other IP family.
         let other_family = heartbeat.from.is_ipv4() != self.remote.is_ipv4();
-        let damaged = heartbeat.frame_len & 0xffff != heartbeat.claimed_len;
+        let damaged = heartbeat.frame_len as u16 != heartbeat.claimed_len;
         if heartbeat.conn_uid != self.conn_uid || other_family || damaged {
             return Vec::new();
         }
+        // A neighbour has one address. If its stack translates that, the direct way is of no use.
+        if heartbeat.kind == Heartbeat::DIRECT {
+            let is_same = heartbeat.from == self.remote;
+            return Vec::from_iter(is_same.then(|| self.count_pair(heartbeat.kind)).flatten());
+        }
         self.track_changes(|path, actions| {
+            actions.extend(path.count_pair(heartbeat.kind));
             if heartbeat.from != path.remote {
                 path.remote = heartbeat.from;
                 actions.push(Action::Moved);
@@ -213,10 +266,10 @@ impl Path {
 
 /// Returns the UDP payload of a heartbeat: VXLAN header and inner frame (wire.md 8.6). `dst` and `src` are the short
 /// IDs of the peers. `mtu` is the overlay MTU between the two hosts, in bytes: the frame is as long as the longest
-/// frame of a container, and so tests that such frames arrive.
+/// frame of a container, and so tests that such frames arrive. For `kind` see [`Heartbeat::kind`].
 #[must_use]
-pub fn packet(dst: u16, src: u16, conn_uid: u64, mtu: u32) -> Vec<u8> {
-    let frame_len = (14 + mtu).max(MIN_HEARTBEAT_LEN) as usize;
+pub fn packet((dst, src): (u16, u16), conn_uid: u64, mtu: u32, kind: u16) -> Vec<u8> {
+    let frame_len = (14 + mtu as usize).max(Heartbeat::HOP_OFFSET + size_of::<NextHop>());
     let mut bytes = vec![0; 8 + frame_len];
     bytes[0] = 8;
     let vni = (u32::from(dst) << 12 | u32::from(src)) << 8;
@@ -224,6 +277,7 @@ pub fn packet(dst: u16, src: u16, conn_uid: u64, mtu: u32) -> Vec<u8> {
     bytes[22..30].copy_from_slice(&conn_uid.to_be_bytes());
     // The length field has only 16 bits, so it holds the length modulo 2^16.
     bytes[30..32].copy_from_slice(&(frame_len as u16).to_be_bytes());
+    bytes[8 + Heartbeat::KIND_OFFSET] = kind as u8;
     bytes
 }
 
@@ -246,13 +300,39 @@ mod tests {
             conn_uid: UID,
             frame_len: 1390,
             claimed_len: 1390,
+            kind: 0,
             from,
         }
     }
 
     #[test]
+    fn the_direct_way_is_judged_by_the_heartbeats_beside_it() {
+        let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::QUICK);
+        let mut reports = |kind, from, count| {
+            let all =
+                (0..count).flat_map(|_| path.on_heartbeat(at(0.0), ReceivedHeartbeat { kind, ..good(from) }));
+            Vec::from_iter(all.filter(|action| matches!(action, Action::ReportDirect(_) | Action::Moved)))
+        };
+        assert_eq!(reports(Heartbeat::DIRECT, [10, 0, 0, 9].into(), 1), []);
+        assert_eq!(
+            reports(Heartbeat::DIRECT, ADDRESS, 2),
+            [Action::ReportDirect(true)]
+        );
+        assert_eq!(reports(0, ADDRESS, 9), []);
+        assert_eq!(reports(Heartbeat::PAIRED, ADDRESS, 3), []);
+        assert_eq!(
+            reports(Heartbeat::PAIRED, ADDRESS, 9),
+            [Action::ReportDirect(false)]
+        );
+        assert_eq!(
+            reports(Heartbeat::DIRECT, ADDRESS, 1),
+            [Action::ReportDirect(true)]
+        );
+    }
+
+    #[test]
     fn a_heartbeat_has_the_bytes_of_the_specification() {
-        let bytes = packet(0xabc, 0x123, UID, 1376);
+        let bytes = packet((0xabc, 0x123), UID, 1376, 0);
         assert_eq!(bytes.len() + 8, 0x057e, "UDP length");
         assert_eq!(bytes[..8], [8, 0, 0, 0, 0xab, 0xc1, 0x23, 0]);
         assert_eq!(bytes[8..22], [0; 14]);
@@ -387,7 +467,7 @@ mod tests {
 
     #[test]
     fn frame_lengths_above_16_bits_wrap() {
-        let bytes = packet(1, 2, UID, 65535);
+        let bytes = packet((1, 2), UID, 65535, 0);
         assert_eq!(bytes[30..32], [0, 13]);
         let mut path = Path::new(at(0.0), UID, ADDRESS, Intervals::WEAVE_NET);
         let heartbeat = ReceivedHeartbeat {

@@ -2,13 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use weave_common::{OVERHEAD, OVERHEAD_IPV6};
+use weave_common::{Heartbeat, OVERHEAD, OVERHEAD_IPV6};
 use weave_mesh::channel::FEATURE_IMPLEMENTATION;
 use weave_types::Now;
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
 use crate::forwarding::{FastPath, Overlay};
+use crate::heartbeat::Path;
 use crate::mtu::{ESP_OVERHEAD, MIN_MTU, WEAVE_NET_MTU};
 use crate::sleeve::forwarder::Forwarder;
 use crate::sleeve::headers::Headers;
@@ -46,6 +47,8 @@ pub(crate) struct Neighbour {
     ipv6_prefix: Option<String>,
     /// Program and version; `None` for Weave Net 2.
     implementation: Option<String>,
+    /// Whether the neighbour reports on heartbeats that are sent by the direct way.
+    reports_direct: bool,
     /// Whether the overlays are encrypted; `None` without a password.
     sealed: Option<bool>,
     /// Underlay route, once known.
@@ -75,6 +78,12 @@ pub struct PathStatus {
     pub has_fast_path: bool,
     /// Reason why the fast path is not in use.
     pub fallback: Option<String>,
+    /// Whether frames skip this host's stack; `None` unless the fast path is in use.
+    pub is_direct: Option<bool>,
+    /// Reason why frames take this host's stack, unless that is usual for this connection.
+    pub detour: Option<String>,
+    /// Reason why no overlay works any more.
+    pub failure: Option<String>,
     /// Largest inner packet on the overlay called `name`, in bytes.
     pub mtu: u32,
     /// Reason why the fast path carries less than this host's overlay MTU.
@@ -134,6 +143,7 @@ impl Neighbour {
             remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU),
             ipv6_prefix: extra.get(feature::IPV6_PREFIX).cloned(),
             implementation,
+            reports_direct: feature::has(extra, feature::DIRECT_HEARTBEATS),
             sealed: config.has_password.then_some(new.key.is_some()),
             route: None,
             problem: None,
@@ -271,6 +281,41 @@ impl Neighbour {
         })
     }
 
+    /// Returns whether the host's owner has left the direct way open.
+    fn may_skip_stack(&self) -> bool {
+        !self.is_encrypted()
+            && self
+                .route
+                .as_ref()
+                .is_some_and(|route| route.needs_stack.is_none())
+    }
+
+    /// Returns whether frames skip this host's stack. A neighbour that cannot prove the direct way gets it unproved.
+    fn sends_directly(&self) -> bool {
+        self.may_skip_stack()
+            && (!self.reports_direct || self.switch.fastdp().and_then(Path::direct) == Some(true))
+    }
+
+    /// Returns the kinds of the heartbeats that are due together (see [`Heartbeat::kind`]).
+    pub(crate) fn heartbeat_kinds(&self) -> &'static [u16] {
+        match self.may_skip_stack()
+            && self.reports_direct
+            && self.switch.fastdp().is_some_and(Path::tests_direct)
+        {
+            true => &[Heartbeat::DIRECT, Heartbeat::PAIRED],
+            false => &[0],
+        }
+    }
+
+    /// Explains why the fast path takes this host's stack.
+    fn detour(&self) -> Option<String> {
+        let has_failed = self.switch.fastdp()?.direct() == Some(false);
+        let failed = has_failed.then_some("packets that skip it do not reach the peer");
+        let why = self.route.as_ref()?.needs_stack.as_deref().or(failed);
+        why.filter(|why| !why.is_empty() && !self.is_encrypted())
+            .map(|why| format!("through the host's stack: {why}"))
+    }
+
     /// Returns the fast path for the forwarding tables. Without a route it is not usable, but the neighbour may already
     /// send on it. `local_mtu` is this host's overlay MTU.
     pub(crate) fn fast_path(&self, local_mtu: u32) -> Option<FastPath> {
@@ -288,6 +333,8 @@ impl Neighbour {
             narrow: self.switch.sleeve().is_some()
                 && (path.remote().is_ipv6() || !self.vxlan_limit(local_mtu).1),
             encrypted: self.is_encrypted(),
+            receives_directly: self.may_skip_stack(),
+            sends_directly: self.sends_directly(),
             macs: route.and_then(|route| route.dst_mac.zip(route.src_mac)),
             // The switch may keep a path that has been silent for a moment.
             usable: devices.is_some() && self.switch.overlay() == Some(Overlay::Fastdp),
@@ -320,12 +367,23 @@ impl Neighbour {
         let is_fast = overlay.map_or(has_fast_path, |overlay| overlay == Overlay::Fastdp);
         let sleeve = self.sleeve_limits(local_mtu).filter(|_| !is_fast);
         let known = self.route.as_ref().map(|route| route.mtu);
+        let is_in_use = overlay == Some(Overlay::Fastdp);
+        let failure = self
+            .switch
+            .failure()
+            .map(|sleeve| match self.reason().filter(|_| has_fast_path) {
+                Some(fastdp) => format!("{sleeve}; fastdp: {fastdp}"),
+                None => sleeve.to_owned(),
+            });
         PathStatus {
             overlay,
+            is_direct: is_in_use.then(|| self.sends_directly()),
+            detour: self.detour().filter(|_| is_in_use),
+            failure,
             name: if is_fast { FASTDP } else { SLEEVE },
             since: self.since,
             has_fast_path,
-            fallback: self.reason().filter(|_| overlay != Some(Overlay::Fastdp)),
+            fallback: self.reason().filter(|_| !is_in_use),
             mtu: sleeve.map_or_else(|| self.mtu(local_mtu), |limits| limits.mtu.into()),
             narrow: self.mtu_limit_reason(local_mtu).filter(|_| is_fast),
             remote_mtu: self.remote_mtu,

@@ -115,6 +115,7 @@ impl Paths {
             (feature::MTU, mtu.as_str()),
             feature::ESP,
             feature::QUICK_HEARTBEATS,
+            feature::DIRECT_HEARTBEATS,
         ];
         let all = always
             .into_iter()
@@ -231,7 +232,12 @@ impl Paths {
                     return;
                 };
                 self.is_stale = true;
-                if neighbour.route.replace(route).is_none() {
+                let needs_stack = route.needs_stack.is_some();
+                if neighbour
+                    .route
+                    .replace(route)
+                    .is_none_or(|old| old.needs_stack.is_some() != needs_stack)
+                {
                     self.drive(now, mesh, conn, |switch| switch.fastdp_heartbeat());
                 }
             }
@@ -303,6 +309,12 @@ impl Paths {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
         };
+        let mtu = self.config.mtu.bytes();
+        if let Some(limits) = neighbour.sleeve_limits(mtu) {
+            neighbour
+                .switch
+                .set_sleeve_mtu(u32::from(limits.mtu).min(mtu) as u16);
+        }
         let actions = event(&mut neighbour.switch);
         self.timers.remove(&(neighbour.deadline, conn));
         neighbour.deadline = neighbour.switch.next_deadline();
@@ -322,23 +334,20 @@ impl Paths {
             // An acknowledged heartbeat moves frames to the path, and their next hop needs the route.
             Action::FastdpHeartbeat if neighbour.route.is_none() => {}
             Action::FastdpHeartbeat => match (
-                fastdp,
+                neighbour.fast_path(mtu),
                 mesh.short_id_of(neighbour.remote),
                 mesh.short_id_of(self.config.name),
             ) {
-                (Some(remote), Some(dst), Some(src)) => {
-                    self.out.push(PathOutput::Command(PathCommand::Heartbeat {
-                        conn,
-                        local: neighbour.addrs.0,
-                        remote: SocketAddr::new(remote, neighbour.port),
-                        // The heartbeat has the maximum size, so that it also tests the MTU.
-                        packet: heartbeat::packet(
-                            dst.get(),
-                            src.get(),
-                            neighbour.switch.conn_uid(),
-                            neighbour.mtu(mtu),
-                        ),
-                    }))
+                (Some(path), Some(dst), Some(src)) => {
+                    let (ids, uid) = ((dst.get(), src.get()), neighbour.switch.conn_uid());
+                    self.out.extend(neighbour.heartbeat_kinds().iter().map(|kind| {
+                        PathOutput::Command(PathCommand::Heartbeat {
+                            conn,
+                            hop: path.next_hop(dst),
+                            // The heartbeat has the maximum size, so that it also tests the MTU.
+                            packet: heartbeat::packet(ids, uid, neighbour.mtu(mtu), *kind),
+                        })
+                    }));
                 }
                 (Some(_), None, _) => neighbour.problem = Some("the peer has no short ID".to_owned()),
                 _ => {}
@@ -397,6 +406,7 @@ impl Paths {
             conn_uid: heartbeat.conn_uid,
             frame_len: heartbeat.frame_len,
             claimed_len: heartbeat.claimed_len,
+            kind: heartbeat.kind,
             from: ip_addr(heartbeat.outer_src),
         };
         self.drive(now, mesh, conn, |switch| switch.on_heartbeat(now, received));

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use weave_common::Heartbeat;
 use weave_types::Now;
 
 use super::esp;
@@ -12,6 +13,7 @@ use super::heartbeat::{self, CONTROL_ACK, Path, ReceivedHeartbeat};
 use super::heartbeat_timing::Intervals;
 use super::sleeve::forwarder::{self, Forwarder};
 use super::sleeve::headers::Headers;
+use super::sleeve::proof::Proof;
 use super::sleeve::{PathEvent, SLEEVE, SpecialFrame};
 
 /// Name of the fast path in the feature `Overlays` (wire.md 7.1).
@@ -25,6 +27,9 @@ pub(crate) const CONTROL_TRAFFIC: u8 = 0x41;
 /// Tag of the control message that announces the sender's new overlay MTU in bytes, as a big-endian u32.
 /// The initial MTU is in the handshake.
 pub const CONTROL_MTU: u8 = 0x42;
+/// Tag of the control message that reports whether the other end's heartbeats arrive by the direct way: one byte. Only
+/// a peer that sends such heartbeats gets it.
+pub(crate) const CONTROL_DIRECT: u8 = 0x46;
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -87,6 +92,7 @@ pub struct Switch {
     conn_uid: u64,
     fastdp: Option<(u8, Path)>,
     sleeve: Option<(u8, Forwarder)>,
+    proof: Proof,
     /// Reason why the fast path is not available.
     fastdp_unavailable: Option<String>,
     /// The fast path is protected by ESP.
@@ -157,6 +163,7 @@ impl Switch {
             conn_uid: config.conn_uid,
             fastdp,
             sleeve,
+            proof: Proof::default(),
             fastdp_unavailable,
             encrypted: config.headers.sealed,
             awaits_keys: config.headers.sealed,
@@ -193,6 +200,24 @@ impl Switch {
     #[must_use]
     pub fn overlay(&self) -> Option<Overlay> {
         self.overlay
+    }
+
+    /// Reason why the overlay in use is not known to deliver frames, although there is no better one.
+    #[must_use]
+    pub fn failure(&self) -> Option<&'static str> {
+        match self.overlay? {
+            Overlay::Fastdp if self.fastdp()?.usable() => None,
+            Overlay::Fastdp => Some("the peer does not answer on sleeve"),
+            Overlay::Sleeve if self.proof.has_failed() => {
+                Some("packets of full size do not reach the peer by sleeve")
+            }
+            Overlay::Sleeve => self.sleeve()?.problem().map(|_| "no heartbeats arrive by sleeve"),
+        }
+    }
+
+    /// Sets the length of the longest packet that containers send by sleeve, in bytes.
+    pub fn set_sleeve_mtu(&mut self, mtu: u16) {
+        self.proof.mtu = mtu;
     }
 
     /// Reason why the fast path does not work, or `None` if it does.
@@ -264,6 +289,7 @@ impl Switch {
         fastdp
             .into_iter()
             .chain(sleeve)
+            .chain(self.proof.next_deadline())
             .min()
             .map_or(dead, |at| at.min(dead))
     }
@@ -280,7 +306,12 @@ impl Switch {
             .as_mut()
             .map(|(_, path)| path.tick(now))
             .unwrap_or_default();
-        let sleeve = self.sleeve.as_mut().map(|(_, f)| f.tick(now)).unwrap_or_default();
+        let mut sleeve = self.sleeve.as_mut().map(|(_, f)| f.tick(now)).unwrap_or_default();
+        if self.proof.tick(now, self.overlay == Some(Overlay::Sleeve)) {
+            sleeve.push(forwarder::Action::Send(SpecialFrame::MtuTest {
+                mtu: self.proof.mtu,
+            }));
+        }
         self.apply(now, fastdp, sleeve)
     }
 
@@ -293,7 +324,7 @@ impl Switch {
         if self.encrypted && received.from != path.remote() {
             return Vec::new();
         }
-        if received.conn_uid == self.conn_uid {
+        if received.conn_uid == self.conn_uid && received.kind != Heartbeat::DIRECT {
             self.last_heartbeat = now;
         }
         let fastdp = path.on_heartbeat(now, received);
@@ -317,6 +348,9 @@ impl Switch {
         if matches!(event, PathEvent::Heartbeat { conn_uid, .. } if conn_uid == self.conn_uid) {
             self.last_heartbeat = now;
         }
+        if event == PathEvent::Traffic {
+            self.proof.on_traffic(now);
+        }
         let sleeve = forwarder.on_event(now, event);
         self.apply(now, Vec::new(), sleeve)
     }
@@ -333,6 +367,10 @@ impl Switch {
                 (CONTROL_HEARTBEAT_STATUS, Some(receives)) if self.quick => {
                     self.on_reception_report(now, *receives != 0)
                 }
+                (CONTROL_DIRECT, Some(arrives)) => {
+                    let actions = path.on_direct_report(*arrives != 0);
+                    self.apply(now, actions, Vec::new())
+                }
                 (CONTROL_TRAFFIC, Some(traffic)) => {
                     path.on_peer_traffic(now, *traffic != 0);
                     Vec::new()
@@ -342,6 +380,9 @@ impl Switch {
             };
         }
         if let Some((_, forwarder)) = self.sleeve.as_mut().filter(|(at, _)| *at == index) {
+            if let (forwarder::CONTROL_MTU, Some(mtu)) = (tag, data.first_chunk()) {
+                self.proof.on_acknowledged(u16::from_be_bytes(*mtu));
+            }
             let actions = forwarder.on_control(now, tag, data);
             return self.apply(now, Vec::new(), actions);
         }
@@ -390,6 +431,9 @@ impl Switch {
                 }
                 heartbeat::Action::ReportTraffic(traffic) => {
                     actions.push(control(fastdp_index, CONTROL_TRAFFIC, vec![traffic.into()]));
+                }
+                heartbeat::Action::ReportDirect(arrives) => {
+                    actions.push(control(fastdp_index, CONTROL_DIRECT, vec![arrives.into()]));
                 }
                 heartbeat::Action::Established => established = true,
                 heartbeat::Action::Changed => changed = true,
@@ -459,6 +503,9 @@ impl Switch {
             if leave_fastdp && self.sleeve().is_some_and(Forwarder::usable) {
                 self.overlay = Some(Overlay::Sleeve);
             }
+        }
+        if (before, self.overlay) == (Some(Overlay::Fastdp), Some(Overlay::Sleeve)) {
+            self.proof.doubt(now);
         }
         if let Some((_, sleeve)) = &mut self.sleeve {
             sleeve.set_standby(now, self.overlay == Some(Overlay::Fastdp));

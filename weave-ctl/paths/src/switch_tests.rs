@@ -39,6 +39,7 @@ fn beat() -> ReceivedHeartbeat {
         conn_uid: UID,
         frame_len: 1390,
         claimed_len: 1390,
+        kind: 0,
         from: PEER,
     }
 }

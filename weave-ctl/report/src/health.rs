@@ -87,6 +87,9 @@ pub struct Remote {
     /// Reason why the fast path is not in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<String>,
+    /// Reason why no overlay works any more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
     /// Round-trip time over TCP in microseconds, as of the latest message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_micros: Option<u64>,

@@ -316,6 +316,15 @@ impl Connection {
         self.attrs.as_ref()?.get("name")?.as_str()
     }
 
+    /// Returns whether frames skip this host's stack.
+    #[must_use]
+    pub fn is_direct(&self) -> bool {
+        self.attrs
+            .as_ref()
+            .and_then(|attrs| attrs.get("way"))
+            .is_some_and(|way| way == "direct")
+    }
+
     /// Returns the description of a failed attempt; `retry` is `None` if no further attempt follows.
     #[must_use]
     pub fn failed_info(error: &str, retry: Option<std::time::SystemTime>) -> String {

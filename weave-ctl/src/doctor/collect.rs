@@ -21,7 +21,7 @@ use weave_net::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_net::link::Link;
 use weave_net::{Netlink, overlap, routes, time_limit};
 use weave_overlay::fastdp::attach::{self, Hook};
-use weave_report::Report;
+use weave_report::{Connection, Report};
 
 use crate::client::{Client, RequestError};
 use crate::{Context, Paths, container, restart};
@@ -134,6 +134,29 @@ async fn firewall(
     };
     traffic.set_dns_bridges(links, &context.env.docker_bridge);
     facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
+    let is_direct = |report: &&Report| report.router.connections.iter().any(Connection::is_direct);
+    let Some(report) = report.filter(is_direct) else {
+        return;
+    };
+    let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await;
+    facts.skipped.extend(
+        chains
+            .iter()
+            .map(|chain| format!("the firewall's chain '{chain}'")),
+    );
+    for underlay in report.fast_datapath.iter().flat_map(|fast| &fast.underlay) {
+        let Some(link) = links.iter().find(|link| link.name == underlay.name) else {
+            continue;
+        };
+        // A TCX link runs before all filters.
+        let filters = nl.filter_priorities(link.index, false).await.unwrap_or_default();
+        let own = filters.iter().copied().find(|at| *at == attach::PRIORITY);
+        if filters.iter().any(|at| Some(*at) > own) {
+            facts
+                .skipped
+                .push(format!("the ingress filters of tc on {}", link.name));
+        }
+    }
 }
 
 /// Returns the port of an address `HOST:PORT`.

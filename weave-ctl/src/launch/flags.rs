@@ -130,6 +130,9 @@ pub struct LaunchArgs {
     /// Give new containers veth pairs even if the kernel supports the faster netkit (for Kata Containers, for example)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_netkit: Option<bool>,
+    /// Pass every VXLAN packet through this host's firewall and routing, which is slower than the direct way
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) no_direct: Option<bool>,
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_spoof_check: Option<bool>,

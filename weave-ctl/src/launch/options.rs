@@ -108,6 +108,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
             packets: args.rekey_packets.unwrap_or(KeyLifetime::default().packets),
         },
         no_netkit: args.no_netkit.unwrap_or(false),
+        no_direct: args.no_direct.unwrap_or(false),
         spoof_check: !args.no_spoof_check.unwrap_or(false),
         policy: weave_daemon::options::PolicyOptions {
             dir: args

@@ -167,9 +167,8 @@ impl World<Daemon> {
 
     pub(super) fn command_data_path(&mut self, node: usize, command: PathCommand) {
         match command {
-            PathCommand::Heartbeat {
-                conn, remote, packet, ..
-            } => {
+            PathCommand::Heartbeat { conn, hop, packet } => {
+                let remote = SocketAddr::new(weave_common::ip_addr(hop.remote_ip), hop.port);
                 let result = self.send_heartbeat(node, conn, remote, &packet);
                 self.report(node, PathInput::HeartbeatSent(conn, result));
             }
@@ -206,7 +205,8 @@ impl World<Daemon> {
         let heartbeat = Heartbeat {
             conn_uid: u64::from_be_bytes(packet[22..30].try_into().unwrap()),
             frame_len: packet.len() as u32 - 8,
-            claimed_len: u16::from_be_bytes([packet[30], packet[31]]).into(),
+            claimed_len: u16::from_be_bytes([packet[30], packet[31]]),
+            kind: packet[8 + Heartbeat::KIND_OFFSET].into(),
             outer_src: host_ip(address(node).ip()),
             src: vni & 0xfff,
             dst: vni >> 12,
@@ -338,6 +338,7 @@ impl World<Daemon> {
             dst_mac: Some([2; 6]),
             src_mac: Some([4; 6]),
             vxlan_ifindex: has_fast_path.then_some(3),
+            needs_stack: None,
         };
         match command {
             KernelCommand::Open(conn, new) => {

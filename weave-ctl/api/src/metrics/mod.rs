@@ -163,7 +163,13 @@ fn fallbacks(page: &mut Page, report: &Report) {
         .router
         .connections
         .iter()
-        .filter_map(|c| Some((c, text(c, "name")?, text(c, "reason")?)))
+        .filter_map(|c| {
+            Some((
+                c,
+                text(c, "name").filter(|name| name != "fastdp")?,
+                text(c, "reason")?,
+            ))
+        })
         .collect();
     let samples = found.iter().map(|(c, overlay, reason)| {
         let mut labels = vec![("address", c.address.as_str())];

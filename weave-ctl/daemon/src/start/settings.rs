@@ -32,6 +32,7 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, has_password: bool) 
         xdp: options.xdp,
         no_fastdp: options.no_fastdp,
         no_netkit: options.no_netkit,
+        no_direct: options.no_direct,
         no_esp: options.no_esp,
         no_masq_local: options.no_masq_local,
         spoof_check: options.spoof_check,

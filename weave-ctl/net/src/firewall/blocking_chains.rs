@@ -31,14 +31,50 @@ pub struct BlockingChain {
 
 /// Returns the chains that drop weave traffic. Returns none if `nft` is missing or has no JSON support.
 pub async fn find(nl: &Netlink, traffic: &Traffic) -> Vec<BlockingChain> {
-    let listed = nft::run_program(nl.ns(), "nft", &["-j", "list", "ruleset"], String::new()).await;
-    let rules = listed.ok().and_then(|text| serde_json::from_str(&text).ok());
-    let Some(rules): Option<Value> = rules else {
+    let Some(rules) = list(nl).await else {
         return Vec::new();
     };
     // If the lookup fails, only routed traffic is not checked.
     let routes = Routes::find(nl, traffic).await.unwrap_or_default();
     Ruleset::read(&rules).blocking_chains(traffic, &routes)
+}
+
+async fn list(nl: &Netlink) -> Option<Value> {
+    let listed = nft::run_program(nl.ns(), "nft", &["-j", "list", "ruleset"], String::new()).await;
+    serde_json::from_str(&listed.ok()?).ok()
+}
+
+/// Returns the chains with a rule that names this port, and limits, records or changes single packets.
+pub async fn watching(nl: &Netlink, port: u16) -> BTreeSet<String> {
+    // Statements of nftables, and extensions of iptables.
+    const KINDS: [&str; 12] = [
+        "limit",
+        "quota",
+        "queue",
+        "log",
+        "dup",
+        "meter",
+        "dscp",
+        "hashlimit",
+        "nflog",
+        "nfqueue",
+        "tee",
+        "classify",
+    ];
+    let rules = list(nl).await.unwrap_or_default();
+    let watches = |rule: &&[Value]| {
+        let text = Value::from(*rule).to_string().to_ascii_lowercase();
+        let has = |wanted: &str| {
+            text.split(|c: char| !c.is_ascii_alphanumeric())
+                .any(|word| word == wanted)
+        };
+        has(&port.to_string()) && KINDS.into_iter().any(has)
+    };
+    let chains = Ruleset::read(&rules).rules.into_iter();
+    chains
+        .filter(|(_, rules)| rules.iter().any(watches))
+        .map(|(name, _)| name.join(" "))
+        .collect()
 }
 
 /// Networks between which this host forwards weave traffic.

@@ -188,7 +188,8 @@ fn read_heartbeat(outer: &Outer, frame: &[u8]) -> Option<Heartbeat> {
     Some(Heartbeat {
         conn_uid: u64::from_be_bytes(*uid),
         frame_len: frame.len() as u32,
-        claimed_len: u16::from_be_bytes(*rest.first_chunk()?).into(),
+        claimed_len: u16::from_be_bytes(*rest.first_chunk()?),
+        kind: frame.get(Heartbeat::KIND_OFFSET).copied().unwrap_or(0).into(),
         outer_src: host_ip(outer.remote),
         src: outer.peers.src,
         dst: outer.peers.dst,

@@ -48,7 +48,14 @@ fn tables() -> Tables {
                 ..NextHop::default()
             },
         );
-        tables.senders.insert(remote_ip, Sender { short_id: via, mark });
+        tables.senders.insert(
+            remote_ip,
+            Sender {
+                ifindex: 1,
+                short_id: via,
+                mark,
+            },
+        );
     }
     for (from, to) in [
         (OWN, &[FLOOD_SLEEVE, 2, 3][..]),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io::{self, PipeReader, PipeWriter};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -278,6 +279,7 @@ impl Engine {
             .get(&conn)
             .ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
+        connection.shared.has_sent.store(false, Ordering::Relaxed);
         let df = special_df(special);
         let mut packet = Vec::new();
         packet::start(&mut packet, self.context.own_name, connection.sealed());

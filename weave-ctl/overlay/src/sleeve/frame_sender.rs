@@ -3,6 +3,7 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
@@ -13,7 +14,7 @@ use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
 use super::snapshot::Snapshot;
 use super::tap::Tap;
-use super::{FrameSource, Limits, NextHop};
+use super::{FrameSource, Limits, NextHop, PathEvent};
 
 /// Handling of a frame, depending on its length and the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +128,13 @@ impl FrameSender {
     ) {
         let (resolved, limits) = match next_hop {
             NextHop::Sleeve(conn) => match snapshot.connections.get(&conn) {
-                Some(connection) => (ResolvedNextHop::Sleeve(connection), connection.limits()),
+                Some(connection) => {
+                    let has_sent = &connection.shared.has_sent;
+                    if !has_sent.load(Ordering::Relaxed) && !has_sent.swap(true, Ordering::Relaxed) {
+                        (self.context.events)(conn, PathEvent::Traffic);
+                    }
+                    (ResolvedNextHop::Sleeve(connection), connection.limits())
+                }
                 None => return self.context.counters.drop_no_route.count(),
             },
             NextHop::Vxlan { mtu, .. } => {

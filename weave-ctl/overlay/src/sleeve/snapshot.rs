@@ -2,7 +2,7 @@
 //! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use weave_mesh::ConnId;
@@ -36,6 +36,8 @@ pub(crate) struct Shared {
     pub(crate) opener: Option<Opener>,
     /// Traffic counters.
     pub(crate) traffic: TrafficCounters,
+    /// Whether the daemon has been told of a frame since it last sent a special frame.
+    pub(crate) has_sent: AtomicBool,
     /// Number of events reported to the daemon in the current period, with the period in the upper 32 bits.
     /// Unauthenticated senders and the neighbour are counted separately.
     reports: [AtomicU64; 2],
@@ -61,6 +63,7 @@ impl Connection {
                 sealer: session.map(Sealer::new),
                 opener: session.map(Opener::new),
                 traffic: TrafficCounters::default(),
+                has_sent: AtomicBool::new(false),
                 reports: Default::default(),
             }),
         }

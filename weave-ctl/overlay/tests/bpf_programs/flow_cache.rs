@@ -139,9 +139,16 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         ("limited", Fixture::limit_port),
     ];
     let (config, peers) = (fixture.maps.config().unwrap(), fixture.maps.peers().unwrap());
-    let senders = peers
-        .iter()
-        .map(|(&short_id, hop)| (hop.remote_ip, Sender { short_id, mark: 0 }));
+    let senders = peers.iter().map(|(&short_id, hop)| {
+        (
+            hop.remote_ip,
+            Sender {
+                ifindex: 1,
+                short_id,
+                mark: 0,
+            },
+        )
+    });
     let senders = senders.collect();
     for (program, packets, changes) in [(PORT_PROGRAM, sent(), sending), (UNDERLAY, received(), receiving)] {
         for packet in &packets {

@@ -48,6 +48,7 @@ fn ipv6_fixture(test: &str) -> Option<Fixture> {
         (
             hop.remote_ip,
             Sender {
+                ifindex: 1,
                 short_id: *id,
                 mark: 0,
             },
@@ -177,23 +178,4 @@ fn packets_for_other_peers_are_relayed() {
     assert_eq!(fixture.xdp(&packet).0, XDP_PASS);
     assert_eq!(fixture.tc("weave_underlay", &packet).0, NEXT);
     assert_eq!(fixture.counted_since(&before), [("to_stack", 1)]);
-}
-
-#[test]
-fn heartbeats_are_reported_with_their_sender() {
-    let Some(mut fixture) = ipv6_fixture("heartbeat6") else {
-        return;
-    };
-    let mut events = maps::open_events(&fixture.dir.0).unwrap();
-    let mut frame = vec![0; 14];
-    frame.extend([7, 0, 0, 0, 0, 0, 0, 1, 0, 100]);
-    frame.resize(100, 0);
-    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OUR_ID, THEIR_ID, 64, &frame));
-    assert_eq!(verdict, DROP);
-    let event = Heartbeat::read(&events.next().unwrap()).unwrap();
-    assert_eq!(
-        (event.outer_src, event.frame_len, event.claimed_len),
-        (ip(99), 100, 100)
-    );
-    assert_eq!((event.src, event.dst), (THEIR_ID, OUR_ID));
 }

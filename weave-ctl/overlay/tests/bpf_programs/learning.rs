@@ -40,7 +40,10 @@ fn a_peer_cannot_take_over_the_address_of_a_local_container() {
     };
     fixture
         .maps
-        .set_source(LO, Some(datapath::source(LOCAL_MAC, &[[10, 32, 0, 1].into()], &[])))
+        .set_source(
+            LO,
+            Some(datapath::source(LOCAL_MAC, &[[10, 32, 0, 1].into()], &[])),
+        )
         .unwrap();
     fixture.tc("weave_port", &ipv4_frame([0xff; 6], LOCAL_MAC, 60, true));
     for dst in [[0xff; 6], REMOTE_MAC] {

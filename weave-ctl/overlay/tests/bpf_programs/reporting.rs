@@ -133,41 +133,46 @@ fn packets_and_bytes_are_counted_by_neighbour() {
 }
 
 #[test]
-fn heartbeats_of_any_sender_are_reported_to_the_daemon() {
+fn heartbeats_count_only_after_the_stack() {
     let Some(mut fixture) = Fixture::new("heartbeat") else {
         return;
     };
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
-    for (from, len) in [(THEIR_IP, 1430), (UNKNOWN_SENDER, 24)] {
-        let packet = vxlan(
-            from,
-            OUR_IP,
-            OUR_ID,
-            THEIR_ID,
-            64,
-            &heartbeat(0x0123_4567_89ab_cdef, len),
-        );
-        assert_eq!(
-            fixture.tc("weave_underlay", &packet).0,
-            DROP,
-            "heartbeats do not reach the network stack"
-        );
-        let item = events.next().expect("an event");
-        let event = Heartbeat::read(&item).unwrap();
-        assert_eq!(event.conn_uid, 0x0123_4567_89ab_cdef);
-        assert_eq!((event.frame_len as usize, event.claimed_len as usize), (len, len));
-        assert_eq!(event.outer_src, ipv4_mapped(from));
-        assert_eq!((event.src, event.dst), (THEIR_ID, OUR_ID));
+    for from in [THEIR_IP, UNKNOWN_SENDER] {
+        let packet = vxlan(from, OUR_IP, OUR_ID, THEIR_ID, 64, &heartbeat(7, 1430));
+        assert_eq!(fixture.tc("weave_underlay", &packet).0, NEXT);
     }
-    let before = fixture.maps.counters().unwrap();
-    fixture.tc(
-        "weave_underlay",
-        &vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &heartbeat(7, 24)[..23]),
-    );
-    assert_eq!(
-        fixture.counted_since(&before),
-        [("drop_malformed", 1)],
-        "a heartbeat that is too short (wire.md 8.6)"
-    );
     assert!(events.next().is_none());
+}
+
+#[test]
+fn packets_skip_the_stack_only_at_the_interface_of_their_sender() {
+    let Some(mut fixture) = Fixture::new("other-way") else {
+        return;
+    };
+    fixture.tc("weave_port", &ipv4_frame([0xff; 6], LOCAL_MAC, 60, true));
+    let packet = vxlan(
+        THEIR_IP,
+        OUR_IP,
+        OUR_ID,
+        THEIR_ID,
+        64,
+        &ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true),
+    );
+    for ifindex in [LO, LO + 1, 0] {
+        let sender = Sender {
+            short_id: THEIR_ID,
+            mark: 0,
+            ifindex,
+        };
+        fixture
+            .maps
+            .sync_senders(&[(ipv4_mapped(THEIR_IP), sender)].into())
+            .unwrap();
+        assert_eq!(
+            fixture.tc("weave_underlay", &packet).0 == NEXT,
+            ifindex != LO,
+            "{ifindex}"
+        );
+    }
 }

@@ -193,7 +193,7 @@ impl Forwarder {
             {
                 this.on_heartbeat(now, from, actions);
             }
-            PathEvent::Heartbeat { .. } => {}
+            PathEvent::Heartbeat { .. } | PathEvent::Traffic => {}
             PathEvent::FragmentationTest => this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions),
             PathEvent::MtuTest { mtu } => this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions),
             PathEvent::TooBig { path_mtu } => {

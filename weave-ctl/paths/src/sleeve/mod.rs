@@ -3,6 +3,7 @@
 pub mod forwarder;
 pub mod headers;
 pub mod pmtu;
+pub(crate) mod proof;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -44,6 +45,8 @@ pub enum PathEvent {
         /// UDP source address.
         from: SocketAddr,
     },
+    /// The first frame since the last special frame has been sent.
+    Traffic,
     /// An undamaged fragmentation test has arrived.
     FragmentationTest,
     /// An MTU test of `mtu` + 14 bytes has arrived.

@@ -1,0 +1,96 @@
+//! Proof that sleeve delivers, for as long as it carries frames. The tests are those of the path MTU, which every peer
+//! acknowledges over TCP (wire.md 6.7). Pure state machine.
+
+use std::time::Duration;
+
+use weave_types::Now;
+
+/// Interval between tests.
+const INTERVAL: Duration = Duration::from_millis(300);
+/// Interval between tests of a path that has failed.
+const RETRY: Duration = Duration::from_secs(1);
+/// Number of tests in a row without an acknowledgement at which the path has failed, 1.8 s after the first.
+const MAX_UNANSWERED: u8 = 7;
+
+/// Tests of one path.
+#[derive(Debug, Default)]
+pub(crate) struct Proof {
+    /// Length of the longest packet of a container on this path, in bytes.
+    pub(crate) mtu: u16,
+    unanswered: u8,
+    /// Frames were sent since the last test.
+    has_traffic: bool,
+    /// Time of the next test; `None` while the path is idle.
+    due: Option<Now>,
+}
+
+impl Proof {
+    pub(crate) fn has_failed(&self) -> bool {
+        self.unanswered >= MAX_UNANSWERED
+    }
+
+    /// Time at which [`Proof::tick`] is due.
+    pub(crate) fn next_deadline(&self) -> Option<Now> {
+        self.due
+    }
+
+    pub(crate) fn on_traffic(&mut self, now: Now) {
+        self.has_traffic = true;
+        self.due.get_or_insert(now);
+    }
+
+    /// Takes the path for failed until a test has arrived: what has broken the fast path may have broken it too.
+    pub(crate) fn doubt(&mut self, now: Now) {
+        (self.unanswered, self.due) = (MAX_UNANSWERED, Some(now));
+    }
+
+    /// Handles the acknowledgement of a test of `mtu` bytes.
+    pub(crate) fn on_acknowledged(&mut self, mtu: u16) {
+        if mtu >= self.mtu {
+            self.unanswered = 0;
+        }
+    }
+
+    /// Returns whether a test has to be sent. `is_in_use`: frames go by sleeve.
+    pub(crate) fn tick(&mut self, now: Now, is_in_use: bool) -> bool {
+        if self.due.is_none_or(|due| now < due) {
+            return false;
+        }
+        let is_needed = (std::mem::take(&mut self.has_traffic) || self.unanswered > 0) && is_in_use;
+        self.due = is_needed.then(|| now + if self.has_failed() { RETRY } else { INTERVAL });
+        self.unanswered = if is_needed {
+            self.unanswered.saturating_add(1)
+        } else {
+            0
+        };
+        is_needed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_tested_while_it_has_traffic_or_has_failed() {
+        let mut proof = Proof {
+            mtu: 1400,
+            ..Proof::default()
+        };
+        let run = |proof: &mut Proof| {
+            let now = proof.next_deadline()?;
+            proof.tick(now, true).then_some(now)
+        };
+        assert_eq!(run(&mut proof), None);
+        proof.on_traffic(Now::ZERO);
+        let last = std::iter::repeat_with(|| run(&mut proof).filter(|_| proof.has_failed()))
+            .take(10)
+            .flatten()
+            .next();
+        assert_eq!(last, Some(Duration::from_millis(1800)));
+        proof.on_acknowledged(1399);
+        assert!(proof.has_failed() && run(&mut proof).is_some());
+        proof.on_acknowledged(1400);
+        assert!(!proof.has_failed() && run(&mut proof).is_none() && proof.next_deadline().is_none());
+    }
+}
