@@ -33,7 +33,12 @@ const SMOKE: Group = Group {
 /// Paths that the hosts of users take by default or as a fallback, but for which a developer's kernel may lack support.
 const DATAPATHS: Group = Group {
     name: "datapaths",
-    members: &["esp", "netkit", "ovs"],
+    members: &[
+        "esp",
+        "netkit",
+        "ovs",
+        "ways::the_ipsec_of_the_hosts_protects_containers",
+    ],
 };
 /// Tests of the groups that may be skipped, each with the only reason that is accepted. Say in a comment why.
 const MAY_SKIP: &[(&str, &str)] = &[];

@@ -38,7 +38,7 @@ impl Sender {
         let place = frame.get_mut(Heartbeat::HOP_OFFSET..Heartbeat::HOP_OFFSET + size_of::<NextHop>());
         place
             .ok_or(io::ErrorKind::InvalidInput)?
-            .copy_from_slice(bytemuck::bytes_of(hop));
+            .copy_from_slice(hop.as_bytes());
         // The kernel adds headers only to what it takes for an IP packet.
         let is_direct = frame.get(Heartbeat::KIND_OFFSET) == Some(&(Heartbeat::DIRECT as u8));
         let protocol = if is_direct { libc::ETH_P_IP as u16 } else { 0 };
