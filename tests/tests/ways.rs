@@ -1,0 +1,282 @@
+//! The ways to a neighbour (docs/underlays.md): each is used only while heartbeats prove it, and never against the rules
+//! of the host's owner.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use weave_tests::case::Unsupported;
+use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, wait_answers};
+use weave_tests::lab::{Host, Lab, Link, Narrow, Nat, Options, Plan, Wiring};
+use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::wiretap::{Wiretap, secret_pings};
+
+const BROKEN: &str = "no overlay works";
+
+/// Launches the hosts, and starts pings from the first container to the last.
+fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
+    lab.launch_all(&[])?;
+    let ends = attach_all(lab)?;
+    let (one, two) = first_and_last(&ends)?;
+    one.container.wait_ping(two.ip)?;
+    Ok((one.clone(), two.clone(), secret_pings(&one.container, two.ip)?))
+}
+
+/// Waits until a host sends its frames by this way of the fast path.
+fn wait_way(host: &Host, way: &str) -> Result<()> {
+    wait_for(&format!("the way {way} on {}", host.name()), LIMIT, || {
+        let connections = host.report()?.router.connections;
+        let mut ways = connections
+            .iter()
+            .filter_map(|one| one.attrs.as_ref()?.get("way"));
+        ensure!(ways.any(|found| found == way), "{connections:?}");
+        Ok(Some(()))
+    })
+}
+
+fn wait_doctor(host: &Host, part: &str) -> Result<()> {
+    wait_for(part, LIMIT, || {
+        let doctor = host.weave(&["doctor"])?;
+        let text = Vec::from_iter(doctor.stdout.split_whitespace()).join(" ");
+        ensure!(text.contains(part), "{doctor}");
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn the_firewall_of_either_host_is_obeyed() {
+    Plan::mesh(2).test("own-firewall", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let incoming = second.drop_incoming("udp dport 6784")?;
+        let (_one, _two, pings) = launch(lab)?;
+        first.wait_connection_to(second, &["established sleeve"])?;
+        incoming.unblock()?;
+        wait_way(first, "direct")?;
+        let _outgoing = first.drop_outgoing("udp dport 6784")?;
+        second.wait_connection_to(first, &["established sleeve"])?;
+        wait_answers(&pings, 5)?;
+
+        let sleeve = second.drop_incoming("udp dport 6783")?;
+        first.wait_connection_to(second, &["pending", BROKEN])?;
+        wait_doctor(first, BROKEN)?;
+        sleeve.unblock()?;
+        first.wait_connection_to(second, &["established sleeve"])?;
+        wait_answers(&pings, 5)
+    });
+}
+
+#[test]
+fn rules_for_the_source_address_select_the_uplink() {
+    Plan::mesh(2).test("uplinks", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let _site = lab.site(&[first], Wiring::default().two_uplinks())?;
+        let (_one, _two, pings) = launch(lab)?;
+        wait_way(first, "direct")?;
+        wait_answers(&pings, 5)?;
+
+        let local = first.address();
+        first.sh("ip rule add pref 9 fwmark 7 lookup main")?;
+        first.wait_connection_to(second, &["established fastdp", "fwmark 0x7 by eth2"])?;
+        wait_answers(&pings, 5)?;
+        first.sh(&format!(
+            "ip rule del pref 9; ip rule add pref 9 from {local} fwmark 7 lookup 2"
+        ))?;
+        wait_way(first, "direct")
+    });
+}
+
+#[test]
+fn the_stack_is_used_if_only_its_packets_arrive() {
+    Plan::mesh(2).test("translated", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let (_one, _two, pings) = launch(lab)?;
+        wait_way(first, "direct")?;
+        // The network admits only packets that the first host's firewall has marked.
+        let (ip, address) = (if first.address().is_ipv4() { "ip" } else { "ip6" }, first.address());
+        first.sh(&format!(
+            "nft 'table inet own {{ chain out {{ type filter hook output priority 0; udp dport 6784 {ip} dscp set cs1; }}; }}'"
+        ))?;
+        wait_doctor(first, "skip the firewall's chain 'inet own out'")?;
+        second.sh(&format!(
+            "nft 'table netdev net {{ chain in {{ type filter hook ingress device eth0 priority 0;
+                 {ip} saddr {address} udp dport 6784 {ip} dscp != cs1 drop; }}; }}'"
+        ))?;
+        first.wait_connection_to(second, &["established fastdp", "do not reach the peer"])?;
+        wait_answers(&pings, 5)?;
+        wait_way(second, "direct")?;
+        second.sh("nft delete table netdev net")?;
+        wait_way(first, "direct")?;
+        first.weave(&["options", "set", "--no-direct"])?.ok()?;
+        first.wait_connection_to(second, &["established fastdp", "--no-direct"])?;
+        wait_answers(&pings, 5)
+    });
+}
+
+/// Returns the commands with which `host` requires ESP from and to `other`, for these packets.
+fn policies(host: &Host, other: &Host, packets: &str) -> String {
+    let (own, other) = (host.address(), other.address());
+    let policy = |from, to, direction| {
+        format!(
+            "ip xfrm policy add src {from} dst {to} {packets} dir {direction} tmpl proto esp reqid 7 mode transport\n"
+        )
+    };
+    policy(own, other, "out") + &policy(other, own, "in")
+}
+
+/// Without a state the kernel drops what a policy covers, so this test needs no ESP.
+#[test]
+fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
+    Plan::mesh(2).test("policy", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let (_one, _two, pings) = launch(lab)?;
+        second.sh(&policies(second, first, "proto udp dport 53"))?;
+        wait_way(first, "direct")?;
+        wait_way(second, "direct")?;
+        // A policy for marked packets may or may not apply.
+        second.sh(&policies(second, first, "mark 9"))?;
+        second.wait_connection_to(first, &["established fastdp", "IPsec policy"])?;
+        let decapsulated = || {
+            Ok::<_, anyhow::Error>(
+                second
+                    .report()?
+                    .fast_datapath
+                    .context("no fast path")?
+                    .counters
+                    .get("decap")
+                    .copied(),
+            )
+        };
+        wait_for("frames to arrive only through the stack", LIMIT, || {
+            let before = decapsulated()?;
+            wait_answers(&pings, 5)?;
+            Ok((decapsulated()? == before).then_some(()))
+        })?;
+        second.sh(&policies(second, first, "proto udp dport 6784"))?;
+        first.wait_connection_to(second, &["established sleeve"])?;
+        second.sh("ip xfrm policy flush")?;
+        wait_way(second, "direct")
+    });
+}
+
+#[test]
+fn the_ipsec_of_the_hosts_protects_containers() {
+    Plan::mesh(2).test("own-ipsec", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        ensure!(first.has_esp()?, Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 datapaths"));
+        for (host, other) in [(first, second), (second, first)] {
+            for (from, to, spi) in [(first.address(), second.address(), 257), (second.address(), first.address(), 258)] {
+                let key = "k".repeat(20);
+                host.sh(&format!("ip xfrm state add src {from} dst {to} proto esp spi {spi} reqid 7 aead 'rfc4106(gcm(aes))' {key} 128"))?;
+            }
+            host.sh(&policies(host, other, ""))?;
+        }
+        let wiretap = Wiretap::start(lab, second)?;
+        let (_one, _two, pings) = launch(lab)?;
+        for (host, other) in [(first, second), (second, first)] {
+            host.wait_connection_to(other, &["established fastdp", "IPsec policy"])?;
+        }
+        wait_answers(&pings, 20)?;
+        wiretap.check_encrypted()
+    });
+}
+
+#[test]
+fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
+    Plan::mesh(2)
+        .options(Options::new().no_fastdp())
+        .test("no-way", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            let (_one, _two, pings) = launch(lab)?;
+            let block = lab.block_one_way(first, second, 6783)?;
+            first.wait_connection_to(second, &["pending", BROKEN])?;
+            block.unblock()?;
+            first.wait_connection_to(second, &["established sleeve"])?;
+            wait_answers(&pings, 5)
+        });
+}
+
+/// Returns whether a unicast and a multicast ping of the interface's full size are answered. ICMP errors that lower the
+/// size for the next try are allowed.
+fn reaches(from: &Endpoint, to: &Endpoint) -> Result<bool> {
+    let script = format!(
+        "size=$(($(ip -o link show ethwe | grep -o 'mtu [0-9]*' | cut -c5-) - 28))
+         for target in {0} 224.0.0.1; do
+             ping -n -L -I ethwe -c 1 -W 0.3 -M want -s $size $target | grep -q 'bytes from {0}' || exit
+         done",
+        to.ip
+    );
+    Ok(from.container.exec(&["sh", "-c", &script])?.success())
+}
+
+/// Returns whether `status` and `doctor` of a host say that it has no working path to the other.
+fn says_so(host: &Host, other: &Host) -> Result<bool> {
+    let is_established = host
+        .connection_to(other)?
+        .is_some_and(|line| line.contains("established"));
+    Ok(!is_established && !host.weave(&["doctor"])?.success())
+}
+
+/// `WEAVE_UNDERLAY_SEED` selects another seed. On a quiet machine, `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
+#[test]
+fn containers_reach_each_other_or_the_hosts_say_why_not() {
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let seed = number("WEAVE_UNDERLAY_SEED").unwrap_or(35);
+    let limit = number("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
+    Plan::mesh(2).test("underlays", |lab: &Lab| {
+        let (outside, inside) = (lab.host(1)?, lab.host(2)?);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut site = lab.site(&[inside], Wiring::default())?;
+        let (one, two, _pings) = launch(lab)?;
+        for end in [&one, &two] {
+            end.container
+                .exec(&["sysctl", "-qw", "net.ipv4.icmp_echo_ignore_broadcasts=0"])?
+                .ok()?;
+        }
+        for step in 0..8 {
+            let narrow = [
+                None,
+                None,
+                Some(Narrow::Silent(1400)),
+                Some(Narrow::WithIcmp(1400)),
+            ];
+            let wiring = Wiring {
+                link: *[Link::Ethernet, Link::Tun, Link::Tap]
+                    .choose(&mut rng)
+                    .context("no link")?,
+                bridged: rng.random_bool(0.3),
+                two_uplinks: rng.random_bool(0.3),
+                nat: rng.random_bool(0.2).then_some(Nat::ForwardsPorts),
+                narrow: *narrow.choose(&mut rng).context("no limit")?,
+                mtu: None,
+            };
+            let ports = *["9", "9", "6783", "6784", "6783-6784"]
+                .choose(&mut rng)
+                .context("no port")?;
+            let (host, is_incoming) = (if rng.random() { inside } else { outside }, rng.random());
+            let drop = if is_incoming {
+                Host::drop_incoming
+            } else {
+                Host::drop_outgoing
+            };
+            site.rewire(wiring)?;
+            let block = drop(host, &format!("udp dport {ports}"))?;
+            let what = format!(
+                "seed {seed}, step {step}: {wiring:?}, {} drops {ports}, incoming {is_incoming}",
+                host.name()
+            );
+            let start = Instant::now();
+            let outcome = wait_for(&what, limit, || {
+                if reaches(&one, &two)? && reaches(&two, &one)? {
+                    return Ok(Some("reached"));
+                }
+                Ok((says_so(outside, inside)? || says_so(inside, outside)?).then_some("said so"))
+            })?;
+            println!("{what}: {outcome} after {:.1?}", start.elapsed());
+            block.unblock()?;
+        }
+        site.remove()?;
+        one.container.wait_ping(two.ip)
+    });
+}
