@@ -61,6 +61,8 @@ pub struct LaunchOptions {
     pub no_netkit: bool,
     /// Give packets between hosts the DSCP of the containers' packets.
     pub copy_dscp: bool,
+    /// Pass all packets of the fast path through the host's stack.
+    pub no_direct: bool,
     /// Network policy.
     pub policy: PolicyOptions,
     /// Whether encrypted connections use sleeve only.

@@ -54,9 +54,8 @@ impl Reports {
             socket
                 .attach_filter(&FILTER.map(|(code, yes, no, value)| SockFilter::new(code, yes, no, value)))?;
             // Only a socket for all protocols also sees what this host sends.
-            let header = [&[0; 12][..], &(libc::ETH_P_ALL as u16).to_be_bytes()].concat();
             socket
-                .bind(&arp::packet_address(bridge, &header)?)
+                .bind(&arp::packet_address(bridge, libc::ETH_P_ALL as u16)?)
                 .map(|()| socket)
         };
         let failed = |e| NetError::kernel("receive IGMP and MLD", e);

@@ -3,6 +3,7 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use weave_common::{ip_addr, multicast};
 
@@ -15,7 +16,7 @@ use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
 use super::snapshot::Snapshot;
 use super::tap::Tap;
-use super::{FrameSource, Limits, NextHop, ecn};
+use super::{FrameSource, Limits, NextHop, PathEvent, ecn};
 
 /// Handling of a frame, depending on its length and the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,6 +153,10 @@ impl FrameSender {
                     } else {
                         class & !weave_common::ecn::MASK
                     };
+                    let has_sent = &connection.shared.has_sent;
+                    if !has_sent.load(Ordering::Relaxed) && !has_sent.swap(true, Ordering::Relaxed) {
+                        (self.context.events)(conn, PathEvent::Traffic);
+                    }
                     (ResolvedNextHop::Sleeve(connection, class), connection.limits())
                 }
                 None => return self.context.counters.drop_no_route.count(),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use weave_mesh::ConnId;
@@ -39,6 +39,8 @@ pub(crate) struct Shared {
     pub(crate) opener: Option<Opener>,
     /// Traffic counters.
     pub(crate) traffic: TrafficCounters,
+    /// Whether the daemon has been told of a frame since it last sent a special frame.
+    pub(crate) has_sent: AtomicBool,
     /// Number of events reported to the daemon in the current period, with the period in the upper 32 bits.
     /// Unauthenticated senders and the neighbour are counted separately.
     reports: [AtomicU64; 2],
@@ -67,6 +69,7 @@ impl Connection {
                 sealer: session.map(Sealer::new),
                 opener: session.map(Opener::new),
                 traffic: TrafficCounters::default(),
+                has_sent: AtomicBool::new(false),
                 reports: Default::default(),
                 mtu_checked: AtomicU64::default(),
             }),

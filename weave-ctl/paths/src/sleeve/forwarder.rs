@@ -196,7 +196,7 @@ impl Forwarder {
             {
                 this.on_heartbeat(now, from, actions);
             }
-            PathEvent::Heartbeat { .. } => {}
+            PathEvent::Heartbeat { .. } | PathEvent::Traffic => {}
             PathEvent::FragmentationTest => this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions),
             PathEvent::MtuTest { mtu } => this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions),
             PathEvent::MtuHint { path_mtu } => {
