@@ -132,7 +132,12 @@ impl Host {
     /// # Errors
     /// If nft fails.
     pub fn drop_incoming(&self, rule: &str) -> Result<Block> {
-        Block::in_hook(self.netns().to_owned(), ("inet", "input"), &[rule.to_owned()], "drop")
+        Block::in_hook(
+            self.netns().to_owned(),
+            ("inet", "input"),
+            &[rule.to_owned()],
+            "drop",
+        )
     }
 
     /// Like [`Host::drop_incoming`], for packets that the host sends.
@@ -140,7 +145,12 @@ impl Host {
     /// # Errors
     /// If nft fails.
     pub fn drop_outgoing(&self, rule: &str) -> Result<Block> {
-        Block::in_hook(self.netns().to_owned(), ("inet", "output"), &[rule.to_owned()], "drop")
+        Block::in_hook(
+            self.netns().to_owned(),
+            ("inet", "output"),
+            &[rule.to_owned()],
+            "drop",
+        )
     }
 }
 

@@ -117,6 +117,8 @@ pub(crate) struct Policy {
     unsaved: Updates,
     /// Whether the kernel has rules whose documents are missing from the store.
     documents_lost: bool,
+    /// Whether this host has left the cluster. It then publishes no containers, also not to correct their withdrawal.
+    has_left: bool,
     /// Number of errors since the start, for the report.
     errors: u64,
     last_tick: Now,
@@ -163,6 +165,7 @@ impl Policy {
             waiters: Vec::new(),
             unsaved: [(LOST_KEY.to_owned(), documents_lost.then_some(Value::Bool(true)))].into(),
             documents_lost,
+            has_left: false,
             errors: 0,
             last_tick: time.now,
             next_sweep: time.now + SWEEP,
@@ -278,6 +281,10 @@ impl Policy {
             PolicyRequest::Delete(ids) => {
                 records.delete(unix_ms, ids).map_err(RequestError::bad)?;
                 self.documents_found();
+            }
+            PolicyRequest::Leave => {
+                self.has_left = true;
+                self.publish_containers(context.time);
             }
             PolicyRequest::Enforced if self.documents_lost => return Err(RequestError::bad(DOCUMENTS_LOST)),
             PolicyRequest::Enforced => {}
@@ -430,11 +437,8 @@ impl Policy {
     }
 
     fn publish_containers(&mut self, time: Time) {
-        if let Err(why) = self
-            .channel
-            .records
-            .set_endpoints(time.unix_ms, self.ports.endpoints())
-        {
+        let endpoints = self.ports.endpoints().filter(|_| !self.has_left);
+        if let Err(why) = self.channel.records.set_endpoints(time.unix_ms, endpoints) {
             self.errors += 1;
             tracing::warn!("{why}");
         }

@@ -1,16 +1,22 @@
 //! Routes that add and remove peers, and change the password (control.md 3.2).
 
+use std::time::Duration;
+
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::routing::{delete, post};
 use weave_mesh::crypto::Password;
 use weave_node::Request;
+use weave_node::policy::PolicyRequest;
 
 use super::Control;
 use super::params::Params;
 use super::reply;
 use super::routes::RouteResult;
+
+/// Longest wait for the other hosts to confirm that this one leaves.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn routes() -> Router<Control> {
     Router::new()
@@ -40,7 +46,13 @@ async fn forget(State(control): State<Control>, params: Params) -> RouteResult {
 }
 
 async fn depart(State(control): State<Control>) -> RouteResult {
-    control.node.insist::<()>(|| Request::Depart).await?;
+    let departed = control.node.insist::<()>(|| Request::Depart).await;
+    // The daemon is stopped next, and may take unsent messages with it. So the others confirm that the labels have ended.
+    let confirmed = control.node.policy::<Vec<String>>(PolicyRequest::Leave);
+    if tokio::time::timeout(LEAVE_TIMEOUT, confirmed).await.is_err() {
+        tracing::warn!("some hosts have not confirmed that this one leaves: run 'weave rmpeer' for it");
+    }
+    departed?;
     Ok(reply::no_content())
 }
 

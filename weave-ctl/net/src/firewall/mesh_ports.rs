@@ -55,7 +55,11 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
     let candidates: Vec<&Link> = links.iter().filter(is_candidate).collect();
     // Most hosts have no such interface, and need no look-ups.
     for peer in ports.given.iter().filter(|_| !candidates.is_empty()) {
-        if let Ok(path) = underlay::path_in_zone(nl, peer.ip(), zone(*peer)).await
+        let flow = underlay::Flow {
+            zone: zone(*peer),
+            ..underlay::Flow::to(peer.ip())
+        };
+        if let Ok(path) = underlay::path_of(nl, flow).await
             && candidates.iter().any(|link| link.index == path.oif)
         {
             external.devices.insert(path.device);

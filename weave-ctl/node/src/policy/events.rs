@@ -116,6 +116,8 @@ pub enum PolicyRequest {
     /// Labels the port with this interface index. The request fails if the container must not be attached, because its
     /// rules cannot be enforced.
     Admit(u32, Labelling),
+    /// Withdraws the labels of this host's containers, because the host leaves the cluster for good.
+    Leave,
     /// Only waits.
     Enforced,
     /// Takes account of a change of the addresses of the bridge.
