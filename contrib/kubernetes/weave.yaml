@@ -16,6 +16,8 @@ rules:
   # Peers, and the condition NetworkUnavailable.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+  # Problems of nodes and pods.
+  - {apiGroups: [""], resources: [events], verbs: [create]}
   # Network policy.
   - {apiGroups: [""], resources: [namespaces, pods, services], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
@@ -40,9 +42,9 @@ metadata:
   namespace: kube-system
   labels: {name: weave-net}
 rules:
-  # The list of peers. Kubernetes cannot limit `create` to one name.
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [weave-net], verbs: [get, list, watch, update]}
-  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  # The list of peers, and the password. Kubernetes cannot limit `create` to one name.
+  - {apiGroups: [""], resources: [configmaps, secrets], resourceNames: [weave-net], verbs: [get, list, watch, update]}
+  - {apiGroups: [""], resources: [configmaps, secrets], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -73,7 +75,8 @@ spec:
     spec:
       serviceAccountName: weave-net
       priorityClassName: system-node-critical
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector:
+        kubernetes.io/os: linux
       tolerations: [{operator: Exists}]
       hostNetwork: true
       # The daemon finds the network namespaces of pods through the processes of the node.
@@ -97,7 +100,7 @@ spec:
               valueFrom:
                 fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 6784, path: /status}
+            httpGet: {host: 127.0.0.1, port: 6784, path: /ready}
             periodSeconds: 3
             timeoutSeconds: 3
           livenessProbe:
@@ -116,6 +119,8 @@ spec:
             - {name: run, mountPath: /run/weave}
             - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
             - {name: bpf, mountPath: /sys/fs/bpf}
+            - {name: cni-plugins, mountPath: /host/opt/cni/bin, readOnly: true}
+            - {name: cni-networks, mountPath: /host/etc/cni/net.d, readOnly: true}
             - {name: machine-id, mountPath: /etc/machine-id, readOnly: true}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
       volumes:

@@ -52,6 +52,37 @@ pub mod stamp {
     /// Network policy denies the packet's connection.
     pub const DENIED: u32 = 0x7765_0300;
 
+    /// Kubernetes: the packet is for the gateway, and its sender's egress rules have not been applied yet.
+    pub const DEFERRED: u32 = 0x7765_0400;
+    /// Kubernetes: the packet is a reply that has passed its sender's port, and needs no second verdict.
+    pub const CHECKED: u32 = 0x7765_0500;
+    /// Kubernetes: as [`CHECKED`], on a connection that the receiver has opened to a translated address. It needs no
+    /// ingress rule, as its source address is that of the Service.
+    pub const ANSWER: u32 = 0x7765_0600;
+    /// Kubernetes: connection tracking knows the packet's flow, and does not translate it.
+    pub const TRACKED: u32 = 0x7765_0700;
+    /// Highest interface index that [`sent_by`] takes.
+    pub const MAX_SENDER: u32 = 0xff_ffff;
+
+    /// Kubernetes: returns the stamp of a packet that has gone from the container behind a port into the host's stack. The
+    /// lowest four bits are zero, because they select the band of a queue.
+    #[must_use]
+    #[inline(always)]
+    pub const fn sent_by(ifindex: u32) -> u32 {
+        6 << 28 | ifindex << 4
+    }
+
+    /// Returns the port in a stamp of [`sent_by`].
+    #[must_use]
+    #[inline(always)]
+    pub const fn sender(stamp: u32) -> Option<u32> {
+        if stamp >> 28 == 6 {
+            Some(stamp >> 4 & MAX_SENDER)
+        } else {
+            None
+        }
+    }
+
     /// Stamp in the notation of nftables and tc.
     pub struct Text(pub u32);
 
@@ -102,7 +133,7 @@ impl Direction {
 pub struct Settings {
     /// Number of the latest change. Its lowest bit is the bank in use.
     pub generation: u32,
-    /// [`Settings::ENABLED`], [`Settings::CLOSE_UNKNOWN`], [`Settings::ALLOW_MULTICAST`].
+    /// [`Settings::ENABLED`], [`Settings::CLOSE_UNKNOWN`], [`Settings::ALLOW_MULTICAST`], [`Settings::AFTER_NAT`].
     pub flags: u32,
 }
 
@@ -113,6 +144,8 @@ impl Settings {
     pub const CLOSE_UNKNOWN: u32 = 2;
     /// Packets to multicast groups that a receiver has to join pass without a rule (control.md 6.7).
     pub const ALLOW_MULTICAST: u32 = 4;
+    /// Egress rules apply to the destination that a packet has after the host's translation (control.md 6.6).
+    pub const AFTER_NAT: u32 = 8;
 }
 
 /// Value of the only entry of `POLICY_HOST`.
@@ -260,6 +293,11 @@ impl Verdict {
         action: Self::ALLOW,
         rule: 3,
     };
+    /// The container's rules do not fit into the maps.
+    pub const TOO_LARGE: Self = Self {
+        action: Self::DENY,
+        rule: 4,
+    };
     /// Lowest number of a rule of a policy document.
     pub const FIRST_RULE: u32 = 16;
     /// Bit in the number of a rule that denies only because no NetworkPolicy allows.
@@ -351,7 +389,7 @@ pub struct FlowState {
     pub expires_s: u32,
     /// [`AddressIdentity::owner`] of the other end.
     pub owner: u32,
-    /// 1 if the container has sent a TCP FIN.
+    /// 1 if the container has sent a TCP FIN, or either end a reset.
     pub is_closing: u64,
 }
 

@@ -6,16 +6,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use weave_cni::folders::{BIN_DIR, CONF_DIR, CONFIG, PORTMAP};
 
 use super::reset::remove;
 use super::{Failure, Outcome, note, out};
 
 /// Names under which runtimes run the program.
 const PLUGINS: [&str; 2] = ["weave-net", "weave-ipam"];
-/// Plugin of the CNI project that publishes ports.
-const PORTMAP: &str = "portmap";
-/// Network configuration.
-const CONFIG: &str = "10-weave.conflist";
 /// Network configuration of Weave Net before 2.5.
 const OLD_CONFIG: &str = "10-weave.conf";
 
@@ -42,14 +39,14 @@ enum Step {
 #[derive(Debug, clap::Args)]
 struct Folders {
     /// Directory of network configurations
-    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
+    #[arg(long, value_name = "DIR", default_value = CONF_DIR)]
     conf_dir: PathBuf,
     /// Directory of plugins
     #[arg(
         long,
         value_name = "DIR",
         env = "WEAVE_CNI_PLUGIN_DIR",
-        default_value = "/opt/cni/bin"
+        default_value = BIN_DIR
     )]
     bin_dir: PathBuf,
 }

@@ -2,13 +2,15 @@
 //! from the environment and the API server, and becomes the daemon.
 
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use weave_daemon::lock::Lock;
+use weave_daemon::saved_password;
 use weave_kube::api::Api;
+use weave_kube::secret::Shared;
 use weave_kube::settings::Settings;
-use weave_kube::startup::{self, LocalState, Start};
+use weave_kube::startup::{self, LocalState, Source, Start};
 use weave_net::Netlink;
 use weave_net::bridge::is_port;
 use weave_types::paths::absolute;
@@ -24,6 +26,11 @@ const SYSCTLS: [&str; 4] = [
     // Otherwise a segment outside the window reaches the pod untranslated, and the pod resets the connection.
     "netfilter/nf_conntrack_tcp_be_liberal",
 ];
+
+/// File in the data directory that exists if the password of the last run only authenticated the nodes.
+const UNENCRYPTED: &str = "pods-unencrypted";
+const OPEN: &str = "WARNING: this network has no password, so everyone who reaches TCP 6783 can join. Once no node runs Weave \
+    Net, run: kubectl -n kube-system create secret generic weave-net --from-literal=password=\"$(openssl rand -hex 32)\"";
 
 /// Run the daemon of a Kubernetes node, with the other nodes as its peers
 #[derive(Debug, clap::Args)]
@@ -47,12 +54,49 @@ pub(super) fn kube(args: KubeArgs, context: &Context) -> Outcome {
         env.paths.data_dir = absolute(Path::new(dir));
         words.push(format!("--data-dir={dir}"));
     }
-    let start = block_on(prepare(&settings, &env, &context.env.bridge))?;
-    words.extend([settings.flags, start.flags, args.options, start.peers].concat());
+    let names_password = |word: &String| {
+        let name = word.trim_start_matches('-');
+        name.starts_with("password") || name.starts_with("no-password")
+    };
+    let source = match env.password.clone() {
+        _ if settings.flags.iter().chain(&args.options).any(names_password) => Source::Options,
+        none if none.is_empty() => Source::Secret,
+        given => Source::Given(given),
+    };
+    let start = block_on(prepare(&settings, &env, &context.env.bridge, &source))?;
+    let protection = protect(&settings, &source, start.shared, &mut env);
+    words.extend([settings.flags, start.flags, protection, args.options, start.peers].concat());
     super::run(&words, env)
 }
 
-async fn prepare(settings: &Settings, env: &Env, bridge: &str) -> Result<Start, Failure> {
+/// Sets the password, and returns the options that say what it protects.
+fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &mut Env) -> Vec<String> {
+    let (mut options, marker) = (
+        vec!["--follow-secret".to_owned()],
+        env.paths.data_dir.join(UNENCRYPTED),
+    );
+    let has_saved = env.paths.data_dir.join(saved_password::CURRENT).exists();
+    let encrypts = match (source, &shared) {
+        (Source::Options, _) => return Vec::new(),
+        (Source::Given(_), _) => true,
+        (Source::Secret, Some(shared)) => settings.encrypts.unwrap_or(shared.encrypts),
+        (Source::Secret, None) => settings.encrypts.unwrap_or(has_saved && !marker.exists()),
+    };
+    match shared {
+        Some(shared) => env.password = shared.password,
+        None if has_saved || !env.password.is_empty() => {}
+        None => note(OPEN),
+    }
+    // If this fails, a start without the API server encrypts.
+    let _ = match encrypts {
+        true => std::fs::remove_file(marker),
+        false => weave_types::file::replace_private(&marker, b""),
+    };
+    options.extend((!encrypts).then(|| "--trusted-subnets=0.0.0.0/0,::/0".to_owned()));
+    options
+}
+
+async fn prepare(settings: &Settings, env: &Env, bridge: &str, source: &Source) -> Result<Start, Failure> {
     let api = Api::new().await.map_err(failed)?;
     let range = std::env::var("IPALLOC_RANGE")
         .ok()
@@ -64,7 +108,7 @@ async fn prepare(settings: &Settings, env: &Env, bridge: &str) -> Result<Start, 
         has_data: reset::has_data(&env.paths),
         has_pods: links.iter().any(|link| is_port(&link.name)),
     };
-    let start = startup::prepare(&api, settings, local, note).await;
+    let start = startup::prepare(&api, settings, local, source, note).await;
     if start.discard {
         let _no_daemon = Lock::acquire(&env.paths.run_dir).map_err(failed)?;
         note("Peer not in list; removing persisted data");
@@ -88,15 +132,39 @@ fn prepare_kernel() -> Outcome {
             "Services need the kernel module br_netfilter: run 'modprobe br_netfilter' on this node",
         ));
     }
-    for file in SYSCTLS.map(|name| net.join(name)) {
-        if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() != "1") {
+    let mut settings = Vec::from(SYSCTLS.map(|name| (net.join(name), "1")));
+    if std::env::var("IPALLOC_RANGE6").is_ok_and(|range| !["", "none"].contains(&range.trim())) {
+        // A router ignores advertisements unless it is told otherwise, so the node would lose its default route.
+        let is = |file: PathBuf, value| std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value);
+        let interfaces = std::fs::read_dir(net.join("ipv6/conf"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let listeners = interfaces.map(|entry| entry.path()).filter(|dir| {
+            let is_interface = !dir.ends_with("all") && !dir.ends_with("default");
+            is_interface && is(dir.join("accept_ra"), "1") && is(dir.join("forwarding"), "0")
+        });
+        let is_port = |dir: &PathBuf| {
+            dir.file_name()
+                .and_then(|name| name.to_str())
+                .is_some_and(is_port)
+        };
+        settings.extend(
+            listeners
+                .filter(|dir| !is_port(dir))
+                .map(|dir| (dir.join("accept_ra"), "2")),
+        );
+        settings.push((net.join("ipv6/conf/all/forwarding"), "1"));
+    }
+    for (file, wanted) in settings {
+        if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() != wanted) {
             let refused = |error| {
                 format!(
                     "cannot set {}: {error}; the container must be privileged",
                     file.display()
                 )
             };
-            std::fs::write(&file, "1").map_err(refused).map_err(failed)?;
+            std::fs::write(&file, wanted).map_err(refused).map_err(failed)?;
         }
     }
     Ok(())

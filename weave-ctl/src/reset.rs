@@ -121,9 +121,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
     }
     for link in nl.links().await? {
         attach::remove_filter(&link.name);
-        if bridge::is_port(&link.name) {
-            weave_overlay::policy::remove_filters(&link.name);
-        }
+        weave_overlay::policy::remove_filters(&link.name);
     }
     let rules = gateway::clear(nl.ns()).await;
     let others = firewall::clear(nl.ns(), bridge).await;

@@ -1,134 +1,129 @@
-//! Check whether a frame may go straight into a container, or must pass the bridge because it may be a reply on a
-//! connection with destination NAT by the host (as kube-proxy uses for Services).
+//! Choice between the bridge and the direct ways, on a host that translates connections between containers, as kube-proxy
+//! does for Services.
 //!
-//! The server answers from its own address. Only the host's connection tracking, which sees packets on the bridge, can
-//! translate that address back. No table of such connections is needed: if the container has a socket with the
-//! addresses and ports of a packet, the packet needs no translation. All doubtful packets take the bridge.
+//! Connection tracking must know every flow: it translates replies back, and it gives a flow another source port if a
+//! translated one would look the same. So each flow begins and ends on the bridge. Once the firewall has stamped one of
+//! its packets as tracked and untranslated, the flow skips the bridge for a few seconds. The next packet then renews both
+//! the entry of connection tracking and the permission.
 
-use aya_ebpf::bindings::{__sk_buff, BPF_TCP_CLOSE, BPF_TCP_LISTEN, BPF_TCP_TIME_WAIT};
-use aya_ebpf::helpers::generated::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
+use aya_ebpf::Global;
+use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::btf_maps::Array;
+use aya_ebpf::helpers::generated::bpf_jiffies64;
+use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
-use network_types::eth::EthHdr;
-use network_types::ip::{IpProto, Ipv4Hdr, Ipv6Hdr};
-use weave_common::Config;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
+use weave_common::policy::{ICMP, ICMPV6, TCP, UDP, stamp};
 
-use crate::maps::NAMESPACES;
 use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS};
 
-const TCP: u8 = IpProto::Tcp as u8;
-const UDP: u8 = IpProto::Udp as u8;
-const ICMP: u8 = IpProto::Icmp as u8;
-const ICMPV6: u8 = IpProto::Ipv6Icmp as u8;
 /// Offset of the flags in a TCP header, in bytes.
 const TCP_FLAGS: usize = 13;
-const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
-/// Bits of `Ipv4Hdr::frags` that mark a fragment: "more fragments" and the offset.
-const FRAGMENT: u16 = 0x3fff;
+const FIN_SYN_RST: u8 = 0x07;
+/// Bits of the second word of an IPv4 header that mark a fragment: "more fragments" and the offset.
+const FRAGMENT: u32 = 0x3fff;
+/// Life of a permission in ticks of the kernel: 2 to 20 s. Connection tracking keeps a UDP flow for at least 30 s.
+const LIFETIME: u32 = 2048;
+const SLOT_BITS: u32 = 16;
 
-/// `bpf_sock_tuple` for addresses of `N` bytes; all in network byte order.
-#[repr(C, align(4))]
-struct Tuple<const N: usize> {
-    src: [u8; N],
-    dst: [u8; N],
-    ports: [u8; 4],
-}
+/// Zero on a host that does not translate, whose verifier then skips this code. Otherwise the secret of the hash, so that no
+/// container can aim at the slot of another's flow.
+#[unsafe(no_mangle)]
+static HOST_NAT: Global<u32> = Global::new(0);
 
-/// Returns whether the frame at byte `start` may go straight into the container behind the port `ifindex`.
+/// Flows that may skip the bridge, by their hash. The upper half of a value is more of the hash, the lower half the tick of
+/// the permission. A flow whose slot is taken stays on the bridge.
+#[btf_map]
+pub static DIRECT_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
+
+/// Returns whether this host translates connections between containers.
 #[inline(always)]
-pub fn may_skip_bridge(ctx: &TcContext, config: &Config, start: u32, ifindex: u32) -> bool {
-    // SAFETY: a call within BPF, with the context of this program.
-    config.flags & Config::HOST_NAT == 0 || unsafe { is_untranslated(ctx.skb.skb, start, ifindex) } != 0
+pub fn is_on() -> bool {
+    HOST_NAT.load() != 0
 }
 
-/// Returns 1 if the frame certainly needs no translation. This is a global function, which the verifier checks once.
+/// Returns whether the frame at byte `start` may skip the bridge.
+#[inline(always)]
+pub fn may_skip_bridge(ctx: &TcContext, start: u32) -> bool {
+    // SAFETY: a call within BPF, with the context of this program.
+    !is_on() || unsafe { direct_flow(ctx.skb.skb, start, 0) } != 0
+}
+
+/// Handles a frame that leaves the bridge with this `skb->priority`.
+#[inline(always)]
+pub fn observe(ctx: &TcContext, priority: u32) {
+    if is_on() && priority == stamp::TRACKED {
+        // SAFETY: a call within BPF, with the context of this program.
+        core::hint::black_box(unsafe { direct_flow(ctx.skb.skb, 0, 1) });
+    }
+}
+
+/// Returns 1 if the frame may skip the bridge. If `permit` is 1, its flow gets that permission. This is a global function,
+/// which the verifier checks once.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub unsafe extern "C" fn is_untranslated(skb: *mut __sk_buff, start: u32, ifindex: u32) -> i32 {
-    i32::from(is_untranslated_frame(&TcContext::new(skb), start as usize, ifindex) == Some(true))
+pub unsafe extern "C" fn direct_flow(skb: *mut __sk_buff, start: u32, permit: u32) -> i32 {
+    i32::from(is_direct(&TcContext::new(skb), start as usize + ETH_LEN, permit != 0) == Some(true))
 }
 
+/// `at`: offset of the IP header, in bytes.
 #[inline(always)]
-fn is_untranslated_frame(ctx: &TcContext, start: usize, ifindex: u32) -> Option<bool> {
-    let at = start + ETH_LEN;
-    match ctx.load::<EthHdr>(start).ok()?.ether_type {
+fn is_direct(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
+    let seed = u64::from(HOST_NAT.load());
+    let (protocol, source, destination, at) = match ctx.load::<u16>(at - 2).ok()? {
         ETH_P_IP => {
-            let ip: Ipv4Hdr = ctx.load(at).ok()?;
-            if ip.vihl != IPV4_NO_OPTIONS || u16::from_be_bytes(ip.frags) & FRAGMENT != 0 {
+            let [first, fragment, third, source, destination] = ctx.load::<[u32; 5]>(at).ok()?;
+            if first as u8 != IPV4_NO_OPTIONS || u32::from_be(fragment) & FRAGMENT != 0 {
                 return None;
             }
-            is_untranslated_payload(
-                ctx,
-                (ip.src_addr, ip.dst_addr),
-                ip.proto,
+            let end = |address: u32| seed << 32 | u64::from(address);
+            (
+                (third >> 8) as u8,
+                end(source),
+                end(destination),
                 at + Ipv4Hdr::LEN,
-                ifindex,
             )
         }
         ETH_P_IPV6 => {
-            let ip: Ipv6Hdr = ctx.load(at).ok()?;
-            is_untranslated_payload(
-                ctx,
-                (ip.src_addr, ip.dst_addr),
-                ip.next_hdr,
-                at + Ipv6Hdr::LEN,
-                ifindex,
-            )
+            let [first, a, b, c, d] = ctx.load::<[u64; 5]>(at).ok()?;
+            let end = |high: u64, low: u64| mix(high ^ seed) ^ low;
+            ((first >> 48) as u8, end(a, b), end(c, d), at + Ipv6Hdr::LEN)
         }
-        _ => Some(true),
+        _ => return Some(true),
+    };
+    let ports: u32 = ctx.load(at).ok()?;
+    let is_border = match protocol {
+        // Echo messages are not translated, but errors may quote a translated packet. The first byte is the type.
+        ICMP => return Some(ports as u8 & !8 == 0),
+        ICMPV6 => return Some(ports as u8 >= 128),
+        TCP => ctx.load::<u8>(at + TCP_FLAGS).ok()? & FIN_SYN_RST != 0,
+        UDP => false,
+        _ => return None,
+    };
+    // The sum is the same for both directions.
+    let end = |address, port: u32| mix(mix(address) ^ u64::from(port));
+    let hash =
+        mix(end(source, ports & 0xffff).wrapping_add(end(destination, ports >> 16)) ^ u64::from(protocol));
+    let slot = DIRECT_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
+    // SAFETY: a plain helper call, and an aligned integer of the map, which all CPUs read and write as a whole.
+    unsafe {
+        let (now, found) = (bpf_jiffies64() as u32, slot.read_volatile());
+        let is_live = found >> 32 != 0 && now.wrapping_sub(found as u32) < LIFETIME;
+        let is_ours = (found ^ hash) >> 32 == 0;
+        if is_border && is_ours {
+            slot.write_volatile(0);
+        } else if permit && !is_border && !is_live {
+            slot.write_volatile(hash >> 32 << 32 | u64::from(now));
+        }
+        Some(is_live && is_ours && !is_border)
     }
 }
 
 #[inline(always)]
-fn is_untranslated_payload<const N: usize>(
-    ctx: &TcContext,
-    (src, dst): ([u8; N], [u8; N]),
-    protocol: u8,
-    at: usize,
-    ifindex: u32,
-) -> Option<bool> {
-    let ports: [u8; 4] = ctx.load(at).ok()?;
-    match protocol {
-        // Echo messages are not translated, but errors may quote a translated packet. `ports[0]` is the ICMP type here.
-        ICMP => return Some(matches!(ports[0], 0 | 8)),
-        ICMPV6 => return Some(ports[0] >= 128),
-        TCP if ctx.load::<u8>(at + TCP_FLAGS).ok()? & (SYN | ACK) == SYN => return Some(true),
-        TCP | UDP => {}
-        _ => return None,
-    }
-    let mut tuple = Tuple { src, dst, ports };
-    // SAFETY: as in `maps::mac`.
-    let namespace = u64::from(*unsafe { NAMESPACES.get(ifindex) }?);
-    Some(match protocol {
-        TCP => is_connected::<TCP, N>(ctx, &mut tuple, namespace),
-        _ => is_connected::<UDP, N>(ctx, &mut tuple, namespace),
-    })
-}
-
-/// Returns whether the namespace has a connected socket for this tuple. Each protocol has its own copy of this
-/// function, because the verifier refuses an instruction that reads both types of socket.
-#[inline(never)]
-fn is_connected<const PROTOCOL: u8, const N: usize>(
-    ctx: &TcContext,
-    tuple: &mut Tuple<N>,
-    namespace: u64,
-) -> bool {
-    let (tuple, size) = (core::ptr::from_mut(tuple).cast(), size_of::<Tuple<N>>() as u32);
-    // SAFETY: the tuple is valid for its size; the socket is checked, and released after its last use.
-    unsafe {
-        let socket = match PROTOCOL {
-            TCP => bpf_skc_lookup_tcp(ctx.skb.skb.cast(), tuple, size, namespace, 0),
-            _ => bpf_sk_lookup_udp(ctx.skb.skb.cast(), tuple, size, namespace, 0),
-        };
-        if socket.is_null() {
-            return false;
-        }
-        let state = (*socket).state;
-        bpf_sk_release(socket.cast());
-        // Listening and unconnected sockets match any sender, and the port of an ended connection may be in use again.
-        !matches!(state, BPF_TCP_LISTEN | BPF_TCP_CLOSE | BPF_TCP_TIME_WAIT)
-    }
+fn mix(value: u64) -> u64 {
+    let product = value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    product ^ product >> 32
 }

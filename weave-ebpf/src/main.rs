@@ -5,8 +5,10 @@
 //! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
 //! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
 //! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
-//! container's port  --egress---> weave_groups      drops multicast to which the container does not listen
+//! container's port  --egress---> weave_to_port     drops multicast to which the container does not listen
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
+//! bridge            --ingress--> weave_to_host     Kubernetes: egress rules, for translated frames to this host and beyond
+//! other interfaces  --egress---> weave_exit        Kubernetes: the same, for overlays without BPF, and behind IPVS
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others
 //! underlay device   --egress---> weave_guard       only with ESP: drops VXLAN packets that should be encrypted
 //! VXLAN device      --ingress--> weave_vxlan_in    frames that the host's stack has decapsulated: floods, ARP, heartbeats
@@ -71,9 +73,31 @@ pub fn weave_pod_out(ctx: TcContext) -> i32 {
     policy::filter(&ctx, Direction::Egress)
 }
 
-/// Egress of a container's port, once its multicast groups are known.
+/// Ingress of the bridge of a Kubernetes node, while network policies exist.
 #[classifier]
-pub fn weave_groups(ctx: TcContext) -> i32 {
+pub fn weave_to_host(ctx: TcContext) -> i32 {
+    leave(&ctx, policy::Exit::Host)
+}
+
+/// Egress of the other interfaces by which a translated packet can leave such a node.
+#[classifier]
+pub fn weave_exit(ctx: TcContext) -> i32 {
+    leave(&ctx, policy::Exit::Interface(0))
+}
+
+#[inline(always)]
+fn leave(ctx: &TcContext, exit: policy::Exit) -> i32 {
+    if policy::may_leave(ctx, exit) {
+        packet::NEXT
+    } else {
+        packet::DROP
+    }
+}
+
+/// Egress of a container's port, on a Kubernetes node or once its multicast groups are known.
+#[classifier]
+pub fn weave_to_port(ctx: TcContext) -> i32 {
+    host_nat::observe(&ctx, packet::priority(&ctx));
     multicast::egress(&ctx)
 }
 

@@ -50,10 +50,6 @@ pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }, ON_DEMAND> = 
 #[btf_map]
 pub static REFUSED: HashMap<u32, Refusal, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
 
-/// ID of the network namespace behind each port, by interface index. Filled only with [`Config::HOST_NAT`].
-#[btf_map]
-pub static NAMESPACES: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();
-
 /// Interface indices of the ports with a bandwidth limit; the values are 1. Read only when an address is learnt.
 #[btf_map]
 pub static LIMITED: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();

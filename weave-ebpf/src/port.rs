@@ -6,7 +6,7 @@ use weave_common::policy::Direction;
 
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
-use crate::transmit::{Origin, pass_to_queue, send_to_peer};
+use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
 use crate::{answer, host_nat, learn, policy, resolve, spoof};
 
 #[inline(always)]
@@ -45,18 +45,17 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         mac(eth.dst_addr)
     };
     if is_limited {
-        return pass_to_queue(ctx, &eth, to);
+        return pass_to_bridge(ctx, &eth, to, NEXT);
+    }
+    if to.is_some() && !host_nat::may_skip_bridge(ctx, 0) {
+        return pass_to_bridge(ctx, &eth, to, OK);
     }
     match to {
         Some(to) if to.flags & MacEntry::LOCAL == 0 => {
             send_to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Port)
         }
         // For a frame to its own port the bridge's hairpin mode decides.
-        Some(to)
-            if to.is_direct()
-                && to.ifindex != port
-                && host_nat::may_skip_bridge(ctx, config, 0, to.ifindex) =>
-        {
+        Some(to) if to.is_direct() && to.ifindex != port => {
             count!(local);
             redirect_peer(ctx, to.ifindex)
         }

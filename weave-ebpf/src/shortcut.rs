@@ -17,7 +17,7 @@ use crate::packet::{
     DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, eth_words, has_vlan_tag, header_at, ifindex, is_group,
     protocol, vni, word,
 };
-use crate::{learn, policy, spoof, spoof_ipv6, too_big};
+use crate::{host_nat, learn, policy, spoof, spoof_ipv6, too_big};
 
 // Offsets in a frame, in bytes.
 const IPV4_SOURCE: usize = ETH_LEN + offset_of!(Ipv4Hdr, src_addr);
@@ -61,6 +61,9 @@ pub fn send(ctx: &TcContext) -> Option<i32> {
         }
     };
     if tunnel.mtu == 0 || too_big::packet_len(ctx, ether_type, 0) > tunnel.mtu {
+        return None;
+    }
+    if !host_nat::may_skip_bridge(ctx, 0) {
         return None;
     }
     if !policy::allows(ctx, ifindex(ctx), Direction::Egress) {

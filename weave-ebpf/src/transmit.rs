@@ -2,19 +2,26 @@
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
-use weave_common::{Config, MacEntry, NextHop};
+use weave_common::{Config, MacEntry, NextHop, VXLAN_PRIORITY};
 
 use crate::maps::{config, count, is_enabled, mac, usable_next_hop};
 use crate::outer::TTL;
 use crate::packet::{
-    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, OK, SPANNING_TREE, eth, has_vlan_tag, ifindex, is_group, vni,
+    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, OK, SPANNING_TREE, eth, has_vlan_tag, ifindex, is_group, priority,
+    set_priority, vni,
 };
 use crate::too_big::Fit;
-use crate::{encap, flood, learn, resolve, sleeve, too_big};
+use crate::{encap, flood, host_nat, learn, policy, resolve, sleeve, too_big};
 
 /// Handles a frame that the bridge sends to the overlay, through the VXLAN device or the TAP of sleeve.
 #[inline(always)]
 pub fn from_bridge(ctx: &TcContext) -> i32 {
+    if host_nat::is_on() && !policy::may_leave(ctx, policy::Exit::Interface(0)) {
+        return DROP;
+    }
+    host_nat::observe(ctx, priority(ctx));
+    // By this priority the firewall tells weave's VXLAN packets from those that a user has forged.
+    set_priority(ctx, VXLAN_PRIORITY);
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
         return DROP;
     };
@@ -48,10 +55,10 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     DROP
 }
 
-/// Leaves a frame of a port with a bandwidth limit to the next filter, which queues it and passes it to the bridge. The
-/// length is checked here, because the sender cannot be answered later.
+/// Leaves a container's frame to the bridge with `verdict`, which is `NEXT` if the filter of a bandwidth limit has to queue
+/// it first. The length is checked here, because the sender cannot be answered later.
 #[inline(always)]
-pub fn pass_to_queue(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>) -> i32 {
+pub fn pass_to_bridge(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>, verdict: i32) -> i32 {
     if let Some(to) = to
         && to.flags & MacEntry::LOCAL == 0
         && let Some(hop) = usable_next_hop(u32::from(to.peer))
@@ -61,7 +68,7 @@ pub fn pass_to_queue(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>) -> i3
         return too_big::refuse(ctx, eth, hop.mtu);
     }
     count!(to_bridge);
-    NEXT
+    verdict
 }
 
 /// Origin of a frame on this host.

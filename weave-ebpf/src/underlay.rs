@@ -77,7 +77,7 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
     // The program at the VXLAN device handles neighbour discovery, from which it learns the owners of addresses, and
     // frames that must pass the bridge for NAT.
     if resolve::is_message(ctx, &outer.inner, Outer::<I>::LEN as usize)
-        || !host_nat::may_skip_bridge(ctx, config, Outer::<I>::LEN, delivery.port)
+        || !host_nat::may_skip_bridge(ctx, Outer::<I>::LEN)
     {
         count!(to_stack);
         return NEXT;

@@ -80,14 +80,15 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
 /// Handles a frame that leaves through the device: one that already has a tunnel key, a heartbeat, or one from the bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
-    // By this priority the firewall tells weave's VXLAN packets from those that a user has forged.
-    set_priority(ctx, VXLAN_PRIORITY);
-    if tc_index(ctx) == u32::from(ROUTED) {
-        set_tc_index(ctx, 0);
-        return OK;
+    let is_routed = tc_index(ctx) == u32::from(ROUTED);
+    let heartbeat = eth(ctx).filter(is_heartbeat);
+    if !is_routed && heartbeat.is_none() {
+        return transmit::from_bridge(ctx);
     }
-    match eth(ctx) {
-        Some(eth) if is_heartbeat(&eth) => heartbeat::send(ctx, &eth),
-        _ => transmit::from_bridge(ctx),
+    set_priority(ctx, VXLAN_PRIORITY);
+    set_tc_index(ctx, 0);
+    match heartbeat {
+        Some(eth) if !is_routed => heartbeat::send(ctx, &eth),
+        _ => OK,
     }
 }

@@ -6,12 +6,21 @@ imagePullSecrets: []
 # Variables of docs/kubernetes.md, for example {IPALLOC_RANGE: 10.244.0.0/16}.
 env: {}
 
-# Name of a Secret whose key `password` encrypts the traffic between nodes.
+# Name of a Secret whose key `password` encrypts the traffic between nodes. Without one, a new cluster gets a random
+# password that only keeps strangers out.
 passwordSecret: ""
 
 # Folders of the nodes in which the container runtime looks for plugins and for their configuration.
 cniBinDir: /opt/cni/bin
 cniConfDir: /etc/cni/net.d
+
+# Nodes that run weave.
+nodeSelector:
+  kubernetes.io/os: linux
+
+# Annotations of the DaemonSet, and of its pods.
+annotations: {}
+podAnnotations: {}
 
 resources:
   requests:

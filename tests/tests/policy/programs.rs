@@ -31,7 +31,7 @@ fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
     let plan = Plan::mesh(1).without_firewall();
     plan.test(name, |lab| {
         body(&mut Kernel(
-            Enforcer::load(lab.host(1)?.bpf_dir())?,
+            Enforcer::load(lab.host(1)?.bpf_dir(), false)?,
             Compiler::default(),
         ))
     });
@@ -62,7 +62,7 @@ impl Kernel {
         }
         let world = world.finish();
         let flags = Settings::ENABLED | Settings::CLOSE_UNKNOWN | Settings::ALLOW_MULTICAST;
-        self.0.set_rules(&self.1.compile(&world)?, flags)?;
+        self.0.set_rules(&self.1.compile(&world), flags)?;
         Ok(world)
     }
 

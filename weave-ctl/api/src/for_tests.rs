@@ -128,6 +128,7 @@ pub fn recorded(report: Report) -> Status {
     Status {
         report: Arc::new(move |_| std::future::ready(Ok(report.clone())).boxed()),
         is_ready: Arc::new(AtomicBool::new(true)),
+        joined: tokio::sync::watch::channel(Ok(())).1,
     }
 }
 
@@ -143,6 +144,7 @@ pub fn router(control: &Control) -> Router {
         Status {
             report: Arc::new(report),
             is_ready: Arc::new(AtomicBool::new(true)),
+            joined: tokio::sync::watch::channel(Ok(())).1,
         },
         Router::new(),
     )

@@ -5,6 +5,7 @@ mod call;
 mod config;
 mod error;
 pub mod execute;
+pub mod folders;
 pub mod interface_id;
 mod netavark;
 mod request;

@@ -9,7 +9,7 @@ use super::interface_id::InterfaceId;
 use super::version::Version;
 
 /// Annotation of a Kubernetes pod with its addresses.
-const ANNOTATION: &str = "weave.works/ip";
+pub(crate) const ANNOTATION: &str = "weave.works/ip";
 
 /// Operation that a runtime requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +53,12 @@ pub struct Request {
 }
 
 impl Request {
+    /// Returns the addresses that the author of the pod has asked for; `None` if the pod has no [`ANNOTATION`].
+    pub(crate) fn annotated(&self) -> Option<Result<Vec<ChosenAddress>, CniError>> {
+        let annotations = self.config.runtime_config.as_ref()?.annotations.as_ref()?;
+        Some(parse_addresses(&split(annotations.get(ANNOTATION)?)))
+    }
+
     /// Parses a call.
     ///
     /// # Errors
@@ -185,20 +191,24 @@ fn argument<'a>(args: &'a str, name: &str) -> Option<&'a str> {
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// Returns the chosen addresses from the first place that has some: capability `ips`, `CNI_ARGS`, `args`, annotation.
+/// Returns the chosen addresses from the first place that has some: capability `ips`, `CNI_ARGS`, `args`.
 fn chosen_addresses(config: &Config, args: &str) -> Result<Vec<ChosenAddress>, CniError> {
     let runtime = config.runtime_config.as_ref();
     let capability = runtime.and_then(|runtime| runtime.ips.clone());
-    let split = |text: &str| text.split([',', ' ']).map(str::to_owned).collect();
     let from_args = || argument(args, "IP").map(split);
     let from_config = || config.args.as_ref()?.cni.as_ref()?.ips.clone();
-    let annotation = || Some(split(runtime?.annotations.as_ref()?.get(ANNOTATION)?));
     let texts = capability
         .filter(|ips| !ips.is_empty())
         .or_else(from_args)
-        .or_else(from_config)
-        .or_else(annotation);
-    let texts = texts.unwrap_or_default();
+        .or_else(from_config);
+    parse_addresses(&texts.unwrap_or_default())
+}
+
+fn split(text: &str) -> Vec<String> {
+    text.split([',', ' ']).map(str::to_owned).collect()
+}
+
+fn parse_addresses(texts: &[String]) -> Result<Vec<ChosenAddress>, CniError> {
     let given = texts.iter().filter(|text| !text.is_empty());
     given.map(|text| chosen_address(text)).collect()
 }
@@ -316,7 +326,16 @@ mod tests {
         let annotation = r#"{"runtimeConfig": {"ips": [], "io.kubernetes.cri.pod-annotations": {"weave.works/ip": "10.32.0.8"}}}"#;
         assert_eq!(ips(&args, capability), ["10.32.0.7/12", "fd00::7"]);
         assert_eq!(ips(&args, "{}"), ["10.32.0.9"]);
-        assert_eq!(ips(ADD, annotation), ["10.32.0.8"]);
+        assert!(ips(ADD, annotation).is_empty());
+        assert_eq!(
+            parse(ADD, annotation)
+                .unwrap()
+                .annotated()
+                .unwrap()
+                .unwrap()
+                .len(),
+            1
+        );
         assert_eq!(
             ips(ADD, r#"{"args": {"cni": {"ips": ["10.32.0.6"]}}}"#),
             ["10.32.0.6"]

@@ -47,6 +47,7 @@ impl Containers {
             domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
             is_dns_address_chosen: options.dns.as_ref().is_some_and(|dns| dns.listen.is_some()),
             is_kubernetes: options.policy.kubernetes,
+            allows_ip_annotation: options.ip_annotation,
             follows_docker: !options.docker_api.is_empty(),
         };
         let dns = control.dns.clone();

@@ -1,18 +1,25 @@
 //! Tasks of the daemon on a Kubernetes node: sets up the bridge, and watches nodes and network policies
 //! (control.md 5.6).
 
+mod health;
+mod password;
+
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
 use nix::sys::signal::{Signal, raise};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot, watch};
+use weave_api::http::{Readiness, Status};
 use weave_handle::NodeHandle;
 use weave_host::HostHandle;
 use weave_kube::agent::{self, RingIsLost};
 use weave_kube::api::Api;
 use weave_kube::settings::Settings;
+use weave_mesh::crypto::Password;
 use weave_net::firewall::weave_net_rules;
+use weave_net::gateway::Use;
 use weave_net::time_limit;
 use weave_node::policy::{PolicyInput, PolicyRequest};
 use weave_node::{Input, Request, RequestError};
@@ -24,16 +31,46 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Time limit of `weave expose`, which waits for an address and for the firewall.
 const EXPOSE_LIMIT: Duration = Duration::from_secs(120);
 
+/// What the tasks need of the daemon.
+pub(super) struct Parts {
+    pub(super) settings: Settings,
+    pub(super) node: NodeHandle,
+    pub(super) host: HostHandle,
+    pub(super) status: Status,
+    pub(super) readiness: watch::Sender<Readiness>,
+    /// If the password follows the cluster's Secret: the one in use, and the queue that restarts the daemon with a first one.
+    pub(super) secret: Option<(Option<Password>, mpsc::Sender<Password>)>,
+}
+
 /// Runs until the daemon stops.
-pub(super) async fn run(settings: Settings, node: NodeHandle, host: HostHandle) {
+pub(super) async fn run(parts: Parts) {
+    let Parts {
+        settings,
+        node,
+        host,
+        status,
+        readiness,
+        secret,
+    } = parts;
     if node.ask::<()>(Request::Started).await.is_err() {
         return;
     }
     let api = retry("create a Kubernetes API client", Api::new).await;
     let (set_ready, ready) = oneshot::channel();
     let bridge = async {
+        readiness.send_modify(|state| {
+            *state = Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
+        });
         retry("give the bridge an address", || expose(&settings, &node)).await;
-        let _ = set_ready.send(());
+        let addresses = Vec::from_iter(host.addresses(Use::Expose).iter().map(|one| one.ip().to_string()));
+        let _ = set_ready.send(addresses.join(","));
+        health::wait_joined(&api, &settings.node, &status, &readiness).await;
+        readiness.send_modify(|state| *state = Ok(()));
+    };
+    let old_rules = async {
+        if readiness.subscribe().wait_for(Result::is_ok).await.is_err() {
+            return;
+        }
         // The firewall rules of Weave Net stay until this daemon enforces the network policies.
         if settings.policies && policy_enforced(&node).await.is_err() {
             return;
@@ -45,7 +82,7 @@ pub(super) async fn run(settings: Settings, node: NodeHandle, host: HostHandle) 
     };
     let membership = async {
         let RingIsLost = agent::run(api.clone(), &settings, node.clone(), host.config().port, async {
-            drop(ready.await)
+            ready.await.unwrap_or_default()
         })
         .await;
         tracing::warn!(
@@ -62,7 +99,21 @@ pub(super) async fn run(settings: Settings, node: NodeHandle, host: HostHandle) 
             node.tell(Input::Policy(PolicyInput::Cluster(update))).await;
         }
     };
-    tokio::join!(bridge, membership, policies);
+    let own_secret = settings.password_secret.as_ref().filter(|_| secret.is_some());
+    let publishing = OptionFuture::from(own_secret.map(|name| password::publish(&api, name)));
+    let following = secret
+        .as_ref()
+        .map(|(current, restart)| password::follow(&api, &node, current.clone(), restart));
+    let events = health::report_events(&api, &settings.node, &status);
+    tokio::join!(
+        bridge,
+        old_rules,
+        membership,
+        policies,
+        publishing,
+        OptionFuture::from(following),
+        events
+    );
 }
 
 /// Waits until the kernel enforces the policies that the API server has listed.

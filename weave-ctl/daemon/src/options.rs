@@ -63,6 +63,10 @@ pub struct LaunchOptions {
     pub copy_dscp: bool,
     /// Pass all packets of the fast path through the host's stack.
     pub no_direct: bool,
+    /// Let pods choose their addresses by an annotation.
+    pub ip_annotation: bool,
+    /// Use the password in the Secret of the Kubernetes cluster.
+    pub follows_secret: bool,
     /// Network policy.
     pub policy: PolicyOptions,
     /// Whether encrypted connections use sleeve only.

@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weave_api::http::{self, Status};
 use weave_api::launched::Launched;
@@ -21,6 +21,7 @@ use weave_dns::server::Server;
 use weave_endpoints::control::ControlPlane;
 use weave_handle::NodeHandle;
 use weave_host::Guarded;
+use weave_mesh::crypto::Password;
 use weave_mesh::passwords::Passwords;
 use weave_net::Netlink;
 use weave_node::{Node, Request};
@@ -28,8 +29,8 @@ use weave_services::Services;
 use weave_store::Store;
 
 use listeners::Listeners;
-pub use saved_state::STOP_FILE;
 use saved_state::{InitialPeers, STOPPED, SavedState};
+pub use saved_state::{STOP_FILE, check_options};
 
 use crate::connections::Connections;
 use crate::daemon::{Daemon, ExitReason, time_since};
@@ -56,12 +57,20 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         let mut signals = Signals::new(&options)?;
         let store = Arc::new(Store::open(options.paths.data_dir.join(weave_store::FILE_NAME))?);
         let mut passwords = take_passwords(&mut options);
-        // A change of the peer name ends the daemon and starts another one in this process.
-        while run_once(options.clone(), &mut passwords, &store, &mut signals).await? == ExitReason::Renamed {
-            tracing::info!("=== restarting with another peer name ===");
+        // A new peer name or a first password ends the daemon, and starts another one in this process.
+        loop {
+            let reason = run_once(options.clone(), &mut passwords, &store, &mut signals).await?;
+            options.password = signals.first_password.take();
+            if options.password.is_some() {
+                tracing::info!("=== restarting with a password ===");
+                passwords = take_passwords(&mut options);
+            } else if reason == ExitReason::Renamed {
+                tracing::info!("=== restarting with another peer name ===");
+            } else {
+                return anyhow::Ok(signals.is_terminated);
+            }
             options.resume = true;
         }
-        anyhow::Ok(signals.is_terminated)
     });
     // A blocked name lookup may keep a thread busy.
     runtime.shutdown_timeout(Duration::from_millis(100));
@@ -114,6 +123,10 @@ struct Signals {
     sigterm_reason: ExitReason,
     /// Whether SIGTERM has been received.
     is_terminated: bool,
+    /// Queue for a password that the cluster has got since the start.
+    passwords: (mpsc::Sender<Password>, mpsc::Receiver<Password>),
+    /// Password with which the daemon has to start again.
+    first_password: Option<Password>,
 }
 
 impl Signals {
@@ -123,6 +136,8 @@ impl Signals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             is_terminated: false,
+            passwords: mpsc::channel(1),
+            first_password: None,
             sigterm_reason: match options.kubernetes {
                 Some(_) => ExitReason::HandOver,
                 None => ExitReason::Stop,
@@ -138,6 +153,10 @@ impl Signals {
                 self.sigterm_reason
             }
             _ = self.hand_over.recv() => ExitReason::HandOver,
+            Some(password) = self.passwords.1.recv() => {
+                self.first_password = Some(password);
+                ExitReason::HandOver
+            }
         }
     }
 }
@@ -294,10 +313,6 @@ async fn run_once(
         saved.stored.services,
     );
     tasks.spawn(task);
-    #[cfg(feature = "kubernetes")]
-    if let Some(settings) = options.kubernetes.clone() {
-        tasks.spawn(crate::kubernetes::run(settings, handle.clone(), host.clone()));
-    }
     let reporter = Reporter {
         options: options.clone(),
         started,
@@ -309,7 +324,29 @@ async fn run_once(
         docker: docker_status,
         dns: dns_handle,
     };
-    let (is_ready, servers) = serve_http(listeners.http, reporter, &containers, &stopped);
+    let (readiness, joined) = watch::channel(
+        options
+            .kubernetes
+            .as_ref()
+            .map_or(Ok(()), |_| Err("the node is starting".to_owned())),
+    );
+    let (status, servers) = serve_http(listeners.http, (reporter, joined), &containers, &stopped);
+    #[cfg(feature = "kubernetes")]
+    if let Some(settings) = options.kubernetes.clone() {
+        let password = passwords.as_ref().map(|passwords| passwords.current.clone());
+        tasks.spawn(crate::kubernetes::run(crate::kubernetes::Parts {
+            settings,
+            node: handle.clone(),
+            host: host.clone(),
+            status: status.clone(),
+            readiness,
+            secret: options
+                .follows_secret
+                .then(|| (password, signals.passwords.0.clone())),
+        }));
+    }
+    #[cfg(not(feature = "kubernetes"))]
+    drop(readiness);
     let launched = Launched {
         bridge: options.bridge.clone(),
         http_addr: Some(options.http_addr.clone()),
@@ -321,7 +358,7 @@ async fn run_once(
     if handle.ask::<()>(Request::Started).await.is_ok() {
         docker = Some(containers.start().await?);
         store.set_strict(true);
-        is_ready.store(true, Ordering::Release);
+        status.is_ready.store(true, Ordering::Release);
         // Ignored unless systemd is listening.
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         weave_docker::service::write_restart_sentinel();
@@ -365,13 +402,13 @@ async fn run_once(
     host_stopped.map(|()| reason)
 }
 
-/// Starts the HTTP servers for control, status and metrics. Returns the flag that ends their code 503, and their tasks.
+/// Starts the HTTP servers for control, status and metrics. Returns their source, and their tasks.
 fn serve_http(
     listeners: [Vec<http::Listener>; 3],
-    reporter: Reporter,
+    (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
     containers: &Containers,
     stopped: &watch::Receiver<Option<ExitReason>>,
-) -> (Arc<AtomicBool>, JoinSet<()>) {
+) -> (Status, JoinSet<()>) {
     let control = settings::control(&reporter.options, &reporter.node, reporter.dns.clone());
     let others = http::host_routes(&reporter.node, &reporter.host, &reporter.services);
     let reporter = Arc::new(reporter);
@@ -382,6 +419,7 @@ fn serve_http(
     let status = Status {
         report: Arc::new(report),
         is_ready: Arc::new(AtomicBool::new(false)),
+        joined,
     };
     let control = http::control_router(control, status.clone(), others);
     let control = control.merge(http::endpoints::routes(
@@ -403,7 +441,7 @@ fn serve_http(
             ));
         }
     }
-    (status.is_ready, servers)
+    (status, servers)
 }
 
 /// Completes with the reason when the daemon has to stop.

@@ -32,6 +32,8 @@ pub struct HostFacts {
     pub no_bpffs: Option<String>,
     /// Whether `/dev/net/tun` is missing.
     pub no_tun: bool,
+    /// Whether the CNI plugin `portmap` is missing, although the network configuration names it.
+    pub no_portmap: bool,
     /// Reason why the BPF object file cannot be found.
     pub no_object: Option<String>,
     /// Pins of BPF links whose interface does not exist any more.

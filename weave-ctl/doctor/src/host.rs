@@ -29,6 +29,16 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     bridge(report, facts, &mut found);
     found.extend(port_rules(&facts.port_rules));
     found.extend(facts.blocking_chains.iter().map(firewall_drops));
+    if facts.no_portmap {
+        found.push(
+            Finding::problem(
+                "no-portmap",
+                "the folder of the CNI plugins has no plugin \"portmap\"",
+            )
+            .why("the network configuration of weave names it, so the runtime cannot start containers")
+            .run("install the standard CNI plugins (containernetworking-plugins) into that folder"),
+        );
+    }
     if !facts.skipped.is_empty() {
         found.push(
             Finding::note("stack-skipped", format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))

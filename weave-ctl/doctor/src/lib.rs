@@ -85,14 +85,31 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
 /// nor a second check. So `doctor` cannot be content while `status` is not.
 #[must_use]
 pub fn troubles(report: &Report) -> Vec<String> {
+    lasting_findings(report, false)
+        .map(|finding| finding.what)
+        .collect()
+}
+
+/// As [`troubles`], each with its ID and its first remedy. `no_portmap`: see [`HostFacts::no_portmap`].
+pub fn lasting(report: &Report, no_portmap: bool) -> impl Iterator<Item = (&'static str, String)> {
+    lasting_findings(report, no_portmap).map(|finding| match finding.run.first() {
+        Some(remedy) => (finding.id, format!("{}. To do: {remedy}", finding.what)),
+        None => (finding.id, finding.what),
+    })
+}
+
+fn lasting_findings(report: &Report, no_portmap: bool) -> impl Iterator<Item = Finding> {
     let facts = HostFacts {
         version: report.version.clone(),
+        no_portmap,
         ..HostFacts::default()
     };
     // The status of Weave Net has no such lines.
-    let found = report.process.iter().flat_map(|_| findings(Some(report), &facts));
-    let lasting = found.filter(|finding| finding.severity != Severity::Note && !finding.temporary);
-    lasting.map(|finding| finding.what).collect()
+    let found = report
+        .process
+        .iter()
+        .flat_map(move |_| findings(Some(report), &facts));
+    found.filter(|finding| finding.severity != Severity::Note && !finding.temporary)
 }
 
 /// Joins the first five items and counts the rest: `a, b, c, d, e and 3 more`.

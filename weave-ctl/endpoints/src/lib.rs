@@ -52,6 +52,8 @@ pub struct Settings {
     pub is_dns_address_chosen: bool,
     /// Whether the labels of pods come from the API server of Kubernetes.
     pub is_kubernetes: bool,
+    /// Whether a pod may choose its address by an annotation.
+    pub allows_ip_annotation: bool,
     /// Whether Docker tells the daemon about its containers.
     pub follows_docker: bool,
 }

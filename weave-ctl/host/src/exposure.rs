@@ -46,6 +46,7 @@ impl Exposure {
             bridges: Bridges {
                 weave: config.bridge.clone(),
                 docker: config.docker_bridge.clone(),
+                is_kubernetes: config.is_kubernetes,
             },
             traffic_rules,
             store,

@@ -78,7 +78,11 @@ impl Start<'_> {
     }
 
     fn load_programs(&self) -> Result<Datapath> {
-        let mut datapath = Datapath::load(&self.config.paths.bpf_dir, self.config.xdp)?;
+        let mut datapath = Datapath::load(
+            &self.config.paths.bpf_dir,
+            self.config.xdp,
+            self.config.is_kubernetes,
+        )?;
         datapath.log_frames()?;
         Ok(datapath)
     }
@@ -99,7 +103,6 @@ impl Start<'_> {
         let mut datapath = self.load_programs()?;
         devices::remove(self.nl).await?;
         self.connect(&mut datapath).await?;
-        datapath.set_host_nat(self.config.is_kubernetes)?;
         datapath.set_copy_dscp(self.config.copy_dscp)?;
         datapath.enable(true)?;
         Ok(Box::new(datapath))

@@ -305,7 +305,7 @@ impl Overlays {
                     .restart()?;
             }
             let ifindex = sleeve.engine().ifindex();
-            add_tap_port(ifindex, &mut self.fastdp, &host.nl, bridge).await
+            add_tap_port(&host.config, ifindex, &mut self.fastdp, &host.nl, bridge).await
         };
         repairs.add("overlay", format!("{TAP} {fault}"), result.await);
     }
@@ -397,12 +397,13 @@ async fn start_sleeve(
         },
         Arc::new(move |conn, arrived| node.offer(Input::Path(PathInput::Sleeve(conn, arrived)))),
     )?;
-    add_tap_port(engine.ifindex(), fastdp, nl, bridge).await?;
+    add_tap_port(config, engine.ifindex(), fastdp, nl, bridge).await?;
     Ok(Sleeve(Arc::new(RwLock::new(engine))))
 }
 
 /// Adds the TAP device of sleeve to the bridge, or to the datapath of Open vSwitch.
 async fn add_tap_port(
+    config: &Config,
     ifindex: u32,
     fastdp: &mut FastPath,
     nl: &Netlink,
@@ -416,7 +417,7 @@ async fn add_tap_port(
         }
         // Configured before frames can arrive, so that each frame has its prefix.
         Ok(backend) => backend.set_sleeve(TAP, ifindex)?,
-        Err(_) => {}
+        Err(_) => weave_overlay::policy::guard_exit(&config.paths.bpf_dir, TAP)?,
     }
     bridge::add_overlay_port(nl, &tap, bridge, tap_flags(fastdp)).await?;
     Ok(())

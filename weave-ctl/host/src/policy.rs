@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::block_in_place;
-use weave_common::policy::{PortRules, Settings, Verdict};
-use weave_net::{NetError, Netlink, expose};
+use weave_common::policy::{AddressIdentity, PortRules, Settings, Verdict};
+use weave_net::{NetError, Netlink, bridge, expose};
 use weave_node::policy::{Enforcement, PolicyInput, PolicyOutput, Snapshot};
 use weave_node::{Input, RequestError};
-use weave_overlay::policy::{Enforcer, FilteredPort, HOOKS, pins};
+use weave_overlay::fastdp::attach::Hook;
+use weave_overlay::policy::{Enforcer, Exit, FilteredPort, pins};
 use weave_policy::compile::{Compiler, Tables};
 use weave_policy::explain::{self, Forwarded, Probe};
 use weave_policy::request::Reply;
@@ -37,7 +38,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval at which maps and filters are checked.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a check, as a multiple of its duration. Large maps are checked less often.
-const CHECK_PAUSE_FACTOR: u32 = 100;
+const CHECK_PAUSE_FACTOR: u32 = 300;
 /// Maximum interval at which maps and filters are checked.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -73,14 +74,15 @@ struct State {
     bpf_dir: PathBuf,
     bridge: String,
     allow_multicast: bool,
-    /// Whether routed connections are judged in nftables. On Kubernetes nodes the rules for Services do that.
-    judges_routed: bool,
+    /// Whether the BPF programs judge packets after their translation, as in Kubernetes. Otherwise nftables does that.
+    after_nat: bool,
     routed: RoutedRules,
     /// Loaded with the first policy.
     enforcer: Option<Enforcer>,
     compiler: Compiler,
     /// Input and output of the latest compilation that reached the kernel.
     world: Arc<World>,
+    ports: BTreeMap<u32, FilteredPort>,
     tables: Tables,
     /// Flags in the kernel; `None` if the maps have to be written in any case.
     flags: Option<u32>,
@@ -132,7 +134,7 @@ impl Kernel {
             bpf_dir: config.paths.bpf_dir.clone(),
             bridge: config.bridge.clone(),
             allow_multicast: config.policy.allow_multicast,
-            judges_routed: !config.policy.kubernetes,
+            after_nat: config.policy.kubernetes,
             ..State::default()
         };
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -179,6 +181,7 @@ impl Kernel {
                 is_enabled: world.policies().next().is_some(),
                 failure: None,
                 failed_ports,
+                too_large: state.tables.too_large.iter().copied().collect(),
             },
             Err(error) => Enforcement {
                 is_enabled: pins::is_enabled(&state.bpf_dir),
@@ -209,6 +212,22 @@ impl Kernel {
     }
 }
 
+/// Returns the interfaces besides containers' ports by which a translated packet can leave.
+async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
+    let bridge = nl.link(bridge).await?;
+    // IPVS translates in the host's stack, from where a packet may take any interface.
+    let has_ipvs = std::path::Path::new("/proc/self/net/ip_vs").exists();
+    let others = nl.links().await?.into_iter().filter(|link| match link.master {
+        _ if bridge::is_port(&link.name) => false,
+        Some(master) => master == bridge.index,
+        None => has_ipvs && link.index != bridge.index && link.name != "lo",
+    });
+    let others = others.map(|link| (Hook::Exit, link.index, link.name));
+    Ok(others
+        .chain([(Hook::ToHost, bridge.index, bridge.name.clone())])
+        .collect())
+}
+
 impl State {
     /// Logs denials. Returns whether another program has changed maps or filters, which the next snapshot restores.
     async fn maintain(&mut self, nl: &Netlink) -> bool {
@@ -218,17 +237,20 @@ impl State {
             return false;
         };
         let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
-        for ifindex in enforcer.ports() {
-            for hook in HOOKS {
-                if matches!(
-                    nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await,
-                    Ok(false)
-                ) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_)))
-                {
-                    enforcer.forget_port(ifindex);
-                    was_changed = true;
-                }
+        for (ifindex, hook) in enforcer.filters() {
+            if matches!(
+                nl.has_filter(ifindex, hook.is_egress(), hook.priority()).await,
+                Ok(false)
+            ) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_)))
+            {
+                enforcer.forget_filter((ifindex, hook));
+                was_changed = true;
             }
+        }
+        if self.after_nat
+            && let Ok(exits) = exits(nl, &self.bridge).await
+        {
+            was_changed |= block_in_place(|| enforcer.set_exits(&exits)).is_err();
         }
         self.next_check = Some(
             Instant::now()
@@ -248,8 +270,17 @@ impl State {
         // Pending samples of denied packets are read first, because they refer to rules and containers that this update
         // may remove.
         self.read_samples();
-        let bridge = nl.link(&self.bridge).await?;
-        let routes = self.judges_routed && !expose::addresses(nl, &bridge).await?.is_empty();
+        if self.after_nat && self.ports == *ports && block_in_place(|| self.follow_addresses(world))? {
+            return Ok(BTreeMap::new());
+        }
+        // Only a complete success lets the next change take the short way above.
+        self.ports.clear();
+        let (bridge, flags) = (nl.link(&self.bridge).await?, self.flags.take());
+        let routes = !self.after_nat && !expose::addresses(nl, &bridge).await?.is_empty();
+        let exits = match self.after_nat {
+            true => exits(nl, &self.bridge).await?,
+            false => Vec::new(),
+        };
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
         let routed = self
@@ -259,31 +290,27 @@ impl State {
 
         let mut enforcer = match self.enforcer.take() {
             Some(enforcer) => enforcer,
-            None => block_in_place(|| Enforcer::load(&self.bpf_dir))?,
+            None => block_in_place(|| Enforcer::load(&self.bpf_dir, self.after_nat))?,
         };
         let written = async {
             enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;
-            let tables = block_in_place(|| self.compiler.compile(world))?;
+            let tables = block_in_place(|| self.compiler.compile(world));
             let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
-            for container in &untracked {
-                container.track_accepted(&mut enforcer).await;
-            }
-            let failed = block_in_place(|| self.write(&mut enforcer, world, tables, ports))?;
+            let host = self.after_nat.then_some(nl.ns());
+            connections::track_accepted(&untracked, host, &mut enforcer).await;
+            let is_new = self.tables != tables;
+            let failed =
+                block_in_place(|| self.write(&mut enforcer, world, (tables, flags), (ports, &exits)))?;
             // Further connections may have been accepted meanwhile.
-            for container in &untracked {
-                container.track_accepted(&mut enforcer).await;
-            }
+            connections::track_accepted(&untracked, host, &mut enforcer).await;
             let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
-            if world.may_forbid_more_than(&earlier) {
-                let ends = match routes {
-                    true => connections::real_ends(nl).await,
-                    false => connections::RealEnds::new(),
-                };
-                for container in connections::containers(nl, world, self.restricted().collect()).await {
-                    container
-                        .end_forbidden(&mut enforcer, [&earlier, world], &ends)
-                        .await;
-                }
+            if (is_new || routes) && world.may_forbid_more_than(&earlier) {
+                let containers = connections::containers(nl, world, self.restricted().collect()).await;
+                let host = (routes || self.after_nat).then_some(nl.ns());
+                connections::end_forbidden(&containers, host, &mut enforcer, [&earlier, world]).await;
+            }
+            if failed.is_empty() {
+                self.ports.clone_from(ports);
             }
             anyhow::Ok(failed)
         };
@@ -293,24 +320,62 @@ impl State {
         written
     }
 
-    /// Writes compiled rules to the kernel. Returns the ports that did not get their filters.
+    /// Puts a snapshot in force in which only pods of other nodes have come or gone, by changing their addresses alone.
+    /// Returns false if that is not enough.
+    fn follow_addresses(&mut self, world: &Arc<World>) -> anyhow::Result<bool> {
+        let Some(enforcer) = self.enforcer.as_mut().filter(|_| self.flags.is_some()) else {
+            return Ok(false);
+        };
+        let Some(changes) = self.compiler.changes(&self.tables, &self.world, world) else {
+            return Ok(false);
+        };
+        // A pod with other labels may have connections to end.
+        let is_relabelled = |(block, new): &(_, Option<AddressIdentity>)| {
+            let both = self.tables.addresses.get(block).zip(*new);
+            both.is_some_and(|(old, new)| old.owner == new.owner && old.identity != new.identity)
+        };
+        if changes.iter().any(is_relabelled) {
+            return Ok(false);
+        }
+        let flags = self.flags.take();
+        enforcer.set_addresses(&changes)?;
+        for (block, identity) in changes {
+            self.tables.addresses.remove(&block);
+            self.tables
+                .addresses
+                .extend(identity.map(|identity| (block, identity)));
+        }
+        (self.world, self.flags) = (Arc::clone(world), flags);
+        Ok(true)
+    }
+
+    /// Writes compiled rules to the kernel, which has the flags `written`. Returns the ports that did not get their filters.
     fn write(
         &mut self,
         enforcer: &mut Enforcer,
         world: &World,
-        tables: Tables,
-        ports: &BTreeMap<u32, FilteredPort>,
+        (tables, written): (Tables, Option<u32>),
+        (ports, exits): (&BTreeMap<u32, FilteredPort>, &[Exit]),
     ) -> anyhow::Result<BTreeMap<u32, String>> {
         let (mut flags, mut failed) = (0, BTreeMap::new());
         if world.policies().next().is_none() {
-            enforcer.disable(ports)?;
+            enforcer.disable(
+                ports
+                    .values()
+                    .map(|port| &port.name)
+                    .chain(exits.iter().map(|exit| &exit.2)),
+            )?;
         } else {
             let flag = |is_set, flag| if is_set { flag } else { 0 };
             flags = Settings::ENABLED
                 | flag(world.enforced_on(None).is_some(), Settings::CLOSE_UNKNOWN)
-                | flag(self.allow_multicast, Settings::ALLOW_MULTICAST);
+                | flag(self.allow_multicast, Settings::ALLOW_MULTICAST)
+                | flag(self.after_nat, Settings::AFTER_NAT);
+            if self.after_nat {
+                enforcer.set_exits(exits)?;
+            }
             failed = enforcer.set_ports(ports)?;
-            if self.flags.take() != Some(flags) || self.tables != tables {
+            if written != Some(flags) || self.tables != tables {
                 enforcer.set_rules(&tables, flags)?;
             }
         }

@@ -9,7 +9,7 @@ use weave_net::bridge::{self, HOST_END, is_port};
 use weave_net::bridge_check::{self, NOT_IN_BRIDGE};
 use weave_net::identity::Identity;
 use weave_net::link::Link;
-use weave_net::{NetError, expose, ps};
+use weave_net::{Mac, NetError, expose, ps};
 use weave_node::Input;
 use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, Sender};
 use weave_overlay::fastdp::datapath::{self, Datapath};
@@ -34,6 +34,8 @@ pub(crate) struct Ports {
     hairpin: BTreeMap<u32, bool>,
     /// Ports that are misconfigured, with the time at which that was first seen.
     misconfigured: BTreeMap<u32, Now>,
+    /// MAC address that the bridge has for good, by the interface index of its port.
+    pinned: BTreeMap<u32, Mac>,
     /// Ports that wait for their rules, and so have to stay down.
     admitting: BTreeMap<u32, Weak<()>>,
     on_deleted: OnDeleted,
@@ -69,7 +71,7 @@ fn checked<'a>(config: &Config, port: &'a PortInfo) -> Option<&'a Sender> {
 }
 
 /// Returns the MAC address of a port's container; `None` if it is not checked.
-pub(crate) fn checked_mac(config: &Config, link: &Link) -> Option<weave_net::Mac> {
+pub(crate) fn checked_mac(config: &Config, link: &Link) -> Option<Mac> {
     checked(config, &info(link)).map(|sender| sender.mac)
 }
 
@@ -93,6 +95,7 @@ pub(crate) fn filtered(config: &Config, port: &PortInfo, free: &FreeSources) -> 
     FilteredPort {
         name: port.name.clone(),
         source: source(config, port, free),
+        mac: port.sender.as_ref().map(|sender| sender.mac),
     }
 }
 
@@ -142,6 +145,7 @@ impl Ports {
         Self {
             hairpin: BTreeMap::new(),
             misconfigured: BTreeMap::new(),
+            pinned: BTreeMap::new(),
             admitting: BTreeMap::new(),
             on_deleted,
             allowing: BTreeMap::new(),
@@ -158,11 +162,6 @@ impl Ports {
             false => self.allowing.remove(ifindex),
         };
         let Some(datapath) = datapath else { return };
-        if let Err(error) = datapath.set_namespace(*ifindex, port.netns_id) {
-            tracing::warn!(
-                "cannot record the namespace of a container; its traffic takes the bridge: {error}"
-            );
-        }
         // A floating address goes on working while the daemon restarts.
         let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
         let wanted = source(config, port, self.free.as_ref().unwrap_or(&FreeSources::new()));
@@ -174,6 +173,27 @@ impl Ports {
             && nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex)
         {
             tracing::warn!("cannot attach the fast path to {name}; its traffic takes the bridge: {error}");
+        }
+    }
+
+    /// Keeps unicast for others from a container whose MAC address is known. The bridge would flood it whenever it has
+    /// forgotten the receiver, which it does while the fast path carries all that the receiver sends.
+    async fn pin_mac(&mut self, host: &Shared, link: &Link) {
+        let (wanted, earlier) = (
+            checked_mac(&host.config, link),
+            self.pinned.get(&link.index).copied(),
+        );
+        let Some(port) = link.port else { return };
+        if wanted == earlier && port.floods_unicast() == wanted.is_none() {
+            return;
+        }
+        match bridge::pin_mac(&host.nl, link, earlier, wanted).await {
+            Ok(()) => {
+                self.pinned.remove(&link.index);
+                self.pinned.extend(wanted.map(|mac| (link.index, mac)));
+            }
+            // The container has ended, or the next reconciliation tries again.
+            Err(error) => tracing::debug!("{error}"),
         }
     }
 
@@ -200,6 +220,7 @@ impl Ports {
     pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> PortHold {
         let port = info(link);
         self.attach_program(&host.config, overlays.programs_mut(), &port);
+        self.pin_mac(host, link).await;
         tell(host, PortChange::Seen(port)).await;
         let token = self
             .admitting
@@ -223,6 +244,7 @@ impl Ports {
             .into_iter()
             .for_each(|datapath| forget(datapath, ifindex));
         self.allowing.remove(&ifindex);
+        self.pinned.remove(&ifindex);
         // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
         let was_port = self.hairpin.remove(&ifindex).is_some() || is_port(name);
         if was_port {
@@ -255,6 +277,7 @@ impl Ports {
         if up || link.alias.is_some() {
             let port = info(link);
             self.attach_program(&host.config, overlays.programs_mut(), &port);
+            self.pin_mac(host, link).await;
             tell(host, PortChange::Seen(port)).await;
         }
         // The reconciliation also updates the source validation of sleeve and Open vSwitch.
@@ -270,6 +293,7 @@ impl Ports {
         let present: BTreeMap<u32, &Link> = present.map(|link| (link.index, link)).collect();
         self.hairpin.retain(|index, _| alive.contains(index));
         self.allowing.retain(|index, _| alive.contains(index));
+        self.pinned.retain(|index, _| alive.contains(index));
         self.hairpin.extend(
             present
                 .values()
@@ -286,9 +310,7 @@ impl Ports {
             datapath.remove_stale_pins(|index| alive.contains(&index));
             // Includes interfaces that an earlier daemon knew.
             let known = datapath.ports().keys().chain(datapath.sources().keys());
-            let known = known
-                .chain(datapath.namespaces().keys())
-                .chain(datapath.limited());
+            let known = known.chain(datapath.limited());
             for index in BTreeSet::from_iter(known.filter(|index| !present.contains_key(index)).copied()) {
                 forget(datapath, index);
             }
@@ -296,6 +318,7 @@ impl Ports {
         for (port, link) in ports.iter().zip(present.values()) {
             set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
             self.attach_program(&host.config, overlays.programs_mut(), port);
+            self.pin_mac(host, link).await;
         }
         tell(host, PortChange::Scanned(ports, alive.into_iter().collect())).await;
     }

@@ -323,7 +323,8 @@ impl Allocator {
 }
 
 /// Returns the range in CIDR notation if its size is a power of two, else as `first-last`.
-pub(super) fn range_text(range: Range) -> String {
+#[must_use]
+pub fn range_text(range: Range) -> String {
     let size = range.end.saturating_sub(range.start);
     if !size.is_power_of_two() {
         return range.to_string();

@@ -27,13 +27,13 @@ const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 pub struct RingIsLost;
 
 /// Runs the agent until the ring is lost; errors are retried. `host_ready` completes when the ring exists and pods can
-/// use the network.
+/// use the network, with the addresses of the bridge, separated by commas.
 pub async fn run(
     api: Api,
     settings: &Settings,
     daemon: NodeHandle,
     port: u16,
-    host_ready: impl Future<Output = ()>,
+    host_ready: impl Future<Output = String>,
 ) -> RingIsLost {
     let mut node_changes = api.watch(Resource::at(NODES));
     let mut list_changes = api.watch(Resource {
@@ -48,7 +48,7 @@ pub async fn run(
         nodes: Nodes::default(),
         targets: None,
         peer: None,
-        is_ready: false,
+        bridge: None,
         candidate: None,
     };
     let mut host_ready = std::pin::pin!(host_ready);
@@ -63,7 +63,7 @@ pub async fn run(
                     Change::Delete(_) => None,
                 }));
             }
-            () = &mut host_ready, if !agent.is_ready => agent.is_ready = true,
+            bridge = &mut host_ready, if agent.bridge.is_none() => agent.bridge = Some(bridge),
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 let progress = agent.step(list.clone()).await.unwrap_or_else(|error| {
                     if status(&error) != Some(CONFLICT) {
@@ -100,8 +100,8 @@ struct Agent<'a> {
     targets: Option<Vec<String>>,
     /// Name of this peer, once it has the IPAM ring.
     peer: Option<String>,
-    /// Whether pods can use the network.
-    is_ready: bool,
+    /// Addresses of the bridge, once pods can use the network.
+    bridge: Option<String>,
     /// Peer whose addresses could be reclaimed in the previous step.
     candidate: Option<Entry>,
 }
@@ -139,8 +139,12 @@ impl Agent<'_> {
         if list.register(&own) {
             list = self.api.save(&list).await?;
         }
-        if self.is_ready && !self.nodes.has_network(node) {
-            self.api.set_network_available(node).await?;
+        if let Some(bridge) = self
+            .bridge
+            .as_deref()
+            .filter(|bridge| self.nodes.network(node) != Some(bridge))
+        {
+            self.api.set_network_available(node, bridge).await?;
         }
         if list.orphans(&self.nodes).next().is_none() {
             self.candidate = None;

@@ -9,6 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::Request;
 use serde_json::{Value, json};
+use weave_policy::kubernetes::BRIDGE_ANNOTATION;
 
 use crate::peer_list::{CONFIG_MAP, PeerList};
 
@@ -18,10 +19,21 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_SIZE: u32 = 500;
 /// Path of all nodes.
 pub(crate) const NODES: &str = "/api/v1/nodes";
+/// HTTP status for a request that the service account may not make.
+pub(crate) const FORBIDDEN: u16 = 403;
 /// HTTP status for an unknown object or kind.
 pub(crate) const NOT_FOUND: u16 = 404;
 /// HTTP status for an object that another client has created or changed first.
 pub(crate) const CONFLICT: u16 = 409;
+
+/// Object that an Event is about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    /// This node.
+    Node,
+    /// Pod with this namespace, name and UID.
+    Pod([String; 3]),
+}
 
 /// Connection to the API server. Cheap to clone.
 #[derive(Clone)]
@@ -79,22 +91,92 @@ impl Api {
 
     /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it was read.
     pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
-        let (object, params) = (list.config_map(), PostParams::default());
-        let (maps, body) = (Request::new(self.config_maps()), serde_json::to_vec(&object)?);
-        let request = match metadata(&object, "resourceVersion") {
-            "" => maps.create(&params, body),
-            _ => maps.replace(CONFIG_MAP, &params, body),
-        };
-        Ok(PeerList::new(Some(with_timeout(self.0.request(request?)).await?)))
+        Ok(PeerList::new(Some(
+            self.put(&self.config_maps(), &list.config_map()).await?,
+        )))
     }
 
-    /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled there.
-    pub(crate) async fn set_network_available(&self, node: &str) -> Result<()> {
+    /// Creates an object at `path`, or replaces the version that it was read as.
+    pub(crate) async fn put(&self, path: &str, object: &Value) -> Result<Value> {
+        let (all, params, body) = (
+            Request::new(path),
+            PostParams::default(),
+            serde_json::to_vec(object)?,
+        );
+        let request = match metadata(object, "resourceVersion") {
+            "" => all.create(&params, body),
+            _ => all.replace(metadata(object, "name"), &params, body),
+        };
+        with_timeout(self.0.request(request?)).await
+    }
+
+    /// Returns a node other than `own` on which both the kubelet and weave are ready.
+    ///
+    /// # Errors
+    /// If the API server does not answer.
+    pub async fn other_ready_node(&self, own: &str) -> Result<Option<String>> {
+        let is_ready = |object: &Value| {
+            let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+            conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
+        };
+        let pods = Request::new(format!("/api/v1/namespaces/{}/pods", self.0.default_namespace()));
+        let pods = with_timeout(
+            self.0
+                .request(pods.list(&ListParams::default().labels("name=weave-net"))?),
+        )
+        .await?;
+        let pods = pods["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|pod| is_ready(pod));
+        for node in pods
+            .filter_map(|pod| pod["spec"]["nodeName"].as_str())
+            .filter(|node| *node != own)
+        {
+            if self.get(NODES, node).await?.as_ref().is_some_and(is_ready) {
+                return Ok(Some(node.to_owned()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Creates an Event of type `Warning`. `id` is that of a finding, such as `path-broken`.
+    ///
+    /// # Errors
+    /// If the API server refuses.
+    pub async fn warn(&self, node: &str, subject: &Subject, id: &str, text: &str) -> Result<()> {
+        let (namespace, object) = match subject {
+            // As the kubelet does, so that `kubectl describe node` finds the Event.
+            Subject::Node => ("default", json!({"kind": "Node", "name": node, "uid": node})),
+            Subject::Pod([namespace, name, uid]) => (
+                namespace.as_str(),
+                json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": uid}),
+            ),
+        };
+        let words = id.split('-').filter_map(|word| word.split_at_checked(1));
+        let reason = String::from_iter(words.map(|(first, rest)| first.to_uppercase() + rest));
         let now = Time(Timestamp::now());
-        let patch = Patch::Strategic(json!({"status": {"conditions": [{
-            "type": "NetworkUnavailable", "status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this",
-            "lastHeartbeatTime": now, "lastTransitionTime": now,
-        }]}}));
+        let event = json!({
+            "apiVersion": "v1", "kind": "Event", "metadata": {"generateName": "weave-"}, "involvedObject": object,
+            "type": "Warning", "reason": format!("Weave{reason}"), "message": text, "count": 1,
+            "firstTimestamp": now, "lastTimestamp": now, "source": {"component": "weave", "host": node},
+        });
+        self.put(&format!("/api/v1/namespaces/{namespace}/events"), &event)
+            .await
+            .map(drop)
+    }
+
+    /// Sets the condition `NetworkUnavailable` of a node to false, so that pods are scheduled there, and records the addresses
+    /// of its bridge.
+    pub(crate) async fn set_network_available(&self, node: &str, bridge: &str) -> Result<()> {
+        let now = Time(Timestamp::now());
+        let patch = Patch::Strategic(
+            json!({"metadata": {"annotations": {BRIDGE_ANNOTATION: bridge}}, "status": {"conditions": [{
+                "type": "NetworkUnavailable", "status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this",
+                "lastHeartbeatTime": now, "lastTransitionTime": now,
+            }]}}),
+        );
         let request =
             Request::new(NODES).patch_subresource("status", node, &PatchParams::default(), &patch)?;
         with_timeout(self.0.request(request)).await.map(drop)
@@ -116,7 +198,8 @@ pub(crate) fn status(error: &anyhow::Error) -> Option<u16> {
 
 /// Returns the cause of an error for the log. The whole chain of a `kube` error would repeat the same text at each
 /// level.
-pub(crate) fn cause(error: &anyhow::Error) -> String {
+#[must_use]
+pub fn cause(error: &anyhow::Error) -> String {
     match error.downcast_ref() {
         Some(kube::Error::Api(status)) => status.message.clone(),
         Some(_) => format!("no connection to the API server: {}", error.root_cause()),

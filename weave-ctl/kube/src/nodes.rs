@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::Value;
-use weave_policy::kubernetes::Change;
+use weave_policy::kubernetes::{BRIDGE_ANNOTATION, Change};
 
 use crate::api::metadata;
 
@@ -16,8 +16,8 @@ pub(crate) struct Nodes(BTreeMap<String, Node>);
 struct Node {
     /// Address of the node's daemon; `None` if the node has no address yet, or cannot run weave.
     address: Option<IpAddr>,
-    /// Whether the condition `NetworkUnavailable` is false.
-    has_network: bool,
+    /// Addresses of its bridge as it has recorded them; `None` unless the condition `NetworkUnavailable` is false.
+    network: Option<String>,
 }
 
 impl Nodes {
@@ -37,8 +37,8 @@ impl Nodes {
         self.0.contains_key(name)
     }
 
-    pub(crate) fn has_network(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|node| node.has_network)
+    pub(crate) fn network(&self, name: &str) -> Option<&str> {
+        self.0.get(name)?.network.as_deref()
     }
 
     /// Returns the addresses of all nodes, except the address of the node `own`. Addresses are compared instead of
@@ -68,7 +68,9 @@ fn parse(object: &Value) -> (String, Node) {
         address: address("InternalIP")
             .or_else(|| address("ExternalIP"))
             .filter(|_| !is_windows),
-        has_network: items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False"),
+        network: (object["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str())
+            .filter(|_| items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False"))
+            .map(str::to_owned),
     };
     (metadata(object, "name").to_owned(), node)
 }

@@ -59,6 +59,11 @@ impl PeerList {
         object
     }
 
+    /// Returns whether no peer has ever been listed.
+    pub(crate) fn is_new(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     pub(crate) fn has_node(&self, node: &str) -> bool {
         self.entries.iter().any(|entry| entry.node == node)
     }

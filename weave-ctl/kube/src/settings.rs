@@ -22,6 +22,10 @@ pub struct Settings {
     pub(crate) peers: Option<Vec<String>>,
     /// Method of the first division of the address range (`IPALLOC_INIT`).
     pub(crate) init: Option<String>,
+    /// Whether the traffic of pods is encrypted even if the password was not given (`WEAVE_ENCRYPT`).
+    pub encrypts: Option<bool>,
+    /// Name of the Secret from which `WEAVE_PASSWORD` comes (`WEAVE_PASSWORD_SECRET`).
+    pub password_secret: Option<String>,
     /// Data directory, if `DB_PREFIX` names one other than the default.
     pub data_dir: Option<String>,
     /// Options of `weave launch` that do not depend on the state of the cluster.
@@ -40,13 +44,15 @@ impl Settings {
     pub(crate) fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let set = |name: &str| lookup(name).filter(|value| !value.trim().is_empty());
         let split_args = |name: &str| Some(set(name)?.split_whitespace().map(str::to_owned).collect());
-        let is_on = |name: &str| set(name).is_none_or(|value| value != "0");
+        let switch = |name: &str| set(name).map(|value| !["0", "false"].contains(&value.trim()));
+        let is_on = |name: &str| switch(name).unwrap_or(true);
         let node = set("HOSTNAME").context("set the variable HOSTNAME to the name of this node")?;
         let policies = is_on("EXPECT_NPC");
         let mut flags: Vec<String> = split_args("EXTRA_ARGS").unwrap_or_default();
         flags.extend(["--foreground", "--kubernetes", "--no-dns", "--docker-api="].map(str::to_owned));
         flags.push(format!("--nickname={node}"));
         flags.push(format!("--no-masq-local={}", is_on("NO_MASQ_LOCAL")));
+        flags.extend(switch("WEAVE_IP_ANNOTATION").map(|on| format!("--ip-annotation={on}")));
         for (flag, variable, default) in [
             ("ipalloc-range", "IPALLOC_RANGE", None),
             // Pods of a cluster without IPv6 must not get an IPv6 default route.
@@ -65,6 +71,8 @@ impl Settings {
             expose: split_args("WEAVE_EXPOSE_IP").unwrap_or_default(),
             peers: split_args("KUBE_PEERS"),
             init: set("IPALLOC_INIT"),
+            encrypts: switch("WEAVE_ENCRYPT"),
+            password_secret: set("WEAVE_PASSWORD_SECRET"),
             data_dir: set("DB_PREFIX")
                 .and_then(folder)
                 .filter(|dir| dir != WEAVE_NET_DATA_DIR),

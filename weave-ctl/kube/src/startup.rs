@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tokio::time::Instant;
+use weave_mesh::crypto::Password;
 
 use crate::api::{Api, NODES, cause};
 use crate::nodes::Nodes;
 use crate::peer_list::PeerList;
+use crate::secret::Shared;
 use crate::settings::Settings;
 
 /// Time after which a node with running pods starts without the API server.
@@ -34,13 +36,32 @@ pub struct Start {
     pub flags: Vec<String>,
     /// Addresses of the first peers.
     pub peers: Vec<String>,
+    /// Content of the cluster's Secret, if there is one and the API server has answered.
+    pub shared: Option<Shared>,
+}
+
+/// Origin of the password.
+#[derive(Debug, Clone)]
+pub enum Source {
+    /// Options of `weave launch`. The Secret is left alone.
+    Options,
+    /// `WEAVE_PASSWORD`, which replaces the password in the Secret.
+    Given(Password),
+    /// The Secret. A new cluster gets one.
+    Secret,
 }
 
 /// Asks the API server how to start. A node without pods waits until the server responds. `warn` receives each error.
-pub async fn prepare(api: &Api, settings: &Settings, local: LocalState, warn: impl Fn(&str)) -> Start {
+pub async fn prepare(
+    api: &Api,
+    settings: &Settings,
+    local: LocalState,
+    password: &Source,
+    warn: impl Fn(&str),
+) -> Start {
     let until = Instant::now() + API_SERVER_TIMEOUT;
     loop {
-        match attempt(api, settings, local).await {
+        match attempt(api, settings, local, password).await {
             Ok(start) => return start,
             Err(error) => warn(&format!("Waiting for Kubernetes: {}", cause(&error))),
         }
@@ -53,13 +74,14 @@ pub async fn prepare(api: &Api, settings: &Settings, local: LocalState, warn: im
                     format!("--resume={}", settings.peers.is_none()),
                 ],
                 peers: settings.peers.clone().unwrap_or_default(),
+                shared: None,
             };
         }
         tokio::time::sleep(RETRY).await;
     }
 }
 
-async fn attempt(api: &Api, settings: &Settings, local: LocalState) -> Result<Start> {
+async fn attempt(api: &Api, settings: &Settings, local: LocalState, password: &Source) -> Result<Start> {
     // The peer list is read before the nodes, so a listed peer's node is missing only if it was really deleted.
     let before = api.peer_list().await?;
     let nodes = Nodes::new(&api.list(NODES, "").await?.0);
@@ -68,12 +90,30 @@ async fn attempt(api: &Api, settings: &Settings, local: LocalState) -> Result<St
         nodes.contains(own),
         "there is no node {own}; HOSTNAME must be the name of this node"
     );
+    // A node that has made the Secret is listed only afterwards. So with peers and no Secret, the network has no password.
+    let is_new = before.is_new() && !local.has_data && !local.has_pods;
+    let shared = match password.clone() {
+        Source::Options => None,
+        Source::Given(password) => {
+            api.share(|_| {
+                Some(Shared {
+                    password,
+                    encrypts: true,
+                })
+            })
+            .await?
+        }
+        Source::Secret => {
+            api.share(|found| (found.is_none() && is_new).then(Shared::generate))
+                .await?
+        }
+    };
     let mut list = before.clone();
     let start = decide(&mut list, &nodes, settings, local);
     if list != before {
         api.save(&list).await?;
     }
-    Ok(start)
+    Ok(Start { shared, ..start })
 }
 
 fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalState) -> Start {
@@ -90,6 +130,7 @@ fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalS
         discard: is_new && local.has_data,
         flags: vec![init_flag(settings, ring_exists)],
         peers: settings.peers.clone().unwrap_or_else(|| nodes.peers_of(own)),
+        shared: None,
     }
 }
 

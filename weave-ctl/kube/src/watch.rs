@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_policy::kubernetes::Change;
 
-use crate::api::{Api, NOT_FOUND, cause, metadata, prune, status};
+use crate::api::{Api, FORBIDDEN, NOT_FOUND, cause, metadata, prune, status};
 
 /// Time after which the server ends a watch, in seconds.
 const LIFETIME_S: u32 = 60;
@@ -34,6 +34,8 @@ pub(crate) struct Resource {
     pub(crate) fields: String,
     /// Whether the server may lack the kind, which then has no objects.
     pub(crate) optional: bool,
+    /// Whether the same holds if weave may not read them, as with an earlier manifest.
+    pub(crate) may_be_forbidden: bool,
 }
 
 impl Resource {
@@ -144,6 +146,7 @@ impl Watch {
             for path in &self.resource.paths {
                 match self.api.list(path, &self.resource.fields).await {
                     Err(error) if status(&error) == Some(NOT_FOUND) => {}
+                    Err(error) if status(&error) == Some(FORBIDDEN) && self.resource.may_be_forbidden => {}
                     listed => {
                         let (objects, version) = listed?;
                         self.position = Some((path.clone(), version));

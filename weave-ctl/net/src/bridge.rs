@@ -2,10 +2,13 @@
 //! to 9.4).
 
 use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan};
+use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::link::{Link, check_name};
+use super::netlink::RequestKind;
 use super::openvswitch::devices;
 use super::{Mac, NetError, Netlink, bandwidth, ipv6, plugin_pair};
 
@@ -291,6 +294,42 @@ pub async fn reset_container_port(
     nl.change_link(&format!("set hairpin mode of {}", link.name), options)
         .await?;
     nl.set_up(link).await
+}
+
+/// Gives the bridge a permanent entry for the MAC address behind a port, and stops flooding unicast to that port. `None`
+/// undoes both. `earlier` is the address of the last call.
+pub async fn pin_mac(
+    nl: &Netlink,
+    port: &Link,
+    earlier: Option<Mac>,
+    mac: Option<Mac>,
+) -> Result<(), NetError> {
+    /// `NTF_STICKY` (Linux 4.20): a frame at another port does not move the entry.
+    const STICKY: u8 = 1 << 6;
+    let entry = |mac: Mac| {
+        let mut message = NeighbourMessage::default();
+        message.header.family = AddressFamily::Bridge;
+        message.header.ifindex = port.index;
+        message.header.state = NeighbourState::Noarp;
+        message.header.flags = NeighbourFlags::Controller | NeighbourFlags::from_bits_retain(STICKY);
+        message
+            .attributes
+            .push(NeighbourAttribute::LinkLayerAddress(mac.into()));
+        message
+    };
+    let action = format!("set the bridge's entry for {}", port.name);
+    if let Some(earlier) = earlier.filter(|earlier| Some(*earlier) != mac) {
+        let _may_be_gone = nl.change(&action, Message::DelNeighbour(entry(earlier))).await;
+    }
+    if let Some(mac) = mac {
+        nl.request(&action, RequestKind::Replace, Message::NewNeighbour(entry(mac)))
+            .await?;
+    }
+    nl.change_link(
+        &action,
+        LinkBridgePort::new(port.index).flood(mac.is_none()).build(),
+    )
+    .await
 }
 
 /// Removes the VXLAN devices of the bridge. Without their BPF programs these devices would only drop frames.

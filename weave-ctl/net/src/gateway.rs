@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
-use weave_common::policy::stamp::{SERVICE, TRUSTED, Text};
+use weave_common::policy::stamp::{self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACKED, TRUSTED, Text};
 use weave_types::address::IpNetwork;
 
 use super::expose::Exposed;
@@ -97,6 +97,8 @@ pub struct Bridges {
     pub weave: String,
     /// Bridge of Docker, from which forwarding to the weave bridge is dropped; empty if there is none.
     pub docker: String,
+    /// Whether kube-proxy translates connections on the weave bridge.
+    pub is_kubernetes: bool,
 }
 
 /// Returns the tables in the format of `nft list`, if they exist.
@@ -160,8 +162,9 @@ pub async fn apply(
         }
         let _ = write!(
             script,
-            "}}\n{}{}}}\n",
+            "}}\n{}{}{}}}\n",
             table.filters(),
+            table.stamps(),
             table.masquerading(multicast, &local)
         );
         nft::run_script(ns, script).await?;
@@ -203,7 +206,7 @@ impl Table<'_> {
     }
 
     fn filters(&self) -> String {
-        let Bridges { weave, docker } = self.bridges;
+        let Bridges { weave, docker, .. } = self.bridges;
         let (service, trusted) = (Text(SERVICE), Text(TRUSTED));
         let (redirect, discovery) = match self.family {
             "ip" => ("icmp type redirect", ""),
@@ -281,7 +284,7 @@ impl Table<'_> {
             ),
         ];
         let hooks = [
-            // Connection tracking misses the packets on the fast path, so it may mark the other packets as invalid, and
+            // Connection tracking misses most packets on the fast path, so it may mark the others as invalid, and
             // kube-proxy's rules would then drop them.
             (
                 "forward",
@@ -324,6 +327,38 @@ impl Table<'_> {
         chains.chain(hooks).collect()
     }
 
+    /// Returns the chains that tell the BPF programs of a Kubernetes node what connection tracking knows. Without them
+    /// all flows stay on the bridge, and pods with ingress rules get no answers from Services.
+    fn stamps(&self) -> String {
+        if !self.bridges.is_kubernetes {
+            return String::new();
+        }
+        let [answer, checked, deferred, tracked, first, last] = [
+            ANSWER,
+            CHECKED,
+            DEFERRED,
+            TRACKED,
+            stamp::sent_by(0),
+            stamp::sent_by(stamp::MAX_SENDER),
+        ]
+        .map(Text);
+        let weave = &self.bridges.weave;
+        // What passed as a reply may be translated like a request. And without br_netfilter, a packet is translated only
+        // after it has been judged.
+        format!(
+            "chain after_translation {{\ntype filter hook prerouting priority 300; policy accept;\n\
+             iifname \"{weave}\" ct status dnat ct direction original goto redirected\n}}\n\
+             chain redirected {{\nmeta priority {first}-{last} counter drop\ntcp flags rst return\n\
+             meta priority {checked} meta priority set {deferred}\n}}\n\
+             chain stamps {{\ntype filter hook forward priority 300; policy accept;\n\
+             oifname != \"{weave}\" return\nmeta priority {deferred} return\n\
+             ct status & (snat | dnat | assured) == assured meta priority set {tracked} return\n\
+             meta l4proto udp ct status & (snat | dnat | confirmed) == confirmed meta priority set {tracked} return\n\
+             ct direction reply ct status dnat meta priority set {answer} return\n\
+             ct direction reply ct status snat meta priority set {checked}\n}}\n"
+        )
+    }
+
     fn masquerading(&self, multicast: &str, local: &[IpNetwork]) -> String {
         let ip = self.family;
         let mut text =
@@ -360,6 +395,7 @@ mod tests {
 
     fn bridges() -> Bridges {
         Bridges {
+            is_kubernetes: false,
             weave: "weave".to_owned(),
             docker: "docker0".to_owned(),
         }

@@ -98,6 +98,14 @@ pub struct Port {
     pub(crate) floods: [bool; 3],
 }
 
+impl Port {
+    /// Returns whether the bridge floods frames for unknown unicast addresses to the port.
+    #[must_use]
+    pub fn floods_unicast(self) -> bool {
+        self.floods[0]
+    }
+}
+
 impl Link {
     /// Converts a kernel message.
     #[must_use]

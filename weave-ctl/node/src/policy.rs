@@ -23,7 +23,7 @@ use weave_paths::heartbeat_timing::next_multiple;
 use weave_policy::document::Document;
 use weave_policy::gossip::{PolicyChannel, Receipts};
 use weave_policy::kubernetes::Cluster;
-use weave_policy::records::Records;
+use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::{LocalPort, World};
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -49,6 +49,8 @@ const LOST_KEY: &str = "policy:lost";
 /// Reason why the rules in the kernel are left alone.
 const DOCUMENTS_LOST: &str = "the saved policies are lost, so the kernel keeps its earlier rules; connect this host to \
                               one that has the policies, or give all of them to one 'weave policy apply'";
+
+const ONLY_KUBECTL: &str = "in Kubernetes only the API server's policies count: use 'kubectl apply'";
 
 /// Interval of the periodic tasks while anything waits for them, and otherwise.
 const TICK: Duration = Duration::from_secs(1);
@@ -136,10 +138,16 @@ impl Policy {
         let mut records = Records::restore(own, time.unix_ms, lines.values().map(String::as_str));
         records.run = uid;
         let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
+        // Earlier versions have saved Services.
+        let services = objects
+            .keys()
+            .filter(|name| name.starts_with("Service/") || name.starts_with("EndpointSlice/"));
+        let mut unsaved = Updates::from_iter(services.map(|name| (format!("{OBJECT_PREFIX}{name}"), None)));
         // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
         let documents_lost = config.is_enabled
             && !config.is_kubernetes
             && (saved.values.contains_key(LOST_KEY) || objects.is_empty() && !records.knows_documents());
+        unsaved.insert(LOST_KEY.to_owned(), documents_lost.then_some(Value::Bool(true)));
         let result = Enforcement {
             is_enabled: config.is_enabled,
             ..Enforcement::default()
@@ -163,7 +171,7 @@ impl Policy {
             receipts: Vec::new(),
             known_from: None,
             waiters: Vec::new(),
-            unsaved: [(LOST_KEY.to_owned(), documents_lost.then_some(Value::Bool(true)))].into(),
+            unsaved,
             documents_lost,
             has_left: false,
             errors: 0,
@@ -274,6 +282,7 @@ impl Policy {
                     .any(|(_, other)| other.addresses.contains(&address));
                 return Ok(Some(is_used.into()));
             }
+            PolicyRequest::Apply(_) if self.is_kubernetes => return Err(RequestError::bad(ONLY_KUBECTL)),
             PolicyRequest::Apply(documents) => {
                 records.apply(unix_ms, documents).map_err(RequestError::bad)?;
                 self.documents_found();
@@ -343,7 +352,9 @@ impl Policy {
     /// Returns the addresses that this host and the containers of other hosts have been given. Those of Weave Net's hosts are
     /// known only by their names.
     fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
-        let remote = self.members.remote_containers(context, &self.channel.records);
+        let remote = self
+            .members
+            .remote_containers(context, &self.channel.records, |_| true);
         let named = context
             .names
             .into_iter()
@@ -477,16 +488,18 @@ impl Policy {
         }
     }
 
+    /// Returns the documents from hosts. In Kubernetes none count, because they would get round its access control.
+    fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
+        let all = self.channel.records.documents();
+        all.filter(|_| !self.is_kubernetes)
+            .map(|published| published.document)
+    }
+
     /// Returns the documents with rules, from all sources.
     fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
-        let published = self
-            .channel
-            .records
-            .documents()
-            .map(|published| published.document);
         self.cluster
             .documents()
-            .chain(published)
+            .chain(self.published())
             .filter(|document| document.is_policy())
     }
 
@@ -517,13 +530,12 @@ impl Policy {
         let (cluster, records) = (&self.cluster, &self.channel.records);
         let mut world = World::default();
         world.host.clone_from(&self.host_addresses);
-        world.documents.extend(
-            records
-                .documents()
-                .map(|published| Arc::clone(published.document)),
-        );
-        cluster.fill(&mut world);
-        for endpoint in self.members.remote_containers(context, records) {
+        world.documents.extend(self.published().cloned());
+        let settled = cluster.fill(&mut world);
+        // A node tells of a new pod before the API server does. It cannot contradict the API server.
+        let counts =
+            |endpoint: &Endpoint| !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint);
+        for endpoint in self.members.remote_containers(context, records, counts) {
             world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
         }
         for (ifindex, port) in self.ports.iter() {

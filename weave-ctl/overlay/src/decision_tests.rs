@@ -173,7 +173,7 @@ fn check_bpf(with_shortcut: bool) {
         std::process::id()
     );
     let dir = std::path::Path::new(&dir);
-    let (loaded, maps) = (loader::load(dir), Maps::open(dir));
+    let (loaded, maps) = (loader::load(dir, false), Maps::open(dir));
     // The open maps stay, and a failure below leaves no pins.
     std::fs::remove_dir_all(dir).unwrap();
     let (mut ebpf, mut maps, tables) = (loaded.unwrap().ebpf, maps.unwrap(), tables());

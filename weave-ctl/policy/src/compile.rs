@@ -9,9 +9,10 @@ mod numbering;
 mod ranges;
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
+use weave_common::MAX_SOURCES;
 use weave_common::policy::{AddressIdentity, MAX_ADDRESSES, MAX_RULES, PortRules, Verdict};
 use weave_mesh::reconcile::hash;
 
@@ -21,7 +22,7 @@ use crate::document::{Action, DocumentId, Peer, Tier};
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet, RuleSetKey};
 use crate::workload::{Port, Workload};
 use crate::world::{Remote, World};
-use identities::{Identities, IdentityProperties};
+use identities::{Criteria, Identities, IdentityProperties};
 use numbering::Numbering;
 use ranges::Decisions;
 
@@ -34,7 +35,20 @@ pub struct Tables {
     pub verdicts: BTreeMap<PortPrefix, Verdict>,
     /// Names of the rules, by [`Verdict::rule`].
     pub rules: BTreeMap<u32, RuleName>,
+    /// Interface indices of the ports whose rules do not fit, and which are closed in that direction.
+    pub too_large: BTreeSet<u32>,
 }
+
+/// Changes of [`Tables::addresses`]; `None` removes an entry.
+pub type AddressChanges = Vec<(Block, Option<AddressIdentity>)>;
+type Verdicts = BTreeMap<PortPrefix, Verdict>;
+
+/// Maximum number of entries of one rule set, which bounds the time that a tenant's policies can take.
+pub const MAX_SET_ENTRIES: usize = MAX_RULES as usize / 4;
+/// Maximum number of entries of all rule sets. The rest is for those that are closed.
+const MAX_ENTRIES: usize = MAX_RULES as usize - 2 * MAX_SOURCES as usize;
+/// Maximum number of address blocks in all rules. The rest is for containers and nodes.
+const MAX_BLOCKS: usize = MAX_ADDRESSES as usize / 2;
 
 /// Ports with a common verdict for one rule set and identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,24 +70,43 @@ pub struct RuleName {
     pub denies: bool,
 }
 
-/// The rules do not fit into the kernel's maps.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the policies of this host need more than {MAX_RULES} entries in the kernel: use fewer ports, address blocks or documents"
-)]
-pub struct TooLarge;
+/// A rule set has more than [`MAX_SET_ENTRIES`].
+struct TooLarge;
 
 /// Compiler. It keeps the numbers of identities and rule sets, so that a small change touches few entries.
 #[derive(Default)]
 pub struct Compiler {
     identities: Numbering<IdentityProperties>,
     rule_sets: Numbering<RuleSetKey>,
+    /// Criteria of the latest compilation.
+    criteria: Criteria,
 }
 
 impl Compiler {
-    /// # Errors
-    /// Fails if the result would not fit into the maps.
-    pub fn compile(&mut self, world: &World) -> Result<Tables, TooLarge> {
+    /// Returns what has to change in the `tables` of the latest compilation, which stand for `earlier`. Returns `None` unless
+    /// only containers of other hosts have come, gone or changed, and the rules know their like.
+    #[must_use]
+    pub fn changes(&self, tables: &Tables, earlier: &World, world: &World) -> Option<AddressChanges> {
+        let changed = world.changed_holders(earlier)?.into_iter();
+        let change = |address: std::net::IpAddr| {
+            let remote = world.remote(address);
+            let is_known = remote.workload.is_some() || remote.node.is_some() || remote.is_host;
+            if !is_known && !self.criteria.names(remote.addresses) {
+                return Some((remote.addresses, None));
+            }
+            let identity = self.identities.get(&self.criteria.properties(&remote))?;
+            let owner = identities::owner(world, address);
+            Some((remote.addresses, Some(AddressIdentity { identity, owner })))
+        };
+        // Without rules, no address has an entry.
+        changed
+            .filter(|_| !tables.addresses.is_empty())
+            .map(change)
+            .collect()
+    }
+
+    /// Translates a world. If the rules do not fit into the maps, the largest rule sets are closed.
+    pub fn compile(&mut self, world: &World) -> Tables {
         self.identities.begin_round();
         self.rule_sets.begin_round();
         let (mut tables, mut sets, mut by_labels) = (Tables::default(), BTreeMap::new(), HashMap::new());
@@ -105,11 +138,32 @@ impl Compiler {
             );
         }
         if sets.is_empty() {
-            return Ok(tables);
+            return tables;
         }
-        let mut identities = Identities::new(world, sets.values(), &mut self.identities);
-        for (number, set) in &sets {
-            tables.add_rule_set(*number, set, &mut identities)?;
+        let mut sets = Vec::from_iter(sets);
+        sets.sort_by_cached_key(|(_, set)| {
+            set.rules
+                .iter()
+                .map(|placed| placed.rule.peers.len())
+                .sum::<usize>()
+        });
+        self.criteria = Criteria::default();
+        let fits = Vec::from_iter(sets.iter().map(|(_, set)| self.criteria.add(set, MAX_BLOCKS)));
+        let mut identities = Identities::new(world, &self.criteria, &mut self.identities);
+        let (mut compiled, mut entries) = (BTreeMap::new(), 0);
+        for ((number, set), _) in sets.iter().zip(fits).filter(|(_, fits)| *fits) {
+            if let Ok(verdicts) = tables.verdicts_of(*number, set, &mut identities) {
+                entries += verdicts.len();
+                compiled.insert((verdicts.len(), *number), verdicts);
+            }
+            while entries > MAX_ENTRIES {
+                entries -= compiled.pop_last().map_or(entries, |((size, _), _)| size);
+            }
+        }
+        let done = BTreeSet::from_iter(compiled.keys().map(|(_, number)| *number));
+        tables.verdicts = compiled.into_values().flatten().collect();
+        for (number, set) in sets.iter().filter(|(number, _)| !done.contains(number)) {
+            tables.close(*number, set);
         }
         tables.addresses = identities.addresses;
         // Link-local addresses are treated like unreadable frames. Otherwise a container could use its link-local
@@ -121,10 +175,7 @@ impl Compiler {
                 identity: AddressIdentity::UNREADABLE,
                 owner: 0,
             });
-        if tables.addresses.len() > MAX_ADDRESSES as usize {
-            return Err(TooLarge);
-        }
-        Ok(tables)
+        tables
     }
 
     /// Returns the number of a rule set, and adds it to `sets` if it is new.
@@ -139,17 +190,42 @@ impl Compiler {
 }
 
 impl Tables {
-    fn add_rule_set<'a>(
+    /// Replaces a rule set that does not fit by one that denies everything. Documents in audit mode still deny nothing.
+    fn close(&mut self, rule_set: u32, set: &RuleSet<'_>) {
+        let is_enforced = set.rules.iter().any(|placed| !placed.document.is_audit);
+        let everything = PortPrefix {
+            rule_set,
+            identity: AddressIdentity::ANYONE,
+            first: Port::from_index(0),
+            bits: 0,
+        };
+        self.verdicts.insert(
+            everything,
+            if is_enforced {
+                Verdict::TOO_LARGE
+            } else {
+                Verdict::OPEN
+            },
+        );
+        let users = self
+            .ports
+            .iter()
+            .filter(|(_, port)| is_enforced && port.rule_sets.contains(&rule_set));
+        self.too_large.extend(users.map(|(ifindex, _)| *ifindex));
+    }
+
+    fn verdicts_of<'a>(
         &mut self,
         rule_set: u32,
         set: &RuleSet<'a>,
         identities: &mut Identities<'a>,
-    ) -> Result<(), TooLarge> {
+    ) -> Result<Verdicts, TooLarge> {
+        let mut verdicts = Verdicts::new();
         let numbers: Vec<u32> = set.rules.iter().map(|placed| self.name_rule(placed)).collect();
         let mut add = |identity, ports: Range<u32>, decision: Decision| {
             let verdict = decision.verdict(|position| numbers[position]);
             for (first, bits) in ranges::prefixes(ports) {
-                self.verdicts.insert(
+                verdicts.insert(
                     PortPrefix {
                         rule_set,
                         identity,
@@ -159,7 +235,7 @@ impl Tables {
                     verdict,
                 );
             }
-            if self.verdicts.len() > MAX_RULES as usize {
+            if verdicts.len() > MAX_SET_ENTRIES {
                 Err(TooLarge)
             } else {
                 Ok(())
@@ -214,24 +290,7 @@ impl Tables {
                 }
             }
         }
-
-        // Single ports are the longest prefixes, and so override the verdicts for the Service's own address.
-        for (address, ports) in set
-            .world
-            .services
-            .iter()
-            .filter(|_| set.direction == Direction::Egress)
-        {
-            let identity = identities.addresses[&Block::from(*address)].identity;
-            for port in ports.keys() {
-                add(
-                    identity,
-                    port.index()..port.index() + 1,
-                    set.decide(*address, *port),
-                )?;
-            }
-        }
-        Ok(())
+        Ok(verdicts)
     }
 
     /// Returns the number of a rule. It follows from the rule's name, so that counters survive a restart.

@@ -277,19 +277,21 @@ pub fn check<E: From<PolicyError>>(
     if port.protocol == ICMP && source.is_ipv6() {
         port.protocol = ICMPV6;
     }
-    let backends = world.backends(destination, port);
+    let (direct, backends) = ([(destination, port)], world.services.get(&(destination, port)));
     // Each check has a direction, the two ends, the port, and whether the BPF programs at a local port make it.
-    let mut sides = vec![(Direction::Egress, source, destination, port, true)];
-    sides.extend(
-        backends
-            .iter()
-            .map(|backend| (Direction::Ingress, source, backend.address, backend.port, true)),
-    );
+    let mut sides = Vec::new();
+    for (target, port) in backends.map_or(&direct[..], Vec::as_slice) {
+        sides.extend(
+            [Direction::Egress, Direction::Ingress]
+                .map(|direction| (direction, source, *target, *port, true)),
+        );
+    }
     let frontend = SocketAddr::new(destination, port.number);
     for one in forwarded
         .iter()
         .filter(|one| (one.frontend, one.protocol) == (frontend, port.protocol))
     {
+        sides.retain(|side| side.0 == Direction::Egress || side.2 != destination);
         let (target, number) = (one.target.ip(), one.target.port());
         let port = Port { number, ..port };
         let client = if source.is_loopback() || world.remote(source).is_host {
@@ -306,9 +308,6 @@ pub fn check<E: From<PolicyError>>(
         if client != one.source && world.workload(target).is_some() && world.port_of(target).is_none() {
             sides.push((Direction::Ingress, one.source, target, port, false));
         }
-    }
-    if sides.len() == 1 {
-        sides.push((Direction::Ingress, source, destination, port, true));
     }
 
     let (mut reasons, mut denied) = (String::new(), false);
@@ -333,7 +332,7 @@ pub fn check<E: From<PolicyError>>(
         } else {
             ""
         };
-        let behind = match is_direct {
+        let behind = match is_direct && (backends.is_none() || direction == Direction::Ingress) {
             true => String::new(),
             false => format!(" {} {} {port}", peers_field(direction), name_of(world, other)),
         };
@@ -360,6 +359,11 @@ pub fn check<E: From<PolicyError>>(
         }
         denied |= action == Verdict::DENY;
     }
+    if denied && backends.is_some_and(|all| all.len() > 1) {
+        reasons.push_str(
+            "  Each connection to a Service is judged by the backend that it gets, so the others may work.\n",
+        );
+    }
     let result = if denied { "denied" } else { "allowed" };
     let text = format!(
         "{result}: {} -> {} {port}\n{reasons}",
@@ -374,7 +378,8 @@ pub fn check<E: From<PolicyError>>(
 
 /// Returns the [`Verdict::action`] of one end, with its reason.
 fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> (u32, String) {
-    let (decision, remote, judged_port) = set.decide_for(other, set.world.remote_of(own, other), port);
+    let remote = set.world.remote_of(own, other);
+    let decision = set.decide_for(&remote, port);
     let mut reason = match decision {
         Decision::Open if set.rules.is_empty() => "open, no policy selects it".to_owned(),
         Decision::Open => "open, no enforced rule matches".to_owned(),
@@ -388,14 +393,7 @@ fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> (u
         if tier == Tier::Isolation {
             reason.push_str(": no rule matches");
         }
-        if remote.addresses != other.into() {
-            let _ = write!(
-                reason,
-                "\n    each backend of a Service needs a rule, and {} {judged_port} has none",
-                remote.addresses
-            );
-        }
-        if let Some(miss) = near_miss::closest(set, &set.rules[position], &remote, judged_port) {
+        if let Some(miss) = near_miss::closest(set, &set.rules[position], &remote, port) {
             let _ = write!(reason, "\n    near miss: {miss}");
         }
     }

@@ -66,7 +66,7 @@ pub fn documents(data: &[u8]) {
         },
     );
     let world = world.finish();
-    let _ = Compiler::default().compile(&world);
+    Compiler::default().compile(&world);
     let _ = (netfilter::chains(&world, "weave"), explain::show(&world, "web"));
 }
 

@@ -14,8 +14,11 @@ use crate::PolicyError;
 use crate::document::Document;
 use crate::records::Endpoint;
 use crate::workload::Port;
-use crate::world::{Backend, Holder, World};
-use objects::{Object, Pod, Service, Slice};
+use crate::world::{Holder, World};
+use objects::{Object, Pod};
+
+/// Annotation in which each node lists the addresses of its bridge, separated by commas.
+pub const BRIDGE_ANNOTATION: &str = "weave.works/bridge-addresses";
 
 /// Type of object that has to be watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,6 +42,11 @@ impl Kind {
         Self::Service,
         Self::EndpointSlice,
     ];
+
+    /// Returns whether verdicts depend on such objects. The others are kept for `weave policy check`, and are not saved.
+    fn affects_rules(self) -> bool {
+        !matches!(self, Self::Service | Self::EndpointSlice)
+    }
 }
 
 /// Event of a watch, with objects as the API server sends them.
@@ -103,7 +111,7 @@ impl Cluster {
     pub fn restore<'a>(saved: impl Iterator<Item = &'a Value>) -> Self {
         let objects = saved.filter_map(|value| <(Key, Object)>::deserialize(value).ok());
         Self {
-            objects: objects.collect(),
+            objects: objects.filter(|(key, _)| key.0.affects_rules()).collect(),
             ..Self::default()
         }
     }
@@ -149,7 +157,8 @@ impl Cluster {
                 Err(why) => drop(self.problems.insert(key, why.to_string())),
                 Ok(object) if target.get(&key) == object.as_ref() => {}
                 Ok(object) => {
-                    self.changes.extend(had_synced.then(|| key.clone()));
+                    self.changes
+                        .extend((had_synced && key.0.affects_rules()).then(|| key.clone()));
                     target.remove(&key);
                     target.extend(object.map(|object| (key, object)));
                 }
@@ -158,7 +167,7 @@ impl Cluster {
         if self.has_synced() && !had_synced {
             let all = self.objects.keys().chain(self.staged.keys());
             self.changes = all
-                .filter(|key| self.objects.get(key) != self.staged.get(key))
+                .filter(|key| key.0.affects_rules() && self.objects.get(key) != self.staged.get(key))
                 .cloned()
                 .collect();
             self.objects = std::mem::take(&mut self.staged);
@@ -229,88 +238,136 @@ impl Cluster {
     }
 
     fn pods(&self) -> impl Iterator<Item = &Pod> {
-        self.objects.values().filter_map(|object| match object {
+        self.all(Kind::Pod).filter_map(|(_, object)| match object {
             Object::Pod(pod) => Some(pod),
             _ => None,
         })
     }
 
-    /// Adds documents, pods, nodes and Services to a world that has the addresses of its host.
-    pub fn fill(&self, world: &mut World) {
-        world.documents.extend(self.documents().cloned());
-        // An ended pod still shows its address for a while, so the newest pod with an address wins.
-        let mut pods: Vec<&Pod> = self.pods().collect();
-        pods.sort_by_key(|pod| &pod.created);
-        for pod in pods {
-            world
-                .holders
-                .extend(pod.addresses.iter().map(|address| (*address, holder(pod))));
-        }
-        for ((_, namespace, _), object) in &self.objects {
-            match object {
-                Object::Node { addresses, labels } => {
-                    let is_this_host = addresses.iter().any(|address| world.host.contains(address));
-                    let addresses = addresses.iter().chain(world.host.iter().filter(|_| is_this_host));
-                    world
-                        .nodes
-                        .extend(addresses.map(|address| (*address, labels.clone())));
-                }
-                Object::Slice(slice) => {
-                    let key = (Kind::Service, namespace.clone(), slice.service.clone());
-                    if let Some(Object::Service(service)) = self.objects.get(&key) {
-                        self.add_backends(world, namespace, service, slice);
-                    }
-                }
-                _ => {}
-            }
-        }
+    fn all(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Object)> {
+        let from = self.objects.range((kind, String::new(), String::new())..);
+        from.take_while(move |(key, _)| key.0 == kind)
     }
 
-    fn add_backends(&self, world: &mut World, namespace: &str, service: &Service, slice: &Slice) {
-        for (address, pod) in &slice.endpoints {
-            let workload = match pod.as_ref().map(|name| self.pod(namespace, name)) {
-                Some(Some(pod)) if pod.addresses.is_empty() || pod.addresses.contains(address) => {
-                    Some(&pod.workload)
-                }
-                // The pod has ended, but the EndpointSlice still lists it. As a backend without labels, it could make
-                // egress rules deny the whole Service.
-                Some(None) if !world.nodes.contains_key(address) => continue,
-                _ => None,
+    /// Adds documents, pods and nodes to a world that has the addresses of its host. Returns the addresses about which the
+    /// API server has the last word.
+    pub fn fill(&self, world: &mut World) -> Settled {
+        world.documents.extend(self.documents().cloned());
+        let mut settled = Vec::new();
+        for (_, object) in self.all(Kind::Node) {
+            let Object::Node {
+                addresses,
+                labels,
+                internal,
+                bridge,
+            } = object
+            else {
+                continue;
+            };
+            let is_this_host = addresses.iter().any(|address| world.host.contains(address));
+            let all = addresses
+                .iter()
+                .chain(bridge)
+                .chain(world.host.iter().filter(|_| is_this_host));
+            world.nodes.extend(all.map(|address| (*address, labels.clone())));
+            world
+                .bridges
+                .extend(bridge.iter().map(|address| (*address, internal.clone())));
+            settled.extend(addresses);
+        }
+        let pods = self
+            .pods()
+            .flat_map(|pod| pod.addresses.iter().map(move |address| (*address, pod)));
+        let mut pods = Vec::from_iter(pods);
+        // An ended pod still shows its address for a while, so the newest pod with an address wins.
+        pods.sort_unstable_by_key(|(address, pod)| (*address, std::cmp::Reverse(&pod.created), &pod.uid));
+        pods.dedup_by_key(|(address, _)| *address);
+        world.holders = pods
+            .iter()
+            .map(|(address, pod)| (*address, holder(pod)))
+            .collect();
+        settled.extend(
+            pods.iter()
+                .filter(|(_, pod)| !pod.is_ending)
+                .map(|(address, _)| address),
+        );
+        settled.sort();
+        Settled(settled)
+    }
+
+    /// Returns whether the API server has given a pod its addresses, after which no other word on them counts.
+    #[must_use]
+    pub fn has_addresses(&self, endpoint: &Endpoint) -> bool {
+        let pod = endpoint
+            .pod
+            .as_ref()
+            .and_then(|_| self.pod(&endpoint.workload.namespace, &endpoint.workload.name));
+        pod.is_some_and(|pod| !pod.addresses.is_empty())
+    }
+
+    /// Adds the destinations that kube-proxy gives connections to Services.
+    pub fn add_services(&self, world: &mut World) {
+        let service = |namespace: &str, name: &str| match self.objects.get(&(
+            Kind::Service,
+            namespace.to_owned(),
+            name.to_owned(),
+        ))? {
+            Object::Service(service) => Some(service),
+            _ => None,
+        };
+        // With IPVS the host has the addresses of all Services. Otherwise it serves such an address itself, as NodeLocal
+        // DNSCache does.
+        let is_local = |address: &IpAddr| world.host.contains(address);
+        let is_ipvs = service("default", "kubernetes").is_some_and(|api| api.addresses.iter().any(is_local));
+        let mut services = BTreeMap::<_, Vec<_>>::new();
+        for ((_, namespace, _), object) in self.all(Kind::EndpointSlice) {
+            let Object::Slice(slice) = object else { continue };
+            let Some(service) = service(namespace, &slice.service) else {
+                continue;
             };
             for (name, port, node_port) in &service.ports {
-                let Some(number) = slice.ports.get(name) else {
+                let Some(target) = slice.ports.get(name) else {
                     continue;
                 };
-                let backend = Backend {
-                    address: *address,
-                    port: Port {
-                        number: *number,
-                        ..*port
-                    },
-                    workload: workload.cloned(),
-                };
-                let at_host = world.host.iter().filter_map(|host| {
-                    let number = (*node_port)?;
-                    Some((host, Port { number, ..*port }))
-                });
-                let frontends = service
+                let with = |number| Port { number, ..*port };
+                let at_host = world
+                    .host
+                    .iter()
+                    .filter_map(|host| Some((*host, with((*node_port)?))));
+                let cluster = service
                     .addresses
                     .iter()
-                    .map(|frontend| (frontend, *port))
-                    .chain(at_host);
-                for (frontend, port) in
-                    frontends.filter(|(frontend, _)| frontend.is_ipv4() == address.is_ipv4())
-                {
-                    world
-                        .services
-                        .entry(*frontend)
-                        .or_default()
-                        .entry(port)
-                        .or_default()
-                        .push(backend.clone());
+                    .filter(|address| is_ipvs || !is_local(address));
+                let own = cluster.chain(&service.external);
+                for frontend in own.map(|address| (*address, *port)).chain(at_host) {
+                    let backends = slice
+                        .ready
+                        .iter()
+                        .filter(|address| address.is_ipv4() == frontend.0.is_ipv4());
+                    for backend in backends {
+                        services
+                            .entry(frontend)
+                            .or_default()
+                            .push((*backend, with(*target)));
+                    }
                 }
             }
         }
+        world.services = services;
+    }
+}
+
+/// Addresses of nodes and running pods, in order.
+pub struct Settled(Vec<IpAddr>);
+
+impl Settled {
+    /// Returns whether a container claims one of them.
+    #[must_use]
+    pub fn is_claimed_by(&self, endpoint: &Endpoint) -> bool {
+        endpoint
+            .addresses
+            .iter()
+            .any(|address| self.0.binary_search(address).is_ok())
     }
 }
 

@@ -217,40 +217,23 @@ impl<'a> RuleSet<'a> {
     /// Decides about a connection with the address `remote` and the destination port `port`.
     #[must_use]
     pub fn decide(&self, remote: IpAddr, port: Port) -> Decision {
-        self.decide_for(remote, self.world.remote(remote), port).0
+        self.decide_for(&self.world.remote(remote), port)
     }
 
-    /// As [`Self::decide`], and returns the other end and port that were judged. kube-proxy may choose any backend of a
-    /// Service, so the one with the strictest result counts.
-    pub(crate) fn decide_for(
-        &self,
-        address: IpAddr,
-        remote: Remote<'a>,
-        port: Port,
-    ) -> (Decision, Remote<'a>, Port) {
-        let evaluate = |remote: Remote<'a>, port: Port| {
-            let applies = |placed: &PlacedRule<'_>| {
-                let peers = &placed.rule.peers;
-                (peers.is_empty()
-                    || peers
-                        .iter()
-                        .any(|peer| self.world.matches(peer, &remote) != Match::No))
-                    && placed
-                        .ports(self.subject, &remote)
-                        .iter()
-                        .any(|range| range.contains(&port.index()))
-            };
-            let matching = (0..self.rules.len()).filter(|position| applies(&self.rules[*position]));
-            (self.first_match(matching, &remote, remote.is_host), remote, port)
-        };
-        match self.direction {
-            Direction::Ingress if remote.is_host => (Decision::Host, remote, port),
-            Direction::Ingress => evaluate(remote, port),
-            Direction::Egress => (self.world.backends(address, port).iter())
-                .map(|backend| evaluate(self.world.backend(backend), backend.port))
-                .max_by_key(|(decision, ..)| *decision)
-                .unwrap_or_else(|| evaluate(remote, port)),
+    pub(crate) fn decide_for(&self, remote: &Remote<'_>, port: Port) -> Decision {
+        if self.direction == Direction::Ingress && remote.is_host {
+            return Decision::Host;
         }
+        let applies = |placed: &PlacedRule<'_>| {
+            let peers = &placed.rule.peers;
+            (peers.is_empty()
+                || peers
+                    .iter()
+                    .any(|peer| self.world.matches(peer, remote) != Match::No))
+                && (placed.ports(self.subject, remote).iter()).any(|range| range.contains(&port.index()))
+        };
+        let matching = (0..self.rules.len()).filter(|position| applies(&self.rules[*position]));
+        self.first_match(matching, remote, remote.is_host)
     }
 
     /// Decides by the positions of the rules that may match a connection with `remote`, in ascending order. Only rules

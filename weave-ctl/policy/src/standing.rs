@@ -72,16 +72,18 @@ impl Records {
     }
 
     /// Returns the containers of other hosts without those of strangers. Of two with one address, the one that has it
-    /// comes later. `owner` returns the host from whose space an address is allocated.
+    /// comes later. `owner` returns the host from whose space an address is allocated. Only containers for which `counts`
+    /// returns true are considered.
     pub fn credible_endpoints(
         &self,
         now: u64,
         standing: impl Fn(PeerName) -> Standing,
         owner: impl Fn(Ipv4Addr) -> Option<PeerName>,
+        counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<&Endpoint> {
         let all = self.remote_endpoints();
         let mut all: Vec<_> = all
-            .filter(|(host, _)| standing(*host) != Standing::Stranger)
+            .filter(|(host, endpoint)| counts(endpoint) && standing(*host) != Standing::Stranger)
             .collect();
         all.sort_by_cached_key(|(host, endpoint)| {
             let owners = || {

@@ -177,7 +177,7 @@ fn the_most_credible_claim_to_an_address_comes_last() {
         _ if host >= self::host(7).own => Standing::Present,
         _ => Standing::Absent,
     };
-    let ranked = records.credible_endpoints(1, standing, |_| PeerName::from_u64(6));
+    let ranked = records.credible_endpoints(1, standing, |_| PeerName::from_u64(6), |_| true);
     let names: String = ranked
         .iter()
         .map(|endpoint| endpoint.workload.name.as_str())
@@ -220,65 +220,174 @@ fn to_db() -> (Kind, Value) {
     )
 }
 
+/// Returns a world whose only port is that of the pod at 10.0.0.1.
+fn on_node(cluster: &Cluster) -> World {
+    let mut world = world(cluster);
+    let addresses = vec![[10, 0, 0, 1].into()];
+    let workload = Some(Arc::clone(&world.holders[&addresses[0]].workload));
+    world.ports.insert(
+        1,
+        LocalPort {
+            workload,
+            addresses,
+            netns_id: None,
+        },
+    );
+    world
+}
+
+fn is_allowed(cluster: &Cluster, from: &str, to: &str, port: &str) -> bool {
+    let mut world = world(cluster);
+    cluster.add_services(&mut world);
+    let question = (from, to, port.parse().unwrap());
+    let reply = crate::explain::check::<crate::PolicyError>(&world, question, &[], |_| unreachable!());
+    !reply.unwrap().denied
+}
+
 #[test]
-fn a_service_is_allowed_if_all_its_backends_are() {
-    let endpoint = |name, ip| json!({"addresses": [ip], "targetRef": {"kind": "Pod", "name": name}});
+fn a_check_follows_a_service_as_kube_proxy_does() {
+    let endpoint = |ip, ready| json!({"addresses": [ip], "conditions": {"ready": ready}});
     let metadata = json!({"namespace": "y", "name": "db", "labels": {"kubernetes.io/service-name": "db"}});
-    let endpoints = [
-        endpoint("one", "10.0.0.1"),
-        endpoint("new", "10.0.0.2"),
-        endpoint("gone", "10.0.0.3"),
-    ];
+    let spec = json!({"clusterIP": "10.96.0.5", "externalIPs": ["192.0.2.7"], "ports": [{"port": 80, "nodePort": 30080}]});
+    let mut service = json!({"metadata": metadata, "spec": spec});
+    let slice = |is_ready| {
+        let endpoints = [endpoint("10.0.0.1", true), endpoint("10.0.0.2", is_ready)];
+        json!({"metadata": metadata, "ports": [{"port": 5432}], "endpoints": endpoints})
+    };
     let mut cluster = cluster_with(&[
         to_db(),
         (Kind::Pod, pod("one", "db", "10.0.0.1")),
-        (Kind::Pod, pod("new", "db", "")),
-        (
-            Kind::Service,
-            json!({"metadata": metadata, "spec": {"clusterIP": "10.96.0.5", "ports": [{"port": 80, "nodePort": 30080}]}}),
-        ),
-        (
-            Kind::EndpointSlice,
-            json!({"metadata": metadata, "ports": [{"port": 5432}], "endpoints": endpoints}),
-        ),
+        (Kind::Pod, pod("two", "other", "10.0.0.2")),
+        (Kind::Pod, pod("client", "client", "10.0.0.3")),
+        (Kind::Service, service.clone()),
+        (Kind::EndpointSlice, slice(false)),
     ]);
     let allowed = |cluster: &Cluster| {
-        let (world, client) = (
-            world(cluster),
-            Workload {
-                namespace: "y".to_owned(),
-                ..Workload::default()
-            },
-        );
         [
             ("10.96.0.5", "80"),
             ("192.168.0.1", "30080"),
+            ("192.0.2.7", "80"),
             ("10.96.0.5", "5432"),
-            ("192.168.0.1", "22"),
         ]
-        .map(|(ip, port)| {
-            RuleSet::new(&world, &client, Direction::Egress)
-                .decide(ip.parse().unwrap(), port.parse().unwrap())
-                < Decision::Denied(0)
-        })
+        .map(|(ip, port)| is_allowed(cluster, "client", ip, port))
     };
-    assert_eq!(allowed(&cluster), [true, true, false, true]);
+    assert_eq!(allowed(&cluster), [true, true, true, false]);
 
     // The stored objects apply until the API server has listed everything again.
     let saved = cluster.take_changes();
     let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
     restored.update(Update::new(Kind::NetworkPolicy, &Change::ReplaceAll(Vec::new())));
-    assert_eq!(allowed(&restored), [true, true, false, true]);
+    assert!(!is_allowed(&restored, "client", "two", "5432"));
 
-    cluster.update(Update::new(
-        Kind::Pod,
-        &Change::Upsert(pod("new", "other", "10.0.0.2")),
-    ));
-    assert_eq!(allowed(&cluster), [false, false, false, true]);
+    cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice(true))));
+    assert_eq!(allowed(&cluster), [false; 4]);
+    cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice(false))));
+    service["metadata"]["labels"]["service.kubernetes.io/headless"] = "".into();
+    cluster.update(Update::new(Kind::Service, &Change::Upsert(service)));
+    assert!(!is_allowed(&cluster, "client", "192.0.2.7", "80"));
+    assert!(cluster.take_changes().is_empty(), "no rule depends on a Service");
     assert!(
         cluster
             .holder(&Endpoint::of_pod("y", "one", "uid of a newer pod"))
             .is_none()
+    );
+}
+
+#[test]
+fn a_node_is_also_the_address_of_its_bridge() {
+    let node = json!({
+        "metadata": {"name": "n", "annotations": {crate::kubernetes::BRIDGE_ANNOTATION: "10.0.0.9"}},
+        "status": {"addresses": [{"type": "InternalIP", "address": "192.168.0.2"}, {"type": "ExternalIP", "address": "198.51.100.1"}]},
+    });
+    for (block, expected) in [
+        ("cidr: 192.168.0.0/24", true),
+        ("cidr: 198.51.100.0/24", false),
+        ("cidr: 0.0.0.0/0, except: [10.0.0.0/8]", false),
+    ] {
+        let document = policy(&format!("ingress: [{{from: [{{ipBlock: {{{block}}}}}]}}]")).source;
+        let cluster = cluster_with(&[
+            (Kind::NetworkPolicy, document),
+            (Kind::Node, node.clone()),
+            (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        ]);
+        assert_eq!(is_allowed(&cluster, "10.0.0.9", "one", "80"), expected, "{block}");
+        let tables = Compiler::default().compile(&on_node(&cluster));
+        let identity = tables.addresses[&std::net::IpAddr::from([10, 0, 0, 9]).into()].identity;
+        let mut verdicts = tables.verdicts.iter().filter(|(key, _)| key.identity == identity);
+        assert_eq!(
+            verdicts.any(|(_, verdict)| verdict.action == 0),
+            expected,
+            "{block}"
+        );
+    }
+}
+
+#[test]
+fn pods_like_known_ones_change_only_their_addresses() {
+    let mut cluster = cluster_with(&[
+        to_db(),
+        (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        (Kind::Pod, pod("two", "db", "10.0.0.2")),
+    ]);
+    let (mut compiler, earlier) = (Compiler::default(), on_node(&cluster));
+    let mut tables = compiler.compile(&earlier);
+    cluster.update(Update::new(
+        Kind::Pod,
+        &Change::Upsert(pod("three", "db", "10.0.0.3")),
+    ));
+    cluster.update(Update::new(Kind::Pod, &Change::Delete(pod("two", "db", ""))));
+    let later = on_node(&cluster);
+    let changes = compiler.changes(&tables, &earlier, &later).unwrap();
+    assert_eq!(changes.len(), 2);
+    for (block, identity) in changes {
+        tables.addresses.remove(&block);
+        tables
+            .addresses
+            .extend(identity.map(|identity| (block, identity)));
+    }
+    assert_eq!(tables, compiler.compile(&later));
+
+    cluster.update(Update::new(
+        Kind::Pod,
+        &Change::Upsert(pod("four", "unknown", "10.0.0.4")),
+    ));
+    assert_eq!(compiler.changes(&tables, &later, &on_node(&cluster)), None);
+}
+
+#[test]
+fn rules_that_do_not_fit_close_only_their_pods() {
+    let blocks = (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
+    let ports = (1..600).map(|n| json!({"port": 2 * n}));
+    let mut large = to_db().1;
+    large["metadata"]["name"] = "large".into();
+    large["spec"] = json!({
+        "podSelector": {"matchLabels": {"app": "db"}},
+        "ingress": [{"from": Vec::from_iter(blocks), "ports": Vec::from_iter(ports)}],
+    });
+    let mut world = on_node(&cluster_with(&[
+        to_db(),
+        (Kind::NetworkPolicy, large),
+        (Kind::Pod, pod("one", "db", "10.0.0.1")),
+        (Kind::Pod, pod("two", "web", "10.0.0.2")),
+    ]));
+    let workload = world.workload([10, 0, 0, 2].into()).cloned().map(Arc::new);
+    world.ports.insert(
+        2,
+        LocalPort {
+            workload,
+            ..LocalPort::default()
+        },
+    );
+    let tables = Compiler::default().compile(&world);
+    assert_eq!(tables.too_large, [1].into());
+    let closed = tables
+        .verdicts
+        .iter()
+        .filter(|(key, _)| key.rule_set == tables.ports[&1].rule_sets[0]);
+    assert!(
+        closed
+            .map(|(_, verdict)| *verdict)
+            .eq([weave_common::policy::Verdict::TOO_LARGE])
     );
 }
 
@@ -298,7 +407,7 @@ fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
             ..LocalPort::default()
         });
         world.ports = (0..).zip(ports).collect();
-        compiler.compile(&world).unwrap()
+        compiler.compile(&world)
     });
     assert_eq!(few.verdicts, many.verdicts);
     assert_eq!(

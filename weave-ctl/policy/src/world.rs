@@ -1,4 +1,4 @@
-//! Snapshot of everything that policy verdicts depend on: documents, containers, nodes and Services.
+//! Snapshot of everything that policy verdicts depend on: documents, containers and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,15 +23,16 @@ pub struct World {
     pub host: BTreeSet<IpAddr>,
     /// Labels of Kubernetes nodes, by address.
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
-    /// Backends of Services, by address and port. Egress rules see a packet before kube-proxy replaces its destination
-    /// by a backend.
-    pub(crate) services: BTreeMap<IpAddr, BTreeMap<Port, Vec<Backend>>>,
+    /// Internal addresses of each node, by the addresses of its bridge.
+    pub(crate) bridges: BTreeMap<IpAddr, Vec<IpAddr>>,
+    /// Backends of Services, by address and port. Only [`crate::explain`] has them: no rule depends on a Service.
+    pub(crate) services: BTreeMap<(IpAddr, Port), Vec<(IpAddr, Port)>>,
     /// Labels of the namespaces, by name.
     namespaces: BTreeMap<String, Labels>,
 }
 
 /// Container that has an address.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Holder {
     pub workload: Arc<Workload>,
     /// Number that tells the container from earlier holders of the address.
@@ -39,7 +40,7 @@ pub struct Holder {
 }
 
 /// Interface of a container on this host.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct LocalPort {
     /// `None` while the container's labels are unknown; the port is then closed.
     pub workload: Option<Arc<Workload>>,
@@ -48,21 +49,14 @@ pub struct LocalPort {
     pub netns_id: Option<i32>,
 }
 
-/// Real destination of connections to a Service.
-#[derive(Clone, Debug)]
-pub(crate) struct Backend {
-    pub(crate) address: IpAddr,
-    pub(crate) port: Port,
-    /// Pod that the Service names, which is known before its address is.
-    pub(crate) workload: Option<Arc<Workload>>,
-}
-
 /// Other end of a connection, with all that rules can ask about it.
 #[derive(Clone, Copy)]
 pub(crate) struct Remote<'a> {
     pub(crate) addresses: Block,
     pub(crate) workload: Option<&'a Workload>,
     pub(crate) node: Option<&'a Labels>,
+    /// Further addresses by which blocks match it: a node's packets to pods come from its bridge.
+    pub(crate) aliases: &'a [IpAddr],
     pub(crate) is_host: bool,
 }
 
@@ -73,6 +67,7 @@ impl Remote<'_> {
             addresses,
             workload: None,
             node: None,
+            aliases: &[],
             is_host: false,
         }
     }
@@ -86,17 +81,12 @@ impl World {
         self.documents.reverse();
         self.documents.sort_by(|a, b| a.id.cmp(&b.id));
         self.documents.dedup_by(|a, b| a.id == b.id);
-        // Packets to a container's address reach that container, even if a Service claims the address.
-        self.services
-            .retain(|address, _| !self.holders.contains_key(address));
         for document in self.documents.iter().filter(|document| !document.is_policy()) {
             self.namespaces
                 .insert(document.id.name.clone(), document.labels.clone());
         }
-        let backends = self.services.values().flat_map(BTreeMap::values).flatten();
         let workloads = (self.holders.values().map(|holder| &holder.workload))
-            .chain(self.ports.values().flat_map(|port| &port.workload))
-            .chain(backends.flat_map(|backend| &backend.workload));
+            .chain(self.ports.values().flat_map(|port| &port.workload));
         for namespace in workloads.flat_map(|workload| workload.namespaces()) {
             if !self.namespaces.contains_key(namespace) {
                 self.namespaces.insert(namespace.clone(), Labels::new());
@@ -123,17 +113,37 @@ impl World {
     /// changed. Containers that come and go do not affect existing connections.
     #[must_use]
     pub fn may_forbid_more_than(&self, earlier: &Self) -> bool {
-        let is_same = |(a, b): (&Arc<Document>, &Arc<Document>)| Arc::ptr_eq(a, b);
         let is_relabelled = |(address, holder): (_, &Holder)| {
             earlier
                 .holders
                 .get(address)
                 .is_some_and(|old| old.workload != holder.workload)
         };
-        self.documents.len() != earlier.documents.len()
-            || !self.documents.iter().zip(&earlier.documents).all(is_same)
+        !self.has_same_documents(earlier)
             || self.holders.iter().any(is_relabelled)
             || self.nodes != earlier.nodes
+    }
+
+    fn has_same_documents(&self, other: &Self) -> bool {
+        (self.documents.iter().map(Arc::as_ptr)).eq(other.documents.iter().map(Arc::as_ptr))
+    }
+
+    /// Returns the addresses whose container is another than in `earlier`; `None` if more than that has changed.
+    pub(crate) fn changed_holders(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
+        let is_same = self.has_same_documents(earlier)
+            && (&self.ports, &self.host, &self.nodes) == (&earlier.ports, &earlier.host, &earlier.nodes)
+            && self.bridges == earlier.bridges;
+        let (mut changed, mut old) = (Vec::new(), earlier.holders.iter().peekable());
+        for (address, holder) in is_same.then_some(&self.holders)? {
+            changed.extend(std::iter::from_fn(|| {
+                Some(*old.next_if(|(gone, _)| *gone < address)?.0)
+            }));
+            if old.next_if(|(known, _)| *known == address) != Some((address, holder)) {
+                changed.push(*address);
+            }
+        }
+        changed.extend(old.map(|(gone, _)| *gone));
+        Some(changed)
     }
 
     /// Returns the documents that have rules.
@@ -177,8 +187,7 @@ impl World {
             .all(|(direction, own, other)| match self.workload(own) {
                 Some(workload) => {
                     let remote = self.remote_of(own, other);
-                    let (decision, ..) =
-                        RuleSet::new(self, workload, direction).decide_for(other, remote, port);
+                    let decision = RuleSet::new(self, workload, direction).decide_for(&remote, port);
                     client == target || !matches!(decision, Decision::Denied(_))
                 }
                 None => self.port_of(own).is_none() || self.enforced_on(None).is_none(),
@@ -230,11 +239,15 @@ impl World {
     }
 
     pub(crate) fn matches(&self, peer: &Peer, remote: &Remote<'_>) -> Match {
-        let contains = |block: &Block| block.contains(remote.addresses);
         let is_match = match peer {
             Peer::Pods(pods) => return remote.workload.map_or(Match::No, |one| self.selects(pods, one)),
             Peer::Nodes(selector) => remote.node.is_some_and(|labels| selector.matches(labels)),
-            Peer::Addresses { block, except } => contains(block) && !except.iter().any(contains),
+            Peer::Addresses { block, except } => {
+                let is_excepted = |one: Block| except.iter().any(|except| except.contains(one));
+                let is_inside = |one: Block| block.contains(one) && !is_excepted(one);
+                let mut aliases = remote.aliases.iter().map(|alias| Block::from(*alias));
+                is_inside(remote.addresses) || !is_excepted(remote.addresses) && aliases.any(is_inside)
+            }
             Peer::Unsupported => false,
         };
         if is_match { Match::Yes } else { Match::No }
@@ -245,25 +258,10 @@ impl World {
         Remote {
             addresses: address.into(),
             workload,
-            node: self.nodes.get(&address),
+            node: self.nodes.get(&address).filter(|_| workload.is_none()),
+            aliases: (self.bridges.get(&address).filter(|_| workload.is_none())).map_or(&[], Vec::as_slice),
             // A container may have the same address as another network's interface on this host.
             is_host: workload.is_none() && self.host.contains(&address),
         }
-    }
-
-    pub(crate) fn backend<'a>(&'a self, backend: &'a Backend) -> Remote<'a> {
-        let remote = self.remote(backend.address);
-        Remote {
-            workload: backend.workload.as_deref().or(remote.workload),
-            ..remote
-        }
-    }
-
-    /// Returns the real destinations of a connection to a Service; empty for other connections.
-    pub(crate) fn backends(&self, address: IpAddr, port: Port) -> &[Backend] {
-        self.services
-            .get(&address)
-            .and_then(|ports| ports.get(&port))
-            .map_or(&[], Vec::as_slice)
     }
 }

@@ -14,10 +14,27 @@ pub struct Policy {
     pub trouble: Option<String>,
     /// Files and objects that cannot be read, and containers whose traffic is denied because their labels are unknown.
     pub problems: Vec<String>,
+    /// Containers of this host whose rules do not fit into the kernel.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub closed: Vec<ClosedContainer>,
     /// Number of failures since the start.
     pub errors: u64,
     #[serde(flatten)]
     pub usage: PolicyUsage,
+}
+
+/// Explanation for a [`ClosedContainer`].
+pub const TOO_LARGE: &str = "the container's traffic is denied, because its network policies need more entries than the \
+                             kernel's maps have: use fewer ports, address blocks or peers";
+
+/// Container that network policy has closed.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ClosedContainer {
+    pub namespace: String,
+    pub name: String,
+    /// UID of its Kubernetes pod.
+    pub pod: Option<String>,
 }
 
 /// Contents of the BPF maps of network policy.

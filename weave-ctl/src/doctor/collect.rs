@@ -58,6 +58,7 @@ pub(super) async fn collect(context: &Context) -> Observations {
         kernel: kernel(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
         no_tun: !Path::new("/dev/net/tun").exists(),
+        no_portmap: weave_cni::folders::missing_portmap(),
         no_object: weave_embedded::BPF_OBJECT
             .bytes()
             .err()

@@ -136,6 +136,9 @@ pub struct LaunchArgs {
     /// Pass every VXLAN packet through this host's firewall and routing, which is slower than the direct way
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_direct: Option<bool>,
+    /// Let the author of a pod choose its address within the range, with the annotation weave.works/ip
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) ip_annotation: Option<bool>,
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_spoof_check: Option<bool>,
@@ -177,6 +180,9 @@ pub struct LaunchArgs {
     /// Follow the Kubernetes cluster; set by 'weave kube'
     #[arg(long, hide = true)]
     pub(super) kubernetes: bool,
+    /// Follow the password in the cluster's Secret; set by 'weave kube'
+    #[arg(long, hide = true)]
+    pub(super) follow_secret: bool,
     /// Replace the running daemon once all checks have passed; set by 'weave restart'
     #[arg(long, hide = true)]
     pub(super) replace: bool,

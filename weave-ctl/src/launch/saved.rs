@@ -23,7 +23,8 @@ const PASSWORD_FILE: &str = "--password-file";
 pub(crate) const IPV6_PREFIX: &str = "--ipalloc-range6";
 pub(crate) const NO_PREFIX: &str = "none";
 /// Options that concern one launch only.
-pub(crate) const NOT_SAVED: [&str; 5] = [
+pub(crate) const NOT_SAVED: [&str; 6] = [
+    "--follow-secret",
     "--foreground",
     "--kubernetes",
     "--no-password",

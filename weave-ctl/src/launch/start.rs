@@ -212,6 +212,8 @@ fn run_in_foreground(options: LaunchOptions, completed: Option<Completed>) -> Ou
         LockError::File { .. } => Failure::error(e),
     })?;
     if let Some(completed) = completed {
+        // A refused range must not be saved: the next launch would keep it.
+        weave_daemon::check_options(&options).map_err(fatal)?;
         completed.save(&options);
     }
     if std::env::var_os(DETACHED).is_some() {

@@ -17,6 +17,7 @@ const LIFETIME: u32 = 8;
 #[repr(C)]
 pub struct Slot {
     flow: Flow,
+    /// See [`destination`].
     to_mac: u64,
     generation: u32,
     /// Lower half of the tick at which the slot was filled.
@@ -43,6 +44,13 @@ fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
     POLICY_CACHE.get_ptr_mut(index).map(|slot| unsafe { &mut *slot })
 }
 
+/// Returns the destination's MAC address, and above it whether the packet is past its port, where it leaves no trace in the
+/// table.
+#[inline(always)]
+fn destination(scratch: &Scratch) -> u64 {
+    scratch.to_mac | u64::from(scratch.is_leaving) << 48
+}
+
 #[inline(always)]
 fn ticks() -> u32 {
     // SAFETY: plain helper call.
@@ -56,7 +64,7 @@ pub fn allows(scratch: &Scratch) -> bool {
     slot.flow.is_same(&scratch.packet.flow)
         && slot.generation == scratch.settings.generation
         && ticks().wrapping_sub(slot.filled) < LIFETIME
-        && slot.to_mac == scratch.to_mac
+        && slot.to_mac == destination(scratch)
 }
 
 /// Adds the flow of an allowed packet.
@@ -66,6 +74,6 @@ pub fn add(scratch: &Scratch) {
         slot.flow = scratch.packet.flow;
         slot.filled = ticks();
         slot.generation = scratch.settings.generation;
-        slot.to_mac = scratch.to_mac;
+        slot.to_mac = destination(scratch);
     }
 }

@@ -88,20 +88,30 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
 #[inline(always)]
 pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     let (direction, kind) = (scratch.packet.direction, scratch.packet.kind);
-    if !matches!(kind, Kind::Request | Kind::Data | Kind::Reset) || parse::is_multicast(&scratch.packet) {
+    let has_egress_rules = rules::rule_set(scratch, Egress) != PortRules::OPEN;
+    // Under egress rules, the request has made the entry.
+    let is_acceptance = kind == Kind::SynAck && direction == Egress && !has_egress_rules;
+    if !(is_acceptance || matches!(kind, Kind::Request | Kind::Data | Kind::Reset))
+        || parse::is_multicast(&scratch.packet)
+    {
         return;
     }
     let is_tcp = scratch.packet.has_protocol(TCP);
-    let has_egress_rules = rules::rule_set(scratch, Egress) != PortRules::OPEN;
     if is_tcp && !(direction == Ingress && has_egress_rules) {
-        if has_egress_rules && (scratch.packet.has_fin || kind == Kind::Reset) {
+        // A socket that seems to belong to the flow may not be its real one, so its entries end in any case.
+        if scratch.packet.has_fin || kind == Kind::Reset {
             table::renew(scratch, Ingress);
+            table::renew(scratch, Egress);
         }
         match socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple) {
             Socket::Missing => {}
             Socket::Listening if direction == Egress => {}
             _ => return,
         }
+    }
+    // The container translates the port, as for a sidecar, so its sockets will not show who has begun the flow.
+    if is_acceptance {
+        return table::add(scratch, Subject::Packet, Ingress);
     }
     if kind == Kind::Request {
         return table::add(scratch, Subject::Packet, direction);

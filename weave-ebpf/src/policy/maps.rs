@@ -26,6 +26,10 @@ pub static POLICY_HOST: Array<HostSettings, 1> = Array::new();
 pub static POLICY_PORTS: HashMap<PortKey, PortRules, { 2 * MAX_SOURCES as usize }, ON_DEMAND> =
     HashMap::new();
 
+/// Port of each container with egress rules, by its MAC address as `mac_word` returns it. Only for `Settings::AFTER_NAT`.
+#[btf_map]
+pub static POLICY_SENDERS: HashMap<u64, u32, { 2 * MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+
 /// Identity of each address and address block.
 #[btf_map]
 pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSES as usize }> =
@@ -84,6 +88,8 @@ pub struct Scratch {
     pub is_dry_run: bool,
     /// The packet needs no ingress rule (control.md 6.7).
     pub is_trusted: bool,
+    /// The packet has passed its sender's port, and is about to leave the bridge or the host.
+    pub is_leaving: bool,
     /// Index of this entry in `POLICY_JOBS`.
     pub job: u32,
 }

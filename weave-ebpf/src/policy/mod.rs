@@ -16,6 +16,7 @@ mod report;
 mod rules;
 mod socket;
 mod table;
+mod translated;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
@@ -23,10 +24,11 @@ use weave_common::policy::test_run::{self, Mode};
 use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, mac_word, stamp};
 
 use crate::maps::source;
-use crate::packet::{DROP, NEXT, eth, ifindex};
-use crate::{spoof, spoof_ipv6};
+use crate::packet::{DROP, NEXT, eth, ifindex, priority};
+use crate::{host_nat, spoof, spoof_ipv6};
 use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::Kind;
+pub use translated::{Exit, may_leave};
 
 /// Interface on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached to it.
 const LOOPBACK: u32 = 1;
@@ -37,6 +39,7 @@ const TEST: u32 = 2;
 const DRY_RUN: u32 = (Mode::Dry as u32) << 2;
 const REMEMBER: u32 = (Mode::Remember as u32) << 2;
 const TRUSTED: u32 = 16;
+const LEAVING: u32 = 32;
 
 /// Returns whether the frame may pass the container's `port`. The fast path calls this, because its redirections skip
 /// the port's filters.
@@ -67,6 +70,13 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     // and reassembly give both to the packets of others.
     if direction == Direction::Ingress && (priority == stamp::TRUSTED || arrived_at == port) {
         flags |= TRUSTED;
+    }
+    if host_nat::is_on()
+        && direction == Direction::Ingress
+        && !is_test
+        && !may_leave(ctx, Exit::Interface(port))
+    {
+        return DROP;
     }
     if direction == Direction::Egress && !is_test && is_spoofed(ctx, port) {
         report::count(Verdict::SPOOFED.rule);
@@ -129,6 +139,7 @@ unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u3
     };
     scratch.is_dry_run = flags & DRY_RUN != 0;
     scratch.is_trusted = flags & TRUSTED != 0;
+    scratch.is_leaving = flags & LEAVING != 0;
     set_verdict(&TcContext::new(skb), scratch, flags & REMEMBER != 0);
     bytemuck::cast(scratch.verdict)
 }
@@ -149,18 +160,25 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
         scratch.remote.owner = 0;
         return table::add(scratch, table::Subject::Packet, scratch.packet.direction);
     }
-    evaluate(ctx, scratch);
+    let is_final = evaluate(ctx, scratch);
+    // The sender's port has reported the audited packets that it has judged.
+    let is_reported =
+        scratch.verdict.action == Verdict::AUDIT && scratch.is_leaving && priority(ctx) != stamp::DEFERRED;
     if scratch.verdict.action == Verdict::ALLOW {
-        cache::add(scratch);
-    } else if !scratch.is_dry_run {
+        if is_final {
+            cache::add(scratch);
+        }
+    } else if !scratch.is_dry_run && !is_reported {
         report::denial(scratch);
     }
 }
 
+/// Sets `scratch.verdict`. Returns whether it also holds for the next packets of the flow.
 #[inline(always)]
-fn evaluate(ctx: &TcContext, scratch: &mut Scratch) {
+fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0 && is_misaddressed(scratch) {
-        return scratch.verdict = Verdict::SPOOFED;
+        scratch.verdict = Verdict::SPOOFED;
+        return true;
     }
     let key = PortKey {
         bank: scratch.bank(),
@@ -173,22 +191,36 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) {
     {
         Some(port) if port.rule_sets != [PortRules::OPEN; 2] => scratch.port = port,
         None if scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0 => {
-            return scratch.verdict = Verdict::CLOSED;
+            scratch.verdict = Verdict::CLOSED;
+            return true;
         }
-        _ => return,
+        _ => return true,
+    }
+    if host_nat::is_on() && scratch.packet.direction == Direction::Ingress && priority(ctx) == stamp::ANSWER {
+        return false;
     }
     rules::evaluate_as_request(scratch);
     if scratch.is_dry_run || scratch.packet.kind == Kind::Unreadable {
-        return;
+        return true;
     }
-    if scratch.verdict.action != Verdict::ALLOW && flows::belongs_to_connection(ctx, scratch) {
+    let is_deferred = host_nat::is_on() && translated::is_deferred(ctx, scratch);
+    let is_reply = (is_deferred || scratch.verdict.action != Verdict::ALLOW)
+        && flows::belongs_to_connection(ctx, scratch);
+    if is_deferred {
+        translated::stamp(ctx, scratch, is_reply);
+    }
+    if is_reply || is_deferred {
         scratch.verdict = Verdict::OPEN;
-    } else if scratch.verdict.action != Verdict::DENY {
-        flows::expect_replies(ctx, scratch);
     }
-    if scratch.verdict.action != Verdict::DENY && scratch.packet.has_more_fragments {
-        flows::expect_fragments(scratch);
+    if scratch.verdict.action != Verdict::DENY {
+        if !is_reply && !scratch.is_leaving {
+            flows::expect_replies(ctx, scratch);
+        }
+        if scratch.packet.has_more_fragments {
+            flows::expect_fragments(scratch);
+        }
     }
+    !is_deferred
 }
 
 /// Returns whether a frame to the container's MAC address has a destination that is not one of its IP addresses. The

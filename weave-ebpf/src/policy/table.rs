@@ -77,7 +77,7 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
         state.flow = unsafe { (&raw const packet.flow).read_volatile() };
         (state.owner, state.is_closing) = (owner, 0);
     }
-    if packet.has_fin && packet.direction == Direction::Egress {
+    if packet.has_fin && packet.direction == Direction::Egress || packet.kind == Kind::Reset {
         state.is_closing = 1;
     }
     state.expires_s = now + lifetime_s(packet, state.is_closing != 0);

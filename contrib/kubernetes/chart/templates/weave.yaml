@@ -21,6 +21,8 @@ rules:
   # Peers, and the condition NetworkUnavailable.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+  # Problems of nodes and pods.
+  - {apiGroups: [""], resources: [events], verbs: [create]}
   # Network policy.
   - {apiGroups: [""], resources: [namespaces, pods, services], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
@@ -45,9 +47,12 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {name: weave-net}
 rules:
-  # The list of peers. Kubernetes cannot limit `create` to one name.
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [weave-net], verbs: [get, list, watch, update]}
-  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  # The list of peers, and the password. Kubernetes cannot limit `create` to one name.
+  - {apiGroups: [""], resources: [configmaps, secrets], resourceNames: [weave-net], verbs: [get, list, watch, update]}
+  - {apiGroups: [""], resources: [configmaps, secrets], verbs: [create]}
+  {{- with .Values.passwordSecret }}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ quote . }}], verbs: [list, watch]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -67,6 +72,9 @@ metadata:
   name: weave-net
   namespace: {{ .Release.Namespace }}
   labels: {name: weave-net}
+  {{- with .Values.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
   selector:
     matchLabels: {name: weave-net}
@@ -75,10 +83,14 @@ spec:
   template:
     metadata:
       labels: {name: weave-net}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       serviceAccountName: weave-net
       priorityClassName: system-node-critical
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector:
+        {{- toYaml .Values.nodeSelector | nindent 8 }}
       tolerations: [{operator: Exists}]
       hostNetwork: true
       # The daemon finds the network namespaces of pods through the processes of the node.
@@ -112,11 +124,13 @@ spec:
             - name: WEAVE_PASSWORD
               valueFrom:
                 secretKeyRef: {name: {{ quote . }}, key: password}
+            - name: WEAVE_PASSWORD_SECRET
+              value: {{ quote . }}
             {{- end }}
             {{- template "weave.env" .Values.env }}
           {{- $port := .Values.env.WEAVE_HTTP_ADDR | default ":6784" | splitList ":" | last }}
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /status}
+            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /ready}
             periodSeconds: 3
             timeoutSeconds: 3
           livenessProbe:
@@ -133,6 +147,8 @@ spec:
             - {name: run, mountPath: /run/weave}
             - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
             - {name: bpf, mountPath: /sys/fs/bpf}
+            - {name: cni-plugins, mountPath: /host/opt/cni/bin, readOnly: true}
+            - {name: cni-networks, mountPath: /host/etc/cni/net.d, readOnly: true}
             - {name: machine-id, mountPath: /etc/machine-id, readOnly: true}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
       volumes:

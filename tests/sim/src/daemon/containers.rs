@@ -135,7 +135,7 @@ impl World<Daemon> {
         let result = Enforcement {
             is_enabled: containers.enforced.is_some(),
             failure: fails.then(|| "the kernel is out of memory".to_owned()),
-            failed_ports: BTreeMap::new(),
+            ..Enforcement::default()
         };
         self.tell(node, Input::Policy(PolicyInput::Enforced(result)));
     }

@@ -21,4 +21,4 @@ mod tests;
 pub use guard::Guard;
 pub use routes::{Control, DnsAddress, HasEnded, control_router, host_routes, metrics_router, status_router};
 pub use serve::{BindError, CONTROL_SOCKET, Listener, serve};
-pub use status::Status;
+pub use status::{Readiness, Status};

@@ -26,10 +26,35 @@ pub struct Status {
     pub report: Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>,
     /// Whether the daemon has started completely; until then the status pages have code 503.
     pub is_ready: Arc<AtomicBool>,
+    /// Whether a Kubernetes node has its address and has reached the others.
+    pub joined: tokio::sync::watch::Receiver<Readiness>,
+}
+
+/// Success, or the reason why the host is not ready for containers.
+pub type Readiness = Result<(), String>;
+
+/// Answers the readiness probe: whether this host can attach a container now.
+async fn ready(State(source): State<Status>) -> RouteResult {
+    let report = (source.report)(Detail::Metrics).await?;
+    let reasons = [
+        (!source.is_ready.load(Ordering::Acquire)).then(|| "weave is starting".to_owned()),
+        source.joined.borrow().clone().err(),
+        report.process.and_then(|process| process.disk_failure()),
+        report.policy.and_then(|policy| policy.trouble),
+        (report
+            .ipam
+            .filter(|ipam| ipam.withheld || ipam.entries.is_empty()))
+        .map(|_| "this host cannot allocate addresses yet: see 'weave status ipam'".to_owned()),
+    ];
+    Ok(match reasons.into_iter().flatten().next() {
+        Some(why) => reply::body(StatusCode::SERVICE_UNAVAILABLE, reply::TEXT, why + "\n"),
+        None => reply::text("ready\n"),
+    })
 }
 
 pub(super) fn routes() -> Router<Status> {
     let mut router = Router::new()
+        .route("/ready", get(ready))
         .route("/report", get(report))
         .route("/metrics", get(metrics));
     for (path, page) in Page::ALL {

@@ -18,7 +18,7 @@ use weave_types::usable;
 use super::{Cni, other_error};
 use crate::config::{Ipam, Route};
 use crate::error::{CniError, Code};
-use crate::request::{ChosenAddress, Request};
+use crate::request::{ANNOTATION, ChosenAddress, Request};
 use crate::result::{AddResult, Address, Interface};
 use crate::routes;
 use crate::version::Version;
@@ -63,11 +63,7 @@ impl Cni {
         let subnet = subnet
             .map_or(Ok(default), Cidr::parse_subnet)
             .map_err(|error| invalid(format!("ipam.subnet: {error}")))?;
-        let chosen = request
-            .addresses
-            .iter()
-            .map(|chosen| self.with_prefix(*chosen, subnet));
-        let chosen: Vec<IpNetwork> = chosen.collect::<Result<_, _>>()?;
+        let chosen = self.chosen_addresses(request, subnet)?;
         check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
             .map_err(|why| invalid(why.to_string()))?;
         let range = settings
@@ -143,6 +139,32 @@ impl Cni {
             &gateways,
             Some(interface),
         ))
+    }
+
+    /// Returns the addresses that the runtime or the pod has chosen. Network policy on all hosts takes an address for its pod,
+    /// so a pod's author chooses only with the operator's consent, and only within `subnet`.
+    fn chosen_addresses(&self, request: &Request, subnet: Cidr) -> Result<Vec<IpNetwork>, CniError> {
+        let complete = |all: &[ChosenAddress]| all.iter().map(|one| self.with_prefix(*one, subnet)).collect();
+        let Some(annotated) = request.annotated().filter(|_| request.addresses.is_empty()) else {
+            return complete(&request.addresses);
+        };
+        if !self.endpoints.settings().allows_ip_annotation {
+            let [namespace, name, _] = &request.pod;
+            tracing::warn!(
+                "the annotation {ANNOTATION} of pod {namespace}/{name} is ignored without --ip-annotation"
+            );
+            return Ok(Vec::new());
+        }
+        let chosen: Vec<IpNetwork> = complete(&annotated?)?;
+        let is_inside =
+            |one: &&IpNetwork| matches!(one.ip(), IpAddr::V4(ip) if subnet.range().contains(ip.into()));
+        match chosen.iter().find(|one| !is_inside(one)) {
+            Some(outside) => Err(invalid(format!(
+                "{ANNOTATION}: {} is outside {subnet}",
+                outside.ip()
+            ))),
+            None => Ok(chosen),
+        }
     }
 
     /// Translates a request into the record of its interface. Outside Kubernetes, the labels are those in the network's

@@ -56,6 +56,7 @@ impl SavedState {
     ) -> anyhow::Result<Self> {
         let data_dir = &options.paths.data_dir;
         let mut stored = store.load()?;
+        refuse_contradiction(options, &stored)?;
         let first_launch = stored.identity.is_none();
         let previous = match first_launch {
             true => PreviousInstallation::find(&options.paths, nl).await?,
@@ -100,6 +101,7 @@ impl SavedState {
         let has_returned = returned.is_some();
         if first_launch || is_newer {
             import_legacy(&mut stored, store, options, nl, name).await?;
+            refuse_contradiction(options, &stored)?;
         }
         if has_returned {
             store.set_flag(RETURNED, "")?;
@@ -120,6 +122,52 @@ impl SavedState {
             stored,
         })
     }
+}
+
+/// Checks options against the saved state before anything else is changed. A store that cannot be read is left to the daemon.
+///
+/// # Errors
+/// Fails if the options would cost this host its addresses.
+pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
+    let file = Some(options.paths.data_dir.join(store::FILE_NAME)).filter(|file| file.exists());
+    let stored = file.and_then(|file| Store::open(file).and_then(|store| store.load()).ok());
+    stored.map_or(Ok(()), |stored| refuse_contradiction(options, &stored))
+}
+
+/// Fails if the range or the name is not that of the saved ring, which the allocator would have to drop.
+fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Result<()> {
+    let Some(saved) = stored.ipam.as_ref().filter(|ipam| !ipam.ring.entries.is_empty()) else {
+        return Ok(());
+    };
+    let (range, on_purpose) = match options.kubernetes {
+        Some(_) => (
+            "IPALLOC_RANGE",
+            "delete the DaemonSet and the ConfigMap weave-net, reboot all nodes, and install weave again",
+        ),
+        None => (
+            "--ipalloc-range",
+            "run 'weave reset --force' first, which removes the containers of this host from the network",
+        ),
+    };
+    let was_renamed = stored
+        .identity
+        .as_ref()
+        .is_some_and(|identity| identity.renamed.is_some());
+    let (option, given, saved) = match (&options.ipam, options.name) {
+        (Some(ipam), _) if ipam.range.range() != saved.ring.range => (
+            range,
+            ipam.range.to_string(),
+            weave_ipam::allocator::range_text(saved.ring.range),
+        ),
+        (_, Some(name)) if name != saved.peer && !was_renamed => {
+            ("--name", name.to_string(), saved.peer.to_string())
+        }
+        _ => return Ok(()),
+    };
+    bail!(
+        "{option} is {given}, but the saved addresses of this host belong to {saved}. Nothing was changed: set {option} to \
+         {saved}. To change it on purpose, {on_purpose}."
+    )
 }
 
 /// Completes the addresses of the bridge that an earlier version has saved.

@@ -1,14 +1,14 @@
 //! Connections that exist when the policy changes: those that it forbids are ended, and those that the BPF programs have
 //! not tracked so far are entered into their tables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::task::block_in_place;
-use weave_common::policy::TCP;
+use weave_common::policy::{TCP, UDP};
 use weave_net::connections::{self, Connection};
-use weave_net::service::conntrack;
+use weave_net::service::conntrack::{self, Flow};
 use weave_net::{Netlink, Netns};
 use weave_overlay::policy::Enforcer;
 use weave_policy::Direction;
@@ -37,38 +37,137 @@ pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u3
     ports.into_iter().filter_map(find).collect()
 }
 
-/// Real other ends of the connections that this host translates, by protocol and by the local and remote end of a socket.
-pub(super) type RealEnds = BTreeMap<(u8, SocketAddr, SocketAddr), SocketAddr>;
-
-/// Reads the real ends from connection tracking.
-pub(super) async fn real_ends(nl: &Netlink) -> RealEnds {
-    let flows = conntrack::translated(nl.ns()).await.unwrap_or_else(|error| {
+/// Returns the flows that connection tracking knows in a namespace, if `is_wanted`.
+async fn flows(ns: Option<&Netns>, is_wanted: impl Fn(&Flow) -> bool + Send + 'static) -> Vec<Flow> {
+    let Some(ns) = ns else { return Vec::new() };
+    conntrack::list(ns, is_wanted).await.unwrap_or_else(|error| {
         tracing::warn!(
-            "translated connections that network policy forbids now stall, without a reset: {error}"
+            "a change of network policy may interrupt translated connections, or miss them: {error}"
         );
         Vec::new()
-    });
-    let both = |flow: conntrack::Flow| {
-        let (frontend, protocol) = flow.frontend;
-        [
-            ((protocol as u8, flow.client, frontend), flow.destination),
-            ((protocol as u8, flow.destination, flow.seen_as), flow.client),
-        ]
-    };
-    flows.into_iter().flat_map(both).collect()
+    })
+}
+
+/// Local and remote end of a socket.
+type Ends = (SocketAddr, SocketAddr);
+
+/// Ends of connections on the other side of a translation, by protocol and by the ends that a socket has.
+struct Translations(BTreeMap<(u8, Ends), Ends>);
+
+impl Translations {
+    async fn of(ns: Option<&Netns>) -> Self {
+        let both = |flow: Flow| {
+            let (frontend, protocol) = flow.frontend;
+            [
+                (
+                    (protocol as u8, (flow.client, frontend)),
+                    (flow.seen_as, flow.destination),
+                ),
+                (
+                    (protocol as u8, (flow.destination, flow.seen_as)),
+                    (frontend, flow.client),
+                ),
+            ]
+        };
+        Self(
+            flows(ns, Flow::is_translated)
+                .await
+                .into_iter()
+                .flat_map(both)
+                .collect(),
+        )
+    }
+
+    fn apply(&self, one: &Connection) -> Ends {
+        let ends = (one.local, one.remote);
+        *self.0.get(&(one.protocol, ends)).unwrap_or(&ends)
+    }
+}
+
+/// Enters the TCP connections that containers have accepted, so that they can go on sending under their first egress
+/// rules. `host`: namespace whose connection tracking knows all connections, also those of a pod in a virtual machine.
+pub(super) async fn track_accepted(
+    containers: &[Container<'_>],
+    host: Option<&Netns>,
+    enforcer: &mut Enforcer,
+) {
+    let tracked = flows(host.filter(|_| !containers.is_empty()), |flow| {
+        flow.frontend.1 as u8 == TCP
+    })
+    .await;
+    for container in containers {
+        let entered = async {
+            let sockets = container.connections().await?.into_iter();
+            let sockets = sockets.filter(|one| one.protocol == TCP && one.is_accepted);
+            let flows = tracked
+                .iter()
+                .filter(|flow| container.port.addresses.contains(&flow.destination.ip()));
+            let mut all = sockets
+                .map(|one| (one.local, one.remote))
+                .chain(flows.map(|flow| (flow.destination, flow.seen_as)));
+            block_in_place(|| {
+                all.try_for_each(|(local, remote)| enforcer.track(container.ifindex, local, remote))
+            })
+        };
+        if let Err(error) = entered.await {
+            let name = container.name();
+            tracing::warn!("existing connections to {name} pause until their clients send again: {error:#}");
+        }
+    }
+}
+
+/// Ends the connections that the old policy allowed and the new one denies. Their packets could otherwise pass as replies.
+/// `host`: namespace that may translate them.
+pub(super) async fn end_forbidden(
+    containers: &[Container<'_>],
+    host: Option<&Netns>,
+    enforcer: &mut Enforcer,
+    worlds: [&Arc<World>; 2],
+) {
+    let translations = Translations::of(host.filter(|_| !containers.is_empty())).await;
+    let mut forbidden = BTreeSet::new();
+    for container in containers {
+        container.end_forbidden(enforcer, worlds, &translations).await;
+        // Answers from a Service pass as long as connection tracking has the flow, even if no socket is connected.
+        let denies = denies(worlds[1], container.ifindex);
+        let own = translations
+            .0
+            .iter()
+            .filter(|((protocol, (local, _)), (_, remote))| {
+                *protocol == UDP
+                    && container.port.addresses.contains(&local.ip())
+                    && denies(UDP, None, *remote)
+            });
+        forbidden.extend(own.map(|((_, ends), _)| *ends));
+    }
+    if let Some(host) = host.filter(|_| !forbidden.is_empty())
+        && let Err(error) = conntrack::delete(host, move |flow| {
+            forbidden.contains(&(flow.client, flow.frontend.0))
+        })
+        .await
+    {
+        tracing::warn!("UDP flows that network policy forbids now may go on in one direction: {error}");
+    }
 }
 
 impl Container<'_> {
-    /// Returns the connections between the container's weave addresses and other ends.
+    /// Returns the connections between the container's weave addresses and other ends, as its port sees them. A sidecar
+    /// has its sockets behind a translation.
     async fn connections(&self) -> std::io::Result<Vec<Connection>> {
         let mut all = self
             .ns
             .run(connections::list)
             .await
             .map_err(std::io::Error::other)??;
+        let translations = Translations::of(Some(&self.ns)).await;
         let own = &self.port.addresses;
-        all.retain(|Connection { local, remote, .. }| {
-            own.contains(&local.ip()) && !own.contains(&remote.ip()) && !remote.ip().is_multicast()
+        all.retain_mut(|one| {
+            (one.local, one.remote) = translations.apply(one);
+            let remote = one.remote.ip();
+            own.contains(&one.local.ip())
+                && !own.contains(&remote)
+                && !remote.is_multicast()
+                && !remote.is_loopback()
         });
         Ok(all)
     }
@@ -78,43 +177,17 @@ impl Container<'_> {
         workload.map_or_else(|| "a container".to_owned(), ToString::to_string)
     }
 
-    /// Enters the TCP connections that the container has accepted, so that it can go on sending under its first egress
-    /// rules.
-    pub(super) async fn track_accepted(&self, enforcer: &mut Enforcer) {
-        let tracked = self
-            .connections()
-            .await
-            .map_err(anyhow::Error::from)
-            .and_then(|all| {
-                let mut accepted = all.iter().filter(|one| one.protocol == TCP && one.is_accepted);
-                block_in_place(|| {
-                    accepted.try_for_each(|one| enforcer.track(self.ifindex, one.local, one.remote))
-                })
-            });
-        if let Err(error) = tracked {
-            let name = self.name();
-            tracing::warn!("existing connections to {name} pause until their clients send again: {error:#}");
-        }
-    }
-
-    /// Ends the connections that the old policy allowed and the new one denies. Their packets could otherwise pass as
-    /// replies.
-    pub(super) async fn end_forbidden(
-        &self,
-        enforcer: &mut Enforcer,
-        worlds: [&Arc<World>; 2],
-        ends: &RealEnds,
-    ) {
+    async fn end_forbidden(&self, enforcer: &mut Enforcer, worlds: [&Arc<World>; 2], host: &Translations) {
         let ended = async {
             let mut all = self.connections().await?;
             block_in_place(|| {
                 let [was_denied, is_denied] = worlds.map(|world| denies(world, self.ifindex));
                 // A connection that exists although the old rules denied it was opened from the other end.
                 all.retain(|one| {
-                    let remote = *ends
-                        .get(&(one.protocol, one.local, one.remote))
-                        .unwrap_or(&one.remote);
-                    is_denied(one, remote) && !was_denied(one, remote)
+                    let (accepted_at, (_, remote)) =
+                        (one.is_accepted.then_some(one.local.port()), host.apply(one));
+                    is_denied(one.protocol, accepted_at, remote)
+                        && !was_denied(one.protocol, accepted_at, remote)
                 });
                 for one in all.iter().filter(|one| one.protocol == TCP) {
                     // If this fails, the other end notices by a timeout.
@@ -138,24 +211,20 @@ impl Container<'_> {
     }
 }
 
-/// Returns a predicate: whether the rules of a port would keep a connection with this other end from beginning.
-fn denies(world: &World, ifindex: u32) -> impl Fn(&Connection, SocketAddr) -> bool {
+/// Returns a predicate: whether the rules of a port would keep a connection from beginning. It takes the protocol,
+/// the local port if the container has accepted the connection, and the other end.
+fn denies(world: &World, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
     let workload = world
         .ports
         .get(&ifindex)
         .and_then(|port| port.workload.as_deref());
     let sets =
         workload.map(|workload| Direction::BOTH.map(|direction| RuleSet::new(world, workload, direction)));
-    move |connection, remote| {
+    move |protocol, accepted_at, remote| {
         let Some([ingress, egress]) = &sets else {
             return false;
         };
-        let (rules, number) = if connection.is_accepted {
-            (ingress, connection.local.port())
-        } else {
-            (egress, remote.port())
-        };
-        let protocol = connection.protocol;
+        let (rules, number) = accepted_at.map_or((egress, remote.port()), |port| (ingress, port));
         matches!(
             rules.decide(remote.ip(), Port { protocol, number }),
             Decision::Denied(_)

@@ -100,6 +100,7 @@ impl State {
             Some(name) => &name.rule,
             None if number == Verdict::CLOSED.rule => "container with unknown labels",
             None if number == Verdict::SPOOFED.rule => "address that is not the container's",
+            None if number == Verdict::TOO_LARGE.rule => "container with too many rules",
             None => "other rules",
         };
         DeniedPackets {

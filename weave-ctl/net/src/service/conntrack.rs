@@ -37,16 +37,32 @@ pub struct Flow {
     pub seen_as: SocketAddr,
 }
 
-/// Returns the flows whose source or destination is translated.
+impl Flow {
+    /// Returns whether source or destination is translated.
+    #[must_use]
+    pub fn is_translated(&self) -> bool {
+        (self.client, self.frontend.0) != (self.seen_as, self.destination)
+    }
+}
+
+/// Returns the flows for which `is_wanted` returns true.
 ///
 /// # Errors
 /// If the kernel refuses to list the flows.
-pub async fn translated(ns: &Netns) -> Result<Vec<Flow>, NetError> {
-    let list = || {
+pub async fn list(
+    ns: &Netns,
+    is_wanted: impl Fn(&Flow) -> bool + Send + 'static,
+) -> Result<Vec<Flow>, NetError> {
+    let list = move || {
         let mut flows = Vec::new();
+        // A listing walks the table of all namespaces, and most containers track nothing.
+        if !std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count")
+            .is_ok_and(|count| count.trim() != "0")
+        {
+            return Ok(flows);
+        }
         sweep(|flow| {
-            let is_translated = (flow.client, flow.frontend.0) != (flow.seen_as, flow.destination);
-            flows.extend(is_translated.then_some(flow));
+            flows.extend(Some(flow).filter(&is_wanted));
             false
         })
         .map(|()| flows)

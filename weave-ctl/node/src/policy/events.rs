@@ -65,6 +65,8 @@ pub struct Enforcement {
     pub failure: Option<String>,
     /// Reasons why ports have no filters, by interface index.
     pub failed_ports: BTreeMap<u32, String>,
+    /// Interface indices of the ports that are closed, because their rules do not fit into the kernel.
+    pub too_large: Vec<u32>,
 }
 
 impl Enforcement {

@@ -144,8 +144,9 @@ impl Members {
         &self,
         context: &Context<'_>,
         records: &'a Records,
+        counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<&'a Endpoint> {
         let owner = |address: std::net::Ipv4Addr| context.allocator?.ring().owner(address.into());
-        records.credible_endpoints(context.time.unix_ms, self.standing(context), owner)
+        records.credible_endpoints(context.time.unix_ms, self.standing(context), owner, counts)
     }
 }

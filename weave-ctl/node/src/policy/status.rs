@@ -7,7 +7,7 @@ use weave_policy::records::Published;
 use weave_report::policy as report;
 use weave_types::name::PeerName;
 
-use super::{Context, Labelling, Policy, PolicyView};
+use super::{Context, Labelling, ONLY_KUBECTL, Policy, PolicyView};
 
 impl Policy {
     /// Returns the report without the kernel's counters; `None` while network policy is not in use.
@@ -30,6 +30,32 @@ impl Policy {
             problems.push(format!("{count} documents of unreachable hosts were dropped for lack of room; delete those that are forged"));
         }
         problems.extend(self.cluster.problems());
+        if let count @ 1.. = self
+            .channel
+            .records
+            .documents()
+            .filter(|_| self.is_kubernetes)
+            .count()
+        {
+            problems.push(format!(
+                "{count} documents from 'weave policy apply' or a policy folder are ignored, because {ONLY_KUBECTL}, \
+                 and 'weave policy delete' for these"
+            ));
+        }
+        let closed = self.last.result.too_large.iter().filter_map(|ifindex| {
+            let endpoint = self.ports.get(*ifindex)?.endpoint.as_ref()?;
+            Some(report::ClosedContainer {
+                namespace: endpoint.workload.namespace.clone(),
+                name: endpoint.workload.name.clone(),
+                pod: endpoint.pod.clone(),
+            })
+        });
+        let closed = Vec::from_iter(closed);
+        problems.extend(
+            closed
+                .iter()
+                .map(|one| format!("{}/{}: {}", one.namespace, one.name, report::TOO_LARGE)),
+        );
         if self.is_kubernetes && !self.cluster.has_synced() {
             problems.push(
                 "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
@@ -47,6 +73,7 @@ impl Policy {
             audited: self.policies().filter(|document| document.is_audit).count(),
             trouble: self.last.result.first_error().cloned(),
             problems,
+            closed,
             errors: self.errors + self.channel.refused,
             usage: report::PolicyUsage::default(),
         };
@@ -85,8 +112,10 @@ impl Policy {
             )
         };
         let records = &self.channel.records;
+        let mut world = self.world(context);
+        self.cluster.add_services(&mut world);
         PolicyView {
-            world: self.world(context),
+            world,
             sources: records
                 .documents()
                 .map(|published| (published.document.id.clone(), source(&published)))

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use weave_policy::gossip::Delivery;
+use weave_report::policy::TOO_LARGE;
 use weave_types::Now;
 use weave_types::sources::Sources;
 
@@ -118,6 +119,7 @@ impl Policy {
                 }
                 _ => {}
             }
+            warnings.extend(result.too_large.contains(&ifindex).then(|| TOO_LARGE.to_owned()));
             let sources = port.map(|port| port.info.sender.as_ref().map(|sender| &sender.sources));
             if result.is_enabled && matches!(sources, Some(None | Some(Sources::Any))) {
                 warnings.push("the container's source addresses are not checked, so it can pose as others towards network policy".to_owned());

@@ -50,8 +50,8 @@ pub enum Hook {
     Port,
     /// Container's end of a netkit pair, in addition to [`Hook::Port`].
     Netkit,
-    /// Port of a container: multicast into the container. Always a clsact filter, which is quick to attach.
-    Groups,
+    /// Port of a container: frames from the bridge. Always a clsact filter, which is quick to attach.
+    ToPort,
     /// Underlay interface.
     Underlay,
     /// Underlay interface that carries ESP: packets that leave.
@@ -68,13 +68,17 @@ pub enum Hook {
     PodIn,
     /// Port of a container, for network policy: frames out of the container.
     PodOut,
+    /// Bridge of a Kubernetes node, for network policy: frames to the host's stack.
+    ToHost,
+    /// Other interface of such a node, for network policy: frames that leave.
+    Exit,
 }
 
 impl Hook {
     /// Hooks of the fast path whose programs are loaded at the start.
     pub(crate) const ALL: [Self; 8] = [
         Self::Port,
-        Self::Groups,
+        Self::ToPort,
         Self::Underlay,
         Self::Guard,
         Self::VxlanIn,
@@ -89,7 +93,7 @@ impl Hook {
         match self {
             Self::Port => "weave_port",
             Self::Netkit => "weave_netkit",
-            Self::Groups => "weave_groups",
+            Self::ToPort => "weave_to_port",
             Self::Underlay => "weave_underlay",
             Self::Guard => "weave_guard",
             Self::VxlanIn => "weave_vxlan_in",
@@ -98,6 +102,8 @@ impl Hook {
             Self::SleeveOut => "weave_sleeve_out",
             Self::PodIn => "weave_pod_in",
             Self::PodOut => "weave_pod_out",
+            Self::ToHost => "weave_to_host",
+            Self::Exit => "weave_exit",
         }
     }
 
@@ -106,7 +112,7 @@ impl Hook {
     pub fn is_egress(self) -> bool {
         matches!(
             self,
-            Self::Groups | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn
+            Self::ToPort | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn | Self::Exit
         )
     }
 
@@ -114,7 +120,11 @@ impl Hook {
     /// checks the policy itself for the frames that it redirects.
     #[must_use]
     pub fn priority(self) -> u16 {
-        PRIORITY + u16::from(matches!(self, Self::PodIn | Self::PodOut))
+        PRIORITY
+            + u16::from(matches!(
+                self,
+                Self::PodIn | Self::PodOut | Self::ToHost | Self::Exit
+            ))
     }
 
     fn direction(self) -> TcAttachType {
@@ -319,7 +329,7 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
 /// Removes the clsact filters from a container's interface or an underlay interface, if there are any. The
 /// qdisc stays, because other filters may use it.
 pub fn remove_filter(interface: &str) {
-    // This also removes the filters of `Hook::Port` and `Hook::Groups`, which have the same directions and priority.
+    // This also removes the filters of `Hook::Port` and `Hook::ToPort`, which have the same directions and priority.
     remove_filter_of(Hook::Underlay, interface);
     remove_filter_of(Hook::Guard, interface);
 }

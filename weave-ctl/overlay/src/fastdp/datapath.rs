@@ -71,7 +71,7 @@ pub struct Datapath {
     unlinked: BTreeSet<u32>,
     /// Ports that also have [`Hook::Netkit`].
     netkits: BTreeSet<u32>,
-    /// Ports that also have [`Hook::Groups`].
+    /// Ports that also have [`Hook::ToPort`].
     filtered: BTreeSet<u32>,
     /// Whether this daemon has written all multicast groups.
     has_listeners: bool,
@@ -83,12 +83,15 @@ pub struct Datapath {
     repairs: Repairs,
     /// Whether the programs forward frames; see [`Datapath::without_forwarding`].
     forwards: bool,
+    /// Whether flows begin on the bridge, and every port needs [`Hook::ToPort`] to see which of them may leave it.
+    host_nat: bool,
 }
 
 impl Datapath {
-    /// Loads programs and maps. The contents of an earlier daemon's maps are adopted.
-    pub fn load(bpf_dir: &Path, wanted: xdp::XdpPolicy) -> Result<Self, DatapathError> {
-        let loaded = loader::load(bpf_dir)?;
+    /// Loads programs and maps. The contents of an earlier daemon's maps are adopted. For `host_nat` see
+    /// [`loader::load`].
+    pub fn load(bpf_dir: &Path, wanted: xdp::XdpPolicy, host_nat: bool) -> Result<Self, DatapathError> {
+        let loaded = loader::load(bpf_dir, host_nat)?;
         let maps = Maps::open(bpf_dir)?;
         // The TAP of an earlier daemon was removed with that daemon.
         let config = Config {
@@ -115,6 +118,7 @@ impl Datapath {
             sleeve: None,
             repairs: Repairs::default(),
             forwards: true,
+            host_nat,
         })
     }
 
@@ -176,6 +180,9 @@ impl Datapath {
             self.attach(Hook::Port, name, ifindex)?;
         }
         self.ports.insert(ifindex, name.to_owned());
+        if self.host_nat {
+            self.filter_port(ifindex)?;
+        }
         // The program of an earlier daemon may use maps that nobody updates any more.
         if !self.unlinked.contains(&ifindex)
             || attach::link_pin(&self.bpf_dir, Hook::Netkit, ifindex).exists()
@@ -264,13 +271,12 @@ impl Datapath {
         // An interface that vanished before its program was attached has only a source, with its MAC address.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
         self.set_source(ifindex, None)?;
-        self.set_namespace(ifindex, None)?;
         self.set_limited(ifindex, false)?;
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);
             if self.filtered.remove(&ifindex) {
-                attach::remove_filter_of(Hook::Groups, &name);
+                attach::remove_filter_of(Hook::ToPort, &name);
             }
             if self.netkits.remove(&ifindex) {
                 attach::detach(&self.bpf_dir, Hook::Netkit, &name, ifindex);
@@ -482,32 +488,9 @@ impl Datapath {
         self.set_flag(Config::ENABLED, on)
     }
 
-    /// Sets whether packets that may be replies to translated connections must cross the bridge: see
-    /// [`Config::HOST_NAT`].
-    pub fn set_host_nat(&mut self, on: bool) -> Result<(), DatapathError> {
-        self.set_flag(Config::HOST_NAT, on)
-    }
-
     /// Sets whether outer headers get the DSCP of the inner packet.
     pub fn set_copy_dscp(&mut self, on: bool) -> Result<(), DatapathError> {
         self.set_flag(Config::COPY_DSCP, on)
-    }
-
-    /// Sets the ID of the network namespace behind a port, in which the programs look for the container's sockets. The
-    /// ID is stored only while [`Config::HOST_NAT`] is set.
-    pub fn set_namespace(&mut self, ifindex: u32, id: Option<i32>) -> Result<(), DatapathError> {
-        let is_needed = self.config.flags & Config::HOST_NAT != 0;
-        let id = id.filter(|_| is_needed).and_then(|id| u32::try_from(id).ok());
-        if self.namespaces().get(&ifindex) != id.as_ref() {
-            self.maps.namespaces.set(ifindex, id)?;
-        }
-        Ok(())
-    }
-
-    /// Returns the IDs of the network namespaces behind the ports, by interface index.
-    #[must_use]
-    pub fn namespaces(&self) -> &BTreeMap<u32, u32> {
-        self.maps.namespaces.written()
     }
 
     /// Sets the multicast groups of ports (by interface index) and neighbours (by short ID). Those that are not listed, or
@@ -533,16 +516,19 @@ impl Datapath {
         self.has_listeners = false;
         self.maps.sync_listeners(&wanted)?;
         self.has_listeners = true;
-        for ifindex in ports.keys().copied() {
-            // If this fails, the container has ended, or gets all groups until the next call.
-            if !self.filtered.contains(&ifindex)
-                && let Some(name) = self.ports.get(&ifindex).cloned()
-                && attach::attach_filter(self.program(Hook::Groups)?, Hook::Groups, &name).is_ok()
-            {
-                self.filtered.insert(ifindex);
-            }
-        }
+        ports.keys().try_for_each(|ifindex| self.filter_port(*ifindex))?;
         self.confirm_listeners()
+    }
+
+    /// Attaches [`Hook::ToPort`]. If that fails, the container has ended, or gets all groups until the next call.
+    fn filter_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
+        if !self.filtered.contains(&ifindex)
+            && let Some(name) = self.ports.get(&ifindex).cloned()
+            && attach::attach_filter(self.program(Hook::ToPort)?, Hook::ToPort, &name).is_ok()
+        {
+            self.filtered.insert(ifindex);
+        }
+        Ok(())
     }
 
     /// Keeps the multicast filters in force. Must be called every second.

@@ -1,6 +1,7 @@
 //! Loader of the BPF object. The maps are pinned, so that they outlive the daemon.
 
 use std::fs;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -77,7 +78,7 @@ impl MapLayout {
     }
 }
 
-const MAPS: [MapLayout; 16] = [
+const MAPS: [MapLayout; 15] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
     MapLayout::of::<MacKey, MacEntry>("MACS", MAX_MACS),
@@ -87,7 +88,6 @@ const MAPS: [MapLayout; 16] = [
     MapLayout::of::<Ipv6, Sender>("SENDERS", MAX_PEERS),
     MapLayout::of::<u32, Source>("SOURCES", MAX_SOURCES),
     MapLayout::of::<u32, Refusal>("REFUSED", MAX_SOURCES),
-    MapLayout::of::<u32, u32>("NAMESPACES", MAX_SOURCES),
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Ipv6, Owner>("OWNERS", MAX_OWNERS),
     MapLayout::of::<u32, Counters>("COUNTERS", 1),
@@ -166,9 +166,10 @@ pub struct Loaded {
 
 /// Loads all programs and maps. Maps pinned below `bpf_dir` are reused if their layout matches. If debug messages
 /// are logged, the debug object is loaded, whose programs log the frames that they drop or relay.
-pub fn load(bpf_dir: &Path) -> Result<Loaded, LoadError> {
+/// `host_nat`: whether the host translates connections between containers, as kube-proxy does.
+pub fn load(bpf_dir: &Path, host_nat: bool) -> Result<Loaded, LoadError> {
     if tracing::enabled!(tracing::Level::DEBUG) {
-        match load_object(bpf_dir, &DEBUG_BPF_OBJECT) {
+        match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat) {
             Ok(loaded) => return Ok(loaded),
             Err(error) => {
                 let error = format!("{:#}", anyhow::Error::from(error));
@@ -180,10 +181,10 @@ pub fn load(bpf_dir: &Path) -> Result<Loaded, LoadError> {
             }
         }
     }
-    load_object(bpf_dir, &BPF_OBJECT)
+    load_object(bpf_dir, &BPF_OBJECT, host_nat)
 }
 
-fn load_object(bpf_dir: &Path, object: &File) -> Result<Loaded, LoadError> {
+fn load_object(bpf_dir: &Path, object: &File, host_nat: bool) -> Result<Loaded, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
@@ -192,7 +193,7 @@ fn load_object(bpf_dir: &Path, object: &File) -> Result<Loaded, LoadError> {
     for map in &MAPS {
         loader.map_pin_path(map.name, maps.join(map.name));
     }
-    let mut ebpf = load_hooks(loader, bpf_dir, object, &Hook::ALL)?;
+    let mut ebpf = load_hooks(loader, bpf_dir, (object, host_nat), &Hook::ALL)?;
     let program = ebpf
         .program_mut(XDP_PROGRAM)
         .ok_or(LoadError::Missing(XDP_PROGRAM))?;
@@ -207,29 +208,39 @@ fn load_object(bpf_dir: &Path, object: &File) -> Result<Loaded, LoadError> {
 }
 
 /// Loads only the programs of network policy, which leaves the fast path as it is.
-pub(crate) fn load_policy(bpf_dir: &Path) -> Result<Ebpf, LoadError> {
+pub(crate) fn load_policy(bpf_dir: &Path, host_nat: bool) -> Result<Ebpf, LoadError> {
     let mut loader = EbpfLoader::new();
     // The object also defines the maps of the fast path. They are unused here, so they get the smallest size.
     for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
         loader.map_max_entries(unused.name, 1);
     }
-    for unused in ["TX_CACHE", "RX_CACHE"] {
+    for unused in ["TX_CACHE", "RX_CACHE", "DIRECT_FLOWS"] {
         loader.map_max_entries(unused, 1);
     }
     // Filters of an earlier daemon keep their map, which may have another layout, until they are replaced.
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
     loader.map_pin_path("SOURCES", sources);
-    load_hooks(loader, bpf_dir, &BPF_OBJECT, &policy::HOOKS)
+    load_hooks(loader, bpf_dir, (&BPF_OBJECT, host_nat), &policy::HOOKS)
 }
 
 /// Creates the maps of the object, and loads the programs of these hooks.
 fn load_hooks(
-    mut loader: EbpfLoader<'_>,
+    loader: EbpfLoader<'_>,
     bpf_dir: &Path,
-    object: &File,
+    (object, host_nat): (&File, bool),
     hooks: &[Hook],
 ) -> Result<Ebpf, LoadError> {
+    let secret = if host_nat {
+        RandomState::new().hash_one(0) as u32 | 1
+    } else {
+        0
+    };
+    let mut loader = loader;
+    loader.override_global("HOST_NAT", &secret, true);
+    if !host_nat {
+        loader.map_max_entries("DIRECT_FLOWS", 1);
+    }
     raise_memlock();
     prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
     pins::use_pinned_maps(&mut loader, bpf_dir);

@@ -32,8 +32,6 @@ pub struct Maps {
     senders: Table<Ipv6, Sender>,
     sources: Table<u32, Source>,
     refused: Hash<u32, Refusal>,
-    /// ID of the network namespace behind each port.
-    pub(super) namespaces: Table<u32, u32>,
     /// Ports with a bandwidth limit.
     pub(super) limited: Table<u32, u32>,
     owners: Hash<Ipv6, Owner>,
@@ -97,7 +95,6 @@ impl Maps {
             senders: Table::open(bpf_dir, "SENDERS")?,
             sources: Table::open(bpf_dir, "SOURCES")?,
             refused: Hash::open(bpf_dir, "REFUSED")?,
-            namespaces: Table::open(bpf_dir, "NAMESPACES")?,
             limited: Table::open(bpf_dir, "LIMITED")?,
             owners: Hash::open(bpf_dir, "OWNERS")?,
             counters: open(bpf_dir, "COUNTERS")?,
@@ -226,7 +223,6 @@ impl Maps {
             ("LISTENERS", self.listeners.take_repaired()?),
             ("SENDERS", self.senders.take_repaired()?),
             ("SOURCES", self.sources.take_repaired()?),
-            ("NAMESPACES", self.namespaces.take_repaired()?),
             ("LIMITED", self.limited.take_repaired()?),
             ("MACS", self.repair_macs()?),
         ])

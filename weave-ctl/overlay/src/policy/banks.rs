@@ -11,6 +11,7 @@ use aya::maps::{Array, LpmTrie, MapData};
 use weave_common::policy::{
     AddressIdentity, AddressKey, GRACE_S, PortKey, PortRules, RuleKey, Settings, Verdict,
 };
+use weave_policy::block::Block;
 use weave_policy::compile::Tables;
 
 use super::pins;
@@ -78,13 +79,8 @@ impl Banks {
             flags,
         };
         let bank = settings.generation & 1;
-        let addresses = tables.addresses.iter().map(|(block, identity)| {
-            let key = AddressKey {
-                bank,
-                address: block.start.to_be_bytes(),
-            };
-            ((key, AddressKey::FIXED_BITS + u32::from(block.len)), *identity)
-        });
+        let addresses = tables.addresses.iter();
+        let addresses = addresses.map(|(block, identity)| (address_key(bank, *block), *identity));
         let rules = tables.verdicts.iter().map(|(prefix, verdict)| {
             let key = RuleKey {
                 rule_set: prefix.rule_set,
@@ -129,11 +125,33 @@ impl Banks {
         Ok(())
     }
 
+    /// Changes addresses in the bank in use. The next [`Self::commit`] brings the other bank up to date.
+    pub(super) fn set_addresses(
+        &mut self,
+        changes: &[(Block, Option<AddressIdentity>)],
+    ) -> Result<(), MapsError> {
+        for (block, identity) in changes {
+            self.addresses
+                .set(address_key(self.settings.generation & 1, *block), *identity)?;
+        }
+        // A new number empties the programs' cache.
+        self.settings.generation = self.settings.generation.wrapping_add(2);
+        self.map.set(0, self.settings, 0).map_err(failed(pins::SETTINGS))
+    }
+
     /// Switches the policy off, and empties both banks.
     pub(super) fn clear(&mut self) -> Result<(), MapsError> {
         self.commit(&Tables::default(), 0)?;
         self.commit(&Tables::default(), 0)
     }
+}
+
+fn address_key(bank: u32, block: Block) -> (AddressKey, u32) {
+    let address = block.start.to_be_bytes();
+    (
+        AddressKey { bank, address },
+        AddressKey::FIXED_BITS + u32::from(block.len),
+    )
 }
 
 /// Returns the clock of the BPF programs, in seconds.
@@ -178,18 +196,33 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
         wanted: BTreeMap<(K, u32), V>,
         is_in_bank: impl Fn(&K) -> bool,
     ) -> Result<(), MapsError> {
-        for ((key, bits), _) in self
+        let stale = self
             .written
-            .extract_if(.., |key, _| is_in_bank(&key.0) && !wanted.contains_key(key))
-        {
-            self.map.remove(&Key::new(bits, key)).map_err(failed(self.name))?;
+            .keys()
+            .filter(|key| is_in_bank(&key.0) && !wanted.contains_key(key));
+        for key in Vec::from_iter(stale.copied()) {
+            self.set(key, None)?;
         }
-        for ((key, bits), value) in wanted {
-            if self.written.get(&(key, bits)) != Some(&value) {
+        wanted
+            .into_iter()
+            .try_for_each(|(key, value)| self.set(key, Some(value)))
+    }
+
+    /// Writes or removes one entry, unless it is as wanted.
+    fn set(&mut self, (key, bits): (K, u32), value: Option<V>) -> Result<(), MapsError> {
+        if self.written.get(&(key, bits)) == value.as_ref() {
+            return Ok(());
+        }
+        match value {
+            Some(value) => {
                 self.map
                     .insert(&Key::new(bits, key), value, 0)
                     .map_err(failed(self.name))?;
                 self.written.insert((key, bits), value);
+            }
+            None => {
+                self.map.remove(&Key::new(bits, key)).map_err(failed(self.name))?;
+                self.written.remove(&(key, bits));
             }
         }
         Ok(())

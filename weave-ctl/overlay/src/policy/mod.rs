@@ -14,9 +14,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use aya::Ebpf;
+use aya::programs::SchedClassifier;
 use weave_common::Source;
 use weave_common::policy::test_run::Mode;
-use weave_common::policy::{Direction, PortRules, TCP, Verdict};
+use weave_common::policy::{AddressIdentity, Direction, PortRules, TCP, Verdict, mac_word, stamp};
+use weave_policy::block::Block;
 use weave_policy::compile::Tables;
 
 use crate::fastdp::attach::{self, Hook};
@@ -30,12 +32,17 @@ use probe::TestFrame;
 /// Hooks of the filters, for each [`Direction`].
 pub const HOOKS: [Hook; 2] = [Hook::PodIn, Hook::PodOut];
 
+/// Filter for translated packets, with the index and the name of its interface.
+pub type Exit = (Hook, u32, String);
+
 /// Container's port that needs the filters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilteredPort {
     pub name: String,
     /// Permitted source addresses; `None` for all.
     pub source: Option<Source>,
+    /// MAC address that the container was given.
+    pub mac: Option<[u8; 6]>,
 }
 
 /// Loaded programs and maps of network policy.
@@ -46,24 +53,27 @@ pub struct Enforcer {
     sources: Table<u32, Source>,
     pub counters: Counters,
     pub flows: Flows,
-    /// Interface indices of the ports that have the filters.
-    filtered: BTreeSet<u32>,
+    senders: Table<u64, u32>,
+    /// Attached filters, with the index of their interface.
+    filters: BTreeSet<(u32, Hook)>,
 }
 
 impl Enforcer {
-    /// Loads the programs, and adopts the maps of the fast path or of an earlier daemon.
+    /// Loads the programs, and adopts the maps of the fast path or of an earlier daemon. For `host_nat` see
+    /// [`loader::load`].
     ///
     /// # Errors
     /// Fails if the kernel refuses. So do the other functions.
-    pub fn load(bpf_dir: &Path) -> anyhow::Result<Self> {
+    pub fn load(bpf_dir: &Path, host_nat: bool) -> anyhow::Result<Self> {
         Ok(Self {
-            ebpf: loader::load_policy(bpf_dir)?,
+            ebpf: loader::load_policy(bpf_dir, host_nat)?,
             bpf_dir: bpf_dir.to_owned(),
             banks: Banks::open(bpf_dir)?,
             sources: Table::open(bpf_dir, pins::SOURCES)?,
             counters: Counters::open(bpf_dir)?,
             flows: Flows::open(bpf_dir)?,
-            filtered: BTreeSet::new(),
+            senders: Table::open(bpf_dir, pins::SENDERS)?,
+            filters: BTreeSet::new(),
         })
     }
 
@@ -79,6 +89,11 @@ impl Enforcer {
             .for_each(|ifindex| self.flows.remove(ifindex));
         self.flows.is_new = false;
         Ok(())
+    }
+
+    /// Changes single addresses in the rules in force; `None` removes one.
+    pub fn set_addresses(&mut self, changes: &[(Block, Option<AddressIdentity>)]) -> anyhow::Result<()> {
+        Ok(self.banks.set_addresses(changes)?)
     }
 
     /// Returns the ports that have egress rules in `tables`, and may have accepted TCP connections that the programs have
@@ -128,55 +143,84 @@ impl Enforcer {
             .iter()
             .filter_map(|(ifindex, port)| Some((*ifindex, port.source?)));
         self.sources.replace(&sources.collect())?;
-        self.filtered.retain(|ifindex| ports.contains_key(ifindex));
+        // A port keeps its entry whatever its rules are, so that no frame is deferred and then not recognised.
+        let senders = ports.iter().filter(|(ifindex, _)| **ifindex <= stamp::MAX_SENDER);
+        let senders = senders.filter_map(|(ifindex, port)| Some((mac_word(port.mac?), *ifindex)));
+        self.senders.replace(&senders.collect())?;
+        self.filters
+            .retain(|(ifindex, hook)| !HOOKS.contains(hook) || ports.contains_key(ifindex));
         let mut failed = BTreeMap::new();
         for (ifindex, FilteredPort { name, .. }) in ports {
-            if self.filtered.contains(ifindex) {
-                continue;
-            }
-            let attach = |hook| {
-                anyhow::Ok(attach::attach_filter(
-                    loader::program(&mut self.ebpf, hook)?,
-                    hook,
-                    name,
-                )?)
-            };
-            match HOOKS.into_iter().try_for_each(attach) {
-                Ok(()) => drop(self.filtered.insert(*ifindex)),
-                // The container has ended.
-                Err(_) if nix::net::if_::if_nametoindex(name.as_str()) != Ok(*ifindex) => {}
-                Err(error) => drop(failed.insert(*ifindex, error.to_string())),
+            if let Err(error) = HOOKS
+                .into_iter()
+                .try_for_each(|hook| self.attach(hook, *ifindex, name))
+            {
+                failed.insert(*ifindex, error.to_string());
             }
         }
         Ok(failed)
     }
 
-    /// Returns the interface indices of the ports that have the filters.
+    /// Attaches the filters that judge translated packets ([`Settings::AFTER_NAT`]).
+    ///
+    /// [`Settings::AFTER_NAT`]: weave_common::policy::Settings::AFTER_NAT
+    pub fn set_exits(&mut self, exits: &[Exit]) -> anyhow::Result<()> {
+        if !self.filters.iter().any(|(_, hook)| *hook == Hook::ToHost) {
+            let (path, program) = (
+                exit_pin(&self.bpf_dir),
+                loader::program(&mut self.ebpf, Hook::Exit)?,
+            );
+            let _ = std::fs::remove_file(&path);
+            program.pin(path)?;
+        }
+        self.filters
+            .retain(|(ifindex, hook)| HOOKS.contains(hook) || exits.iter().any(|exit| exit.1 == *ifindex));
+        exits
+            .iter()
+            .try_for_each(|(hook, ifindex, name)| self.attach(*hook, *ifindex, name))
+    }
+
+    fn attach(&mut self, hook: Hook, ifindex: u32, name: &str) -> anyhow::Result<()> {
+        if !self.filters.contains(&(ifindex, hook)) {
+            match attach::attach_filter(loader::program(&mut self.ebpf, hook)?, hook, name) {
+                Ok(()) => drop(self.filters.insert((ifindex, hook))),
+                // The interface is gone.
+                Err(_) if nix::net::if_::if_nametoindex(name) != Ok(ifindex) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the attached filters, with the index of their interface.
     #[must_use]
-    pub fn ports(&self) -> BTreeSet<u32> {
-        self.filtered.clone()
+    pub fn filters(&self) -> BTreeSet<(u32, Hook)> {
+        self.filters.clone()
     }
 
-    /// Makes the next [`Self::set_ports`] attach the filters of a port again.
-    pub fn forget_port(&mut self, ifindex: u32) {
-        self.filtered.remove(&ifindex);
+    /// Has a filter attached again with the next change.
+    pub fn forget_filter(&mut self, filter: (u32, Hook)) {
+        self.filters.remove(&filter);
     }
 
-    /// Lets all packets pass, and removes the filters from the ports.
-    pub fn disable(&mut self, ports: &BTreeMap<u32, FilteredPort>) -> anyhow::Result<()> {
+    /// Lets all packets pass, and removes the filters from these interfaces.
+    pub fn disable<'a>(&mut self, interfaces: impl Iterator<Item = &'a String>) -> anyhow::Result<()> {
         self.counters.set_rules(std::iter::empty())?;
         let before = self.banks.restricted();
         self.banks.clear()?;
         before.into_iter().for_each(|ifindex| self.flows.remove(ifindex));
-        ports.values().for_each(|port| remove_filters(&port.name));
-        self.filtered.clear();
+        interfaces.for_each(|name| remove_filters(name));
+        let _ = std::fs::remove_file(exit_pin(&self.bpf_dir));
+        self.filters.clear();
         Ok(())
     }
 
     /// Returns whether another process has changed the maps. The next [`Self::set_rules`] repairs them.
     pub fn was_changed(&mut self) -> anyhow::Result<bool> {
         let pins = loader::restore_pins(&self.ebpf, &self.bpf_dir, pins::MAPS)?;
-        Ok(self.banks.reread()? | self.flows.was_changed() | (self.sources.take_repaired()? + pins > 0))
+        Ok(self.banks.reread()?
+            | self.flows.was_changed()
+            | (self.sources.take_repaired()? + self.senders.take_repaired()? + pins > 0))
     }
 
     /// Runs a frame through the loaded program of a port, without sending it.
@@ -188,8 +232,25 @@ impl Enforcer {
     }
 }
 
+fn exit_pin(bpf_dir: &Path) -> PathBuf {
+    pins::dir(bpf_dir).join(pins::EXIT_PROGRAM)
+}
+
+/// Gives a new port of the overlay the filter for translated packets, if the policy in force needs one.
+///
+/// # Errors
+/// Fails if the kernel refuses. The interface must then not become a port.
+pub fn guard_exit(bpf_dir: &Path, interface: &str) -> anyhow::Result<()> {
+    let path = exit_pin(bpf_dir);
+    if path.exists() {
+        attach::attach_filter(&mut SchedClassifier::from_pin(path)?, Hook::Exit, interface)?;
+    }
+    Ok(())
+}
+
 /// Removes the filters of network policy from an interface, if it has them.
 pub fn remove_filters(interface: &str) {
+    // The filters of the exits have the same directions and priority.
     for hook in HOOKS {
         attach::remove_filter_of(hook, interface);
     }

@@ -10,6 +10,7 @@ use crate::fastdp::maps;
 
 pub(crate) const SETTINGS: &str = "POLICY";
 pub(super) const PORTS: &str = "POLICY_PORTS";
+pub(super) const SENDERS: &str = "POLICY_SENDERS";
 pub(super) const ADDRESSES: &str = "POLICY_ADDRS";
 pub(super) const RULES: &str = "POLICY_RULES";
 pub(super) const HOST: &str = "POLICY_HOST";
@@ -17,11 +18,13 @@ pub(super) const TRACKED: &str = "POLICY_TRACKED";
 pub(super) const DENIED: &str = "POLICY_DENIED";
 pub(super) const BLOCKED: &str = "POLICY_BLOCKED";
 pub(super) const EVENTS: &str = "POLICY_EVENTS";
-pub(crate) const MAPS: [&str; 9] = [
-    SETTINGS, HOST, PORTS, ADDRESSES, RULES, TRACKED, DENIED, BLOCKED, EVENTS,
+pub(crate) const MAPS: [&str; 10] = [
+    SETTINGS, HOST, PORTS, SENDERS, ADDRESSES, RULES, TRACKED, DENIED, BLOCKED, EVENTS,
 ];
 /// File name under which the policy programs pin their own map for source validation.
 pub(crate) const SOURCES: &str = "POLICY_SOURCES";
+/// File name of the pinned program for the exits of a Kubernetes node.
+pub(super) const EXIT_PROGRAM: &str = "weave_exit";
 
 /// Returns the subdirectory of `bpf_dir` that holds the maps of network policy.
 #[must_use]

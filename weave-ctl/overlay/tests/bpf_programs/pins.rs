@@ -9,13 +9,13 @@ fn pinned_maps_with_another_layout_are_not_reused() {
     };
     let dir = fixture.dir.0.clone();
     assert!(!fixture.loaded.adopted);
-    let again = loader::load(&dir).unwrap();
+    let again = loader::load(&dir, false).unwrap();
     assert!(again.adopted, "same version: state is kept");
     // Simulates another layout: the map SENDERS is pinned under the name PEERS.
     let pin = loader::maps_dir(&dir).join("PEERS");
     std::fs::remove_file(&pin).unwrap();
     std::fs::rename(loader::maps_dir(&dir).join("SENDERS"), &pin).unwrap();
-    let fresh = loader::load(&dir).unwrap();
+    let fresh = loader::load(&dir, false).unwrap();
     assert!(!fresh.adopted);
     Maps::open(&dir).unwrap().peers().unwrap();
 }
@@ -33,7 +33,7 @@ fn pins_of_other_versions_are_removed() {
     let maps = loader::maps_dir(&fixture.dir.0);
     std::fs::rename(maps.join("SENDERS"), old.join("SENDERS")).unwrap();
     std::fs::rename(maps.join("COUNTERS"), &link).unwrap();
-    loader::load(&fixture.dir.0).unwrap();
+    loader::load(&fixture.dir.0, false).unwrap();
     assert!(!old.exists() && !link.exists());
     assert!(other.exists(), "other directories are kept");
     assert_eq!(maps.read_dir().unwrap().count(), 15);

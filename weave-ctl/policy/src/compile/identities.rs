@@ -18,12 +18,94 @@ use crate::world::{Remote, World};
 /// Properties that all addresses of an identity share.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct IdentityProperties {
-    /// Smallest block of the rules that contains the addresses. The address of a Service is a block of its own.
+    /// Smallest block of the rules that contains the addresses.
     block: Block,
+    /// The same for [`Remote::aliases`].
+    aliases: Vec<Block>,
     /// Container without its name, and without labels that no rule asks for.
     workload: Option<Workload>,
     node: Option<Labels>,
     is_host: bool,
+}
+
+/// Everything by which the rules of this host tell addresses apart.
+#[derive(Default)]
+pub(super) struct Criteria {
+    blocks: BTreeSet<Block>,
+    /// Prefix lengths of `blocks`.
+    lengths: BTreeSet<u8>,
+    /// Keys of labels.
+    keys: BTreeSet<String>,
+}
+
+impl Criteria {
+    /// Adds the criteria of a rule set. Returns false, without a change, if there would be more than `limit` blocks.
+    pub(super) fn add(&mut self, set: &RuleSet<'_>, limit: usize) -> bool {
+        let (mut blocks, mut keys) = (BTreeSet::from([Block::IPV4, Block::IPV6]), Vec::new());
+        for peer in set.rules.iter().flat_map(|placed| &placed.rule.peers) {
+            match peer {
+                Peer::Addresses { block, except } => blocks.extend(except.iter().chain([block])),
+                Peer::Pods(pods) => keys.extend(&pods.labels.0),
+                Peer::Nodes(labels) => keys.extend(&labels.0),
+                Peer::Unsupported => {}
+            }
+        }
+        blocks.retain(|block| !self.blocks.contains(block));
+        let fits = self.blocks.len() + blocks.len() <= limit;
+        if fits {
+            self.lengths.extend(blocks.iter().map(|block| block.len));
+            self.blocks.extend(blocks);
+            self.keys
+                .extend(keys.into_iter().map(|requirement| requirement.key.clone()));
+        }
+        fits
+    }
+
+    /// Returns whether the maps have an entry for this block even if nobody has its address.
+    pub(super) fn names(&self, block: Block) -> bool {
+        self.blocks.contains(&block)
+    }
+
+    pub(super) fn properties(&self, remote: &Remote<'_>) -> IdentityProperties {
+        let relevant = |labels: &Labels| -> Labels {
+            let relevant = labels.iter().filter(|(key, _)| self.keys.contains(*key));
+            relevant
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect()
+        };
+        let enclosing = |addresses: Block| {
+            let mut wider = self
+                .lengths
+                .range(..=addresses.len)
+                .rev()
+                .map(|len| addresses.widen(*len));
+            wider
+                .find(|block| self.blocks.contains(block))
+                .unwrap_or(Block::IPV6)
+        };
+        IdentityProperties {
+            block: enclosing(remote.addresses),
+            aliases: remote
+                .aliases
+                .iter()
+                .map(|alias| enclosing((*alias).into()))
+                .collect(),
+            workload: remote.workload.map(|workload| Workload {
+                name: String::new(),
+                namespace: workload.namespace.clone(),
+                labels: relevant(&workload.labels),
+                ports: workload.ports.clone(),
+                inherited: Inherited {
+                    labels: relevant(&workload.inherited.labels),
+                    namespaces: workload.inherited.namespaces.clone(),
+                    keeps_project: workload.inherited.keeps_project,
+                    ports: workload.inherited.ports.clone(),
+                },
+            }),
+            node: remote.node.map(relevant),
+            is_host: remote.is_host,
+        }
+    }
 }
 
 pub(super) struct Identities<'a> {
@@ -40,63 +122,17 @@ pub(super) struct Identities<'a> {
 impl<'a> Identities<'a> {
     pub(super) fn new(
         world: &'a World,
-        sets: impl Iterator<Item = &'a RuleSet<'a>>,
+        criteria: &Criteria,
         numbering: &mut Numbering<IdentityProperties>,
     ) -> Self {
-        let mut blocks = BTreeSet::from([Block::IPV4, Block::IPV6]);
-        blocks.extend(world.services.keys().map(|address| Block::from(*address)));
-        let mut keys = BTreeSet::new();
-        for peer in sets
-            .flat_map(|set| &set.rules)
-            .flat_map(|placed| &placed.rule.peers)
-        {
-            match peer {
-                Peer::Addresses { block, except } => blocks.extend(except.iter().chain([block])),
-                Peer::Pods(pods) => keys.extend(pods.labels.0.iter().map(|requirement| &requirement.key)),
-                Peer::Nodes(labels) => keys.extend(labels.0.iter().map(|requirement| &requirement.key)),
-                Peer::Unsupported => {}
-            }
-        }
-        let lengths: BTreeSet<u8> = blocks.iter().map(|block| block.len).collect();
-        let relevant_labels = |labels: &Labels| -> Labels {
-            let relevant_labels = labels.iter().filter(|(key, _)| keys.contains(key));
-            relevant_labels
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect()
-        };
-        let properties = |remote: &Remote<'_>| {
-            let mut enclosing = lengths
-                .range(..=remote.addresses.len)
-                .rev()
-                .map(|len| remote.addresses.widen(*len));
-            IdentityProperties {
-                block: enclosing
-                    .find(|block| blocks.contains(block))
-                    .unwrap_or(Block::IPV6),
-                workload: remote.workload.map(|workload| Workload {
-                    name: String::new(),
-                    namespace: workload.namespace.clone(),
-                    labels: relevant_labels(&workload.labels),
-                    ports: workload.ports.clone(),
-                    inherited: Inherited {
-                        labels: relevant_labels(&workload.inherited.labels),
-                        namespaces: workload.inherited.namespaces.clone(),
-                        keeps_project: workload.inherited.keeps_project,
-                        ports: workload.inherited.ports.clone(),
-                    },
-                }),
-                node: remote.node.map(relevant_labels),
-                is_host: remote.is_host,
-            }
-        };
         let (mut addresses, mut representatives) = (BTreeMap::new(), BTreeMap::new());
         let mut add = |remote: Remote<'a>, owner| {
-            let identity = numbering.number(properties(&remote));
+            let identity = numbering.number(criteria.properties(&remote));
             addresses.insert(remote.addresses, AddressIdentity { identity, owner });
             representatives.entry(identity).or_insert(remote);
             identity
         };
-        for block in &blocks {
+        for block in &criteria.blocks {
             add(Remote::outside(*block), 0);
         }
         let known = world.holders.keys().chain(world.nodes.keys()).chain(&world.host);
@@ -141,8 +177,15 @@ impl<'a> Identities<'a> {
             match peer {
                 Peer::Addresses { block, .. } => {
                     let inside = self.addresses.range(*block..=block.last());
+                    let bridges = self
+                        .world
+                        .bridges
+                        .keys()
+                        .filter_map(|bridge| self.addresses.get(&(*bridge).into()));
                     inside
-                        .map(|(_, address)| address.identity)
+                        .map(|(_, address)| address)
+                        .chain(bridges)
+                        .map(|address| address.identity)
                         .filter(matches)
                         .collect()
                 }
@@ -153,7 +196,7 @@ impl<'a> Identities<'a> {
 }
 
 /// Returns [`AddressIdentity::owner`] of an address.
-fn owner(world: &World, address: IpAddr) -> u32 {
+pub(super) fn owner(world: &World, address: IpAddr) -> u32 {
     match world.holders.get(&address) {
         Some(holder) => (mix(holder.instance) as u32).max(AddressIdentity::HOST + 1),
         None if world.host.contains(&address) => AddressIdentity::HOST,

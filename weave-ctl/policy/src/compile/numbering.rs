@@ -33,6 +33,11 @@ impl<K: Hash + Eq> Numbering<K> {
         }
     }
 
+    /// Returns the number that a key has in this round.
+    pub(super) fn get(&self, key: &K) -> Option<u32> {
+        self.current.get(key).copied()
+    }
+
     pub(super) fn number(&mut self, key: K) -> u32 {
         *self.current.entry(key).or_insert_with_key(|key| {
             self.previous.remove(key).unwrap_or_else(|| {

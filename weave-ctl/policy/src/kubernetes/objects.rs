@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use weave_common::policy::TCP;
 
-use super::Kind;
+use super::{BRIDGE_ANNOTATION, Kind};
 use crate::document::{Document, DocumentKind};
 use crate::field::{Field, Invalid};
 use crate::parse::PROTOCOLS;
@@ -22,6 +22,12 @@ pub(super) enum Object {
     Node {
         addresses: Vec<IpAddr>,
         labels: Labels,
+        /// Those of the addresses that are of type `InternalIP`.
+        #[serde(default)]
+        internal: Vec<IpAddr>,
+        /// Addresses from [`BRIDGE_ANNOTATION`].
+        #[serde(default)]
+        bridge: Vec<IpAddr>,
     },
     Service(Service),
     Slice(Slice),
@@ -36,12 +42,17 @@ pub(super) struct Pod {
     /// Time of creation (RFC 3339, UTC).
     pub(super) created: String,
     pub(super) addresses: Vec<IpAddr>,
+    /// Whether the pod is being deleted, so that another may have its addresses already.
+    #[serde(default)]
+    pub(super) is_ending: bool,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(super) struct Service {
-    /// Cluster, external and load balancer addresses.
+    /// Cluster addresses.
     pub(super) addresses: Vec<IpAddr>,
+    /// External and load balancer addresses.
+    pub(super) external: Vec<IpAddr>,
     /// Name, port and node port.
     pub(super) ports: Vec<(String, Port, Option<u16>)>,
 }
@@ -52,8 +63,8 @@ pub(super) struct Slice {
     pub(super) service: String,
     /// Target ports by the name of the Service's port.
     pub(super) ports: BTreeMap<String, u16>,
-    /// Addresses, with the names of their pods.
-    pub(super) endpoints: Vec<(IpAddr, Option<String>)>,
+    /// Addresses that are ready for connections.
+    pub(super) ready: Vec<IpAddr>,
 }
 
 impl Object {
@@ -69,13 +80,28 @@ impl Object {
             Kind::ClusterNetworkPolicy => document(DocumentKind::ClusterNetworkPolicy)?,
             Kind::Namespace => document(DocumentKind::Namespace)?,
             Kind::Pod => return Ok(pod(value).map(Self::Pod)),
-            Kind::Node => Self::Node {
-                addresses: addresses(items(&value["status"]["addresses"]).map(|item| &item["address"])),
-                labels: labels(value),
-            },
+            Kind::Node => node(value),
             Kind::Service => Self::Service(service(value)),
             Kind::EndpointSlice => Self::Slice(slice(value)),
         }))
+    }
+}
+
+fn node(value: &Value) -> Object {
+    let listed = || items(&value["status"]["addresses"]);
+    let bridge = text(&value["metadata"]["annotations"][BRIDGE_ANNOTATION]);
+    Object::Node {
+        addresses: addresses(listed().map(|item| &item["address"])),
+        labels: labels(value),
+        internal: addresses(
+            listed()
+                .filter(|item| item["type"] == "InternalIP")
+                .map(|item| &item["address"]),
+        ),
+        bridge: bridge
+            .split(',')
+            .filter_map(|address| address.parse().ok())
+            .collect(),
     }
 }
 
@@ -105,6 +131,7 @@ fn pod(value: &Value) -> Option<Pod> {
         } else {
             &metadata["uid"]
         }),
+        is_ending: metadata["deletionTimestamp"].is_string(),
         created: text(&metadata["creationTimestamp"]),
         addresses: addresses(
             items(&status["podIPs"])
@@ -116,11 +143,6 @@ fn pod(value: &Value) -> Option<Pod> {
 
 fn service(value: &Value) -> Service {
     let spec = &value["spec"];
-    // External addresses count although the creator of a Service can choose them freely, because kube-proxy redirects
-    // them all the same.
-    let own = items(&spec["clusterIPs"])
-        .chain([&spec["clusterIP"]])
-        .chain(items(&spec["externalIPs"]));
     let balancers =
         items(&value["status"]["loadBalancer"]["ingress"]).filter(|item| item["ipMode"] != "Proxy");
     let ports = items(&spec["ports"]).filter_map(|item| {
@@ -130,27 +152,27 @@ fn service(value: &Value) -> Service {
             number(&item["nodePort"]),
         ))
     });
-    let is_proxied = value["metadata"]["labels"]["service.kubernetes.io/service-proxy-name"].is_null()
+    let has_label = |key| !value["metadata"]["labels"][key].is_null();
+    let is_proxied = !has_label("service.kubernetes.io/service-proxy-name")
+        && !has_label("service.kubernetes.io/headless")
         && spec["clusterIP"] != "None"
         && spec["type"] != "ExternalName";
     Service {
-        addresses: addresses(own.chain(balancers.map(|item| &item["ip"]))),
+        addresses: addresses(items(&spec["clusterIPs"]).chain([&spec["clusterIP"]])),
+        external: addresses(items(&spec["externalIPs"]).chain(balancers.map(|item| &item["ip"]))),
         ports: ports.filter(|_| is_proxied).collect(),
     }
 }
 
 fn slice(value: &Value) -> Slice {
-    let endpoint = |item: &Value| {
-        let target = &item["targetRef"];
-        let pod = (target["kind"] == "Pod").then(|| text(&target["name"]));
-        Some((item["addresses"][0].as_str()?.parse().ok()?, pod))
-    };
+    let endpoint = |item: &Value| item["addresses"][0].as_str()?.parse().ok();
+    let ready = items(&value["endpoints"]).filter(|item| item["conditions"]["ready"] != false);
     Slice {
         service: text(&value["metadata"]["labels"]["kubernetes.io/service-name"]),
         ports: items(&value["ports"])
             .filter_map(|item| Some((text(&item["name"]), number(&item["port"])?)))
             .collect(),
-        endpoints: items(&value["endpoints"]).filter_map(endpoint).collect(),
+        ready: ready.filter_map(endpoint).collect(),
     }
 }
 

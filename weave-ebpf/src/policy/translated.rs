@@ -1,0 +1,85 @@
+//! Egress rules on a host that translates destinations ([`Settings::AFTER_NAT`], control.md 6.6).
+//!
+//! A frame for the gateway passes its sender's port unjudged. br_netfilter translates it inside the bridge, and it is judged
+//! where it leaves the bridge: at another port, or on its way up to the host. Its source MAC address tells the sender. No
+//! firewall rule takes part, so none that is missing opens anything.
+
+use aya_ebpf::programs::TcContext;
+use weave_common::policy::Direction::Egress;
+use weave_common::policy::{PortRules, Settings, Verdict, mac_word, stamp};
+
+use super::maps::{POLICY_SENDERS, Scratch};
+use super::parse::Kind;
+use super::{EGRESS, LEAVING, rules, settings, verdict};
+use crate::packet::{eth, is_group, priority, set_priority};
+
+/// Returns whether the egress rules wait until the packet at this port has been translated.
+#[inline(never)]
+pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
+    scratch.settings.flags & Settings::AFTER_NAT != 0
+        && scratch.packet.direction == Egress
+        && !scratch.is_leaving
+        && scratch.to_mac == scratch.host.mac
+        && scratch.packet.kind != Kind::Unreadable
+        && rules::rule_set(scratch, Egress) != PortRules::OPEN
+        && eth(ctx).and_then(|eth| sender(eth.src_addr)) == Some(scratch.packet.flow.ifindex)
+}
+
+/// Stamps a packet for the gateway. Replies are recognised at the port, because the table has their flow as the container
+/// sees it.
+#[inline(always)]
+pub fn stamp(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
+    let is_checked = is_reply && scratch.packet.kind != Kind::Fragment;
+    set_priority(
+        ctx,
+        if is_checked {
+            stamp::CHECKED
+        } else {
+            stamp::DEFERRED
+        },
+    );
+}
+
+#[inline(always)]
+fn sender(mac: [u8; 6]) -> Option<u32> {
+    // SAFETY: reads an integer of the map.
+    POLICY_SENDERS.get_ptr(mac_word(mac)).map(|port| unsafe { *port })
+}
+
+/// Way out of the bridge or the host.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// Interface with this index.
+    Interface(u32),
+    /// The host's stack. IPVS may translate the packet there, so it is stamped to be judged again.
+    Host,
+}
+
+/// Returns whether the egress rules of its sender let a frame pass an exit.
+#[inline(always)]
+pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
+    let Some(settings) = settings() else { return true };
+    if bytemuck::cast::<u64, Settings>(settings).flags & Settings::AFTER_NAT == 0 {
+        return true;
+    }
+    let Some(port) = unjudged_sender(ctx).filter(|port| exit != Exit::Interface(*port)) else {
+        return true;
+    };
+    let action = verdict(ctx, settings, port, EGRESS | LEAVING).action;
+    if exit == Exit::Host {
+        set_priority(ctx, stamp::sent_by(port));
+    }
+    action != Verdict::DENY
+}
+
+/// Returns the port of the container that has sent the frame, unless its port has had the last word.
+#[inline(never)]
+fn unjudged_sender(ctx: &TcContext) -> Option<u32> {
+    match priority(ctx) {
+        stamp::CHECKED | stamp::ANSWER | stamp::TRACKED => None,
+        // A translation gives a frame a unicast address.
+        other => {
+            stamp::sender(other).or_else(|| sender(eth(ctx).filter(|eth| !is_group(eth.dst_addr))?.src_addr))
+        }
+    }
+}
