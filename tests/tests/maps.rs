@@ -74,7 +74,7 @@ fn the_daemon_repairs_its_bpf_maps() {
         check_repairs::<4, 72>(host, "PEERS")?;
         one.container.wait_ping(two.ip)?;
         check_repairs::<4, 520>(host, "FLOODS")?;
-        check_repairs::<16, 8>(host, "SENDERS")?;
+        check_repairs::<16, { size_of::<weave_common::Sender>() }>(host, "SENDERS")?;
         one.container.wait_ping(two.ip)?;
         check_repairs::<4, { size_of::<weave_common::Source>() }>(host, "SOURCES")?;
 

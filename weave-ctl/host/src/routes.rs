@@ -117,6 +117,21 @@ impl Routes {
         self.write_local_addresses(overlays)
     }
 
+    /// Makes the kernel forget an MTU for a neighbour that is less than the length of a packet that has arrived, in bytes.
+    pub(crate) async fn correct_mtu(&self, nl: &Netlink, conn: ConnId, arrived: u32) {
+        let Some(flow) = self.0.get(&conn).map(Followed::flow) else {
+            return;
+        };
+        match underlay::forget_mtu_below(nl, flow, arrived).await {
+            Ok(None) => {}
+            Ok(Some(mtu)) => tracing::info!(
+                "an ICMP error has claimed an MTU of {mtu} for {}, but the path carries more",
+                flow.remote
+            ),
+            Err(error) => tracing::debug!("{error}"),
+        }
+    }
+
     /// Tells the BPF programs the underlay addresses of this host that are in use.
     fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
         let addresses = Vec::from_iter(BTreeSet::from_iter(
@@ -145,6 +160,15 @@ impl Routes {
 }
 
 impl Followed {
+    fn flow(&self) -> underlay::Flow {
+        underlay::Flow {
+            local: Some(self.local),
+            zone: self.zone,
+            ports: Some((underlay::FIRST_SOURCE_PORT, self.remote.port())),
+            ..underlay::Flow::to(self.remote.ip())
+        }
+    }
+
     /// `always`: reason why all packets of this host take its stack.
     async fn look_up(
         &self,
@@ -153,12 +177,7 @@ impl Followed {
         steering: &Steering,
         always: Option<&str>,
     ) -> Result<(UnderlayRoute, IpAddr), NetError> {
-        let flow = underlay::Flow {
-            local: Some(self.local),
-            zone: self.zone,
-            ports: Some((underlay::FIRST_SOURCE_PORT, self.remote.port())),
-            ..underlay::Flow::to(self.remote.ip())
-        };
+        let flow = self.flow();
         let path = underlay::path_of(nl, flow).await?;
         let needs_stack = match always {
             Some(why) => Some(why.to_owned()),

@@ -254,6 +254,7 @@ impl Worker {
                 self.routes.set_remote(conn, remote);
                 self.resolve_routes(Some(conn)).await?;
             }
+            KernelCommand::Carries(conn, bytes) => self.routes.correct_mtu(&host.nl, conn, bytes).await,
             KernelCommand::Keys(conn, message) => self.esp.on_message(host, now, conn, &message).await,
             KernelCommand::Close(conn) => {
                 self.esp.end_session(conn);

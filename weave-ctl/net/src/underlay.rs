@@ -97,23 +97,14 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
     let route = look_up(nl, &action, flow).await?;
     let none = || NetError::kernel(action.clone(), io::Error::from_raw_os_error(libc::ENETUNREACH));
     let route = route.ok_or_else(none)?;
-    let (mut oif, mut source, mut gateway, mut limit) = (None, None, None, None);
-    // A learnt MTU expires, and a configured one does not.
-    let expires =
-        |found: &RouteAttribute| matches!(found, RouteAttribute::CacheInfo(info) if info.expires != 0);
-    let is_learnt = route.attributes.iter().any(expires);
+    let (mut oif, mut source, mut gateway) = (None, None, None);
+    let limit = mtu(&route).filter(|_| !is_learnt(&route));
     for attribute in route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => oif = Some(index),
             RouteAttribute::PrefSource(address) => source = ip(&address),
             RouteAttribute::Gateway(address) => gateway = ip(&address),
             RouteAttribute::Via(RouteVia::Inet6(address)) => gateway = Some(IpAddr::V6(address)),
-            RouteAttribute::Metrics(metrics) if !is_learnt => {
-                limit = metrics.into_iter().find_map(|metric| match metric {
-                    RouteMetric::Mtu(mtu) if mtu != 0 => Some(mtu),
-                    _ => None,
-                });
-            }
             _ => {}
         }
     }
@@ -128,6 +119,53 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
         mtu: limit.map_or(link.mtu, |limit| limit.min(link.mtu)),
         local: route.header.kind == RouteType::Local,
     })
+}
+
+/// Returns the MTU of a route, in bytes, if it has one.
+fn mtu(route: &RouteMessage) -> Option<u32> {
+    let metrics = route.attributes.iter().flat_map(|attribute| match attribute {
+        RouteAttribute::Metrics(metrics) => metrics.as_slice(),
+        _ => &[],
+    });
+    metrics.into_iter().find_map(|metric| match metric {
+        RouteMetric::Mtu(mtu) if *mtu != 0 => Some(*mtu),
+        _ => None,
+    })
+}
+
+/// Returns whether the MTU of a route comes from an ICMP error. Such an MTU expires, and a configured one does not.
+fn is_learnt(route: &RouteMessage) -> bool {
+    let expires =
+        |found: &RouteAttribute| matches!(found, RouteAttribute::CacheInfo(info) if info.expires != 0);
+    route.attributes.iter().any(expires)
+}
+
+/// Makes the kernel forget the MTU that it has learnt for a flow, if that is less than `bytes`. Returns that MTU.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn forget_mtu_below(nl: &Netlink, flow: Flow, bytes: u32) -> Result<Option<u32>, NetError> {
+    let action = format!("forget the MTU of the path to {}", flow.remote);
+    let learnt = look_up(nl, &action, flow).await?.filter(is_learnt);
+    let Some((mut route, mtu)) =
+        learnt.and_then(|route| mtu(&route).filter(|mtu| *mtu < bytes).map(|mtu| (route, mtu)))
+    else {
+        return Ok(None);
+    };
+    if flow.remote.is_ipv4() {
+        // IPv4 can only forget all that it has learnt. Other paths learn their MTU again from the next large packet.
+        nl.ns()
+            .sysctl(vec![("net/ipv4/route/flush".to_owned(), "1")])
+            .await?;
+    } else {
+        use RouteAttribute::{Destination, Gateway, Oif, Table};
+        route.header.source_prefix_length = 0;
+        route
+            .attributes
+            .retain(|one| matches!(one, Destination(_) | Gateway(_) | Oif(_) | Table(_)));
+        nl.change(&action, Message::DelRoute(route)).await?;
+    }
+    Ok(Some(mtu))
 }
 
 /// Returns whether the kernel accepts packets to this address as its own.

@@ -102,6 +102,8 @@ pub enum KernelCommand {
     Open(ConnId, NewPath),
     /// The neighbour's heartbeats come from another address, or the route has to be looked up again.
     Reroute(ConnId, IpAddr),
+    /// An IP packet of this length in bytes has reached the neighbour, so an ICMP error that said otherwise was false.
+    Carries(ConnId, u32),
     /// Carries out a message of the neighbour about keys. [`esp::Message::Refused`] ends the exchange.
     Keys(ConnId, esp::Message),
     /// The connection has ended.

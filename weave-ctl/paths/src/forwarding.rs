@@ -5,6 +5,7 @@
 //! forwarding. Its next hop is therefore retained for a while. Next hops on sleeve are not retained, because
 //! sleeve ends with its daemon.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -113,7 +114,22 @@ pub struct Tables {
 struct RetainedNextHop {
     hop: NextHop,
     until: Now,
+    /// Time at which it gives way to sleeve, while only that works on a new connection.
+    yields_at: Option<Now>,
 }
+
+impl RetainedNextHop {
+    fn new(hop: NextHop, now: Now) -> Self {
+        Self {
+            hop,
+            until: now + RETENTION,
+            yields_at: None,
+        }
+    }
+}
+
+/// Time that a new connection gets to prove the fast path which its predecessor has left in use.
+const PROOF_TIME: Duration = Duration::from_millis(1500);
 
 /// Computes [`Tables`], and retains next hops of vanished peers.
 #[derive(Debug, Default)]
@@ -132,15 +148,7 @@ impl Forwarding {
         let retained = peers
             .into_iter()
             .filter(|(_, hop)| survives_daemon(hop))
-            .map(|(id, hop)| {
-                (
-                    id,
-                    RetainedNextHop {
-                        hop,
-                        until: now + RETENTION,
-                    },
-                )
-            })
+            .map(|(id, hop)| (id, RetainedNextHop::new(hop, now)))
             .collect();
         Self {
             retained,
@@ -157,7 +165,11 @@ impl Forwarding {
     /// Time at which the next retained next hop expires.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Now> {
-        self.retained.values().map(|retained| retained.until).min()
+        let ends = self
+            .retained
+            .values()
+            .flat_map(|retained| retained.yields_at.into_iter().chain([retained.until]));
+        ends.min()
     }
 
     /// Computes the contents of the maps for the present topology.
@@ -166,6 +178,7 @@ impl Forwarding {
             renumbered: self.update_short_ids(view),
             ..Tables::default()
         };
+        let view = &self.without_early_sleeve(now, view);
         for (name, id) in &view.peers {
             let hop = view.routes.get(name).and_then(|via| next_hop(view, *via));
             tables.peers.insert(id.get().into(), hop.unwrap_or_default());
@@ -193,6 +206,32 @@ impl Forwarding {
         tables.senders = self.senders(view);
         crate::shared_address::tell_apart(&mut tables);
         tables
+    }
+
+    /// Hides sleeve where it has merely been quicker than the fast path on a new connection. A retained next hop carries the
+    /// traffic meanwhile, and stays if that connection ends again.
+    fn without_early_sleeve<'a>(&mut self, now: Now, view: &'a View) -> Cow<'a, View> {
+        let mut visible = Cow::Borrowed(view);
+        let on_sleeve = view
+            .fast_paths
+            .keys()
+            .filter(|name| view.overlays.get(name) == Some(&Overlay::Sleeve));
+        let on_sleeve: BTreeMap<u32, &PeerName> = on_sleeve
+            .filter_map(|name| Some((view.short_id_of(name)?, name)))
+            .collect();
+        for (id, retained) in &mut self.retained {
+            let earlier = retained.yields_at.take();
+            if let Some(name) = on_sleeve.get(id).filter(|_| retained.hop.via == *id) {
+                let at = earlier.unwrap_or(now + PROOF_TIME);
+                if now < at {
+                    retained.yields_at = Some(at);
+                    visible.to_mut().overlays.remove(name);
+                } else {
+                    retained.until = now;
+                }
+            }
+        }
+        visible
     }
 
     /// Records the short ID of each peer, and returns the pairs of old and new for those that have changed.
@@ -223,10 +262,7 @@ impl Forwarding {
     fn retain_vanished(&mut self, now: Now, view: &View, live: &BTreeSet<u32>) {
         for (id, hop) in std::mem::take(&mut self.usable) {
             if !live.contains(&id) && survives_daemon(&hop) {
-                self.retained.entry(id).or_insert(RetainedNextHop {
-                    hop,
-                    until: now + RETENTION,
-                });
+                self.retained.entry(id).or_insert(RetainedNextHop::new(hop, now));
             }
         }
         self.retained

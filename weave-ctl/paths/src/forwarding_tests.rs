@@ -228,6 +228,23 @@ fn on_sleeve() -> View {
 }
 
 #[test]
+fn a_retained_next_hop_gives_way_to_sleeve_only_after_a_while() {
+    let before = Forwarding::default().update(at(0), &view());
+    let mut forwarding = Forwarding::adopt(at(0), before.peers.clone());
+    let early = forwarding.update(at(1), &on_sleeve());
+    assert_eq!((early.peers, early.floods), (before.peers, before.floods));
+    let due = forwarding
+        .next_deadline()
+        .filter(|due| *due < at(3))
+        .unwrap_or_default();
+    assert_eq!(
+        forwarding.update(due, &on_sleeve()),
+        Forwarding::default().update(due, &on_sleeve())
+    );
+    assert_eq!(forwarding.next_deadline(), None);
+}
+
+#[test]
 fn a_neighbour_on_sleeve_is_reached_through_the_tap() {
     let tables = Forwarding::default().update(at(0), &on_sleeve());
     let hop = NextHop {

@@ -1,6 +1,7 @@
 //! State of one neighbour: its overlays, its underlay route, and the packet sizes that follow from them.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use weave_common::{Heartbeat, OVERHEAD, OVERHEAD_IPV6};
 use weave_mesh::channel::FEATURE_IMPLEMENTATION;
@@ -49,6 +50,8 @@ pub(crate) struct Neighbour {
     implementation: Option<String>,
     /// Whether the neighbour reports on heartbeats that are sent by the direct way.
     reports_direct: bool,
+    /// Time and result of the latest [`Self::proved_length`].
+    proved: Option<(Now, u32)>,
     /// Whether the overlays are encrypted; `None` without a password.
     sealed: Option<bool>,
     /// Underlay route, once known.
@@ -146,6 +149,7 @@ impl Neighbour {
             implementation,
             reports_direct: feature::has(extra, feature::DIRECT_HEARTBEATS),
             sealed: config.has_password.then_some(new.key.is_some()),
+            proved: None,
             route: None,
             problem: None,
             traffic_at: None,
@@ -280,6 +284,20 @@ impl Neighbour {
             remote: sleeve.remote(),
             limits: self.sleeve_limits(local_mtu)?,
         })
+    }
+
+    /// Returns the length of the IP packet whose arrival a control message confirms, if the host has to know it: the VXLAN
+    /// device believes every ICMP error, so a forged one may be what stops the fast path.
+    pub(crate) fn proved_length(&mut self, now: Now, message: (u8, u8), data: &[u8]) -> Option<u32> {
+        /// Interval at which the same length is told again.
+        const INTERVAL: Duration = Duration::from_secs(2);
+        let mtu = self.switch.acknowledged_mtu(message, data)?;
+        self.switch.fastdp().filter(|path| !path.usable())?;
+        let bytes = u32::from(mtu) + u32::from(self.headers(self.is_encrypted()).mtu_overhead());
+        let is_new = self
+            .proved
+            .is_none_or(|(at, told)| at + INTERVAL <= now || told < bytes);
+        is_new.then(|| self.proved.insert((now, bytes)).1)
     }
 
     /// Returns whether the host's owner has left the direct way open.

@@ -215,6 +215,11 @@ impl Paths {
             neighbour.remote_mtu = Some(u32::from_be_bytes(*bytes)).filter(|mtu| *mtu >= MIN_MTU);
             return self.drive(now, mesh, conn, |_| vec![Action::SleeveChanged]);
         }
+        let neighbour = self.neighbours.get_mut(&conn);
+        if let Some(bytes) = neighbour.and_then(|neighbour| neighbour.proved_length(now, (index, tag), data))
+        {
+            self.kernel(KernelCommand::Carries(conn, bytes));
+        }
         self.drive(now, mesh, conn, |switch| switch.on_control(now, index, tag, data));
     }
 

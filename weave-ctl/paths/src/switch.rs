@@ -215,6 +215,14 @@ impl Switch {
         }
     }
 
+    /// Returns the overlay MTU, in bytes, if a control message acknowledges a test of it on sleeve.
+    pub(crate) fn acknowledged_mtu(&self, (index, tag): (u8, u8), data: &[u8]) -> Option<u16> {
+        self.sleeve
+            .as_ref()
+            .filter(|(at, _)| (*at, tag) == (index, forwarder::CONTROL_MTU))?;
+        data.first_chunk().copied().map(u16::from_be_bytes)
+    }
+
     /// Sets the length of the longest packet that containers send by sleeve, in bytes.
     pub fn set_sleeve_mtu(&mut self, mtu: u16) {
         self.proof.mtu = mtu;
@@ -368,10 +376,10 @@ impl Switch {
                 _ => Vec::new(),
             };
         }
+        if let Some(mtu) = self.acknowledged_mtu((index, tag), data) {
+            self.proof.on_acknowledged(mtu);
+        }
         if let Some((_, forwarder)) = self.sleeve.as_mut().filter(|(at, _)| *at == index) {
-            if let (forwarder::CONTROL_MTU, Some(mtu)) = (tag, data.first_chunk()) {
-                self.proof.on_acknowledged(u16::from_be_bytes(*mtu));
-            }
             let actions = forwarder.on_control(now, tag, data);
             return self.apply(now, Vec::new(), actions);
         }

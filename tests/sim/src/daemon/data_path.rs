@@ -377,7 +377,9 @@ impl World<Daemon> {
             KernelCommand::Tables(tables) => {
                 (path.next_hops, path.senders) = (tables.peers, tables.senders.into_keys().collect())
             }
-            KernelCommand::Keys(_, esp::Message::InUse) | KernelCommand::ShortId(_) => {}
+            KernelCommand::Keys(_, esp::Message::InUse)
+            | KernelCommand::Carries(..)
+            | KernelCommand::ShortId(_) => {}
         }
     }
 }
