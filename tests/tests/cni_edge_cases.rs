@@ -10,7 +10,7 @@ use weave_tests::runtime::{Runtime, address, at_once, config};
 fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Container) -> Result<()>) {
     Plan::mesh(1).test(name, |lab: &Lab| {
         let host = lab.host(1)?;
-        host.launch(&[])?;
+        host.launch(&["--ip-annotation"])?;
         body(&Runtime::new(host)?, &host.container("c")?)
     });
 }
@@ -30,6 +30,10 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
             config_with(
                 "runtimeConfig",
                 json!({"io.kubernetes.cri.pod-annotations": {"weave.works/ip": "ten"}}),
+            ),
+            config_with(
+                "runtimeConfig",
+                json!({"io.kubernetes.cri.pod-annotations": {"weave.works/ip": "10.96.0.10"}}),
             ),
             config_with("runtimeConfig", json!({"mac": "ff:ff:ff:ff:ff:ff"})),
             // The plugin does not support this option.

@@ -25,7 +25,7 @@ fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Host, &Endpoint) -> Result<
         let runtime = Runtime::new(host)?;
         runtime.add_reference_plugins()?;
         host.enable_forwarding()?;
-        lab.launch_all(&[])?;
+        lab.launch_all(&["--ip-annotation"])?;
         body(&runtime, other, &other.endpoint("far")?)?;
         wait_for("the release of all containers", LIMIT, || {
             runtime.check_empty().map(Some)

@@ -19,3 +19,5 @@ mod programs;
 mod replies;
 #[path = "policy/routed.rs"]
 mod routed;
+#[path = "policy/sidecars.rs"]
+mod sidecars;

@@ -281,3 +281,24 @@ fn peers_survive_restarts_and_resume() {
         Ok(())
     });
 }
+
+#[test]
+fn options_that_contradict_the_saved_addresses_are_refused() {
+    Plan::mesh(1).test("contradiction", |lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let (container, address) = host.attached("c1")?;
+        host.weave(&["stop"])?.ok()?;
+        for option in ["--ipalloc-range=10.50.0.0/16", "--name=02:00:00:00:00:77"] {
+            for mode in ["--no-restart", "--foreground"] {
+                let refused = host.weave(&["launch", mode, option])?;
+                ensure!(!refused.success() && refused.stderr.contains("Nothing was changed"), "{refused}");
+            }
+        }
+        host.launch(&[])?;
+        ensure!(host.attach(&container, &[])? == [address]);
+        host.weave(&["stop"])?.ok()?;
+        host.weave(&["reset", "--force"])?.ok()?;
+        host.launch(&["--ipalloc-range=10.50.0.0/16"])
+    });
+}

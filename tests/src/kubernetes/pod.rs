@@ -116,10 +116,18 @@ impl Pod {
     /// # Errors
     /// If the port is in use.
     pub fn serve(&self) -> Result<()> {
+        self.serve_at(PORT)
+    }
+
+    /// As [`Pod::serve`], at another port.
+    ///
+    /// # Errors
+    /// If the port is in use.
+    pub fn serve_at(&self, port: u16) -> Result<()> {
         let bind = || {
             Ok((
-                TcpListener::bind(self.address())?,
-                UdpSocket::bind(self.address())?,
+                TcpListener::bind((self.ip, port))?,
+                UdpSocket::bind((self.ip, port))?,
             ))
         };
         let (tcp, udp) = netns::inside(&self.netns, bind)?;

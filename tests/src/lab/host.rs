@@ -348,6 +348,17 @@ impl Host {
         self.launch_with(self.command("weave-ctl")?, args)
     }
 
+    /// Does what `weave kube` does besides the launch: sets the kernel up for kube-proxy, and gives the bridge an address.
+    ///
+    /// # Errors
+    /// If the kernel has no br_netfilter, or the daemon refuses.
+    pub fn prepare_node(&self) -> Result<()> {
+        self.weave(&["expose"])?.ok()?;
+        let settings = "net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=1 net.bridge.bridge-nf-call-ip6tables=1 \
+                        net.netfilter.nf_conntrack_tcp_be_liberal=1";
+        self.sh(&format!("sysctl -qw {settings}")).map(drop)
+    }
+
     /// Runs `weave-ctl launch` like [`Host::launch`], but through `command`.
     pub(crate) fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
         let (peer, nick) = (self.peer_name(), self.name());

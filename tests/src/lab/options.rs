@@ -32,6 +32,14 @@ impl Options {
         self.arg(&format!("--trusted-subnets={subnets}"))
     }
 
+    /// Launches as on a Kubernetes node without an API server, and so without policies. [`Host::prepare_node`] has to follow.
+    ///
+    /// [`Host::prepare_node`]: super::Host::prepare_node
+    pub fn kubernetes(self) -> Self {
+        let variables = [("HOSTNAME", "node"), ("EXPECT_NPC", "0"), ("KUBECONFIG", "/dev/null")];
+        variables.into_iter().fold(self.arg("--kubernetes"), |options, (name, value)| options.env(name, value))
+    }
+
     /// Adds `--no-fastdp`.
     pub fn no_fastdp(self) -> Self {
         self.arg("--no-fastdp")

@@ -9,8 +9,8 @@ use super::config::{
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
 
-const APPS: [App; 3] = ["a", "b", "c"];
-const SERVICE_PORTS: [u16; 3] = [2000, 2001, 2002];
+pub(super) const APPS: [App; 3] = ["a", "b", "c"];
+pub(super) const SERVICE_PORTS: [u16; 3] = [2000, 2001, 2002];
 const MAX_CONTAINERS: usize = 6;
 const MAX_POLICIES: u64 = 4;
 
@@ -242,7 +242,7 @@ impl Dice {
         Some(Change::AddService(Service { kind, port, target }, naming))
     }
 
-    fn policy(&mut self, config: &Config) -> Option<Policy> {
+    pub fn policy(&mut self, config: &Config) -> Option<Policy> {
         let tier = self.pick([
             Tier::Admin,
             Tier::Namespace,

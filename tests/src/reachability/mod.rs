@@ -3,9 +3,10 @@
 //!
 //! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
 //! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
-//! and the probes of WeaveDNS.
+//! and the probes of WeaveDNS. `cluster` applies the same policies to Services and sidecars in Kubernetes.
 
 mod changes;
+pub mod cluster;
 mod config;
 mod documents;
 mod model;

@@ -4,6 +4,8 @@
 mod migration;
 mod nodes;
 mod policy;
+mod rollouts;
+mod tenants;
 mod traffic;
 
 use std::net::{IpAddr, SocketAddr};

@@ -31,6 +31,8 @@ fn addresses_of_removed_nodes_are_given_out_again() {
             wait_one_ring(cluster, &[h1, h2])?;
 
             // A pod on another node can request the address that the removed node's pod had.
+            cluster.kubectl("--namespace=kube-system set env daemonset/weave-net --containers=weave WEAVE_IP_ANNOTATION=1")?;
+            cluster.kubectl("--namespace=kube-system rollout status daemonset/weave-net")?;
             let mut successor = pod_spec("heir", "h2");
             successor["metadata"]["annotations"] = json!({"weave.works/ip": leaves.ip});
             let [successor] = cluster.run_pods([successor])?;

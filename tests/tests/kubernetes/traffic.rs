@@ -21,6 +21,9 @@ const HOST_PORT: u16 = 8000;
 fn pods_and_services_work_through_updates_and_crashes() {
     with_cluster("traffic", 3, |cluster| {
         step("install weave", || cluster.install_weave())?;
+        // A new cluster is closed to strangers.
+        cluster.kubectl("--namespace=kube-system get secret/weave-net")?;
+        ensure!(cluster.lab().host(1)?.report()?.router.encryption);
         let mut web = pod_spec("web", "h2");
         web["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();
         let [web, clients @ ..] = cluster.run_pods([
@@ -62,34 +65,21 @@ fn echo(mut stream: &TcpStream) -> Result<()> {
     Ok(())
 }
 
-/// Checks that direct TCP connections work while the bridges drop their packets.
+/// Checks that most packets of direct TCP connections skip the bridges.
 fn check_fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
-    let rule = |action| {
-        let words = [
-            "iptables",
-            "-w",
-            "-t",
-            "raw",
-            action,
-            "PREROUTING",
-            "-i",
-            "weave",
-            "-p",
-            "tcp",
-            "-j",
-            "DROP",
-        ];
-        cluster
-            .lab()
-            .hosts()
-            .iter()
-            .try_for_each(|host| host.exec(&words)?.ok().map(drop))
+    let through_bridge = || {
+        let counters = cluster.lab().host(2)?.report()?.fast_datapath.context("no fast path")?.counters;
+        anyhow::Ok(["to_bridge", "bridge_in"].iter().filter_map(|name| counters.get(*name)).sum::<u64>())
     };
-    rule("-I")?;
     for client in clients {
-        echo(&request_tcp(&client.netns, web.address(), LIMIT)?.1)?;
+        eventually("a connection that skips the bridge", || {
+            let before = through_bridge()?;
+            echo(&request_tcp(&client.netns, web.address(), LIMIT)?.1)?;
+            ensure!(through_bridge()? < before + 40);
+            Ok(())
+        })?;
     }
-    rule("-D")
+    Ok(())
 }
 
 /// Checks that pods and nodes reach the Service at `address`, and that the server sees the pods' own addresses.
@@ -113,7 +103,6 @@ fn check_cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: 
                 eventually(&what, || request_udp(&client.netns, to, length, ATTEMPT))?.client == client.ip
             );
         }
-        // The ICMP error crosses the bridge, although connection tracking has not seen the datagram.
         wait_refused("a closed UDP port", || {
             let socket = client.udp_to((web.ip, 9).into())?;
             socket.set_read_timeout(Some(ATTEMPT))?;
@@ -174,6 +163,28 @@ fn check_node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()>
     })
 }
 
+/// Makes a change while each socket exchanges datagrams with [`Pod::serve`]. None may be lost.
+pub fn without_loss(sockets: &[UdpSocket], change: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    thread::scope(|scope| {
+        let rollout = scope.spawn(change);
+        while !rollout.is_finished() {
+            for socket in sockets {
+                socket.send(b"?")?;
+                let lost = || {
+                    format!(
+                        "a datagram from {:?} to {:?} was lost",
+                        socket.local_addr(),
+                        socket.peer_addr()
+                    )
+                };
+                receive_sender_address(socket).with_context(lost)?;
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+        rollout.join().ok().context("the rollout has panicked")?
+    })
+}
+
 /// Replaces all daemons while each client exchanges datagrams with the pod and its Service. None may be lost.
 fn check_update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
     let pairs = clients
@@ -191,26 +202,9 @@ fn check_update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Po
             .collect()
     };
     let before = daemons();
-    thread::scope(|scope| {
-        let rollout = scope.spawn(|| {
-            cluster.kubectl("--namespace=kube-system rollout restart daemonset/weave-net")?;
-            cluster.wait_network()
-        });
-        while !rollout.is_finished() {
-            for socket in &sockets {
-                socket.send(b"?")?;
-                let lost = || {
-                    format!(
-                        "a datagram from {:?} to {:?} was lost",
-                        socket.local_addr(),
-                        socket.peer_addr()
-                    )
-                };
-                receive_sender_address(socket).with_context(lost)?;
-            }
-            thread::sleep(Duration::from_millis(5));
-        }
-        rollout.join().ok().context("the rollout has panicked")?
+    without_loss(&sockets, || {
+        cluster.kubectl("--namespace=kube-system rollout restart daemonset/weave-net")?;
+        cluster.wait_network()
     })?;
     ensure!(
         before.len() >= 3 && before.is_disjoint(&daemons()),

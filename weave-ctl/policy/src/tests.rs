@@ -10,13 +10,10 @@ use serde_json::{Value, json};
 use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
 
-use crate::Direction;
 use crate::compile::Compiler;
 use crate::document::Document;
 use crate::kubernetes::{Change, Cluster, Kind, Update};
 use crate::records::{Endpoint, Entry, Records};
-use crate::rules::{Decision, RuleSet};
-use crate::workload::Workload;
 use crate::world::{LocalPort, World};
 use crate::yaml;
 

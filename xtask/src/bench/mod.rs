@@ -97,6 +97,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let (sleeve, fast) = ("established sleeve", "established fastdp");
     let mut overlays = vec![
         ("weave", Plan::mesh(2), defaults(), fast),
+        ("weave, Kubernetes", Plan::mesh(2), defaults().kubernetes(), fast),
         ("weave, relayed", Plan::line(3), defaults(), fast),
         (
             "weave, XDP on veth",
@@ -115,7 +116,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let has_esp = plain.host(1)?.has_esp()?;
     if has_esp {
         overlays.insert(
-            3,
+            4,
             (
                 "weave, password",
                 Plan::mesh(2),
@@ -133,7 +134,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         let plan = paths::for_benchmark(plan.underlay(underlay).options(options));
         let lab = plan.build(&format!("bench{}", labs.len()))?;
         paths.push(paths::weave(name, &lab, state)?);
-        if !name.contains("relayed") && !name.contains("XDP") {
+        if name.contains("Kubernetes") {
+            lab.hosts().iter().try_for_each(Host::prepare_node)?;
+        } else if !name.contains("relayed") && !name.contains("XDP") {
             memory.push(Memory::measure(name, daemons(&lab))?);
         }
         labs.push(lab);

@@ -35,13 +35,12 @@ pub(super) async fn wait_joined(
             return;
         }
         if round % 8 == 0 {
-            readiness.send_replace(Err(match api.other_ready_node(node).await {
+            let why = match api.other_ready_node(node).await {
                 Ok(None) => return,
-                Ok(Some(other)) => {
-                    format!("this node reaches no other, although {other} is up: see 'weave doctor'")
-                }
+                Ok(Some(other)) => format!("this node reaches no other, although {other} is up: see 'weave doctor'"),
                 Err(error) => format!("this node reaches no other: {}", cause(&error)),
-            }));
+            };
+            readiness.send_modify(|state| *state = Err(why));
         }
         sleep(JOIN_INTERVAL).await;
     }

@@ -206,11 +206,11 @@ impl Maps {
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 9], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
         self.change(Self::repair_each)
     }
 
-    fn repair_each(&mut self) -> Result<[(&'static str, usize); 9], MapsError> {
+    fn repair_each(&mut self) -> Result<[(&'static str, usize); 8], MapsError> {
         if let Some(config) = self.written_config
             && self.is_config_changed()?
         {

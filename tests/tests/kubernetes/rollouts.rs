@@ -1,0 +1,88 @@
+//! The password of a cluster, and rollouts that go wrong.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use weave_tests::kubernetes::{Cluster, eventually, pod_spec};
+
+use super::traffic::without_loss;
+use super::{ping, step, with_cluster};
+
+fn weave(cluster: &Cluster, line: &str) -> Result<String> {
+    cluster.kubectl(&format!("--namespace=kube-system {line}"))
+}
+
+fn set_password(cluster: &Cluster, password: &str) -> Result<()> {
+    let metadata = json!({"name": "weave-net", "namespace": "kube-system"});
+    cluster.apply(&[json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"password": password}})])
+}
+
+/// Waits until all nodes use only this password, and are connected.
+fn wait_password(cluster: &Cluster, password: &str) -> Result<()> {
+    for host in cluster.lab().hosts() {
+        eventually(&format!("the password on {}", host.name()), || {
+            let saved = std::fs::read_to_string(weave_tests::kubernetes::disk(host).join("disk/var/lib/weave/weave-password"))?;
+            let router = host.report()?.router;
+            ensure!(saved.trim() == password && router.encryption && router.password_change.is_none());
+            Ok(())
+        })?;
+    }
+    cluster.wait_network()
+}
+
+/// Changes the DaemonSet, waits until the first node has `symptom` and the others are untouched, and undoes the change.
+fn check_stops(cluster: &Cluster, variable: &str, symptom: impl Fn() -> Result<()>) -> Result<()> {
+    weave(cluster, &format!("set env daemonset/weave-net --containers=weave {variable}"))?;
+    eventually("the end of the rollout at the first node", || {
+        symptom()?;
+        let status = &cluster.get("--namespace=kube-system daemonset/weave-net")?["status"];
+        ensure!(status["updatedNumberScheduled"] == 1 && status["numberReady"] == 1, "{status}");
+        Ok(())
+    })?;
+    weave(cluster, "rollout undo daemonset/weave-net")?;
+    cluster.wait_network()
+}
+
+#[test]
+fn passwords_change_at_once_and_bad_rollouts_stop() {
+    with_cluster("rollouts", 2, |cluster| {
+        // The peer list of an earlier installation, whose only node is gone.
+        let peers = json!({"Peers": [{"PeerName": "02:00:00:00:00:09", "NodeName": "h9"}]}).to_string();
+        let metadata = json!({"name": "weave-net", "namespace": "kube-system", "annotations": {"kube-peers.weave.works/peers": peers}});
+        cluster.apply(&[json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})])?;
+        step("install weave", || cluster.install_weave())?;
+        ensure!(weave(cluster, "get secret/weave-net").is_err(), "an earlier installation has got a password");
+        let [client, web] = cluster.run_pods([pod_spec("client", "h1"), pod_spec("web", "h2")])?;
+        web.serve()?;
+        ping(&client, &web)?;
+        let sockets = [client.udp_to(web.address())?];
+        for password in ["the first password of this cluster", "the second password of this cluster"] {
+            step("set the password in the Secret", || {
+                without_loss(&sockets, || set_password(cluster, password).and_then(|()| wait_password(cluster, password)))
+            })?;
+        }
+        step("a wrong range", || {
+            check_stops(cluster, "IPALLOC_RANGE=10.244.0.0/16", || {
+                let pods = weave(cluster, "get pods --output=json")?;
+                ensure!(pods.contains("set IPALLOC_RANGE to 10.32.0.0/12"), "no pod has refused it");
+                Ok(())
+            })
+        })?;
+        step("a node that reaches no other", || {
+            check_stops(cluster, "EXTRA_ARGS=--port=7000", || {
+                let mut answers = cluster.lab().hosts().iter().map(|host| host.page("/ready"));
+                ensure!(answers.any(|answer| format!("{answer:?}").contains("reaches no other, although")));
+                Ok(())
+            })
+        })?;
+        let [new] = cluster.run_pods([pod_spec("new", "h1")])?;
+        ping(&new, &web)?;
+        step("a missing plugin is an Event", || {
+            std::fs::remove_file(weave_tests::kubernetes::disk(cluster.lab().host(2)?).join("disk/opt/cni/bin/portmap"))?;
+            eventually("the Event", || {
+                let events = cluster.kubectl("get events --field-selector=involvedObject.name=h2")?;
+                ensure!(events.contains("WeaveNoPortmap"), "{events}");
+                Ok(())
+            })
+        })
+    });
+}
