@@ -24,60 +24,82 @@ fn connect(client: &App, kind: Type, from: u16, to: SocketAddr) -> Result<Socket
 }
 
 fn direct_frames(lab: &Lab) -> Result<u64> {
-    let counters = lab.host(1)?.report()?.fast_datapath.context("no fast path")?.counters;
-    Ok(["local", "encap"].iter().filter_map(|name| counters.get(*name)).sum())
+    let counters = lab
+        .host(1)?
+        .report()?
+        .fast_datapath
+        .context("no fast path")?
+        .counters;
+    Ok(["local", "encap"]
+        .iter()
+        .filter_map(|name| counters.get(*name))
+        .sum())
 }
 
 #[test]
 fn direct_and_translated_connections_may_have_one_source_port() {
-    Plan::mesh(2).options(Options::new().kubernetes()).test("collision", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        lab.hosts().iter().try_for_each(|host| host.prepare_node())?;
-        let first = lab.host(1)?;
-        let client = App::attach(first, "client")?;
-        weave_tests::endpoints::set_gateway(&client.container, weave_tests::endpoints::bridge_address(first)?)?;
-        for (port, host) in (80..).zip(lab.hosts()) {
-            let server = App::attach(host, "server")?;
-            client.container.wait_ping(server.ip)?;
-            first.sh(&format!(
-                "nft 'table ip services {{ chain in {{ type nat hook prerouting priority -100;
+    Plan::mesh(2)
+        .options(Options::new().kubernetes())
+        .test("collision", |lab: &Lab| {
+            lab.launch_all(&[])?;
+            lab.hosts().iter().try_for_each(|host| host.prepare_node())?;
+            let first = lab.host(1)?;
+            let client = App::attach(first, "client")?;
+            weave_tests::endpoints::set_gateway(
+                &client.container,
+                weave_tests::endpoints::bridge_address(first)?,
+            )?;
+            for (port, host) in (80..).zip(lab.hosts()) {
+                let server = App::attach(host, "server")?;
+                client.container.wait_ping(server.ip)?;
+                first.sh(&format!(
+                    "nft 'table ip services {{ chain in {{ type nat hook prerouting priority -100;
                      ip daddr {SERVICE} meta l4proto {{ tcp, udp }} th dport {port} dnat to {}:8080; }}; }}'",
-                server.ip
-            ))?;
-            let (listener, udp) = (server.listen(8080)?, server.udp(8080)?);
-            let (direct, service) = (SocketAddr::new(server.ip, 8080), SocketAddr::new(SERVICE, port));
-            for (from, targets) in [(40_000 + port, [direct, service]), (41_000 + port, [service, direct])] {
-                let (mut streams, mut flows) = (Vec::new(), Vec::new());
-                for to in targets {
-                    let stream = TcpStream::from(connect(&client, Type::STREAM, from, to)?);
-                    streams.push([stream, listener.accept()?.0]);
-                    flows.push(connect(&client, Type::DGRAM, from, to)?);
-                    // Each flow gets the time to leave the bridge, and must keep its own answers.
-                    for _ in 0..5 {
-                        streams.iter().try_for_each(exchange).with_context(|| format!("TCP to {targets:?}"))?;
-                        for (number, mut flow) in (0..).zip(&flows) {
-                            let mut data = [9];
-                            flow.write_all(&[number])?;
-                            let (_, seen) = udp.recv_from(&mut data)?;
-                            udp.send_to(&data, seen)?;
-                            flow.read_exact(&mut data).with_context(|| format!("UDP to {targets:?}"))?;
-                            ensure!(data == [number]);
+                    server.ip
+                ))?;
+                let (listener, udp) = (server.listen(8080)?, server.udp(8080)?);
+                let (direct, service) = (SocketAddr::new(server.ip, 8080), SocketAddr::new(SERVICE, port));
+                for (from, targets) in [
+                    (40_000 + port, [direct, service]),
+                    (41_000 + port, [service, direct]),
+                ] {
+                    let (mut streams, mut flows) = (Vec::new(), Vec::new());
+                    for to in targets {
+                        let stream = TcpStream::from(connect(&client, Type::STREAM, from, to)?);
+                        streams.push([stream, listener.accept()?.0]);
+                        flows.push(connect(&client, Type::DGRAM, from, to)?);
+                        // Each flow gets the time to leave the bridge, and must keep its own answers.
+                        for _ in 0..5 {
+                            streams
+                                .iter()
+                                .try_for_each(exchange)
+                                .with_context(|| format!("TCP to {targets:?}"))?;
+                            for (number, mut flow) in (0..).zip(&flows) {
+                                let mut data = [9];
+                                flow.write_all(&[number])?;
+                                let (_, seen) = udp.recv_from(&mut data)?;
+                                udp.send_to(&data, seen)?;
+                                flow.read_exact(&mut data)
+                                    .with_context(|| format!("UDP to {targets:?}"))?;
+                                ensure!(data == [number]);
+                            }
                         }
                     }
                 }
+                let (stream, before) = (client.connect(&listener)?, direct_frames(lab)?);
+                wait_for("a direct connection to skip the bridge", LIMIT, || {
+                    (0..50).try_for_each(|_| exchange(&stream))?;
+                    Ok((direct_frames(lab)? > before + 200).then_some(()))
+                })?;
             }
-            let (stream, before) = (client.connect(&listener)?, direct_frames(lab)?);
-            wait_for("a direct connection to skip the bridge", LIMIT, || {
-                (0..50).try_for_each(|_| exchange(&stream))?;
-                Ok((direct_frames(lab)? > before + 200).then_some(()))
-            })?;
-        }
-        Ok(())
-    });
+            Ok(())
+        });
 }
 
 fn received_bytes(container: &Container) -> Result<u64> {
-    let devices = netns::inside(container.netns(), || Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?))?;
+    let devices = netns::inside(container.netns(), || {
+        Ok(std::fs::read_to_string("/proc/thread-self/net/dev")?)
+    })?;
     let (_, counters) = devices.split_once("ethwe:").context("no interface")?;
     Ok(counters.split_whitespace().next().unwrap_or_default().parse()?)
 }
@@ -89,12 +111,18 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         host.weave(&["expose"])?.ok()?;
-        let (server, sniffer, router) = (App::attach(host, "server")?, App::attach(host, "sniffer")?, host.container("router")?);
+        let (server, sniffer, router) = (
+            App::attach(host, "server")?,
+            App::attach(host, "sniffer")?,
+            host.container("router")?,
+        );
         host.attach(&router, &["--allow-source", "any"])?;
         let socket = server.udp(53)?;
         let send = |to: &str| {
             let sender = netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
-            (0..100).try_for_each(|_| anyhow::Ok(drop(sender.send_to(&[0; SENT as usize / 100], (to, 53))?)))
+            anyhow::Ok(
+                (0..100).try_for_each(|_| sender.send_to(&[0; SENT as usize / 100], (to, 53)).map(drop))?,
+            )
         };
         // The bridge forgets at once what it has learnt.
         host.sh("ip link set weave type bridge ageing_time 0
@@ -103,12 +131,20 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
         let (sniffed, routed) = (received_bytes(&sniffer.container)?, received_bytes(&router)?);
         send(&server.ip.to_string())?;
         socket.recv(&mut [0])?;
-        ensure!(received_bytes(&router)? < routed + SENT / 2, "frames for a known container were flooded");
+        ensure!(
+            received_bytes(&router)? < routed + SENT / 2,
+            "frames for a known container were flooded"
+        );
         send("10.47.0.1")?;
-        wait_for("the flood at a container that may have any address", LIMIT, || {
-            Ok((received_bytes(&router)? >= routed + SENT).then_some(()))
-        })?;
-        ensure!(received_bytes(&sniffer.container)? < sniffed + SENT / 2, "a container has got frames for others");
+        wait_for(
+            "the flood at a container that may have any address",
+            LIMIT,
+            || Ok((received_bytes(&router)? >= routed + SENT).then_some(())),
+        )?;
+        ensure!(
+            received_bytes(&sniffer.container)? < sniffed + SENT / 2,
+            "a container has got frames for others"
+        );
         Ok(())
     });
 }

@@ -252,3 +252,47 @@ fn hosts_routers_and_greedy_containers_get_their_groups() {
         wait_spread(lab, &ends, OTHER_GROUP, "x", "--x")
     });
 }
+
+#[test]
+fn no_report_suppresses_that_of_another_container() {
+    Plan::mesh(1).test("suppression", |lab: &Lab| {
+        let ends = launch(lab)?;
+        let (first, second) = (&ends[0].container, &ends[1].container);
+        let old = ["net.ipv4.conf.all.force_igmp_version=2", "net.ipv6.conf.all.force_mld_version=1"];
+        first.exec(&["sysctl", "-qw", old[0], old[1]])?.ok()?;
+        let count = "table netdev t { counter c { }; chain in { type filter hook ingress device ethwe priority 0;
+                     igmp type membership-report-v2 counter name c; icmpv6 type mld-listener-report counter name c; }; }";
+        second.exec(&["nft", count])?.ok()?;
+        wait_for("reports that the second container does not hear", LIMIT, || {
+            second.exec(&["nft", "reset counter netdev t c"])?.ok()?;
+            for group in GROUPS {
+                wait_stream(second, group, &join(first, group)?)?;
+            }
+            let heard = second.exec(&["nft", "list counter netdev t c"])?.ok()?;
+            ensure!(heard.contains("packets 0"), "{heard}");
+            Ok(Some(()))
+        })
+    });
+}
+
+#[test]
+fn a_datagram_of_the_host_arrives_once() {
+    Plan::mesh(2).test("host-sends", |lab: &Lab| {
+        let (ends, host, group) = (launch(lab)?, lab.host(1)?, GROUPS[0]);
+        host.weave(&["expose"])?.ok()?;
+        host.sh("ip route add 224.0.0.0/4 dev weave")?;
+        let (sender, listener) = (open(host.netns(), group, 0)?, join(&ends[1].container, group)?);
+        let mut seen = std::collections::BTreeSet::new();
+        let mut numbers = 0u64..;
+        wait_for_without_backoff("twenty datagrams", LIMIT, || {
+            sender.send_to(&numbers.next().unwrap_or_default().to_be_bytes(), (group, PORT))?;
+            let mut number = [0; 8];
+            while listener.recv(&mut number).is_ok() {
+                if !seen.insert(number) {
+                    return Ok(Some(Err(anyhow::anyhow!("a datagram has arrived twice"))));
+                }
+            }
+            Ok((seen.len() >= 20).then_some(Ok(())))
+        })?
+    });
+}

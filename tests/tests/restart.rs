@@ -292,7 +292,10 @@ fn options_that_contradict_the_saved_addresses_are_refused() {
         for option in ["--ipalloc-range=10.50.0.0/16", "--name=02:00:00:00:00:77"] {
             for mode in ["--no-restart", "--foreground"] {
                 let refused = host.weave(&["launch", mode, option])?;
-                ensure!(!refused.success() && refused.stderr.contains("Nothing was changed"), "{refused}");
+                ensure!(
+                    !refused.success() && refused.stderr.contains("Nothing was changed"),
+                    "{refused}"
+                );
             }
         }
         host.launch(&[])?;

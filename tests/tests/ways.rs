@@ -77,7 +77,11 @@ fn rules_for_the_source_address_select_the_uplink() {
         wait_answers(&pings, 5)?;
 
         let local = first.address();
-        first.sh("ip rule add pref 9 fwmark 7 lookup main")?;
+        first.sh("ip rule add pref 7 not fwmark 1/1 lookup 2; ip rule add pref 8 fwmark 2/2 lookup main")?;
+        first.wait_connection_to(second, &["established fastdp", "fwmark 0x3 by eth2"])?;
+        first.sh("ip rule del pref 8; ip rule del pref 7; ip rule add pref 8 tos 0x10 lookup main")?;
+        first.wait_connection_to(second, &["established fastdp", "tos 0x10 by eth2"])?;
+        first.sh("ip rule del pref 8; ip rule add pref 9 fwmark 7 lookup main")?;
         first.wait_connection_to(second, &["established fastdp", "fwmark 0x7 by eth2"])?;
         wait_answers(&pings, 5)?;
         first.sh(&format!(
@@ -191,7 +195,9 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
             let (_one, _two, pings) = launch(lab)?;
             let block = lab.block_one_way(first, second, 6783)?;
             first.wait_connection_to(second, &["pending", BROKEN])?;
+            second.wait_connection_to(first, &["pending", BROKEN, "the peer's packets"])?;
             block.unblock()?;
+            second.wait_connection_to(first, &["established sleeve"])?;
             first.wait_connection_to(second, &["established sleeve"])?;
             wait_answers(&pings, 5)
         });

@@ -6,20 +6,38 @@ use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::multicast::{Listener, group};
+use weave_common::policy::ICMPV6;
 
 use crate::maps::{LISTENERS, config, count};
-use crate::packet::{DROP, ETH_LEN, NEXT, header_at, ifindex, is_group};
+use crate::packet::{DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, header_at, ifindex, is_group};
 
 /// Handles a frame that the bridge sends to a container.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
     let eth = header_at::<EthHdr>(ctx.data(), ctx.data_end(), 0);
-    if eth.is_some_and(|eth| is_group(eth.dst_addr))
-        && is_unwanted(ctx, Listener::PORT | u64::from(ifindex(ctx)))
-    {
+    if !eth.is_some_and(|eth| is_group(eth.dst_addr)) {
+        return NEXT;
+    }
+    let (group, behind) = (Listener::COMPLETE, Listener::PORT | u64::from(ifindex(ctx)));
+    // Only a multicast router needs such a report, and its port has no list.
+    let suppresses =
+        || is_old_report(ctx) == Some(true) && LISTENERS.get_ptr(Listener { group, behind }).is_some();
+    if is_unwanted(ctx, behind) || suppresses() {
         return DROP;
     }
     NEXT
+}
+
+/// Returns whether the frame is a report of IGMP 1 or 2 or of MLD 1. A new listener that hears one sends none itself (RFC 2236
+/// section 3), so the daemon would not notice it.
+#[inline(always)]
+fn is_old_report(ctx: &TcContext) -> Option<bool> {
+    let byte = |at: usize| ctx.load::<u8>(ETH_LEN + at).ok();
+    Some(match ctx.load::<u16>(ETH_LEN - 2).ok()? {
+        ETH_P_IP => byte(9)? == 2 && matches!(byte(usize::from(byte(0)? & 0xf) * 4)?, 0x12 | 0x16),
+        ETH_P_IPV6 => byte(6)? == 0 && byte(Ipv6Hdr::LEN)? == ICMPV6 && byte(Ipv6Hdr::LEN + 8)? == 131,
+        _ => false,
+    })
 }
 
 /// Returns whether the frame is for a group to which certainly nobody listens `behind` a port or neighbour, and counts

@@ -48,6 +48,9 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
             None if ifindex(ctx) == config.sleeve_ifindex => return OK,
             None => {}
         }
+    } else if ifindex(ctx) != config.vxlan_ifindex {
+        // The bridge gives the host's own broadcasts to every port, also to those that must not flood.
+        return DROP;
     }
     // Only the copies are sent; the original is dropped.
     count!(flood);

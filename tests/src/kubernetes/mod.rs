@@ -230,7 +230,8 @@ impl<'a> Cluster<'a> {
         let hosts = self.lab.hosts();
         hosts
             .iter()
-            .try_for_each(|host| host.wait_connections(hosts.len() - 1, "established fastdp"))
+            .flat_map(|host| [(host, "established"), (host, " fastdp ")])
+            .try_for_each(|(host, state)| host.wait_connections(hosts.len() - 1, state))
     }
 
     /// Returns the state of the cluster and the ends of its logs, for the output of a failed test.

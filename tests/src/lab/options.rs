@@ -36,8 +36,16 @@ impl Options {
     ///
     /// [`Host::prepare_node`]: super::Host::prepare_node
     pub fn kubernetes(self) -> Self {
-        let variables = [("HOSTNAME", "node"), ("EXPECT_NPC", "0"), ("KUBECONFIG", "/dev/null")];
-        variables.into_iter().fold(self.arg("--kubernetes"), |options, (name, value)| options.env(name, value))
+        let variables = [
+            ("HOSTNAME", "node"),
+            ("EXPECT_NPC", "0"),
+            ("KUBECONFIG", "/dev/null"),
+        ];
+        variables
+            .into_iter()
+            .fold(self.arg("--kubernetes"), |options, (name, value)| {
+                options.env(name, value)
+            })
     }
 
     /// Adds `--no-fastdp`.

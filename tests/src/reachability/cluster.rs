@@ -11,7 +11,9 @@ use super::changes::{APPS, Dice, SERVICE_PORTS};
 use super::config::{Config, Container, PORTS, Way};
 use super::documents::document;
 use super::rules::{App, Decision, Direction, Policy, Selected, Tier};
-use crate::kubernetes::{Cluster, OUTSIDE, PORT, Pod, contrib, eventually, pod_spec, request_tcp, request_udp};
+use crate::kubernetes::{
+    Cluster, OUTSIDE, PORT, Pod, contrib, eventually, pod_spec, request_tcp, request_udp,
+};
 use crate::lab::netns;
 
 /// Port at which a sidecar accepts the connections for [`PORT`].
@@ -33,10 +35,14 @@ impl Server {
         if has_sidecar {
             pod.serve_at(SIDECAR)?;
             let rule = format!("meta l4proto {{ tcp, udp }} th dport {PORT} redirect to :{SIDECAR}");
-            let table = format!("table ip mesh {{ chain in {{ type nat hook prerouting priority -100; {rule}; }}; }}");
+            let table = format!(
+                "table ip mesh {{ chain in {{ type nat hook prerouting priority -100; {rule}; }}; }}"
+            );
             netns::run_in(&pod.netns, &["nft", &table])?.ok()?;
         }
-        let ports = |number| ["TCP", "UDP"].map(|name| json!({"name": name.to_lowercase(), "protocol": name, "port": number}));
+        let ports = |number| {
+            ["TCP", "UDP"].map(|name| json!({"name": name.to_lowercase(), "protocol": name, "port": number}))
+        };
         let metadata = json!({"name": pod.name});
         cluster.apply(&[
             json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"ports": ports(SERVICE_PORTS[0])}}),
@@ -44,7 +50,10 @@ impl Server {
                    "subsets": [{"addresses": [{"ip": pod.ip}], "ports": ports(PORT)}]}),
         ])?;
         let service = cluster.get(&format!("service/{}", pod.name))?;
-        let service: IpAddr = service["spec"]["clusterIP"].as_str().unwrap_or_default().parse()?;
+        let service: IpAddr = service["spec"]["clusterIP"]
+            .as_str()
+            .unwrap_or_default()
+            .parse()?;
         Ok(Self {
             ip: pod.ip.to_string().parse()?,
             pod,
@@ -55,7 +64,9 @@ impl Server {
 
     fn allows(&self, policies: &[Policy], direction: Direction, other: &Self) -> bool {
         let selects = |policy: &&Policy| {
-            self.app.is_some() && policy.direction == direction && policy.subject.is_none_or(|app| self.app == Some(app))
+            self.app.is_some()
+                && policy.direction == direction
+                && policy.subject.is_none_or(|app| self.app == Some(app))
         };
         let selected = Selected(policies.iter().filter(selects).collect());
         selected.decide((other.ip, other.app), PORT) == Decision::Allowed
@@ -74,7 +85,8 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
         spec["metadata"]["labels"]["app"] = app.into();
         spec
     }))?;
-    let start = |(number, pod): (usize, Pod)| Server::start(cluster, pod, Some(places[number].1), number % 2 == 1);
+    let start =
+        |(number, pod): (usize, Pod)| Server::start(cluster, pod, Some(places[number].1), number % 2 == 1);
     let mut servers: Vec<Server> = pods.into_iter().enumerate().map(start).collect::<Result<_>>()?;
     let containers = servers.iter().enumerate().map(|(number, server)| {
         let container = Container {
@@ -104,15 +116,23 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
 
     let mut dice = Dice::new(seed);
     for round in 0..rounds {
-        let mut policies: Vec<Policy> = (0..3).map(|_| dice.policy(&config)).collect::<Option<_>>().context("no policy")?;
+        let mut policies: Vec<Policy> = (0..3)
+            .map(|_| dice.policy(&config))
+            .collect::<Option<_>>()
+            .context("no policy")?;
         for rule in policies.iter_mut().flat_map(|policy| &mut policy.rules) {
             rule.port = rule.port.map(|port| if port == PORTS[0] { PORT } else { port });
         }
         let namespace = |policy: &Policy| (policy.tier == Tier::Namespace).then_some("default");
         let documents = policies.iter().enumerate();
-        let documents: Vec<Value> = documents.map(|(number, one)| document(number, one, namespace(one))).collect();
+        let documents: Vec<Value> = documents
+            .map(|(number, one)| document(number, one, namespace(one)))
+            .collect();
         eventually("the policies", || cluster.apply(&documents))?;
-        eventually(&format!("seed {seed}, round {round}: {}", json!(documents)), || compare(&servers, &policies))?;
+        eventually(
+            &format!("seed {seed}, round {round}: {}", json!(documents)),
+            || compare(&servers, &policies),
+        )?;
         cluster.kubectl("delete networkpolicies,clusternetworkpolicies --all")?;
     }
     Ok(())
@@ -121,13 +141,21 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
 /// Probes every server from every other pod, directly and through its Service.
 fn compare(servers: &[Server], policies: &[Policy]) -> Result<()> {
     let probe = |client: &Server, server: &Server| {
-        let is_allowed = client.allows(policies, Direction::Egress, server) && server.allows(policies, Direction::Ingress, client);
+        let is_allowed = client.allows(policies, Direction::Egress, server)
+            && server.allows(policies, Direction::Ingress, client);
         let (from, limit) = (&client.pod.netns, PATIENCE[usize::from(!is_allowed)]);
         for to in [server.pod.address(), server.service] {
             // The longer datagram is fragmented.
-            let found = [request_tcp(from, to, limit).is_ok(), request_udp(from, to, 1, limit).is_ok(), request_udp(from, to, 3000, limit).is_ok()];
+            let found = [
+                request_tcp(from, to, limit).is_ok(),
+                request_udp(from, to, 1, limit).is_ok(),
+                request_udp(from, to, 3000, limit).is_ok(),
+            ];
             let names = [&client.pod.name, &server.pod.name];
-            ensure!(found == [is_allowed; 3], "{names:?} at {to}: TCP, UDP and fragments pass: {found:?}; the model says {is_allowed}");
+            ensure!(
+                found == [is_allowed; 3],
+                "{names:?} at {to}: TCP, UDP and fragments pass: {found:?}; the model says {is_allowed}"
+            );
         }
         Ok(())
     };
@@ -136,6 +164,8 @@ fn compare(servers: &[Server], policies: &[Policy]) -> Result<()> {
     std::thread::scope(|scope| {
         let pairs = pairs.filter(|(client, server)| client.ip != server.ip);
         let probes = Vec::from_iter(pairs.map(|(client, server)| scope.spawn(move || probe(client, server))));
-        probes.into_iter().try_for_each(|probe| probe.join().ok().context("a probe has panicked")?)
+        probes
+            .into_iter()
+            .try_for_each(|probe| probe.join().ok().context("a probe has panicked")?)
     })
 }

@@ -20,7 +20,9 @@ fn set_password(cluster: &Cluster, password: &str) -> Result<()> {
 fn wait_password(cluster: &Cluster, password: &str) -> Result<()> {
     for host in cluster.lab().hosts() {
         eventually(&format!("the password on {}", host.name()), || {
-            let saved = std::fs::read_to_string(weave_tests::kubernetes::disk(host).join("disk/var/lib/weave/weave-password"))?;
+            let saved = std::fs::read_to_string(
+                weave_tests::kubernetes::disk(host).join("disk/var/lib/weave/weave-password"),
+            )?;
             let router = host.report()?.router;
             ensure!(saved.trim() == password && router.encryption && router.password_change.is_none());
             Ok(())
@@ -31,11 +33,17 @@ fn wait_password(cluster: &Cluster, password: &str) -> Result<()> {
 
 /// Changes the DaemonSet, waits until the first node has `symptom` and the others are untouched, and undoes the change.
 fn check_stops(cluster: &Cluster, variable: &str, symptom: impl Fn() -> Result<()>) -> Result<()> {
-    weave(cluster, &format!("set env daemonset/weave-net --containers=weave {variable}"))?;
+    weave(
+        cluster,
+        &format!("set env daemonset/weave-net --containers=weave {variable}"),
+    )?;
     eventually("the end of the rollout at the first node", || {
         symptom()?;
         let status = &cluster.get("--namespace=kube-system daemonset/weave-net")?["status"];
-        ensure!(status["updatedNumberScheduled"] == 1 && status["numberReady"] == 1, "{status}");
+        ensure!(
+            status["updatedNumberScheduled"] == 1 && status["numberReady"] == 1,
+            "{status}"
+        );
         Ok(())
     })?;
     weave(cluster, "rollout undo daemonset/weave-net")?;
@@ -50,20 +58,31 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
         let metadata = json!({"name": "weave-net", "namespace": "kube-system", "annotations": {"kube-peers.weave.works/peers": peers}});
         cluster.apply(&[json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})])?;
         step("install weave", || cluster.install_weave())?;
-        ensure!(weave(cluster, "get secret/weave-net").is_err(), "an earlier installation has got a password");
+        ensure!(
+            weave(cluster, "get secret/weave-net").is_err(),
+            "an earlier installation has got a password"
+        );
         let [client, web] = cluster.run_pods([pod_spec("client", "h1"), pod_spec("web", "h2")])?;
         web.serve()?;
         ping(&client, &web)?;
         let sockets = [client.udp_to(web.address())?];
-        for password in ["the first password of this cluster", "the second password of this cluster"] {
+        for password in [
+            "the first password of this cluster",
+            "the second password of this cluster",
+        ] {
             step("set the password in the Secret", || {
-                without_loss(&sockets, || set_password(cluster, password).and_then(|()| wait_password(cluster, password)))
+                without_loss(&sockets, || {
+                    set_password(cluster, password).and_then(|()| wait_password(cluster, password))
+                })
             })?;
         }
         step("a wrong range", || {
             check_stops(cluster, "IPALLOC_RANGE=10.244.0.0/16", || {
                 let pods = weave(cluster, "get pods --output=json")?;
-                ensure!(pods.contains("set IPALLOC_RANGE to 10.32.0.0/12"), "no pod has refused it");
+                ensure!(
+                    pods.contains("set IPALLOC_RANGE to 10.32.0.0/12"),
+                    "no pod has refused it"
+                );
                 Ok(())
             })
         })?;
@@ -77,7 +96,9 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
         let [new] = cluster.run_pods([pod_spec("new", "h1")])?;
         ping(&new, &web)?;
         step("a missing plugin is an Event", || {
-            std::fs::remove_file(weave_tests::kubernetes::disk(cluster.lab().host(2)?).join("disk/opt/cni/bin/portmap"))?;
+            std::fs::remove_file(
+                weave_tests::kubernetes::disk(cluster.lab().host(2)?).join("disk/opt/cni/bin/portmap"),
+            )?;
             eventually("the Event", || {
                 let events = cluster.kubectl("get events --field-selector=involvedObject.name=h2")?;
                 ensure!(events.contains("WeaveNoPortmap"), "{events}");

@@ -15,7 +15,10 @@ const HOST_PORT: u16 = 8000;
 /// Waits until a node says that a connection is allowed, or that it is denied.
 fn wait_check(cluster: &Cluster, from: &Pod, to: SocketAddr, verdict: &str) -> Result<()> {
     eventually(&format!("{to} to be {verdict}"), || {
-        let check = cluster.lab().host(1)?.weave(&["policy", "check", &from.name, &to.to_string()])?;
+        let check = cluster
+            .lab()
+            .host(1)?
+            .weave(&["policy", "check", &from.name, &to.to_string()])?;
         ensure!(check.stdout.starts_with(verdict), "{check}");
         Ok(())
     })
@@ -34,7 +37,9 @@ fn only_real_destinations_and_the_api_server_count() {
     with_cluster("tenants", 2, |cluster| {
         let (h1, h2) = (cluster.lab().host(1)?, cluster.lab().host(2)?);
         step("install weave", || cluster.install_weave())?;
-        step("random policies agree with the model", || reachability::cluster::check(cluster, 36, 6))?;
+        step("random policies agree with the model", || {
+            reachability::cluster::check(cluster, 36, 6)
+        })?;
 
         let outside = Pod {
             name: "outside".to_owned(),
@@ -44,15 +49,23 @@ fn only_real_destinations_and_the_api_server_count() {
         let (mut secret, mut thief) = (pod_spec("secret", "h1"), pod_spec("thief", "h2"));
         secret["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();
         thief["metadata"]["annotations"] = json!({"weave.works/ip": OUTSIDE});
-        let [tenant, web, secret, thief] = cluster.run_pods([pod_spec("tenant", "h1"), pod_spec("web", "h2"), secret, thief])?;
+        let [tenant, web, secret, thief] =
+            cluster.run_pods([pod_spec("tenant", "h1"), pod_spec("web", "h2"), secret, thief])?;
         ensure!(thief.ip != outside.ip, "an annotation has chosen the address");
         [&web, &secret].into_iter().try_for_each(Pod::serve)?;
-        let (to_web, host_port) = (service(cluster, "web", json!({}))?, SocketAddr::new(h1.address(), HOST_PORT));
+        let (to_web, host_port) = (
+            service(cluster, "web", json!({}))?,
+            SocketAddr::new(h1.address(), HOST_PORT),
+        );
         let mut ignored = claim("ignored", outside.address(), &web);
         ignored["metadata"]["labels"] = json!({"service.kubernetes.io/headless": ""});
         let behind_web = SocketAddr::new(web.ip, 81);
         cluster.apply(&[ignored, claim("behind-web", behind_web, &secret)])?;
-        let forbidden = [(outside.address(), &outside), (host_port, &secret), (behind_web, &secret)];
+        let forbidden = [
+            (outside.address(), &outside),
+            (host_port, &secret),
+            (behind_web, &secret),
+        ];
         for (address, server) in forbidden {
             reach(&tenant.netns, address, server)?;
         }
@@ -61,7 +74,11 @@ fn only_real_destinations_and_the_api_server_count() {
         spec["policyTypes"] = json!(["Ingress", "Egress"]);
         spec["egress"] = json!([{"to": [pods("name", "web"), pods("name", "thief")]}]);
         cluster.apply(&[network_policy("tenant", spec)])?;
-        let are_blocked = || forbidden.iter().try_for_each(|(address, _)| check_blocked(&tenant, *address));
+        let are_blocked = || {
+            forbidden
+                .iter()
+                .try_for_each(|(address, _)| check_blocked(&tenant, *address))
+        };
         step("Services and hostPort are no way out", || {
             wait_check(cluster, &tenant, outside.address(), "denied")?;
             wait_check(cluster, &tenant, to_web, "allowed")?;
@@ -81,7 +98,8 @@ fn only_real_destinations_and_the_api_server_count() {
             reach(h1.netns(), web.address(), &web).map(drop)
         })?;
         step("rules that do not fit close only their pod", || {
-            let blocks = (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
+            let blocks =
+                (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
             let ports = Vec::from_iter((1..600).map(|n| json!({"port": 2 * n})));
             let mut spec = pods("name", "thief");
             spec["ingress"] = json!([{"from": Vec::from_iter(blocks), "ports": ports}]);
@@ -97,10 +115,14 @@ fn only_real_destinations_and_the_api_server_count() {
         step("a flushed firewall opens nothing", || {
             // The daemon must not repair the rules.
             let daemons = h1.daemon_pids();
-            daemons.iter().for_each(|pid| weave_tests::process::signal(*pid, libc::SIGSTOP));
+            daemons
+                .iter()
+                .for_each(|pid| weave_tests::process::signal(*pid, libc::SIGSTOP));
             let flushed = h1.sh("nft flush ruleset").and_then(|_| {
                 // An answer would need masquerading, so the arrival is checked.
-                let socket = weave_tests::lab::netns::inside(&outside.netns, || Ok(std::net::UdpSocket::bind((outside.ip, 9))?))?;
+                let socket = weave_tests::lab::netns::inside(&outside.netns, || {
+                    Ok(std::net::UdpSocket::bind((outside.ip, 9))?)
+                })?;
                 socket.set_read_timeout(Some(weave_tests::process::LIMIT))?;
                 for pod in [&tenant, &secret] {
                     pod.udp_to(socket.local_addr()?)?.send(b"?")?;
@@ -109,7 +131,9 @@ fn only_real_destinations_and_the_api_server_count() {
                 ensure!(first.ip() == secret.ip, "{first} has got out");
                 Ok(())
             });
-            daemons.iter().for_each(|pid| weave_tests::process::signal(*pid, libc::SIGCONT));
+            daemons
+                .iter()
+                .for_each(|pid| weave_tests::process::signal(*pid, libc::SIGCONT));
             flushed
         })
     });

@@ -68,8 +68,19 @@ fn echo(mut stream: &TcpStream) -> Result<()> {
 /// Checks that most packets of direct TCP connections skip the bridges.
 fn check_fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
     let through_bridge = || {
-        let counters = cluster.lab().host(2)?.report()?.fast_datapath.context("no fast path")?.counters;
-        anyhow::Ok(["to_bridge", "bridge_in"].iter().filter_map(|name| counters.get(*name)).sum::<u64>())
+        let counters = cluster
+            .lab()
+            .host(2)?
+            .report()?
+            .fast_datapath
+            .context("no fast path")?
+            .counters;
+        anyhow::Ok(
+            ["to_bridge", "bridge_in"]
+                .iter()
+                .filter_map(|name| counters.get(*name))
+                .sum::<u64>(),
+        )
     };
     for client in clients {
         eventually("a connection that skips the bridge", || {

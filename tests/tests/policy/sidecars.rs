@@ -14,7 +14,10 @@ use weave_tests::process::LIMIT;
 /// Returns both ends of a connection to the port 8080, which the sidecar accepts.
 fn connect(client: &App, server: &App, sidecar: &TcpListener) -> Result<[TcpStream; 2]> {
     let to = SocketAddr::new(server.ip, 8080);
-    let ends = [client.inside(|| Ok(TcpStream::connect_timeout(&to, LIMIT)?))?, sidecar.accept()?.0];
+    let ends = [
+        client.inside(|| Ok(TcpStream::connect_timeout(&to, LIMIT)?))?,
+        sidecar.accept()?.0,
+    ];
     ends[0].set_read_timeout(Some(LIMIT))?;
     exchange(&ends).map(|()| ends)
 }

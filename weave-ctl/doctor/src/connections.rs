@@ -1,6 +1,6 @@
 //! Checks of connections that fail, and of unreachable targets: peers given to `weave launch` or `weave connect`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weave_report::{Attempt, Connection, State};
@@ -63,7 +63,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                     ),
                 )
                 .why("container traffic does not get through, unless only the peer's daemon hangs")
-                .run(allow_udp(router.port)),
+                .run(allow_udp(router.port, [connection])),
             );
         } else if let (State::Pending, Some(remote)) = (connection.state, &connection.remote)
             && remote.overlay_seconds >= MAX_PENDING
@@ -83,7 +83,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                     ),
                 )
                 .why("the hosts are connected over TCP, but container traffic does not get through")
-                .run(allow_udp(router.port)),
+                .run(allow_udp(router.port, [connection])),
             );
         }
     }
@@ -147,11 +147,20 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-/// Step that opens the UDP ports in the firewalls.
-pub(super) fn allow_udp(port: u16) -> String {
+/// Step that opens the UDP ports of these connections in the firewalls. `own`: this host's port.
+pub(super) fn allow_udp<'a>(own: u16, connections: impl IntoIterator<Item = &'a Connection>) -> String {
+    // Both ends of the fast path use the port of the one that was dialled (wire.md 8.2).
+    let dialled = connections.into_iter().filter(|one| one.outbound);
+    let theirs = dialled.filter_map(|one| one.address.rsplit_once(':')?.1.parse().ok());
+    let ports: BTreeSet<u16> = theirs.chain([own]).collect();
+    let pairs = Vec::from_iter(
+        ports
+            .iter()
+            .map(|port| format!("{port} and {}", port.wrapping_add(1))),
+    );
     format!(
-        "allow UDP {port} and {} in the firewalls between the hosts, in both directions",
-        port.wrapping_add(1)
+        "allow UDP {} in the firewalls between the hosts, in both directions",
+        pairs.join(", and ")
     )
 }
 

@@ -121,7 +121,7 @@ fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<F
                 one.address
             ),
         )
-        .run(connections::allow_udp(router.port))
+        .run(connections::allow_udp(router.port, [*one]))
     }));
     problems
 }

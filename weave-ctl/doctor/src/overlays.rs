@@ -121,12 +121,22 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
             .run("weave doctor, in half a minute, when the MTU of the path has been measured")
             .temporary();
     }
+    let router = &view.report.router;
+    let connections = router.connections.iter();
+    let udp = allow_udp(
+        router.port,
+        connections.filter(|one| {
+            one.remote
+                .as_ref()
+                .is_some_and(|remote| remotes.contains(&remote))
+        }),
+    );
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
         true => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
         false if reason.contains("ESP") => finding
             .run("allow ESP (IP protocol 50) between the hosts, in both directions; behind NAT: weave options set --no-esp")
-            .run(allow_udp(view.report.router.port)),
-        false => finding.run(allow_udp(view.report.router.port)),
+            .run(udp),
+        false => finding.run(udp),
     };
     finding.run("weave then returns to the fast path without a restart")
 }

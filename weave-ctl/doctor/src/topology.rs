@@ -60,7 +60,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
                 ),
             )
             .why("packets arrive in one direction only, so the connection carries no traffic")
-            .run(super::connections::allow_udp(view.report.router.port))
+            .run(super::connections::allow_udp(view.report.router.port, []))
             .temporary(),
         );
     }

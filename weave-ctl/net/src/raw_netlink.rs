@@ -29,7 +29,7 @@ pub fn request(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
 /// Message from the kernel.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Message<'a> {
-    kind: u16,
+    pub(crate) kind: u16,
     /// Sequence number of the request that the message answers.
     pub(crate) sequence: u32,
     /// Bytes after the netlink header.

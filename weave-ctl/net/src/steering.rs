@@ -1,5 +1,5 @@
 //! What the host's owner has set up to protect or steer traffic between hosts, and what packets would evade if they skipped
-//! the host's stack: IPsec policies, and routing rules whose outcome depends on a mark or on the source port.
+//! the host's stack: IPsec policies, and routing rules whose outcome depends on a mark, the type of service or the source port.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,6 +16,7 @@ use crate::{NetError, Netlink};
 enum Selector {
     Mark(u32),
     SourcePort(u16),
+    Tos(u8),
 }
 
 /// Policies and rules at one moment, or the reason why they are unknown.
@@ -36,11 +37,14 @@ impl Steering {
                 Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Vec::new(),
                 rules => rules?,
             };
-            let attributes = rules.into_iter().flat_map(|rule| match rule {
-                Message::NewRule(rule) => rule.attributes,
-                _ => Vec::new(),
-            });
-            let selectors = attributes.filter_map(|attribute| match attribute {
+            let (mut attributes, mut all) = (Vec::new(), BTreeSet::new());
+            for rule in rules {
+                if let Message::NewRule(rule) = rule {
+                    all.extend((rule.header.tos != 0).then_some(Selector::Tos(rule.header.tos)));
+                    attributes.extend(rule.attributes);
+                }
+            }
+            let selectors = attributes.into_iter().filter_map(|attribute| match attribute {
                 RuleAttribute::FwMark(mark) => Some(Selector::Mark(mark)),
                 // A rule for packets without certain bits steers those that have them.
                 RuleAttribute::FwMask(mask) if mask != u32::MAX => Some(Selector::Mark(mask)),
@@ -50,7 +54,14 @@ impl Steering {
                 })),
                 _ => None,
             });
-            Ok((policies, selectors.collect()))
+            all.extend(selectors);
+            // A mark may have to pass one rule to reach the next.
+            let bits = all.iter().fold(0, |bits, selector| match selector {
+                Selector::Mark(mark) => bits | mark,
+                _ => bits,
+            });
+            all.extend((bits != 0).then_some(Selector::Mark(bits)));
+            Ok((policies, all))
         };
         Self(both.await)
     }
@@ -78,6 +89,7 @@ impl Steering {
                     },
                     format!("fwmark {mark:#x}"),
                 ),
+                Selector::Tos(tos) => (Flow { tos, ..flow }, format!("tos {tos:#x}")),
                 Selector::SourcePort(from) => (
                     Flow {
                         ports: Some((from, port)),

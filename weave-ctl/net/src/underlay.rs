@@ -70,6 +70,8 @@ pub struct Flow {
     pub ports: Option<(u16, u16)>,
     /// Mark that a firewall rule has set.
     pub mark: Option<u32>,
+    /// Type of service in the IP header, without the ECN field.
+    pub tos: u8,
 }
 
 impl Flow {
@@ -82,6 +84,7 @@ impl Flow {
             zone: None,
             ports: None,
             mark: None,
+            tos: 0,
         }
     }
 }
@@ -180,6 +183,7 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
     let Flow { remote, zone, .. } = flow;
     let mut message = RouteMessage::default();
     message.header.address_family = family(remote);
+    message.header.tos = flow.tos;
     message.header.destination_prefix_length = if remote.is_ipv4() { 32 } else { 128 };
     message
         .attributes

@@ -20,7 +20,10 @@ use super::link::Link;
 use super::{Mac, NetError, Netns, underlay, xfrm};
 use crate::raw_netlink;
 
-const GROUPS: [MulticastGroup; 8] = [
+/// `RTM_NEWNEXTHOP` and `RTM_DELNEXTHOP`. With `nexthop_compat_mode=0`, no other message tells that such routes have changed.
+const NEXT_HOP_MESSAGES: [u16; 2] = [104, 105];
+const GROUPS: [MulticastGroup; 9] = [
+    MulticastGroup::Nexthop,
     MulticastGroup::Ipv4Rule,
     MulticastGroup::Ipv6Rule,
     MulticastGroup::Link,
@@ -144,6 +147,10 @@ fn subscribe() -> io::Result<Socket> {
 
 fn read(datagram: &[u8], into: &mut VecDeque<Change>) {
     for raw in raw_netlink::messages(datagram) {
+        if NEXT_HOP_MESSAGES.contains(&raw.kind) {
+            into.push_back(Change::Route);
+            continue;
+        }
         // Messages of the bridge family describe ports and their MAC addresses. Each new container causes several,
         // which are not worth decoding. The family follows the header in all messages.
         if raw.body.first().copied().map(AddressFamily::from) != Some(AddressFamily::Bridge)
@@ -245,6 +252,10 @@ mod tests {
         expect(&mut watcher, |c| *c == Change::Address, "an address").await;
         ip(nl.ns(), "route add 10.0.0.0/8 via 192.168.7.1").await;
         expect(&mut watcher, |c| *c == Change::Route, "a route").await;
+
+        let mut next_hops = Watcher::open(nl.ns()).await.unwrap();
+        ip(nl.ns(), "nexthop add id 1 via 192.168.7.1 dev eth0").await;
+        expect(&mut next_hops, |c| *c == Change::Route, "a next hop").await;
 
         let neighbour = |mac| Change::Neighbour {
             ip: [192, 168, 7, 1].into(),

@@ -131,12 +131,17 @@ impl RetainedNextHop {
 /// Time that a new connection gets to prove the fast path which its predecessor has left in use.
 const PROOF_TIME: Duration = Duration::from_millis(1500);
 
+/// Time for which a neighbour may still send directly after this host has begun to use a relay for it.
+const STRAGGLING: Duration = Duration::from_secs(10);
+
 /// Computes [`Tables`], and retains next hops of vanished peers.
 #[derive(Debug, Default)]
 pub struct Forwarding {
     /// Usable next hops as of the last update, by short ID.
     usable: BTreeMap<u32, NextHop>,
     retained: BTreeMap<u32, RetainedNextHop>,
+    /// Direct next hops that a relay has replaced. Both ends learn of it at different times, so their packets are still accepted.
+    replaced: BTreeMap<u32, RetainedNextHop>,
     short_ids: BTreeMap<PeerName, u32>,
 }
 
@@ -160,6 +165,7 @@ impl Forwarding {
     pub fn forget_next_hops(&mut self, unwanted: impl Fn(&NextHop) -> bool) {
         self.usable.retain(|_, hop| !unwanted(hop));
         self.retained.retain(|_, retained| !unwanted(&retained.hop));
+        self.replaced.retain(|_, replaced| !unwanted(&replaced.hop));
     }
 
     /// Time at which the next retained next hop expires.
@@ -168,6 +174,7 @@ impl Forwarding {
         let ends = self
             .retained
             .values()
+            .chain(self.replaced.values())
             .flat_map(|retained| retained.yields_at.into_iter().chain([retained.until]));
         ends.min()
     }
@@ -191,6 +198,23 @@ impl Forwarding {
         let routed: BTreeSet<u32> = routes.filter_map(|(name, _)| view.short_id_of(name)).collect();
         let orphans = view.orphans.iter().filter_map(|name| view.short_id_of(name));
         let orphans: BTreeSet<u32> = orphans.filter(|id| self.was_direct(*id)).collect();
+        let retained = self.retained.iter().map(|(id, retained)| (id, &retained.hop));
+        let direct = retained
+            .chain(&self.usable)
+            .filter(|(id, hop)| hop.via == **id && survives_daemon(hop));
+        for (id, hop) in direct.filter(|(id, _)| routed.contains(id) && !orphans.contains(id)) {
+            if tables.peers.get(id).is_some_and(|new| new.via != *id) {
+                let until = now + STRAGGLING;
+                self.replaced.insert(
+                    *id,
+                    RetainedNextHop {
+                        until,
+                        ..RetainedNextHop::new(*hop, now)
+                    },
+                );
+            }
+        }
+        self.replaced.retain(|_, replaced| replaced.until > now);
         // An orphan that was reached directly counts as vanished, even if a relay offers a route.
         self.retain_vanished(now, view, &routed.difference(&orphans).copied().collect());
         for (id, retained) in &self.retained {
@@ -244,6 +268,7 @@ impl Forwarding {
             {
                 changed.push((old, id));
                 self.retained.remove(&old);
+                self.replaced.remove(&old);
                 self.usable.remove(&old);
             }
         }
@@ -327,7 +352,7 @@ impl Forwarding {
             (sender.short_id, sender.ifindex) = (short_id, direct.unwrap_or(0));
             sender.mark |= if encrypted { DECRYPTED_MARK } else { 0 };
         };
-        for (id, retained) in &self.retained {
+        for (id, retained) in self.replaced.iter().chain(&self.retained) {
             add(
                 retained.hop.remote_ip,
                 *id,

@@ -317,3 +317,19 @@ fn next_hops_on_sleeve_are_not_retained() {
         "after this daemon has restarted"
     );
 }
+
+/// A restarted daemon may hear of a neighbour from a third peer before it has connected to it.
+#[test]
+fn a_neighbour_may_send_directly_for_a_while_after_a_relay_has_replaced_it() {
+    let inherited = fast_path(3).next_hop(ShortId::new(103).unwrap());
+    let mut forwarding = Forwarding::adopt(at(0), [(103, inherited)].into());
+    for (seconds, is_accepted) in [(1, true), (10, true), (11, false)] {
+        let tables = forwarding.update(at(seconds), &view());
+        assert_eq!(tables.peers[&103].via, 102);
+        assert_eq!(
+            tables.senders.contains_key(&inherited.remote_ip),
+            is_accepted,
+            "after {seconds} s"
+        );
+    }
+}

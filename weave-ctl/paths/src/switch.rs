@@ -30,6 +30,9 @@ pub const CONTROL_MTU: u8 = 0x42;
 /// Tag of the control message that reports whether the other end's heartbeats arrive by the direct way: one byte. Only
 /// a peer that sends such heartbeats gets it.
 pub(crate) const CONTROL_DIRECT: u8 = 0x46;
+/// Tag of the control message of sleeve that reports whether the sender's tests fail: one byte. The host whose firewall drops
+/// them would not know otherwise. Only for peers that support [`CONTROL_HEARTBEAT_STATUS`].
+const CONTROL_FAILING: u8 = 0x47;
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -93,6 +96,8 @@ pub struct Switch {
     fastdp: Option<(u8, Path)>,
     sleeve: Option<(u8, Forwarder)>,
     proof: Proof,
+    /// Latest [`CONTROL_FAILING`] that this host has sent, and that it has received.
+    failing: (bool, bool),
     /// Reason why the fast path is not available.
     fastdp_unavailable: Option<String>,
     /// The fast path is protected by ESP.
@@ -164,6 +169,7 @@ impl Switch {
             fastdp,
             sleeve,
             proof: Proof::default(),
+            failing: (false, false),
             fastdp_unavailable,
             encrypted: config.headers.sealed,
             awaits_keys: config.headers.sealed,
@@ -210,6 +216,9 @@ impl Switch {
             Overlay::Fastdp => Some("the peer does not answer on sleeve"),
             Overlay::Sleeve if self.proof.has_failed() => {
                 Some("packets of full size do not reach the peer by sleeve")
+            }
+            Overlay::Sleeve if self.failing.1 => {
+                Some("the peer's packets of full size do not arrive by sleeve")
             }
             Overlay::Sleeve => self.sleeve()?.problem().map(|_| "no heartbeats arrive by sleeve"),
         }
@@ -380,6 +389,9 @@ impl Switch {
             self.proof.on_acknowledged(mtu);
         }
         if let Some((_, forwarder)) = self.sleeve.as_mut().filter(|(at, _)| *at == index) {
+            if tag == CONTROL_FAILING {
+                self.failing.1 = data == [1];
+            }
             let actions = forwarder.on_control(now, tag, data);
             return self.apply(now, Vec::new(), actions);
         }
@@ -458,6 +470,10 @@ impl Switch {
             actions.push(Action::Changed);
         }
         self.select_overlay(now, &mut actions);
+        let is_failing = self.quick && self.proof.is_lasting();
+        if std::mem::replace(&mut self.failing.0, is_failing) != is_failing {
+            actions.push(control(sleeve_index, CONTROL_FAILING, vec![is_failing.into()]));
+        }
         self.adopt_path_mtu(&mut actions);
         actions
     }

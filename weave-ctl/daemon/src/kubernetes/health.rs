@@ -37,7 +37,9 @@ pub(super) async fn wait_joined(
         if round % 8 == 0 {
             let why = match api.other_ready_node(node).await {
                 Ok(None) => return,
-                Ok(Some(other)) => format!("this node reaches no other, although {other} is up: see 'weave doctor'"),
+                Ok(Some(other)) => {
+                    format!("this node reaches no other, although {other} is up: see 'weave doctor'")
+                }
                 Err(error) => format!("this node reaches no other: {}", cause(&error)),
             };
             readiness.send_modify(|state| *state = Err(why));

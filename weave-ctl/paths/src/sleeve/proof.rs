@@ -29,6 +29,11 @@ impl Proof {
         self.unanswered >= MAX_UNANSWERED
     }
 
+    /// Returns whether the failure has outlasted the first retry, and so is worth telling the peer.
+    pub(crate) fn is_lasting(&self) -> bool {
+        self.unanswered > MAX_UNANSWERED + 1
+    }
+
     /// Time at which [`Proof::tick`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.due
