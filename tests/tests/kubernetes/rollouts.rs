@@ -87,11 +87,17 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
             })
         })?;
         step("a node that reaches no other", || {
-            check_stops(cluster, "EXTRA_ARGS=--port=7000", || {
-                let mut answers = cluster.lab().hosts().iter().map(|host| host.page("/ready"));
-                ensure!(answers.any(|answer| format!("{answer:?}").contains("reaches no other, although")));
-                Ok(())
-            })
+            check_stops(
+                cluster,
+                "EXTRA_ARGS=--password=the-wrong-password-of-this-node",
+                || {
+                    let mut answers = cluster.lab().hosts().iter().map(|host| host.page("/ready"));
+                    ensure!(
+                        answers.any(|answer| format!("{answer:?}").contains("reaches no other, although"))
+                    );
+                    Ok(())
+                },
+            )
         })?;
         let [new] = cluster.run_pods([pod_spec("new", "h1")])?;
         ping(&new, &web)?;

@@ -16,7 +16,11 @@ use crate::shell::{as_root, run as run_command, target};
 /// Number of parallel tests per processor. Most tests spend most of their time waiting.
 const PER_PROCESSOR: usize = 5;
 /// Parts of the names of tests that measure speed or must lose no packet. They run one by one after all others.
-const SEQUENTIAL: [&str; 2] = ["sleeve::engine_tests::", "kubernetes::traffic::"];
+const SEQUENTIAL: [&str; 3] = [
+    "sleeve::engine_tests::",
+    "kubernetes::traffic::",
+    "kubernetes::rollouts::",
+];
 /// Beginnings of the names of the longest tests.
 const LONG: [&str; 8] = [
     "chaos", "compose", "docker", "firewall", "plugin", "policy", "proxy", "sim::",
