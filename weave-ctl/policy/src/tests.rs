@@ -213,7 +213,7 @@ fn world(cluster: &Cluster) -> World {
 fn to_db() -> (Kind, Value) {
     (
         Kind::NetworkPolicy,
-        policy("egress: [{to: [{podSelector: {matchLabels: {app: db}}}], ports: [{port: 5432}]}]").source,
+        policy("policyTypes: [Egress]\n  egress: [{to: [{podSelector: {matchLabels: {app: db}}}], ports: [{port: 5432}]}]").source,
     )
 }
 
