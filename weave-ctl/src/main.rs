@@ -16,6 +16,7 @@ mod expose;
 mod failure;
 mod for_weave_net;
 mod generated;
+mod inspect;
 #[cfg(feature = "kubernetes")]
 mod kube;
 pub mod launch;
@@ -92,16 +93,20 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     Env(proxy_env::EnvArgs),
     Expose(expose::ExposeArgs),
+    Flows(inspect::FlowsArgs),
     Forget(targets::ForgetArgs),
     Hide(expose::HideArgs),
     #[cfg(feature = "kubernetes")]
     Kube(kube::KubeArgs),
     Launch(Box<launch::LaunchArgs>),
     Logs(logs::LogsArgs),
+    Ls(inspect::LsArgs),
     Man(generated::ManArgs),
+    Map(inspect::MapArgs),
     Move(relocate::MoveArgs),
     Options(options::OptionsArgs),
     Password(password::PasswordArgs),
+    Ping(inspect::PingArgs),
     Policy(policy::PolicyArgs),
     Prime(targets::PrimeArgs),
     Ps(ps::PsArgs),
@@ -114,6 +119,7 @@ enum Command {
     Setup(bridges::SetupArgs),
     Status(query::StatusArgs),
     Stop(stop::StopArgs),
+    Top(inspect::TopArgs),
     Version(query::VersionArgs),
 }
 
@@ -351,6 +357,11 @@ fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
         Command::BridgeIp(args) => block_on(bridges::bridge_ip(args.bridge.as_deref(), context)),
         Command::BridgeType(_) => block_on(bridges::bridge_type(context)),
         Command::AttachBridge(args) => block_on(bridges::attach_bridge(args, context)),
+        Command::Ls(args) => block_on(inspect::ls(args, context)),
+        Command::Ping(args) => block_on(inspect::ping(args, context)),
+        Command::Flows(args) => block_on(inspect::flows(args, context)),
+        Command::Top(args) => block_on(inspect::top(args, context)),
+        Command::Map(args) => block_on(inspect::map(args, context)),
         Command::Doctor(options) => block_on(doctor::doctor(&options, context)),
     }
 }

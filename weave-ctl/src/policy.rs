@@ -7,8 +7,8 @@ use weave_policy::request::{File, Reply, Request};
 use weave_policy::workload::{self, Labels, NAMESPACE_LABEL, Port};
 use weave_policy::yaml::MAX_FILE;
 
-use super::client::DISABLED;
-use super::{Context, Failure, Outcome, container, note, out, try_out};
+use super::client::{Client, DISABLED};
+use super::{Context, Failure, Outcome, container, inspect, note, out, try_out};
 
 /// Exit status of `check` for a denied connection.
 const DENIED: u8 = 2;
@@ -87,6 +87,7 @@ enum Action {
     },
     /// Print the connections that this host denies, until interrupted (up to 20 per second per CPU)
     Watch,
+    Suggest(inspect::SuggestArgs),
 }
 
 fn destination(text: &str) -> Result<(String, Port), Box<dyn std::error::Error + Send + Sync>> {
@@ -123,6 +124,7 @@ pub(super) async fn policy(args: PolicyArgs, context: &Context) -> Outcome {
             to: known_name(to, context).await,
             port,
         },
+        Action::Suggest(args) => return inspect::suggest(args, context).await,
         Action::Watch => return watch(context).await,
     };
     let mut response = std::pin::pin!(call(context, &request));
@@ -197,7 +199,10 @@ async fn watch(context: &Context) -> Outcome {
 }
 
 async fn call(context: &Context, request: &Request) -> Result<Reply, Failure> {
-    let client = context.env.client();
+    ask(&context.env.client(), request).await
+}
+
+pub(super) async fn ask(client: &Client, request: &Request) -> Result<Reply, Failure> {
     let body = client
         .outcome(client.request_json("/policy", request).await)
         .map_err(|failure| match failure.code {

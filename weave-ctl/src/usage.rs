@@ -23,7 +23,10 @@ const GROUPS: [(&str, &[&str]); 4] = [
             "policy",
         ],
     ),
-    ("Inspection", &["status", "ps", "doctor", "logs", "version"]),
+    (
+        "Inspection",
+        &["status", "ls", "ping", "flows", "map", "doctor", "logs"],
+    ),
 ];
 /// Maximum length of a line, in characters.
 const WIDTH: usize = 80;

@@ -12,11 +12,12 @@ use crate::shell::{heading, rerun_as_root};
 use crate::{demo_docker, setup};
 
 const NEXT: &str = "  cargo xtask demo --docker        Docker containers on two hosts
+  cargo xtask demo --map           a small shop, with its flows and its map
   cargo xtask lab up 3 --launch    three hosts that stay, for your own experiments
   docs/getting-started.md          real hosts";
 
 /// Runs the demo. Fails if any step fails.
-pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
+pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()> {
     if !built {
         if docker {
             setup::need(&setup::DOCKER)?;
@@ -30,12 +31,13 @@ pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     let mut args = vec!["demo".to_owned(), "--built".to_owned()];
     args.extend(docker.then(|| "--docker".to_owned()));
     args.extend(kubernetes.then(|| "--kubernetes".to_owned()));
+    args.extend(map.then(|| "--map".to_owned()));
     if rerun_as_root(&args)? {
         return Ok(());
     }
 
     heading("Hosts");
-    let lab = Plan::mesh(if kubernetes { 3 } else { 2 })
+    let lab = Plan::mesh(if kubernetes || map { 3 } else { 2 })
         .options(Options::new().ipv4_only())
         .build("demo")?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -46,6 +48,7 @@ pub fn run(docker: bool, kubernetes: bool, built: bool) -> Result<()> {
     let result = match docker {
         true => demo_docker::show(&lab),
         false if kubernetes => crate::kubernetes::demo::show(&lab),
+        false if map => crate::demo_map::show(&lab),
         false => show(&lab, first, second),
     };
     if result.is_err() {

@@ -4,6 +4,7 @@
 mod bench;
 mod demo;
 mod demo_docker;
+mod demo_map;
 mod kubernetes;
 mod lab;
 mod released;
@@ -37,6 +38,9 @@ enum Task {
         /// Show pods and a Service instead, in a real Kubernetes cluster with three nodes
         #[arg(long, conflicts_with = "docker")]
         kubernetes: bool,
+        /// Show a small shop on three hosts instead, with its flows and its map
+        #[arg(long, conflicts_with_all = ["docker", "kubernetes"])]
+        map: bool,
         #[arg(long, hide = true)]
         built: bool,
     },
@@ -106,8 +110,9 @@ fn main() -> ExitCode {
         Task::Demo {
             docker,
             kubernetes,
+            map,
             built,
-        } => demo::run(docker, kubernetes, built),
+        } => demo::run(docker, kubernetes, map, built),
         Task::Lab { task } => lab::run(task),
         Task::Judge(judge) => kubernetes::judge::run(judge),
         Task::Soak(args) => soak::run(&args),

@@ -40,7 +40,8 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("busybox", "busybox-static"),
 ];
 /// Programs that single tests need. If Debian lacks a package, those tests are skipped.
-const TESTS: [(&str, &str); 9] = [
+const TESTS: [(&str, &str); 10] = [
+    ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("/lib/systemd/systemd", "systemd"),
     ("musl-gcc", "musl-tools"),

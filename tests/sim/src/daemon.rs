@@ -372,7 +372,7 @@ impl World<Daemon> {
                 let delay = self.delay(20_000);
                 self.post(node, delay, Event::FoundAttached);
             }
-            Output::OwnRanges(_) | Output::GivenPeers(_) | Output::Multicast(_) => {}
+            Output::OwnRanges(_) | Output::GivenPeers(_) | Output::Multicast(_) | Output::Mail(..) => {}
             Output::Renamed => self.fail(&format!(
                 "{} gives up its name, which no other peer has",
                 name(node)

@@ -65,6 +65,8 @@ pub struct LaunchOptions {
     pub no_direct: bool,
     /// Let pods choose their addresses by an annotation.
     pub ip_annotation: bool,
+    /// Other hosts may ask for flows and probes, although the network has no password.
+    pub allow_inspection: bool,
     /// Use the password in the Secret of the Kubernetes cluster.
     pub follows_secret: bool,
     /// Network policy.

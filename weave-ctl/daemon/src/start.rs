@@ -21,6 +21,7 @@ use weave_dns::server::Server;
 use weave_endpoints::control::ControlPlane;
 use weave_handle::NodeHandle;
 use weave_host::Guarded;
+use weave_inspect::Inspector;
 use weave_mesh::crypto::Password;
 use weave_mesh::passwords::Passwords;
 use weave_net::Netlink;
@@ -330,7 +331,13 @@ async fn run_once(
             .as_ref()
             .map_or(Ok(()), |_| Err("the node is starting".to_owned())),
     );
-    let (status, servers) = serve_http(listeners.http, (reporter, joined), &containers, &stopped);
+    let (status, servers) = serve_http(
+        listeners.http,
+        (reporter, joined),
+        &containers,
+        &stopped,
+        (&mut tasks, passwords.is_some()),
+    );
     #[cfg(feature = "kubernetes")]
     if let Some(settings) = options.kubernetes.clone() {
         let password = passwords.as_ref().map(|passwords| passwords.current.clone());
@@ -408,10 +415,11 @@ fn serve_http(
     (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
     containers: &Containers,
     stopped: &watch::Receiver<Option<ExitReason>>,
+    (tasks, has_password): (&mut JoinSet<()>, bool),
 ) -> (Status, JoinSet<()>) {
     let control = settings::control(&reporter.options, &reporter.node, reporter.dns.clone());
-    let others = http::host_routes(&reporter.node, &reporter.host, &reporter.services);
     let reporter = Arc::new(reporter);
+    let parts = Arc::clone(&reporter);
     let report = move |detail| {
         let reporter = Arc::clone(&reporter);
         async move { reporter.report(detail).await }.boxed()
@@ -421,6 +429,13 @@ fn serve_http(
         is_ready: Arc::new(AtomicBool::new(false)),
         joined,
     };
+    let own = (
+        parts.options.nickname.clone(),
+        has_password || parts.options.allow_inspection,
+    );
+    let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
+    tasks.spawn(task);
+    let others = http::host_routes(&parts.node, &parts.host, &parts.services, inspector);
     let control = http::control_router(control, status.clone(), others);
     let control = control.merge(http::endpoints::routes(
         containers.endpoints.clone(),

@@ -98,7 +98,8 @@ pub fn lasting(report: &Report, no_portmap: bool) -> impl Iterator<Item = (&'sta
     })
 }
 
-fn lasting_findings(report: &Report, no_portmap: bool) -> impl Iterator<Item = Finding> {
+/// As [`lasting`], but returns the whole findings.
+pub fn lasting_findings(report: &Report, no_portmap: bool) -> impl Iterator<Item = Finding> {
     let facts = HostFacts {
         version: report.version.clone(),
         no_portmap,

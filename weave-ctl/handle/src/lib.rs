@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot, watch};
 use weave_dns::entry::Scope;
 use weave_dns::names::Filter;
 use weave_dns::zone::SharedZone;
@@ -15,6 +15,7 @@ use weave_node::names::ZoneUpdate;
 use weave_node::policy::PolicyRequest;
 use weave_node::{Detail, Input, NodeReport, Reply, Request, RequestError, RequestId, Targets};
 use weave_types::address::{Address, Cidr};
+use weave_types::name::PeerName;
 
 pub mod peer_names;
 
@@ -25,6 +26,10 @@ const CAPACITY: usize = 1024;
 /// Maximum number of times that a request is repeated after the disk has failed.
 const MAX_RETRIES: usize = 3;
 
+/// Maximum number of waiting messages of other peers: of all, and of those above 16 KiB.
+const MAX_MAIL: (usize, usize) = (1024, 64);
+
+type Mail = (PeerName, Vec<u8>);
 type Answer = oneshot::Sender<Result<Reply, RequestError>>;
 
 /// Value of a [`Reply`].
@@ -36,6 +41,7 @@ impl<T: TryFrom<Reply, Error = RequestError>> Replied for T {}
 pub struct NodeHandle {
     queue: mpsc::Sender<(Input, Option<Answer>)>,
     next_request: Arc<AtomicU64>,
+    mail: Arc<Mutex<mpsc::Receiver<Mail>>>,
     zone: Zone,
 }
 
@@ -43,6 +49,7 @@ pub struct NodeHandle {
 pub struct Inbox {
     queue: mpsc::Receiver<(Input, Option<Answer>)>,
     waiting: HashMap<RequestId, Answer>,
+    mail: mpsc::Sender<Mail>,
     zone: Zone,
 }
 
@@ -53,14 +60,23 @@ type Zone = (SharedZone, watch::Sender<()>);
 #[must_use]
 pub fn channel() -> (NodeHandle, Inbox) {
     let (sender, queue) = mpsc::channel(CAPACITY);
-    let zone = Zone::default();
+    let (zone, (mail, mailbox)) = (Zone::default(), mpsc::channel(MAX_MAIL.0));
     let handle = NodeHandle {
         queue: sender,
         zone: zone.clone(),
+        mail: Arc::new(Mutex::new(mailbox)),
         next_request: Arc::new(AtomicU64::new(1)),
     };
     let waiting = HashMap::new();
-    (handle, Inbox { queue, waiting, zone })
+    (
+        handle,
+        Inbox {
+            queue,
+            waiting,
+            mail,
+            zone,
+        },
+    )
 }
 
 impl Inbox {
@@ -89,6 +105,13 @@ impl Inbox {
     pub fn update_zone(&self, update: ZoneUpdate) {
         update.apply(&mut self.zone.0.write());
         self.zone.1.send_replace(());
+    }
+
+    /// Passes on the message of another peer, unless too many wait.
+    pub fn deliver(&self, from: PeerName, message: Vec<u8>) {
+        if message.len() <= 16 << 10 || MAX_MAIL.0 - self.mail.capacity() < MAX_MAIL.1 {
+            let _ = self.mail.try_send((from, message));
+        }
     }
 
     /// Passes an answer to its client, which may have gone.
@@ -126,6 +149,11 @@ impl NodeHandle {
     #[must_use]
     pub fn zone_changes(&self) -> watch::Receiver<()> {
         self.zone.1.subscribe()
+    }
+
+    /// Returns the queue of other peers' messages to the [mailbox](weave_node::mailbox), which has one reader at a time.
+    pub async fn mail(&self) -> MutexGuard<'_, mpsc::Receiver<Mail>> {
+        self.mail.lock().await
     }
 
     /// Queues an input, waiting while the queue is full. Does nothing after the loop has ended.

@@ -28,7 +28,7 @@ pub struct Path {
     /// Ethernet address of the outgoing device, if it has one.
     pub mac: Option<Mac>,
     /// Address of the router, unless the remote host is on the local network.
-    pub(crate) gateway: Option<IpAddr>,
+    pub gateway: Option<IpAddr>,
     /// Source address.
     pub source: IpAddr,
     /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU and the route's MTU. What the kernel has

@@ -11,6 +11,7 @@ use weave_mesh::passwords::{Passwords, Proofs};
 use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
 use weave_types::address::Cidr;
+use weave_types::name::PeerName;
 
 use crate::multicast::{Filters, Groups};
 use crate::names::ZoneUpdate;
@@ -52,6 +53,8 @@ pub enum Input {
     /// Multicast groups to which this host and its containers listen; `None` for all.
     Groups(Option<Groups>),
     Container(ContainerLife),
+    /// Message for the [mailbox](crate::mailbox) of a peer. It is dropped if no route leads there.
+    Mail(PeerName, Vec<u8>),
     /// Same as [`Request::Save`], for a value whose owner does not wait for the disk.
     Save(String, Option<serde_json::Value>),
     /// Reason why nothing can be saved; `None` when the disk works again. It precedes the result of the save that has
@@ -114,6 +117,8 @@ pub enum Output {
     GivenPeers(Vec<SocketAddr>),
     /// The multicast groups that the neighbours need have changed.
     Multicast(Filters),
+    /// A peer has sent a message to the [mailbox](crate::mailbox).
+    Mail(PeerName, Vec<u8>),
     /// This host has taken another peer name. The node has to be stopped, and a new one created from the saved state.
     Renamed,
 }

@@ -15,6 +15,7 @@ mod addresses;
 mod events;
 mod identity;
 mod links;
+pub mod mailbox;
 pub mod multicast;
 pub mod names;
 mod node;

@@ -183,6 +183,7 @@ impl Node {
                 .map(|domain| NameTable::new(name, domain, config.ipv6)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
+            mailbox: Default::default(),
         };
         let mut gossip = Gossip::new(mesh, parts);
         let names = saved.prefixed(names::PREFIX)?;
@@ -312,6 +313,7 @@ impl Node {
                 self.gossip
                     .addresses(time, |addresses, out| addresses.on_container(out, &life));
             }
+            Input::Mail(to, message) => self.gossip.mail(time, to, message),
             Input::Save(key, value) => self.saving.update([(key, value)]),
             Input::Disk(failure) => self.on_disk(time, failure),
             Input::Request(id, request) => self.on_request(time, id, request),
@@ -332,6 +334,9 @@ impl Node {
             self.paths.flush(time.now, &mut self.gossip.mesh);
             let filters = self.gossip.parts.multicast.take_filters(&self.gossip.mesh);
             self.out.extend(filters.map(Output::Multicast));
+            let mail = self.gossip.parts.mailbox.0.drain(..);
+            self.out
+                .extend(mail.map(|(from, message)| Output::Mail(from, message)));
             if let Some(names) = &mut self.gossip.parts.names {
                 self.out.extend(names.take_zone_update().map(Output::Zone));
                 self.saving.update(names.take_unsaved());

@@ -15,6 +15,7 @@ use weave_types::name::PeerName;
 
 use crate::Time;
 use crate::addresses::Addresses;
+use crate::mailbox::{self, Mailbox};
 use crate::multicast::{self, Multicast};
 use crate::names::NameTable;
 use crate::policy::{Context, Policy};
@@ -29,6 +30,7 @@ pub(crate) struct Parts {
     pub(crate) names: Option<NameTable>,
     pub(crate) policy: Policy,
     pub(crate) multicast: Multicast,
+    pub(crate) mailbox: Mailbox,
 }
 
 impl Channels for Parts {
@@ -38,7 +40,7 @@ impl Channels for Parts {
         addresses
             .chain([takeover_channel::CHANNEL])
             .chain(self.names.iter().map(|_| names::CHANNEL))
-            .chain([policy::CHANNEL, multicast::CHANNEL])
+            .chain([policy::CHANNEL, multicast::CHANNEL, mailbox::CHANNEL])
             .collect()
     }
 
@@ -49,6 +51,7 @@ impl Channels for Parts {
             (names::CHANNEL, _, Some(names)) => Some(names.channel()),
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
             (multicast::CHANNEL, ..) => Some(&mut self.multicast),
+            (mailbox::CHANNEL, ..) => Some(&mut self.mailbox),
             _ => None,
         }
     }
@@ -140,6 +143,11 @@ impl Gossip {
         self.with(time, multicast::CHANNEL, |parts, out| {
             act(&mut parts.multicast, out)
         });
+    }
+
+    /// Sends a message to the mailbox of a peer, if a route leads there.
+    pub(crate) fn mail(&mut self, time: Time, to: PeerName, message: Vec<u8>) {
+        self.with(time, mailbox::CHANNEL, |_, out| drop(out.unicast(to, message)));
     }
 
     /// Returns network policy, with what it may read of the other parts.

@@ -4,6 +4,7 @@
 pub mod backend;
 #[cfg(test)]
 mod decision_tests;
+pub mod edges;
 pub mod fastdp;
 pub mod ovs;
 pub mod policy;

@@ -17,6 +17,8 @@ use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::workload::{Labels, NAMESPACE_LABEL, Port, Workload};
 use crate::world::World;
 
+const NEAR_MISS: &str = "\n    near miss: ";
+
 /// Attempt to connect, as one container's port sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Probe {
@@ -376,6 +378,24 @@ pub fn check<E: From<PolicyError>>(
     })
 }
 
+/// Returns the rule by which the container behind a port denies a connection with `other`, or would without audit mode, and
+/// the near miss.
+#[must_use]
+pub fn objection(
+    world: &World,
+    (ifindex, direction): (u32, Direction),
+    other: IpAddr,
+    port: Port,
+) -> Option<(String, Option<String>)> {
+    let local = world.ports.get(&ifindex)?;
+    let set = RuleSet::new(world, local.workload.as_deref()?, direction);
+    let (action, reason) = explain_side(&set, *local.addresses.first()?, other, port);
+    let (rule, miss) = reason
+        .split_once(NEAR_MISS)
+        .map_or((&*reason, None), |(rule, miss)| (rule, Some(miss.to_owned())));
+    (action != Verdict::ALLOW).then(|| (rule.to_owned(), miss))
+}
+
 /// Returns the [`Verdict::action`] of one end, with its reason.
 fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> (u32, String) {
     let remote = set.world.remote_of(own, other);
@@ -394,7 +414,7 @@ fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> (u
             reason.push_str(": no rule matches");
         }
         if let Some(miss) = near_miss::closest(set, &set.rules[position], &remote, port) {
-            let _ = write!(reason, "\n    near miss: {miss}");
+            let _ = write!(reason, "{NEAR_MISS}{miss}");
         }
     }
     (decision.verdict(|_| 0).action, reason)

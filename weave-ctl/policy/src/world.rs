@@ -217,6 +217,13 @@ impl World {
         self.holders.get(&address).map(|holder| &*holder.workload)
     }
 
+    /// Returns whether an address and port are those of a Kubernetes Service that has only pods behind it.
+    #[must_use]
+    pub fn is_service_of_pods(&self, address: IpAddr, port: Port) -> bool {
+        let backends = self.services.get(&(address, port)).filter(|all| !all.is_empty());
+        backends.is_some_and(|all| all.iter().all(|(backend, _)| self.holders.contains_key(backend)))
+    }
+
     pub(crate) fn namespace_labels(&self, namespace: &str) -> &Labels {
         static NONE: Labels = Labels::new();
         self.namespaces.get(namespace).unwrap_or(&NONE)

@@ -27,8 +27,8 @@ const UNKNOWN: u8 = 2;
 #[command(after_help = "Exit status:\n  \
     0  nothing to repair (there may be notes)\n  \
     1  problems or warnings were found\n  \
-    2  the state is unknown: the daemon hangs, or another program answers in its place\n\n\
-    Examples:\n  weave doctor\n  weave doctor --fix\n  \
+    2  the state is unknown: the daemon hangs, another program answers in its place, or a host is silent\n\n\
+    Examples:\n  weave doctor\n  weave doctor --all\n  weave doctor --fix\n  \
     weave doctor --json | jq -r '.findings[].id'\n\n\
     --fix applies only safe repairs, and prints each of them. It never takes over addresses of other peers:\n\
     use 'weave rmpeer' for that.")]
@@ -36,12 +36,18 @@ pub(crate) struct DoctorArgs {
     /// Apply safe repairs, then check again
     #[arg(long)]
     fix: bool,
+    /// Check all hosts, and show the paths between them
+    #[arg(long, conflicts_with = "fix")]
+    all: bool,
     /// Print JSON for scripts
     #[arg(long)]
     json: bool,
 }
 
 pub(super) async fn doctor(args: &DoctorArgs, context: &Context) -> Outcome {
+    if args.all {
+        return super::inspect::doctor_all(args.json, context).await;
+    }
     if args.fix {
         super::need_root().map_err(|failure| Failure {
             code: UNKNOWN,

@@ -139,6 +139,9 @@ pub struct LaunchArgs {
     /// Let the author of a pod choose its address within the range, with the annotation weave.works/ip
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) ip_annotation: Option<bool>,
+    /// Without a password: let everybody who can join read this host's flows, and send probes from its containers
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) allow_inspection: Option<bool>,
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_spoof_check: Option<bool>,

@@ -110,6 +110,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         no_netkit: args.no_netkit.unwrap_or(false),
         copy_dscp: args.copy_dscp.unwrap_or(false),
         no_direct: args.no_direct.unwrap_or(false),
+        allow_inspection: args.allow_inspection.unwrap_or(false),
         ip_annotation: args.ip_annotation.unwrap_or(false),
         follows_secret: args.follow_secret,
         spoof_check: !args.no_spoof_check.unwrap_or(false),

@@ -25,7 +25,7 @@ use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, mac
 
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, ifindex, priority};
-use crate::{host_nat, spoof, spoof_ipv6};
+use crate::{edges, host_nat, spoof, spoof_ipv6};
 use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::Kind;
 pub use translated::{Exit, may_leave};
@@ -42,10 +42,19 @@ const TRUSTED: u32 = 16;
 const LEAVING: u32 = 32;
 
 /// Returns whether the frame may pass the container's `port`. The fast path calls this, because its redirections skip
-/// the port's filters.
+/// the port's filters. The frame is counted.
 #[inline(always)]
 pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
-    settings().is_none_or(|settings| verdict(ctx, settings, port, direction as u32).action != Verdict::DENY)
+    let is_denied = settings()
+        .is_some_and(|settings| verdict(ctx, settings, port, direction as u32).action == Verdict::DENY);
+    edges::count(ctx, port, direction, is_denied);
+    !is_denied
+}
+
+/// Returns whether any policy exists.
+#[inline(always)]
+pub fn is_enabled() -> bool {
+    settings().is_some()
 }
 
 /// Applies network policy to a frame in a filter at a container's port, which works with and without the fast path.
@@ -89,6 +98,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
             (&raw mut (*skb).cb[test_run::ACTION]).write_volatile(action);
             (&raw mut (*skb).cb[test_run::RULE]).write_volatile(rule);
         }
+    } else if direction == Direction::Ingress {
+        edges::count(ctx, port, direction, action == Verdict::DENY);
     }
     if action == Verdict::DENY { DROP } else { NEXT }
 }

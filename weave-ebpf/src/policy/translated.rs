@@ -66,6 +66,9 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
         return true;
     };
     let action = verdict(ctx, settings, port, EGRESS | LEAVING).action;
+    if action == Verdict::DENY {
+        crate::edges::count(ctx, port, Egress, true);
+    }
     if exit == Exit::Host {
         set_priority(ctx, stamp::sent_by(port));
     }

@@ -5,15 +5,16 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use futures_util::future::BoxFuture;
 use weave_handle::NodeHandle;
 use weave_host::HostHandle;
+use weave_inspect::Inspector;
 use weave_node::RequestError;
 use weave_services::Services;
 use weave_types::address::Cidr;
@@ -66,8 +67,21 @@ impl Control {
     }
 }
 
-/// Returns the routes that change the host: exposed addresses, services and network policy.
-pub fn host_routes(node: &NodeHandle, host: &HostHandle, services: &Services) -> Router {
+/// Returns the routes that change the host: exposed addresses, services and network policy; and `/inspect`, which needs
+/// the same rights (control.md 9.1).
+pub fn host_routes(
+    node: &NodeHandle,
+    host: &HostHandle,
+    services: &Services,
+    inspector: Inspector,
+) -> Router {
+    let inspect = async move |Json(request)| {
+        inspector
+            .run(request)
+            .await
+            .map(Json)
+            .map_err(reply::Failure::from)
+    };
     let policy = policy::Policy {
         node: node.clone(),
         host: host.clone(),
@@ -75,6 +89,7 @@ pub fn host_routes(node: &NodeHandle, host: &HostHandle, services: &Services) ->
     };
     let routes = expose::routes().with_state(host.clone());
     routes
+        .route("/inspect", post(inspect))
         .merge(services::routes().with_state(services.clone()))
         .merge(policy::routes().with_state(policy))
 }

@@ -180,7 +180,7 @@ impl Datapath {
             self.attach(Hook::Port, name, ifindex)?;
         }
         self.ports.insert(ifindex, name.to_owned());
-        if self.host_nat {
+        if self.host_nat || self.forwards {
             self.filter_port(ifindex)?;
         }
         // The program of an earlier daemon may use maps that nobody updates any more.

@@ -16,6 +16,7 @@ use weave_common::{
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
 
 use super::attach::Hook;
+use crate::edges;
 use crate::policy::{self, pins};
 
 /// Error while loading the fast path.
@@ -107,7 +108,7 @@ pub fn maps_dir(bpf_dir: &Path) -> PathBuf {
 
 /// Returns the path of a map's pin.
 pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
-    let is_policy_map = name.starts_with(pins::SETTINGS);
+    let is_policy_map = name.starts_with(pins::SETTINGS) || edges::MAPS.contains(&name);
     if is_policy_map {
         pins::dir(bpf_dir)
     } else {
@@ -118,7 +119,10 @@ pub(crate) fn pin_path(bpf_dir: &Path, name: &str) -> PathBuf {
 
 /// Returns the names of the pinned maps that the fast path uses.
 pub(crate) fn pinned_maps() -> impl Iterator<Item = &'static str> {
-    MAPS.iter().map(|map| map.name).chain(pins::MAPS)
+    MAPS.iter()
+        .map(|map| map.name)
+        .chain(pins::MAPS)
+        .chain(edges::MAPS)
 }
 
 /// Restores the missing pins of these maps, and returns their number.

@@ -1,0 +1,352 @@
+//! The whole network from one host: `ls`, `ping`, `flows`, `doctor --all`, `policy suggest` and `map` (docs/seeing.md).
+
+use std::io::Read as _;
+use std::net::{TcpListener, TcpStream};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use weave_tests::engine::need;
+use weave_tests::lab::{Host, Lab, Options, Plan};
+use weave_tests::policy::{
+    App, apply, begin_connection, deny_egress, exchange, network_policy, run_with_file,
+};
+use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::sleeve::PASSWORD;
+
+/// Options for a network with a password whose containers use the fast path.
+fn closed() -> Options {
+    Options::new()
+        .password(PASSWORD)
+        .trusted_subnets("0.0.0.0/0,::/0")
+}
+
+/// Waits until the JSON of a command passes `check`.
+fn wait_json(host: &Host, line: &str, check: impl Fn(&Value) -> bool) -> Result<Value> {
+    let args = Vec::from_iter(line.split(' ').chain(["--json"]));
+    wait_for(line, 2 * LIMIT, || {
+        let output = host.weave(&args)?;
+        let value = serde_json::from_str(&output.stdout).with_context(|| output.to_string())?;
+        ensure!(check(&value), "{output}");
+        Ok(Some(value))
+    })
+}
+
+/// Waits until `weave ping` names a cause, and checks its text for people.
+fn wait_cause(host: &Host, ends: &str, cause: &str, words: &str) -> Result<()> {
+    wait_json(host, &format!("ping {ends}"), |found| {
+        found["fault"]["cause"] == cause && found["fault"].to_string().contains(words)
+    })?;
+    Ok(())
+}
+
+fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
+    wait_for(line, 2 * LIMIT, || {
+        let output = host.weave(&Vec::from_iter(line.split(' ')))?;
+        let text = Vec::from_iter(output.stdout.split_whitespace()).join(" ");
+        ensure!(parts.iter().all(|part| text.contains(part)), "{output}");
+        ensure!(
+            output.stdout.lines().all(|line| line.chars().count() <= 100),
+            "{output}"
+        );
+        Ok(Some(()))
+    })
+}
+
+/// Returns the edges between two services with a verdict.
+fn edges<'a>(flows: &'a Value, from: &str, to: &str, denied: bool) -> Vec<&'a Value> {
+    let all = flows["edges"].as_array().into_iter().flatten();
+    all.filter(|edge| {
+        edge["from"]["service"] == from && edge["to"]["service"] == to && edge["denied"] == denied
+    })
+    .collect()
+}
+
+#[test]
+fn ping_names_faults_of_containers() {
+    Plan::line(3).options(closed()).test("ping", |lab: &Lab| {
+        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
+        let (_listener, _socket) = (server.listen(80)?, server.udp(53)?);
+        let _local = server.inside(|| Ok(TcpListener::bind("127.0.0.1:81")?))?;
+        let hops = [
+            "hop h1 -> h2: fast path, not encrypted, MTU",
+            "hop h2 -> h3",
+            "bytes arrive",
+            "answers on 80/tcp in",
+        ];
+        wait_text(host, "ping client server:80", &hops)?;
+        wait_text(host, "ping client server:53/udp", &["OK", "listens on 53/udp"])?;
+        wait_text(
+            host,
+            "ls",
+            &[
+                &format!("default h1 {}", client.ip),
+                &format!("default h3 {}", server.ip),
+            ],
+        )?;
+        wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
+        wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
+        wait_cause(
+            host,
+            "client server:81",
+            "nothing-listens",
+            "only on 127.0.0.1:81",
+        )?;
+        wait_cause(host, "client server:54/udp", "nothing-listens", "54/udp")?;
+        host.weave(&["ping", "client", "server:82"])?.fails_with(2)?;
+
+        let apart = host.container("apart")?;
+        host.attach(&apart, &["--label=app=apart", "10.99.0.1/24"])?;
+        wait_cause(host, "apart server:80", "other-subnet", "another subnet")?;
+
+        let forge = format!(
+            "ip address add 10.47.9.9/32 dev ethwe && ip route add {} dev ethwe src 10.47.9.9",
+            server.ip
+        );
+        stranger.container.exec(&["sh", "-c", &forge])?.ok()?;
+        wait_cause(host, "stranger server:80", "forged-source", "10.47.9.9")?;
+
+        let ingress = json!({"ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 8080}]}]});
+        apply(host, &[network_policy("only", "server", ingress)])?;
+        wait_cause(
+            host,
+            "client server:80",
+            "ingress-denied",
+            "if the port were 8080",
+        )?;
+        apply(host, &[deny_egress("client", "server")])?;
+        wait_cause(
+            host,
+            "client server:8080",
+            "egress-denied",
+            "ClusterNetworkPolicy deny",
+        )
+    });
+}
+
+#[test]
+fn ping_and_doctor_name_faults_of_hosts() {
+    Plan::mesh(2).options(closed()).test("faults", |lab: &Lab| {
+        let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+        wait_text(
+            first,
+            "doctor --all",
+            &["1 h1 · D 2 h2 D ·", "nothing to repair; 2 of 2"],
+        )?;
+        let blocked = second.drop_incoming("udp dport 6783-6784")?;
+        wait_cause(first, "client server", "udp-blocked", "allow UDP")?;
+        wait_json(first, "doctor --all", |found| {
+            found["paths"]["h1"]["h2"] == "down" && found["findings"].to_string().contains("path-broken")
+        })?;
+        blocked.unblock()?;
+        wait_text(first, "ping client server", &["OK"])?;
+
+        lab.disable_offloads()?;
+        let narrow = lab.drop_longer_than(1340)?;
+        wait_json(first, "ping client server", |found| {
+            found["fault"]["cause"] == "narrow-path"
+                || found["steps"].to_string().contains("narrow: the path")
+        })?;
+        narrow.unblock()?;
+
+        second.kill_daemon()?;
+        lab.link(second, false)?;
+        wait_cause(first, "client server", "host-down", "h2 is not reachable")?;
+        let listed = first.weave(&["ls"])?;
+        ensure!(
+            listed.stdout.contains("h2") && listed.stderr.contains("h2: it is not reachable"),
+            "{listed}"
+        );
+        lab.link(second, true)?;
+        second.launch(&[
+            "--password=the password of another network",
+            &first.address().to_string(),
+        ])?;
+        wait_cause(first, "client server", "wrong-password", "password")
+    });
+}
+
+/// `WEAVE_CONNECTIONS=1000000` makes more connections.
+fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
+    let count: u64 = std::env::var("WEAVE_CONNECTIONS").map_or(Ok(1000), |text| text.parse())?;
+    let ([client, stranger, server], first, last) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+    let _block = (overlay == "sleeve")
+        .then(|| lab.block_vxlan(first, last))
+        .transpose()?;
+    first.wait_connection_to(last, &["established", overlay])?;
+    last.wait_connection_to(first, &["established", overlay])?;
+    let (listener, sink) = (server.listen(80)?, server.udp(53)?);
+    let (to, lasting) = (listener.local_addr()?, client.connect(&listener)?);
+    // Otherwise closed connections use up the client's ports.
+    client
+        .container
+        .exec(&["sysctl", "-qw", "net.ipv4.tcp_max_tw_buckets=2000"])?
+        .ok()?;
+    client.inside(|| {
+        (1..count).try_for_each(|_| {
+            let (near, (mut far, _)) = (TcpStream::connect(to)?, listener.accept()?);
+            drop(near);
+            Ok(far.read_to_end(&mut Vec::new()).map(drop)?)
+        })
+    })?;
+    let statistics = client
+        .container
+        .exec(&["nstat", "-azs", "TcpExtTCPSynRetrans"])?
+        .ok()?;
+    let repeated: u64 = statistics
+        .split_whitespace()
+        .nth(2)
+        .context("no statistics")?
+        .parse()?;
+    let socket = client.udp(40000)?;
+    (0..20).try_for_each(|_| socket.send_to(b"?", (server.ip, 53)).map(drop))?;
+    sink.send_to(b"!", (client.ip, 40000))?;
+
+    // A scan of all ports, of which most are denied, pushes nothing out.
+    apply(
+        first,
+        &[network_policy(
+            "only",
+            "server",
+            json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "client"}}}]}]}),
+        )],
+    )?;
+    stranger.inside(|| {
+        (1..=3000).try_for_each(|port| begin_connection(stranger.ip, (server.ip, port).into()).map(drop))
+    })?;
+    wait_json(last, "flows", |flows| {
+        let counted = |port: u16| {
+            let all = edges(flows, "client", "server", false);
+            all.iter()
+                .find(|edge| edge["port"]["number"] == port)
+                .and_then(|edge| edge["connections"].as_u64())
+        };
+        let denied = edges(flows, "stranger", "server", true);
+        counted(80).is_some_and(|found| (count..=count + repeated).contains(&found))
+            && counted(53) == Some(1)
+            && edges(flows, "server", "client", false).is_empty()
+            && denied
+                .first()
+                .is_some_and(|edge| edge["rule"].to_string().contains("default/only"))
+            && flows["gaps"].to_string().contains("left out")
+    })?;
+    wait_text(
+        first,
+        "flows --denied --since 10m server",
+        &["stranger server", "DENIED", "near miss"],
+    )?;
+
+    // Bytes are counted only while somebody watches.
+    let bytes = |flows: &Value| {
+        edges(flows, "client", "server", false)
+            .iter()
+            .filter_map(|edge| edge["bytes"].as_u64())
+            .sum::<u64>()
+    };
+    wait_json(first, "flows", |flows| bytes(flows) == 0)?;
+    let follower = first.spawn(&[&first.binary().to_string_lossy(), "flows", "-f", "client"])?;
+    wait_for("a line about the old connection", 2 * LIMIT, || {
+        exchange(&lasting)?;
+        Ok(follower
+            .printed()?
+            .contains("client -> server 80/tcp: 0 new connections")
+            .then_some(()))
+    })
+}
+
+#[test]
+fn connections_on_the_fast_path_are_counted_exactly() {
+    Plan::mesh(2)
+        .options(closed())
+        .test("count", |lab: &Lab| check_counts(lab, "fastdp"));
+}
+
+#[test]
+fn connections_on_sleeve_are_counted_exactly() {
+    Plan::mesh(2)
+        .options(closed())
+        .test("count-sleeve", |lab: &Lab| check_counts(lab, "sleeve"));
+}
+
+#[test]
+fn flows_and_probes_need_a_password_or_consent_and_root() {
+    Plan::mesh(2).test("consent", |lab: &Lab| {
+        let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+        wait_json(second, "flows", |flows| {
+            flows["gaps"].to_string().contains("h1: it answers this only")
+                && flows["edges"]
+                    .as_array()
+                    .is_some_and(|all| all.iter().all(|edge| edge["at_client"] == false))
+        })?;
+        wait_cause(second, "client server", "not-tried", "--allow-inspection")?;
+        first.weave(&["options", "set", "--allow-inspection"])?.ok()?;
+        wait_text(second, "ping client server", &["OK"])?;
+        let user = first.exec(&[
+            "setpriv",
+            "--reuid=65534",
+            "--regid=65534",
+            "--clear-groups",
+            "curl",
+            "-sd{}",
+            "127.0.0.1:6784/inspect",
+        ])?;
+        ensure!(user.stdout.contains("only root"), "{user}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
+    Plan::mesh(2).options(closed()).test("suggest", |lab: &Lab| {
+        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        let (used, unused) = (server.listen(5432)?, server.listen(22)?);
+        let lasting = client.connect(&used)?;
+        wait_json(host, "flows", |flows| flows.to_string().contains("5432"))?;
+        let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
+        ensure!(
+            text.matches("kind: NetworkPolicy").count() == 3
+                && text.contains("allow 1 of the 1")
+                && !text.contains("ipBlock"),
+            "{text}"
+        );
+        run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
+        stranger.connect(&used)?;
+        wait_text(host, "flows stranger", &["5432/tcp audit 1", "seen-"])?;
+        run_with_file(host, &["apply"], &text)?.ok()?;
+        exchange(&lasting)?;
+        // A new replica is allowed by its labels.
+        App::attach(lab.host(2)?, "client2")?.connect(&used)?;
+        stranger.cannot_connect(&used)?;
+        client.cannot_connect(&unused)?;
+        server.cannot_connect(&client.listen(5432)?)
+    });
+}
+
+#[test]
+fn a_browser_shows_the_map_and_takes_names_for_text() {
+    const HOSTILE: &str = "</script><img src=x>";
+    let hostile = closed().arg(&format!("--nickname={HOSTILE}"));
+    Plan::mesh(2).options(closed()).host_options(2, hostile).test("map", |lab: &Lab| {
+        need("chromium")?;
+        let ([client, _, server], host, folder) = (App::launch_trio(lab)?, lab.host(1)?, tempfile::tempdir()?);
+        apply(host, &[deny_egress("client", "server")])?;
+        client.cannot_connect(&server.listen(80)?)?;
+        let map = host.spawn(&[&host.binary().to_string_lossy(), "map"])?;
+        let address = wait_for("the address", LIMIT, || Ok(map.printed()?.split_whitespace().find(|word| word.starts_with("http")).map(str::to_owned)))?;
+        let (root, _token) = address.trim_end_matches('/').rsplit_once('/').context("no token")?;
+        ensure!(!host.exec(&["curl", "-sf", &format!("{root}/data")])?.success());
+        let file = folder.path().join("map.html").display().to_string();
+        let shows = |page: &str, parts: &[&str]| {
+            wait_for(page, 4 * LIMIT, || {
+                host.weave(&["map", "--output", &file])?.ok()?;
+                // The tests run as root, for whom Chromium has no sandbox.
+                let options = "--headless --no-sandbox --disable-gpu --disable-background-networking --disable-component-update --virtual-time-budget=1500 --dump-dom";
+                let document = host.sh(&format!("chromium {options} --user-data-dir={} '{page}'", folder.path().display()))?;
+                let (shown, _scripts) = document.split_once("</main>").context("no page")?;
+                ensure!(parts.iter().all(|part| shown.contains(part)) && !shown.contains("><img src=\"x\""), "{shown}");
+                Ok(Some(()))
+            })
+        };
+        shows(&address, &["class=\"edge denied\"", ">80 · denied<", ">stranger<", "live, from h1"])?;
+        shows(&format!("file://{file}#hosts"), &["class=\"edge direct\"", "&lt;/script&gt;&lt;img src=x&gt;", "snapshot of"])
+    });
+}

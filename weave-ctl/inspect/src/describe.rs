@@ -1,0 +1,183 @@
+//! What a host says of itself and of the others, from its report and its containers. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_policy::world::World;
+use weave_report::{Connection, Report, State};
+
+use crate::messages::{Container, End, Host, Kind, Link, Silence, Silent};
+
+/// Describes this host, without its edges.
+pub(crate) fn host(report: &Report, world: &World) -> Host {
+    let (router, names) = (&report.router, dns_names(report));
+    let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
+    for port in world.ports.values() {
+        let unnamed = || Some(End::named(Kind::Container, port.addresses.first()?));
+        if let Some(end) = port.workload.as_deref().map(End::of).or_else(unnamed) {
+            containers.entry(end).or_default().extend(&port.addresses);
+        }
+    }
+    let own = report
+        .ipam
+        .iter()
+        .flat_map(|ipam| &ipam.entries)
+        .filter(|entry| entry.peer == router.name);
+    let relayed = router
+        .unicast_routes
+        .iter()
+        .filter(|route| route.via != route.dest && route.dest != router.name);
+    let findings = serde_json::to_value(Vec::from_iter(weave_doctor::lasting_findings(report, false)));
+    Host {
+        name: router.nick_name.clone(),
+        peer: router.name.clone(),
+        addresses: report
+            .host_addresses
+            .iter()
+            .filter_map(|one| one.address.split('/').next()?.parse().ok())
+            .collect(),
+        share: own.map(|entry| entry.size as f64).sum::<f64>()
+            / report.ipam.as_ref().map_or(1, |ipam| ipam.range_num_ips.max(1)) as f64,
+        containers: containers
+            .into_iter()
+            .map(|(end, addresses)| container(end, &router.nick_name, addresses, &names))
+            .collect(),
+        links: router.connections.iter().filter_map(link).collect(),
+        relays: relayed
+            .map(|route| (route.dest.clone(), route.via.clone()))
+            .collect(),
+        findings: findings.and_then(serde_json::from_value).unwrap_or_default(),
+        ..Host::default()
+    }
+}
+
+/// Live names of WeaveDNS without the domain, each with the peer that has registered it.
+type Names<'a> = BTreeMap<IpAddr, Vec<(&'a str, &'a str)>>;
+
+fn dns_names(report: &Report) -> Names<'_> {
+    let mut names = Names::new();
+    for (dns, entry) in report
+        .dns
+        .iter()
+        .flat_map(|dns| dns.entries.iter().map(move |entry| (dns, entry)))
+    {
+        if let (Ok(address), 0) = (entry.address.parse(), entry.tombstone) {
+            let name = entry
+                .hostname
+                .strip_suffix(&dns.domain)
+                .unwrap_or(&entry.hostname);
+            names
+                .entry(address)
+                .or_default()
+                .push((name.trim_end_matches('.'), &entry.origin));
+        }
+    }
+    names
+}
+
+fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>) -> Container {
+    addresses.sort_unstable();
+    let own = addresses
+        .iter()
+        .filter_map(|address| names.get(address))
+        .flatten();
+    let dns_names = BTreeSet::from_iter(own.map(|(name, _)| (*name).to_owned()))
+        .into_iter()
+        .collect();
+    Container {
+        end,
+        host: host.to_owned(),
+        addresses,
+        dns_names,
+    }
+}
+
+fn link(connection: &Connection) -> Option<(String, Link)> {
+    let (remote, attrs) = (connection.remote.as_ref()?, connection.attrs.as_ref()?);
+    let text = |key: &str| Some(attrs.get(key)?.as_str()?.to_owned());
+    let path = match remote.overlay.as_str() {
+        _ if connection.state != State::Established => "down",
+        "sleeve" => "sleeve",
+        _ if connection.is_direct() => "direct",
+        _ => "stack",
+    };
+    let link = Link {
+        path: path.to_owned(),
+        encrypted: attrs.contains_key("encrypted"),
+        mtu: attrs.get("mtu").and_then(serde_json::Value::as_u64),
+        narrow: text("narrow"),
+        round_trip_micros: remote.round_trip_micros,
+        reason: text("reason").or_else(|| remote.fallback.clone().filter(|_| path == "down")),
+        is_weave_net: remote.implementation.is_none(),
+    };
+    Some((remote.name.clone(), link))
+}
+
+/// Returns all other hosts that this one knows of, each with the reason that it has unless it answers.
+pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
+    let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
+    let owners = owners.map(|entry| (&entry.peer, (&entry.nickname, Silence::Unreachable)));
+    let present = report.router.peers.iter().map(|peer| {
+        let is_old = own.links.get(&peer.name).is_some_and(|link| link.is_weave_net);
+        (
+            &peer.name,
+            (
+                &peer.nick_name,
+                if is_old {
+                    Silence::WeaveNet
+                } else {
+                    Silence::NoAnswer
+                },
+            ),
+        )
+    });
+    let all = BTreeMap::from_iter(owners.chain(present))
+        .into_iter()
+        .filter(|(peer, _)| **peer != own.peer);
+    let silent = all.map(|(peer, (name, why))| Silent {
+        name: if name.is_empty() { peer } else { name }.clone(),
+        peer: peer.clone(),
+        why,
+    });
+    silent.collect()
+}
+
+/// Returns the containers of `silent` hosts, from their labels and from WeaveDNS.
+pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Vec<Container> {
+    let (names, mut found) = (dns_names(report), BTreeMap::<(End, &str), Vec<IpAddr>>::new());
+    let owner = |address: IpAddr| {
+        let (IpAddr::V4(address), mut entries) = (address, report.ipam.as_ref()?.entries.iter()) else {
+            return None;
+        };
+        let offset = |token: &str| u32::from(address).checked_sub(token.parse::<Ipv4Addr>().ok()?.into());
+        Some(
+            entries
+                .find(|entry| offset(&entry.token).is_some_and(|at| u64::from(at) < entry.size))?
+                .peer
+                .as_str(),
+        )
+    };
+    for address in BTreeSet::from_iter(
+        world
+            .holders
+            .keys()
+            .chain(names.keys())
+            .filter(|_| !silent.is_empty()),
+    ) {
+        let (name, origin) = names.get(address).and_then(|all| all.first().copied()).unzip();
+        let end = world
+            .workload(*address)
+            .map(End::of)
+            .or_else(|| Some(End::named(Kind::Container, &name?)));
+        let host = silent
+            .iter()
+            .find(|host| Some(host.peer.as_str()) == origin.or_else(|| owner(*address)));
+        if let Some((end, host)) = end.zip(host).filter(|_| world.port_of(*address).is_none()) {
+            found.entry((end, &host.name)).or_default().push(*address);
+        }
+    }
+    found
+        .into_iter()
+        .map(|((end, host), addresses)| container(end, host, addresses, &names))
+        .collect()
+}

@@ -1,0 +1,231 @@
+//! Edges of the last hour, with the names that their addresses had. No I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+
+use weave_policy::workload::Port;
+
+use crate::messages::{Edge, End, Kind};
+
+/// Time for which edges are kept, in seconds.
+pub(crate) const KEPT: u64 = 3600;
+/// Maximum number of edges of one client, and of all.
+const MAX_EDGES: (usize, usize) = (1024, 8192);
+/// Maximum number of names for which lost connections are counted.
+const MAX_LOSERS: usize = 64;
+
+/// Client, server, port, verdict and the counting end.
+type Key = (End, End, Port, bool, bool);
+
+struct Record {
+    address: IpAddr,
+    /// Connections and bytes of each minute that had any.
+    minutes: VecDeque<(u32, u32, u64)>,
+    /// Time of the last packet, in seconds.
+    seen: u64,
+    rule: (Option<String>, Option<String>),
+}
+
+/// Edges by their client, who alone loses some if it has too many. All outside addresses are one client.
+#[derive(Default)]
+pub(crate) struct History {
+    clients: BTreeMap<Option<End>, BTreeMap<Key, Record>>,
+    len: usize,
+    /// Number of connections that were not kept, and the time of the last, by the name of a container.
+    lost: BTreeMap<String, (u64, u64)>,
+}
+
+impl History {
+    /// Adds the counts of `edge` at the time `now`, in seconds.
+    pub(crate) fn add(&mut self, now: u64, edge: Edge) {
+        let client = Some(edge.from.clone()).filter(|end| end.kind != Kind::Outside);
+        let key = (edge.from, edge.to, edge.port, edge.denied, edge.at_client);
+        let own = self.clients.get(&client);
+        if !own.is_some_and(|own| own.contains_key(&key)) {
+            let is_full = own.is_some_and(|own| own.len() >= MAX_EDGES.0);
+            if is_full || self.len >= MAX_EDGES.1 {
+                let largest = || self.clients.iter().max_by_key(|(_, all)| all.len())?.0.clone();
+                self.evict(now, &if is_full { client.clone() } else { largest() });
+            }
+            self.len += 1;
+        }
+        let record = self
+            .clients
+            .entry(client)
+            .or_default()
+            .entry(key)
+            .or_insert_with(|| Record {
+                address: edge.address,
+                minutes: VecDeque::new(),
+                seen: now,
+                rule: (None, None),
+            });
+        (record.address, record.seen, record.rule) = (edge.address, now, (edge.rule, edge.near_miss));
+        let (minute, connections) = (
+            (now / 60) as u32,
+            u32::try_from(edge.connections).unwrap_or(u32::MAX),
+        );
+        match record.minutes.back_mut().filter(|last| last.0 == minute) {
+            Some(last) => *last = (minute, last.1.saturating_add(connections), last.2 + edge.bytes),
+            None => record.minutes.push_back((minute, connections, edge.bytes)),
+        }
+    }
+
+    /// Removes the edge of a client that has been used least.
+    fn evict(&mut self, now: u64, client: &Option<End>) {
+        let Some(all) = self.clients.get_mut(client) else {
+            return;
+        };
+        let least = all
+            .iter()
+            .min_by_key(|(_, record)| (record.minutes.len(), record.seen));
+        if let Some((key, record)) = least
+            .map(|(key, _)| key.clone())
+            .and_then(|key| all.remove_entry(&key))
+        {
+            self.len -= 1;
+            let name = client.as_ref().map_or_else(|| key.1.to_string(), End::to_string);
+            self.add_lost(
+                now,
+                name,
+                record.minutes.iter().map(|minute| u64::from(minute.1)).sum(),
+            );
+        }
+    }
+
+    pub(crate) fn add_lost(&mut self, now: u64, mut name: String, connections: u64) {
+        if self.lost.len() >= MAX_LOSERS && !self.lost.contains_key(&name) {
+            name = "other containers".to_owned();
+        }
+        let lost = self.lost.entry(name).or_default();
+        *lost = (lost.0 + connections, now);
+    }
+
+    /// Forgets what is older than [`KEPT`].
+    pub(crate) fn expire(&mut self, now: u64) {
+        for all in self.clients.values_mut() {
+            all.retain(|_, record| {
+                record
+                    .minutes
+                    .retain(|minute| (u64::from(minute.0) + 1) * 60 + KEPT > now);
+                !record.minutes.is_empty()
+            });
+        }
+        self.clients.retain(|_, all| !all.is_empty());
+        self.len = self.clients.values().map(BTreeMap::len).sum();
+        self.lost.retain(|_, (_, at)| *at + KEPT > now);
+    }
+
+    /// Returns the edges that were used in the last `seconds`, with the counts of all minutes that this time touches, and a
+    /// sentence for each container that had too many.
+    pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<Edge>, Vec<String>) {
+        let start = now.saturating_sub(seconds);
+        let records = self
+            .clients
+            .values()
+            .flatten()
+            .filter(|(_, record)| record.seen >= start);
+        let edges = records.map(|(key, record)| {
+            let (from, to, port, denied, at_client) = key.clone();
+            let minutes = || {
+                record
+                    .minutes
+                    .iter()
+                    .filter(|minute| u64::from(minute.0) >= start / 60)
+            };
+            let (rule, near_miss) = record.rule.clone();
+            Edge {
+                from,
+                to,
+                port,
+                denied,
+                at_client,
+                address: record.address,
+                connections: minutes().map(|minute| u64::from(minute.1)).sum(),
+                bytes: minutes().map(|minute| minute.2).sum(),
+                idle_seconds: now - record.seen,
+                rule,
+                near_miss,
+            }
+        });
+        let lost = self.lost.iter().filter(|(_, (_, at))| *at >= start);
+        let lost = lost.map(|(name, (count, _))| {
+            format!("{count} connections of {name} are left out: too many addresses or ports")
+        });
+        (edges.collect(), lost.collect())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Returns one allowed TCP connection between containers of the namespace `shop`, whose service is their name up to `-`.
+    pub(crate) fn edge(from: &str, to: &str, number: u16) -> Edge {
+        let end = |name: &str| {
+            let service = name.split('-').next().unwrap_or(name).to_owned();
+            let selector = [("app".to_owned(), service.clone())].into();
+            End {
+                kind: Kind::Container,
+                namespace: "shop".to_owned(),
+                name: name.to_owned(),
+                service,
+                selector,
+            }
+        };
+        Edge {
+            from: end(from),
+            to: end(to),
+            port: Port { protocol: 6, number },
+            denied: false,
+            at_client: false,
+            address: [10, 32, 0, 1].into(),
+            connections: 1,
+            bytes: 0,
+            idle_seconds: 0,
+            rule: None,
+            near_miss: None,
+        }
+    }
+
+    #[test]
+    fn an_hour_is_kept_by_the_minute() {
+        let mut history = History::default();
+        for now in [0, 30, 600, 3000] {
+            history.add(now, edge("web", "db", 5432));
+        }
+        let count = |history: &History, now, seconds| {
+            history
+                .since(now, seconds)
+                .0
+                .iter()
+                .map(|edge| edge.connections)
+                .sum::<u64>()
+        };
+        assert_eq!(
+            [3600, 2500, 60, 5].map(|seconds| count(&history, 3010, seconds)),
+            [4, 2, 1, 0]
+        );
+        history.expire(3700);
+        assert_eq!(count(&history, 3700, u64::MAX), 2);
+        history.expire(7000);
+        assert!(history.clients.is_empty() && history.len == 0);
+    }
+
+    #[test]
+    fn scanners_push_out_only_their_own_edges() {
+        let mut history = History::default();
+        history.add(0, edge("web", "db", 5432));
+        for (scanner, port) in (0..9).flat_map(|scanner| (1..1100).map(move |port| (scanner, port))) {
+            history.add(1, edge(&format!("scanner-{scanner}"), "db", port));
+        }
+        history.add(2, edge("late", "db", 5432));
+        let (edges, lost) = history.since(2, KEPT);
+        assert_eq!((edges.len(), lost.len()), (MAX_EDGES.1, 9));
+        assert!(
+            ["web", "late"]
+                .iter()
+                .all(|name| edges.iter().any(|edge| edge.from.name == *name))
+        );
+    }
+}

@@ -1,0 +1,286 @@
+//! One picture from the answers of all hosts. No I/O.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::Serialize;
+use weave_policy::workload::Port;
+
+use crate::messages::{Container, Edge, End, Finding, Host, Kind, Link, Survey};
+
+/// Client, server, port and verdict of an edge.
+pub type Key = (End, End, Port, bool);
+
+impl Edge {
+    #[must_use]
+    pub fn key(&self) -> Key {
+        (self.from.clone(), self.to.clone(), self.port, self.denied)
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.connections = self.connections.saturating_add(other.connections);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.idle_seconds = self.idle_seconds.min(other.idle_seconds);
+        if self.rule.is_none() {
+            (self.rule, self.near_miss) = (other.rule.clone(), other.near_miss.clone());
+        }
+    }
+}
+
+/// Adds up the edges that are equal after `change`.
+pub fn summed(edges: impl IntoIterator<Item = Edge>, change: impl Fn(&End) -> End) -> BTreeMap<Key, Edge> {
+    let mut sums = BTreeMap::<Key, Edge>::new();
+    for edge in edges {
+        let edge = Edge {
+            from: change(&edge.from),
+            to: change(&edge.to),
+            ..edge
+        };
+        sums.entry(edge.key())
+            .and_modify(|sum| sum.add(&edge))
+            .or_insert(edge);
+    }
+    sums
+}
+
+/// Findings of several hosts that have one cause.
+#[derive(Debug, Serialize)]
+pub struct Cause {
+    #[serde(flatten)]
+    pub finding: Finding,
+    pub hosts: Vec<String>,
+}
+
+/// Step of a route: the host that sends, the peer name of the next, and the path between them if there is one.
+pub type Hop<'a> = (&'a Host, &'a str, Option<&'a Link>);
+
+impl Survey {
+    /// Returns the containers of all hosts, also of silent ones.
+    pub fn containers(&self) -> impl Iterator<Item = &Container> {
+        self.hosts
+            .iter()
+            .flat_map(|host| &host.containers)
+            .chain(&self.elsewhere)
+    }
+
+    /// Returns the nicknames of all hosts by peer name, those that have answered first.
+    pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
+        let silent = self
+            .silent
+            .iter()
+            .map(|host| (host.peer.as_str(), host.name.as_str()));
+        self.hosts
+            .iter()
+            .map(|host| (host.peer.as_str(), host.name.as_str()))
+            .chain(silent)
+    }
+
+    /// Returns the nickname of a peer.
+    #[must_use]
+    pub fn name_of<'a>(&'a self, peer: &'a str) -> &'a str {
+        self.names()
+            .find(|(known, _)| *known == peer)
+            .map_or(peer, |(_, name)| name)
+    }
+
+    /// Returns each edge once. Both ends count it; the server's has the last word, and the client's covers what the server's has
+    /// not seen.
+    #[must_use]
+    pub fn edges(&self) -> Vec<Edge> {
+        let all = |at_client| {
+            let edges = self.hosts.iter().flat_map(|host| &host.edges);
+            summed(
+                edges.filter(|edge| edge.at_client == at_client).cloned(),
+                End::clone,
+            )
+        };
+        let mut merged = all(false);
+        for (key, mut sent) in all(true) {
+            let refused = merged
+                .get(&(key.0.clone(), key.1.clone(), key.2, true))
+                .filter(|_| !sent.denied);
+            let refused = refused.map(|edge| edge.connections);
+            match merged.get_mut(&key) {
+                Some(received) if sent.denied => received.add(&sent),
+                Some(received) => {
+                    sent.connections = sent
+                        .connections
+                        .saturating_sub(received.connections.saturating_add(refused.unwrap_or(0)));
+                    // Hosts are read at different moments, so a difference may also be the latest denied attempts.
+                    sent.connections *= u64::from(refused.is_none());
+                    sent.bytes = sent.bytes.saturating_sub(received.bytes) * u64::from(refused.is_none());
+                    sent.idle_seconds = received.idle_seconds;
+                    received.add(&sent);
+                }
+                None if refused.is_some() => {}
+                None => drop(merged.insert(key, sent)),
+            }
+        }
+        merged.into_values().collect()
+    }
+
+    /// Returns the edges with replicas folded, and with names for the addresses of other hosts and of Weave Net's containers.
+    pub fn folded(&self, edges: impl IntoIterator<Item = Edge>) -> BTreeMap<Key, Edge> {
+        let hosts = self
+            .hosts
+            .iter()
+            .map(|host| (&host.addresses, End::named(Kind::Host, &host.name)));
+        let known = hosts.chain(
+            self.elsewhere
+                .iter()
+                .map(|container| (&container.addresses, container.end.folded())),
+        );
+        let known: BTreeMap<IpAddr, End> = known
+            .flat_map(|(all, end)| all.iter().map(move |address| (*address, end.clone())))
+            .collect();
+        summed(edges, |end| {
+            match end.name.parse().ok().filter(|_| end.kind == Kind::Outside) {
+                Some(address) => known.get(&address).unwrap_or(end).clone(),
+                None => end.folded(),
+            }
+        })
+    }
+
+    /// Returns what is missing from the picture, one sentence for each reason.
+    #[must_use]
+    pub fn gaps(&self) -> Vec<String> {
+        let mut hosts = BTreeMap::<String, Vec<&str>>::new();
+        let silent = self
+            .silent
+            .iter()
+            .map(|host| (format!("it {}", host.why), &host.name));
+        let own = self
+            .hosts
+            .iter()
+            .flat_map(|host| host.gaps.iter().map(|gap| (gap.clone(), &host.name)));
+        for (why, name) in silent.chain(own) {
+            hosts.entry(why).or_default().push(name);
+        }
+        hosts
+            .into_iter()
+            .map(|(why, names)| format!("{}: {why}", names.join(", ")))
+            .collect()
+    }
+
+    /// Returns the findings of all hosts, the worst first. Those that differ only in numbers with a unit, such as an age, are one.
+    #[must_use]
+    pub fn causes(&self) -> Vec<Cause> {
+        let mut causes = BTreeMap::<_, Cause>::new();
+        for (host, finding) in self
+            .hosts
+            .iter()
+            .flat_map(|host| host.findings.iter().map(move |one| (host, one)))
+        {
+            let is_amount = |word: &&str| {
+                word.bytes().all(|c| c.is_ascii_digit()) || ["s", "min", "h", "hours", "days"].contains(word)
+            };
+            let words = Vec::from_iter(
+                finding
+                    .what
+                    .split([' ', '(', ')', ','])
+                    .filter(|word| !is_amount(word)),
+            );
+            let rank = ["problem", "warning"]
+                .iter()
+                .position(|known| *known == finding.severity)
+                .unwrap_or(2);
+            let cause = causes.entry((rank, &finding.id, words));
+            cause
+                .or_insert_with(|| Cause {
+                    finding: finding.clone(),
+                    hosts: Vec::new(),
+                })
+                .hosts
+                .push(host.name.clone());
+        }
+        causes.into_values().collect()
+    }
+
+    /// Returns the hops from one host towards a peer, as far as the hosts on the way have answered.
+    #[must_use]
+    pub fn route<'a>(&'a self, from: &'a Host, to: &'a str) -> Vec<Hop<'a>> {
+        let hop = |host: &'a Host| {
+            let next = host.relays.get(to).map_or(to, String::as_str);
+            (host.peer != to).then(|| (host, next, host.links.get(next)))
+        };
+        let hops = std::iter::successors(hop(from), |(_, next, _)| {
+            hop(self.hosts.iter().find(|host| host.peer == *next)?)
+        });
+        hops.take(self.hosts.len()).collect()
+    }
+
+    /// Returns how a host reaches a peer: the [`Link::path`], `relayed`, or `self`.
+    #[must_use]
+    pub fn path<'a>(&self, from: &'a Host, to: &str) -> &'a str {
+        match from.links.get(to) {
+            _ if from.peer == to => "self",
+            _ if from.relays.contains_key(to) => "relayed",
+            Some(link) => &link.path,
+            None => "down",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::tests::edge;
+
+    #[test]
+    fn each_edge_is_counted_once_with_the_verdict_of_its_server() {
+        let one = |to, at_client, denied, connections| Edge {
+            at_client,
+            denied,
+            connections,
+            ..edge("web-1", to, 80)
+        };
+        let sent = ["open", "closed", "silent"].map(|to| one(to, true, false, 5));
+        let received = [one("open", false, false, 4), one("closed", false, true, 5)];
+        let hosts = [sent.to_vec(), received.to_vec()].map(|edges| Host {
+            edges,
+            ..Host::default()
+        });
+        let survey = Survey {
+            hosts: hosts.into(),
+            ..Survey::default()
+        };
+        let found = survey
+            .folded(survey.edges())
+            .into_values()
+            .map(|edge| format!("{} {} {} {}", edge.from, edge.to, edge.denied, edge.connections));
+        assert_eq!(
+            Vec::from_iter(found),
+            [
+                "shop/web shop/closed true 5",
+                "shop/web shop/open false 5",
+                "shop/web shop/silent false 5"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_cause_is_named_once() {
+        let host = |name: &str, what: &str| Host {
+            name: name.to_owned(),
+            findings: vec![Finding {
+                what: what.to_owned(),
+                ..Finding::default()
+            }],
+            ..Host::default()
+        };
+        let hosts = vec![
+            host("h1", "h3 is away for 58 s"),
+            host("h2", "h3 is away for 1 min 2 s"),
+            host("h5", "h4 is away for 58 s"),
+        ];
+        let causes = Survey {
+            hosts,
+            ..Survey::default()
+        }
+        .causes();
+        assert_eq!(
+            Vec::from_iter(causes.iter().map(|cause| cause.hosts.join(" "))),
+            ["h1 h2", "h5"]
+        );
+    }
+}

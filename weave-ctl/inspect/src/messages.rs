@@ -1,0 +1,327 @@
+//! Questions and answers, as commands and hosts exchange them in JSON (control.md 9.1). Keys may be added.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use weave_policy::workload::{Labels, Port, Workload};
+
+/// Labels that name the service of a container, the best first.
+const SERVICE_LABELS: [&str; 5] = [
+    "com.docker.compose.service",
+    "app.kubernetes.io/name",
+    "app",
+    "k8s-app",
+    "name",
+];
+/// Label that tells the parts of one application apart.
+const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
+/// Parts of the keys of labels that differ between replicas or versions.
+const CHANGING_LABELS: [&str; 7] = [
+    "hash",
+    "revision",
+    "generation",
+    "uid",
+    "pod-name",
+    "index",
+    "weave.",
+];
+
+/// Body of `POST /inspect`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Asks all hosts. The reply is a [`Survey`].
+    Survey(Wanted),
+    /// Asks the host with this peer name. The reply is an [`Outcome`].
+    Probe(String, Probe),
+}
+
+/// Parts of a [`Host`] that cost more than its containers and links.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Wanted {
+    /// Edges of this many seconds.
+    pub flows: Option<u64>,
+    /// Whether bytes are to be counted for the next seconds.
+    pub watch: bool,
+    /// Whether all checks of `weave doctor` run, and not only those that read the report.
+    pub doctor: bool,
+}
+
+/// Answers of all hosts.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Survey {
+    /// Hosts that have answered, this one first.
+    pub hosts: Vec<Host>,
+    pub silent: Vec<Silent>,
+    /// Containers of other hosts, as far as this one knows them without asking.
+    pub elsewhere: Vec<Container>,
+}
+
+/// Host that has not answered.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Silent {
+    pub name: String,
+    /// Peer name.
+    pub peer: String,
+    pub why: Silence,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Silence {
+    Unreachable,
+    NoAnswer,
+    WeaveNet,
+}
+
+impl fmt::Display for Silence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unreachable => "is not reachable",
+            Self::NoAnswer => "did not answer in time: its daemon hangs, or is older",
+            Self::WeaveNet => "runs Weave Net, which answers no questions",
+        })
+    }
+}
+
+/// What a host says of itself.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Host {
+    /// Nickname.
+    pub name: String,
+    /// Peer name.
+    pub peer: String,
+    /// Its own addresses on the weave network.
+    pub addresses: Vec<IpAddr>,
+    /// Part of the allocation range that it owns, from 0 to 1.
+    pub share: f64,
+    pub containers: Vec<Container>,
+    /// Paths to its neighbours, by peer name.
+    pub links: BTreeMap<String, Link>,
+    /// Next hop towards each peer that it reaches through another.
+    pub relays: BTreeMap<String, String>,
+    pub findings: Vec<Finding>,
+    pub edges: Vec<Edge>,
+    /// Time that `edges` cover, in seconds.
+    pub watched_seconds: u64,
+    /// Reasons why `edges` are missing or incomplete.
+    pub gaps: Vec<String>,
+}
+
+/// Path from a host to its neighbour.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Link {
+    /// `direct` or `stack` on the fast path, `sleeve`, or `down`.
+    pub path: String,
+    pub encrypted: bool,
+    /// Length of the longest packet of a container, in bytes.
+    pub mtu: Option<u64>,
+    /// Reason why that is less than this host's MTU.
+    pub narrow: Option<String>,
+    pub round_trip_micros: Option<u64>,
+    /// Reason why the path is not the fastest.
+    pub reason: Option<String>,
+    pub is_weave_net: bool,
+}
+
+/// Finding of `weave doctor`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Finding {
+    pub id: String,
+    /// `problem`, `warning` or `note`.
+    pub severity: String,
+    pub what: String,
+    pub why: String,
+    pub run: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Container {
+    #[serde(flatten)]
+    pub end: End,
+    /// Nickname of its host.
+    pub host: String,
+    pub addresses: Vec<IpAddr>,
+    /// Its names in WeaveDNS, without the domain.
+    pub dns_names: Vec<String>,
+}
+
+/// End of an edge.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct End {
+    pub kind: Kind,
+    /// Empty unless it is a container.
+    pub namespace: String,
+    /// Name of the container or host, or else the address.
+    pub name: String,
+    /// Name that its replicas share.
+    pub service: String,
+    /// Labels that select it and its replicas.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub selector: Labels,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    Container,
+    /// Host of the container at the other end.
+    Host,
+    #[default]
+    Outside,
+}
+
+impl End {
+    pub(crate) fn of(workload: &Workload) -> Self {
+        let usable = workload
+            .labels
+            .iter()
+            .filter(|(_, value)| !["", "*"].contains(&value.as_str()));
+        let mut selector: Labels = usable.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let naming = SERVICE_LABELS.into_iter().find(|key| selector.contains_key(*key));
+        selector.retain(|key, _| match naming {
+            Some(naming) => key == naming || key == COMPONENT_LABEL,
+            None => !CHANGING_LABELS.iter().any(|part| key.contains(part)),
+        });
+        let name = workload
+            .name
+            .strip_prefix("netns:")
+            .unwrap_or(&workload.name)
+            .to_owned();
+        let service = match naming.and_then(|key| selector.get(key)) {
+            Some(service) => selector
+                .get(COMPONENT_LABEL)
+                .map_or_else(|| service.clone(), |part| format!("{service}-{part}")),
+            None => name.clone(),
+        };
+        Self {
+            kind: Kind::Container,
+            namespace: workload.namespace.clone(),
+            name,
+            service,
+            selector,
+        }
+    }
+
+    pub(crate) fn named(kind: Kind, name: &impl ToString) -> Self {
+        Self {
+            kind,
+            name: name.to_string(),
+            service: name.to_string(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether a person may mean it by `NAME`, `SERVICE`, either after `NAMESPACE/`, or `NAMESPACE/` alone.
+    #[must_use]
+    pub fn is_called(&self, text: &str) -> bool {
+        let within = text
+            .strip_prefix(self.namespace.as_str())
+            .and_then(|rest| rest.strip_prefix('/'));
+        let name = within.unwrap_or(text);
+        let name = name.strip_prefix("netns:").unwrap_or(name);
+        within == Some("") || name == self.name || name == self.service
+    }
+
+    /// Returns the end that stands for all its replicas.
+    #[must_use]
+    pub fn folded(&self) -> Self {
+        Self {
+            name: self.service.clone(),
+            ..self.clone()
+        }
+    }
+}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind {
+            Kind::Container if !["", "default"].contains(&self.namespace.as_str()) => {
+                write!(f, "{}/{}", self.namespace, self.name)
+            }
+            Kind::Host => write!(f, "host {}", self.name),
+            _ => f.write_str(&self.name),
+        }
+    }
+}
+
+/// All traffic from a client to one port of a server that has one verdict.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Edge {
+    pub from: End,
+    pub to: End,
+    pub port: Port,
+    pub denied: bool,
+    /// Whether the client's host has counted it, and not the server's.
+    pub at_client: bool,
+    /// Address of the end that is not the counting container.
+    pub address: IpAddr,
+    /// Number of attempts to connect.
+    pub connections: u64,
+    /// Length of the frames in both directions, while somebody watched.
+    pub bytes: u64,
+    /// Time since the last packet, to about ten seconds.
+    pub idle_seconds: u64,
+    /// Rule that denies it, or would without audit mode.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub near_miss: Option<String>,
+}
+
+/// Test in the network namespace of the container that has `address`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Probe {
+    pub address: IpAddr,
+    pub test: Test,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Test {
+    /// Looks up the route to an address.
+    Route(IpAddr),
+    /// Opens a TCP connection, sends an empty UDP datagram, or an ICMP echo request.
+    Send(IpAddr, Port),
+    /// Sends ICMP echo requests that are as long as the route allows.
+    SendLarge(IpAddr),
+    /// Lists the sockets that listen for this IP protocol.
+    Listeners(u8),
+}
+
+/// Result of a [`Probe`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// `is_weave`: whether the packets leave by the interface that has the probe's address.
+    Route {
+        source: IpAddr,
+        device: String,
+        gateway: Option<IpAddr>,
+        is_weave: bool,
+    },
+    /// Round trip, and the length of the IP packets of [`Test::SendLarge`].
+    Answered {
+        micros: u64,
+        bytes: u32,
+    },
+    /// The target has said that nothing listens.
+    Refused,
+    /// No answer came. `bytes`: as above.
+    Silence {
+        bytes: u32,
+    },
+    /// The kernel of the container has no way to the target.
+    Unreachable(String),
+    Listeners(Vec<SocketAddr>),
+    /// The test could not be made.
+    Failed(String),
+}

@@ -1,0 +1,238 @@
+//! Network policies that allow exactly the edges that were seen. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde_json::json;
+use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
+use weave_policy::world::{Holder, World};
+use weave_policy::{PolicyError, yaml};
+
+use crate::messages::{Edge, End, Kind};
+
+/// Result of [`suggest`].
+#[derive(Debug, Default, Serialize)]
+pub struct Suggestion {
+    /// Documents in YAML, one for each service.
+    pub documents: Vec<String>,
+    /// Number of observed edges that the documents were found to allow.
+    pub checked: usize,
+    /// What the documents do not cover.
+    pub warnings: BTreeSet<String>,
+    /// Observed edges that the documents would deny.
+    pub denied: Vec<String>,
+}
+
+/// Ports by the peer of a rule in YAML.
+type Rules = BTreeMap<String, BTreeSet<Port>>;
+
+/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `edges`.
+///
+/// # Errors
+/// Fails if a name or label is not valid in a document.
+pub fn suggest<'a>(
+    subjects: impl Iterator<Item = &'a End>,
+    edges: &[Edge],
+) -> Result<Suggestion, PolicyError> {
+    let (mut result, mut services) = (Suggestion::default(), BTreeMap::<_, (&str, [Rules; 2])>::new());
+    for end in subjects {
+        if end.selector.is_empty() {
+            result
+                .warnings
+                .insert(format!("{end} has no labels, so it gets no policy"));
+        } else {
+            services
+                .entry((&end.namespace, &end.selector))
+                .or_insert((&end.service, Default::default()));
+        }
+    }
+    let mut covered = Vec::new();
+    for edge in edges.iter().filter(|edge| !edge.denied) {
+        let mut is_covered = false;
+        for (direction, own, other) in [(0, &edge.to, &edge.from), (1, &edge.from, &edge.to)] {
+            let Some((_, rules)) = services.get_mut(&(&own.namespace, &own.selector)) else {
+                continue;
+            };
+            let warning = match other.kind {
+                Kind::Host if direction == 1 => None,
+                Kind::Host => Some(format!(
+                    "{} has clients on its host, which need no rule; those that the host masquerades need an ipBlock",
+                    own.folded()
+                )),
+                _ if !has_ports(edge.port.protocol) => Some(format!(
+                    "{} from {} to {} is not allowed: a rule cannot name it",
+                    edge.port,
+                    edge.from.folded(),
+                    edge.to.folded()
+                )),
+                _ => {
+                    rules[direction]
+                        .entry(peer(own, other, edge.address))
+                        .or_default()
+                        .insert(edge.port);
+                    is_covered = true;
+                    (other.kind == Kind::Container && other.selector.is_empty())
+                        .then(|| format!("{other} has no labels, so it is allowed by its address"))
+                }
+            };
+            result.warnings.extend(warning);
+        }
+        covered.extend(is_covered.then_some(edge));
+    }
+    let mut taken = BTreeSet::new();
+    for ((namespace, selector), (service, [ingress, egress])) in services {
+        let name = service
+            .to_lowercase()
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        let name = format!("seen-{}", name.trim_matches('-'));
+        let mut names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));
+        let name = names
+            .find(|name| taken.insert((namespace, name.clone())))
+            .unwrap_or_default();
+        result.documents.push(format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: {name}, namespace: {}}}\nspec:\n  \
+             podSelector: {}\n  policyTypes: [Ingress, Egress]\n{}{}",
+            json!(namespace),
+            matching(selector),
+            section("ingress", "from", &ingress),
+            section("egress", "to", &egress),
+        ));
+    }
+    check(&mut result, &covered)?;
+    Ok(result)
+}
+
+fn matching(labels: &Labels) -> String {
+    let pairs = Vec::from_iter(
+        labels
+            .iter()
+            .map(|(key, value)| format!("{}: {}", json!(key), json!(value))),
+    );
+    format!("{{matchLabels: {{{}}}}}", pairs.join(", "))
+}
+
+fn peer(own: &End, other: &End, address: IpAddr) -> String {
+    if other.selector.is_empty() {
+        return format!(
+            "ipBlock: {{cidr: \"{address}/{}\"}}",
+            if address.is_ipv4() { 32 } else { 128 }
+        );
+    }
+    let pods = format!("podSelector: {}", matching(&other.selector));
+    if other.namespace == own.namespace {
+        return pods;
+    }
+    let namespace = [("kubernetes.io/metadata.name".to_owned(), other.namespace.clone())].into();
+    format!("{pods}\n      namespaceSelector: {}", matching(&namespace))
+}
+
+/// Returns one rule for each set of ports.
+fn section(name: &str, field: &str, rules: &Rules) -> String {
+    let mut peers = BTreeMap::<&BTreeSet<Port>, String>::new();
+    for (peer, ports) in rules {
+        *peers.entry(ports).or_default() += &format!("    - {peer}\n");
+    }
+    let port = |port: &Port| {
+        format!(
+            "{{port: {}, protocol: {}}}",
+            port.number,
+            protocol_name(port.protocol).to_uppercase()
+        )
+    };
+    let rule = |(ports, peers): (&BTreeSet<Port>, String)| {
+        format!(
+            "  - {field}:\n{peers}    ports: [{}]\n",
+            Vec::from_iter(ports.iter().map(port)).join(", ")
+        )
+    };
+    match rules.is_empty() {
+        true => format!("  {name}: []\n"),
+        false => format!("  {name}:\n{}", String::from_iter(peers.into_iter().map(rule))),
+    }
+}
+
+/// Reads the documents back, and asks the evaluator of network policy about each edge.
+fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
+    let (mut world, mut addresses) = (World::default(), BTreeMap::<&End, IpAddr>::new());
+    world.documents = yaml::parse("the suggestion", &result.documents.join("---\n"))?
+        .into_iter()
+        .map(Arc::new)
+        .collect();
+    for end in edges
+        .iter()
+        .flat_map(|edge| [&edge.from, &edge.to])
+        .filter(|end| !end.selector.is_empty())
+    {
+        // Addresses from the block for discarded packets (RFC 6666) stand for the containers.
+        let (instance, next) = (
+            addresses.len() as u64,
+            Ipv6Addr::from(1 << 120 | addresses.len() as u128),
+        );
+        let address = *addresses.entry(end).or_insert(next.into());
+        let workload = Workload {
+            namespace: end.namespace.clone(),
+            labels: end.selector.clone(),
+            ..Workload::default()
+        };
+        world.set_holder(
+            &[address],
+            Some(&Holder {
+                workload: Arc::new(workload),
+                instance,
+            }),
+        );
+    }
+    let world = world.finish();
+    for edge in edges {
+        let address = |end| addresses.get(end).copied().unwrap_or(edge.address);
+        match world.allows(address(&edge.from), address(&edge.to), edge.port) {
+            true => result.checked += 1,
+            false => result
+                .denied
+                .push(format!("{} -> {} {}", edge.from, edge.to, edge.port)),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::history::tests::edge;
+
+    #[test]
+    fn replicas_share_a_document_and_denied_edges_stay_denied() {
+        let mut edges = vec![
+            edge("web-1", "db", 5432),
+            edge("web-2", "db", 5432),
+            edge("web-1", "x", 443),
+            edge("prom", "db", 9187),
+        ];
+        (edges[2].to, edges[2].address) = (End::named(Kind::Outside, &"192.0.2.1"), [192, 0, 2, 1].into());
+        edges[3].from.namespace = "ops".to_owned();
+        edges.push(Edge {
+            denied: true,
+            ..edge("db", "web-1", 22)
+        });
+        let result = suggest([&edges[0].from, &edges[1].from, &edges[0].to].into_iter(), &edges).unwrap();
+        assert_eq!(
+            (result.documents.len(), result.checked, result.denied.len()),
+            (2, 4, 0)
+        );
+        let text = result.documents.concat();
+        assert!(
+            text.contains("192.0.2.1/32") && text.contains("\"ops\"") && !text.contains("port: 22,"),
+            "{text}"
+        );
+
+        let mut strict = Suggestion {
+            documents: result.documents,
+            ..Suggestion::default()
+        };
+        check(&mut strict, &[&edges[4], &edge("web-1", "db", 80)]).unwrap();
+        assert_eq!(strict.denied.len(), 2);
+    }
+}

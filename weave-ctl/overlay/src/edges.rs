@@ -1,0 +1,109 @@
+//! Reader of the maps in which the BPF programs count edges (control.md 9.2).
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use aya::maps::{Array, HashMap, MapData, RingBuf};
+use weave_common::edges::{EdgeCounts, EdgeKey, EdgeQuota, QUOTA};
+
+use crate::fastdp::maps::open;
+
+const EDGES: &str = "EDGES";
+const QUOTAS: &str = "EDGE_QUOTAS";
+const WATCH: &str = "EDGE_WATCH";
+const EVENTS: &str = "EDGE_EVENTS";
+/// Maps that the fast path and the filters of network policy share.
+pub(crate) const MAPS: [&str; 5] = [EDGES, QUOTAS, WATCH, EVENTS, "EDGE_FLOWS"];
+/// Time after which an unused entry is removed: normally, and if half of its quota is taken.
+const IDLE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3));
+
+/// What the programs have counted since the last [`Edges::read`].
+#[derive(Debug, Default)]
+pub struct Reading {
+    pub counted: Vec<(EdgeKey, EdgeCounts)>,
+    /// Number of connections for which there was no room, with the interface index of their port.
+    pub lost: Vec<(u32, u64)>,
+}
+
+/// Open maps.
+pub struct Edges {
+    edges: HashMap<MapData, EdgeKey, EdgeCounts>,
+    quotas: HashMap<MapData, u32, EdgeQuota>,
+    watch: Array<MapData, u32>,
+    events: RingBuf<MapData>,
+    /// Counts of the last reading, and the time of their last change.
+    known: BTreeMap<EdgeKey, (EdgeCounts, Instant)>,
+}
+
+impl Edges {
+    /// Opens the pinned maps.
+    ///
+    /// # Errors
+    /// Fails if the programs are not loaded. The other functions fail if the kernel refuses.
+    pub fn open(bpf_dir: &Path) -> anyhow::Result<Self> {
+        Ok(Self {
+            edges: open(bpf_dir, EDGES)?,
+            quotas: open(bpf_dir, QUOTAS)?,
+            watch: open(bpf_dir, WATCH)?,
+            events: open(bpf_dir, EVENTS)?,
+            known: BTreeMap::new(),
+        })
+    }
+
+    /// Returns a descriptor that is readable while there are edges that no reading has had.
+    pub fn news(&self) -> std::io::Result<OwnedFd> {
+        self.events.as_fd().try_clone_to_owned()
+    }
+
+    /// Returns whether the last reading has left no entry.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.known.is_empty()
+    }
+
+    /// Reads all entries, removes unused ones, and has bytes counted from now on if `is_watched`.
+    pub fn read(&mut self, is_watched: bool) -> anyhow::Result<Reading> {
+        self.watch.set(0, u32::from(is_watched), 0)?;
+        while self.events.next().is_some() {}
+        let (now, mut reading, mut used) = (Instant::now(), Reading::default(), BTreeMap::<u32, u64>::new());
+        let quotas: BTreeMap<u32, EdgeQuota> = self.quotas.iter().flatten().collect();
+        let mut earlier = std::mem::take(&mut self.known);
+        for key in Vec::from_iter(self.edges.keys().flatten()) {
+            let Ok(counts) = self.edges.get(&key, 0) else {
+                continue;
+            };
+            let (old, mut changed) = earlier.remove(&key).unwrap_or((EdgeCounts::default(), now));
+            if counts != old {
+                let added = EdgeCounts {
+                    connections: counts.connections.saturating_sub(old.connections),
+                    samples: counts.samples.saturating_sub(old.samples),
+                    bytes: counts.bytes.saturating_sub(old.bytes),
+                };
+                reading.counted.push((key, added));
+                changed = now;
+            }
+            let is_crowded = quotas
+                .get(&key.quota())
+                .is_some_and(|quota| quota.used > QUOTA / 2);
+            if now - changed < if is_crowded { IDLE.1 } else { IDLE.0 } {
+                self.known.insert(key, (counts, changed));
+                *used.entry(key.quota()).or_default() += 1;
+            } else {
+                self.edges.remove(&key)?;
+            }
+        }
+        for (index, earlier) in quotas {
+            let used = used.get(&index).copied().unwrap_or(0);
+            if (earlier.used, earlier.lost) != (used, 0) {
+                let lost = self.quotas.get(&index, 0)?.lost;
+                self.quotas.insert(index, EdgeQuota { used, lost: 0 }, 0)?;
+                reading.lost.extend((lost > 0).then_some((index >> 1, lost)));
+            } else if used == 0 {
+                self.quotas.remove(&index)?;
+            }
+        }
+        Ok(reading)
+    }
+}

@@ -1,0 +1,120 @@
+//! `weave map`: serves a read-only page of the network, or writes it as one file.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Router;
+use axum::http::{StatusCode, header};
+use axum::response::Html;
+use axum::routing::get;
+use tokio::net::TcpListener;
+use tokio::sync::Mutex;
+
+use super::picture::{INTERVAL, Watcher};
+use super::{print_json, warn};
+use crate::{Context, Failure, Outcome, note, out};
+
+/// Show the network as a map in the browser
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The page is served on loopback until Ctrl-C. Whoever has its address sees all flows.\n\n\
+    Examples:\n  weave map\n  weave map --output map.html"
+)]
+pub(crate) struct MapArgs {
+    /// Port on loopback [default: a free one]
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    port: u16,
+    /// Write a snapshot as one HTML file instead
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["port", "json"])]
+    output: Option<PathBuf>,
+    /// Print the data of a snapshot instead
+    #[arg(long, conflicts_with = "port")]
+    json: bool,
+}
+
+/// Returns the page. `snapshot` is its data in JSON, or `null` if it asks the server.
+fn page(snapshot: &str) -> String {
+    let [page, style, script] = [
+        include_str!("map/page.html"),
+        include_str!("map/style.css"),
+        include_str!("map/map.js"),
+    ];
+    let nonce = format!("{:032x}", rand::random::<u128>());
+    let page = page
+        .replace("NONCE", &nonce)
+        .replace("/* STYLE */", style)
+        .replace("/* SCRIPT */", script);
+    page.replacen("SNAPSHOT", &weave_report::escape_html(snapshot), 1)
+}
+
+pub(crate) async fn map(args: MapArgs, context: &Context) -> Outcome {
+    let mut watcher = Watcher::new(context.env.client());
+    if args.json {
+        return print_json(&watcher.settled().await?.to_json());
+    }
+    if let Some(file) = args.output {
+        note("Measuring for two seconds ...");
+        let picture = watcher.settled().await?;
+        warn(picture.survey.gaps());
+        let written = std::fs::write(&file, page(&picture.to_json().to_string()));
+        return written.map_err(|error| Failure::new(1, format!("cannot write {}: {error}", file.display())));
+    }
+    let first = watcher.next().await?;
+    warn(first.survey.gaps());
+    let cannot_listen = |error| {
+        Failure::new(
+            1,
+            format!(
+                "cannot listen on port {}: {error}; choose another --port",
+                args.port
+            ),
+        )
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port))
+        .await
+        .map_err(cannot_listen)?;
+    let (port, token) = (
+        listener.local_addr().map_err(cannot_listen)?.port(),
+        format!("{:032x}", rand::random::<u128>()),
+    );
+    let host = first.survey.hosts.first().map_or("HOST", |host| &host.name);
+    out(&format!(
+        "The map is at http://127.0.0.1:{port}/{token}/\n\
+         If this is a remote server, first run on your own machine:\n  ssh -N -L {port}:127.0.0.1:{port} {host}\n\
+         Press Ctrl-C to stop.\n"
+    ));
+    // All browsers share one survey, and there is none while no page is open.
+    let latest = Arc::new(Mutex::new((watcher, Instant::now(), first.to_json().to_string())));
+    let data = async move || {
+        let (watcher, at, json) = &mut *latest.lock().await;
+        if at.elapsed() > INTERVAL / 2 {
+            let picture = watcher
+                .next()
+                .await
+                .map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
+            (*at, *json) = (Instant::now(), picture.to_json().to_string());
+        }
+        Ok::<_, (StatusCode, String)>((
+            [
+                (header::CONTENT_TYPE, "application/json"),
+                (header::CACHE_CONTROL, "no-store"),
+            ],
+            json.clone(),
+        ))
+    };
+    let router = Router::new()
+        .route(&format!("/{token}/"), get(async || Html(page("null"))))
+        .route(&format!("/{token}/data"), get(data))
+        .fallback(async || {
+            (
+                StatusCode::NOT_FOUND,
+                "Use the address that 'weave map' has printed.\n",
+            )
+        });
+    tokio::select! {
+        result = axum::serve(listener, router) => result.map_err(Failure::error),
+        _ = tokio::signal::ctrl_c() => Ok(()),
+    }
+}

@@ -1,0 +1,128 @@
+//! Commands that show the whole network (control.md 9): `ls`, `ping`, `flows`, `top`, `map`, `doctor --all`, `policy suggest`.
+
+mod doctor;
+mod flows;
+mod map;
+mod picture;
+mod ping;
+mod top;
+
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+pub(super) use doctor::doctor_all;
+pub(super) use flows::{FlowsArgs, SuggestArgs, flows, suggest};
+pub(super) use map::{MapArgs, map};
+pub(super) use ping::{PingArgs, ping};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+pub(super) use top::{TopArgs, top};
+use weave_inspect::messages::{Container, Request, Survey, Wanted};
+use weave_types::table;
+
+use super::client::{Client, DISABLED};
+use super::{Context, Failure, Outcome, note, out};
+
+/// Maximum length of a line, in characters.
+const WIDTH: usize = 100;
+/// Delay before a command says what it waits for.
+const PROGRESS_AFTER: Duration = Duration::from_secs(1);
+
+/// List the containers of all hosts
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Hosts that do not answer are named on standard error; their containers are listed as last heard.\n\n\
+    Examples:\n  weave ls\n  weave ls shop/\n  weave ls --json | jq -r '.containers[].name'"
+)]
+pub(crate) struct LsArgs {
+    /// Only this container, service, NAMESPACE/ or host
+    name: Option<String>,
+    /// Print JSON for scripts
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn ls(args: LsArgs, context: &Context) -> Outcome {
+    let survey = survey(&context.env.client(), Wanted::default()).await?;
+    let is_wanted = |one: &&Container| {
+        args.name
+            .as_ref()
+            .is_none_or(|name| one.end.is_called(name) || one.host == *name)
+    };
+    let mut containers = Vec::from_iter(survey.containers().filter(is_wanted));
+    containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
+    if args.json {
+        return print_json(&json!({"containers": containers, "silent": survey.silent}));
+    }
+    let rows = containers.iter().flat_map(|one| {
+        let first = [&one.end.name, &one.end.namespace, &one.host].map(String::clone);
+        // Further addresses get lines of their own.
+        let cells = std::iter::once(first).chain(std::iter::repeat(Default::default()));
+        cells
+            .zip(&one.addresses)
+            .map(|([name, namespace, host], address)| [name, namespace, host, address.to_string()])
+    });
+    out(&table::render_within(
+        WIDTH,
+        ["NAME", "NAMESPACE", "HOST", "ADDRESSES"],
+        rows,
+    ));
+    warn(survey.gaps());
+    Ok(())
+}
+
+async fn call<T: DeserializeOwned>(client: &Client, request: &Request) -> Result<T, Failure> {
+    let reply = client.request_json("/inspect", request).await;
+    if reply.as_ref().is_ok_and(|reply| reply.status == 403) {
+        return Err(Failure::new(
+            1,
+            "This command needs root, or membership of the group 'weave'.",
+        ));
+    }
+    let body = client.outcome(reply).map_err(|failure| match failure.code {
+        DISABLED => Failure::new(
+            DISABLED,
+            "The running daemon is older than this command: run 'weave restart'.",
+        ),
+        _ => failure,
+    })?;
+    serde_json::from_str(&body)
+        .map_err(|error| Failure::new(1, format!("invalid reply from the daemon: {error}")))
+}
+
+async fn survey(client: &Client, wanted: Wanted) -> Result<Survey, Failure> {
+    let request = Request::Survey(wanted);
+    let mut reply = std::pin::pin!(call(client, &request));
+    if let Ok(reply) = tokio::time::timeout(PROGRESS_AFTER, &mut reply).await {
+        return reply;
+    }
+    if !wanted.watch && std::io::stderr().is_terminal() {
+        note("Waiting for the other hosts ...");
+    }
+    reply.await
+}
+
+fn print_json(value: &serde_json::Value) -> Outcome {
+    out(&format!("{value:#}\n"));
+    Ok(())
+}
+
+fn warn(gaps: impl IntoIterator<Item = String>) {
+    gaps.into_iter()
+        .for_each(|gap| note(wrapped("WARNING: ", &gap).trim_end()));
+}
+
+/// Returns `text` after `lead`, in lines of [`WIDTH`] that are indented as far.
+fn wrapped(lead: &str, text: &str) -> String {
+    let indent = lead.chars().count();
+    let (mut lines, mut length) = (lead.to_owned(), indent);
+    for word in text.split_whitespace() {
+        let size = word.chars().count();
+        if length > indent && length + 1 + size > WIDTH {
+            (lines, length) = (format!("{lines}\n{:indent$}", ""), indent);
+        }
+        let space = if length > indent { " " } else { "" };
+        (lines, length) = (lines + space + word, length + space.len() + size);
+    }
+    lines + "\n"
+}

@@ -1,0 +1,233 @@
+//! Counters of who talks to whom (control.md 9.2).
+//!
+//! A hash map costs too much for every packet. An array therefore remembers the flows that were seen lately, and only their
+//! first packet in some seconds goes on to the map.
+#![expect(
+    clippy::needless_borrows_for_generic_args,
+    reason = "a copy of a key would need the stack"
+)]
+
+use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, BPF_NOEXIST};
+use aya_ebpf::btf_maps::{Array, HashMap, RingBuf};
+use aya_ebpf::helpers::generated::bpf_jiffies64;
+use aya_ebpf::macros::btf_map;
+use aya_ebpf::programs::TcContext;
+use network_types::ip::Ipv6Hdr;
+use weave_common::edges::{EdgeCounts, EdgeKey, EdgeQuota, MAX_EDGES, QUOTA};
+use weave_common::policy::{Direction, FIRST_CLIENT_PORT, ICMP, ICMPV6, SCTP, TCP, UDP};
+use weave_common::{MAX_SOURCES, ipv4_mapped};
+
+use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, protocol, read};
+
+const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+const SLOT_BITS: u32 = 15;
+/// Interval at which a flow is sampled, in ticks of the kernel: 1 to 10 s.
+const SAMPLE: u32 = 1024;
+/// Silence after which a flow without a handshake counts as a new one, in ticks.
+const SILENCE: u32 = 32 * SAMPLE;
+
+#[btf_map]
+pub static EDGES: HashMap<EdgeKey, EdgeCounts, { MAX_EDGES as usize }, ON_DEMAND> = HashMap::new();
+
+#[btf_map]
+pub static EDGE_QUOTAS: HashMap<u32, EdgeQuota, { 2 * MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+
+/// 1 while bytes are counted.
+#[btf_map]
+pub static EDGE_WATCH: Array<u32, 1> = Array::new();
+
+/// Wakes the daemon for a new edge, so that it finds the names before a container ends.
+#[btf_map]
+pub static EDGE_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
+
+/// Recent flows, by their hash. The upper half of a value is more of the hash, the lower half the tick of the last sample.
+#[btf_map]
+pub static EDGE_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
+
+/// Counts a frame that passes a container's port in a direction, or is denied there.
+#[inline(always)]
+pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) {
+    // SAFETY: a call within BPF, with the context of this program.
+    core::hint::black_box(unsafe {
+        count_edge(ctx.skb.skb, port, direction as u32 | u32::from(is_denied) << 1)
+    });
+}
+
+/// `flags` are those of [`EdgeKey`], as if the frame's sender were the client. The function is global, so that the verifier
+/// checks it once.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub unsafe extern "C" fn count_edge(skb: *mut __sk_buff, port: u32, flags: u32) -> u32 {
+    observe(&TcContext::new(skb), port, flags as u8).is_some().into()
+}
+
+#[inline(always)]
+fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
+    const SYN: u32 = 0x0200;
+    const SYN_ACK: u32 = 0x1200;
+    let is_sent = flags & EdgeKey::OUTBOUND != 0;
+    let (protocol, remote, at) = match protocol(ctx) {
+        ETH_P_IP => {
+            let [first, fragment, third, source, destination] = read::<[u32; 5]>(ctx, ETH_LEN)?;
+            if u32::from_be(fragment) & 0x1fff != 0 {
+                return None;
+            }
+            let remote = ipv4_mapped(if is_sent { destination } else { source }.to_ne_bytes());
+            ((third >> 8) as u8, remote, ETH_LEN + (first as usize & 0xf) * 4)
+        }
+        ETH_P_IPV6 => {
+            let [first, a, b, c, d] = read::<[u64; 5]>(ctx, ETH_LEN)?;
+            // The first fragment has the ports behind a header of eight bytes.
+            let (next, extension) = match (first >> 48) as u8 {
+                44 => (
+                    read::<u32>(ctx, ETH_LEN + Ipv6Hdr::LEN).filter(|word| word & 0xf8ff_0000 == 0)? as u8,
+                    8,
+                ),
+                next => (next, 0),
+            };
+            (
+                next,
+                if is_sent { [c, d] } else { [a, b] },
+                ETH_LEN + Ipv6Hdr::LEN + extension,
+            )
+        }
+        _ => return None,
+    };
+    // The ports of the frame's source and destination.
+    let (from, to) = match (protocol, read::<u32>(ctx, at)?) {
+        (TCP | UDP | SCTP, word) => (u16::from_be(word as u16), u16::from_be((word >> 16) as u16)),
+        // An echo goes from its identifier, made a client's port, to port 0.
+        (ICMP | ICMPV6, word) => {
+            let id = (read::<u32>(ctx, at + 4)? as u16) | FIRST_CLIENT_PORT;
+            match word as u8 {
+                8 | 128 => (id, 0),
+                0 | 129 => (0, id),
+                _ => return None,
+            }
+        }
+        // IGMP, and MLD behind its hop-by-hop header.
+        (0 | 2, _) => return None,
+        _ => (0, 0),
+    };
+    let is_syn = protocol == TCP && read::<u32>(ctx, at + 12)? & SYN_ACK == SYN;
+    let (own, other) = if is_sent { (from, to) } else { (to, from) };
+    let rest =
+        u64::from(own) << 48 | u64::from(other) << 32 | u64::from(ifindex) << 10 | u64::from(protocol) << 2;
+    let mix = |value: u64| value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let hash = mix(mix(remote[0] ^ remote[1].rotate_left(32)) ^ rest.rotate_left(32) ^ u64::from(flags >> 1));
+    let slot = EDGE_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
+    // SAFETY: a plain helper call, and aligned integers of maps, which all CPUs read and write as a whole.
+    let (now, found, is_watched) = unsafe {
+        (
+            bpf_jiffies64() as u32,
+            slot.read_volatile(),
+            EDGE_WATCH.get_ptr(0)?.read_volatile() != 0,
+        )
+    };
+    let tag = hash >> 16 << 32;
+    let age = if (found ^ tag) >> 32 == 0 {
+        now.wrapping_sub(found as u32)
+    } else {
+        SILENCE
+    };
+    if age >= SAMPLE {
+        // SAFETY: as above.
+        unsafe { slot.write_volatile(tag | u64::from(now)) };
+    } else if !is_syn && !is_watched {
+        return None;
+    }
+    let is_reply = from < FIRST_CLIENT_PORT && to >= FIRST_CLIENT_PORT;
+    let is_new = is_syn || protocol != TCP && age >= SILENCE && !is_reply;
+    let mut key = EdgeKey {
+        remote,
+        ifindex,
+        port: to,
+        protocol,
+        flags,
+    };
+    let counts = match EDGES.get_ptr_mut(&key) {
+        Some(counts) => counts,
+        None if is_syn => add_edge(&key, true)?,
+        None => {
+            (key.port, key.flags) = (from, flags ^ EdgeKey::OUTBOUND);
+            if let Some(counts) = EDGES.get_ptr_mut(&key) {
+                return add_packet(ctx, counts, false, is_watched);
+            }
+            // The flow may be older than the entries. Its server is taken to have the lower port, if either has a low one.
+            if !is_new && (flags & EdgeKey::DENIED != 0 || from.min(to) >= FIRST_CLIENT_PORT) {
+                return None;
+            }
+            if is_new || to <= from {
+                (key.port, key.flags) = (to, flags);
+            }
+            add_edge(&key, is_new)?
+        }
+    };
+    add_packet(ctx, counts, is_new, is_watched)
+}
+
+#[inline(always)]
+fn add_packet(ctx: &TcContext, counts: *mut EdgeCounts, is_new: bool, is_watched: bool) -> Option<()> {
+    // SAFETY: the fields are integers of a map's value.
+    unsafe {
+        if is_new {
+            add(&raw mut (*counts).connections, 1);
+        } else {
+            (*counts).samples += 1;
+        }
+        if is_watched {
+            add(&raw mut (*counts).bytes, ctx.len().into());
+        }
+    }
+    Some(())
+}
+
+/// Creates an entry, or counts a new connection as lost.
+#[inline(always)]
+fn add_edge(key: &EdgeKey, is_new: bool) -> Option<*mut EdgeCounts> {
+    let (index, zeros) = (key.quota(), [0u64; 3]);
+    let _ = EDGE_QUOTAS.insert(
+        &index,
+        bytemuck::cast_ref::<_, EdgeQuota>(zeros.first_chunk::<2>()?),
+        BPF_NOEXIST.into(),
+    );
+    let quota = EDGE_QUOTAS.get_ptr_mut(&index)?;
+    // SAFETY: the fields are integers of a map's value.
+    unsafe {
+        if (*quota).used < QUOTA
+            && EDGES
+                .insert(
+                    key,
+                    bytemuck::cast_ref::<_, EdgeCounts>(&zeros),
+                    BPF_NOEXIST.into(),
+                )
+                .is_ok()
+        {
+            add(&raw mut (*quota).used, 1);
+            let _ = EDGE_EVENTS.output(&index, 0);
+        }
+        let counts = EDGES.get_ptr_mut(key);
+        if counts.is_none() && is_new {
+            add(&raw mut (*quota).lost, 1);
+        }
+        counts
+    }
+}
+
+/// Adds to a counter that all CPUs share.
+///
+/// # Safety
+/// `counter` points into the value of a map.
+#[inline(always)]
+unsafe fn add(counter: *mut u64, amount: u64) {
+    // SAFETY: the caller's promise. Rust's atomic types lack this operation for BPF.
+    unsafe {
+        #[cfg(target_arch = "bpf")]
+        core::arch::asm!("lock *(u64 *)({0} + 0) += {1}", in(reg) counter, in(reg) amount);
+        #[cfg(not(target_arch = "bpf"))]
+        counter.write(counter.read() + amount);
+    }
+}
