@@ -148,3 +148,27 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
         Ok(())
     });
 }
+
+#[test]
+fn no_translation_leads_to_the_ports_of_weave_or_away_from_them() {
+    Plan::mesh(2).underlay(weave_tests::lab::Underlay::Ipv4).options(Options::new().kubernetes()).test("own-ports", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        // What a tenant's `externalIPs` and NodePorts make of kube-proxy's rules.
+        let (one, two) = (first.address(), second.address());
+        let away = format!("ip daddr {{ {one}, {two} }} meta l4proto {{ tcp, udp }} th dport 6783-6784 dnat to 192.0.2.1");
+        for host in [first, second] {
+            host.open_port("tcp", 30000)?;
+            host.sh(&format!(
+                "nft 'table ip tenant {{ chain out {{ type nat hook output priority -110; {away}; }};
+                     chain in {{ type nat hook prerouting priority -110; {away}; tcp dport 30000 dnat to {two}:6783; }}; }}'"
+            ))?;
+        }
+        let [client, _, server] = App::launch_trio(lab)?;
+        first.wait_connection_to(second, &["established fastdp"])?;
+        let dropped = || second.sh("nft list chain inet weave to_host | grep 'status dnat'");
+        let attempt = netns::inside(first.netns(), || weave_tests::policy::begin_connection(one, (two, 30000).into()))?;
+        weave_tests::process::wait_for("the translated attempt to be dropped", weave_tests::process::LIMIT, || Ok((!dropped()?.contains("packets 0")).then_some(())))?;
+        ensure!(attempt.peer_addr().is_err(), "a NodePort leads to the mesh");
+        client.container.wait_ping(server.ip)
+    });
+}

@@ -32,7 +32,7 @@ const CALLS: [(&str, &str, usize); 8] = [
     ("api", "cache", 12),
     ("api", "db", 60),
     ("grafana", "prometheus", 8),
-    ("prometheus", "api", 1),
+    ("prometheus", "web", 1),
     ("grafana", "db", 1),
 ];
 

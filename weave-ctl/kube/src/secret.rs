@@ -83,13 +83,18 @@ impl Api {
         let changes = self.watch(Resource {
             fields: format!("metadata.name={name}"),
             optional: true,
-            may_be_forbidden: true,
+            may_be_forbidden: name == SECRET,
             ..Resource::at(&self.secrets())
         });
         let password = |change| match change {
             Change::ReplaceAll(objects) => Some(Shared::read(objects.first()?)?.password),
             Change::Upsert(object) => Some(Shared::read(&object)?.password),
-            Change::Delete(_) => None,
+            Change::Delete(_) => {
+                tracing::warn!(
+                    "the Secret with the password was deleted: running nodes keep it, but new ones cannot join. Create it again"
+                );
+                None
+            }
         };
         changes
             .filter_map(move |change| std::future::ready(password(change)))

@@ -366,6 +366,12 @@ pub fn check<E: From<PolicyError>>(
             "  Each connection to a Service is judged by the backend that it gets, so the others may work.\n",
         );
     }
+    if world.nodes.contains_key(&destination) && world.workload(source).is_some() {
+        reasons.push_str(
+            "  If this is a NodePort or a hostPort, the result may differ: kube-proxy or portmap masquerades the client, so the\n  \
+             backend must allow that node. A client on another node must be allowed to reach that node.\n",
+        );
+    }
     let result = if denied { "denied" } else { "allowed" };
     let text = format!(
         "{result}: {} -> {} {port}\n{reasons}",

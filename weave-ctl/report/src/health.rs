@@ -90,7 +90,7 @@ pub struct Remote {
     /// Reason why no overlay works any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// Round-trip time over TCP in microseconds, as of the latest message.
+    /// Shortest round trip over TCP in the last minutes, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_micros: Option<u64>,
     /// Traffic to and from the neighbour, by overlay.

@@ -15,6 +15,10 @@ use weave_report::policy::TOO_LARGE;
 const JOIN_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which problems are looked for.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Time for which a finding must last. Shorter ones are a part of rollouts and of changes of the password.
+const LASTING: Duration = Duration::from_secs(40);
+/// Findings whose advice is wrong here: Kubernetes knows which nodes are down, and their addresses are reclaimed.
+const NOT_FOR_NODES: [&str; 3] = ["owner-unreachable", "target-unreachable", "peers-lost"];
 /// Interval at which an Event is repeated. Kubernetes forgets it after an hour.
 const REPEAT: Duration = Duration::from_secs(30 * 60);
 /// Maximum number of Events in one check.
@@ -50,7 +54,7 @@ pub(super) async fn wait_joined(
 
 /// Reports problems and warnings of `weave doctor` as Events of the node, and closed pods as Events of these. Runs for ever.
 pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
-    let mut sent = BTreeMap::<_, Instant>::new();
+    let (mut sent, mut since) = (BTreeMap::<_, Instant>::new(), BTreeMap::<_, Instant>::new());
     loop {
         sleep(CHECK_INTERVAL).await;
         let Ok(report) = (status.report)(Detail::All).await else {
@@ -62,8 +66,14 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
             Some(((subject, "policy-too-large"), TOO_LARGE.to_owned()))
         });
         let mut events: BTreeMap<_, _> = of_pods.collect();
+        let earlier = std::mem::take(&mut since);
         for (id, text) in weave_doctor::lasting(&report, weave_cni::folders::missing_portmap()) {
-            events.entry((Subject::Node, id)).or_insert(text);
+            let first = *since
+                .entry(id)
+                .or_insert(earlier.get(id).copied().unwrap_or_else(Instant::now));
+            if first.elapsed() >= LASTING && !NOT_FOR_NODES.contains(&id) {
+                events.entry((Subject::Node, id)).or_insert(text);
+            }
         }
         sent.retain(|key, at| events.contains_key(key) && at.elapsed() < REPEAT);
         events.retain(|key, _| !sent.contains_key(key));

@@ -42,6 +42,7 @@ impl PortRules {
                 mesh: config.port,
                 bridge: config.bridge.clone(),
                 given: Vec::new(),
+                has_tenants: config.is_kubernetes,
                 behind: config.peers_behind.clone(),
                 encrypted: Encrypted::outside(config.trusted_subnets.clone()).filter(|_| config.has_password),
             })),

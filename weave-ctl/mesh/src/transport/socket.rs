@@ -30,7 +30,8 @@ pub(super) const PROBE_AFTER: Duration = Duration::from_secs(4);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const BACKLOG: i32 = 1024;
 
-/// Round-trip time as measured by the kernel (`TCP_INFO`); `None` before the first measurement.
+/// Shortest round trip of the last minutes (`TCP_INFO`); `None` before the first measurement. The kernel's average would mostly
+/// show the other end's delayed acknowledgements.
 pub(super) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
@@ -46,7 +47,8 @@ pub(super) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     };
     // SAFETY: zeroed at first, it holds integers only, so any bytes that were written make a valid value.
     let info = unsafe { info.assume_init() };
-    (result == 0 && info.tcpi_rtt > 0).then(|| Duration::from_micros(info.tcpi_rtt.into()))
+    (result == 0 && info.tcpi_rtt > 0)
+        .then(|| Duration::from_micros(info.tcpi_min_rtt.clamp(1, info.tcpi_rtt).into()))
 }
 
 /// Text of a timeout in Go.

@@ -44,6 +44,9 @@ pub struct Ports {
     pub behind: TrustedSubnets,
     /// VXLAN traffic that must be encrypted; `None` without a password.
     pub encrypted: Option<Encrypted>,
+    /// Whether tenants can have addresses translated, as with the Services of Kubernetes. No translation may then lead to the
+    /// ports, or away from them.
+    pub has_tenants: bool,
 }
 
 /// Returns the `nft` script that creates the table.
@@ -217,19 +220,38 @@ fn script_text(ports: &Ports, external: &External) -> String {
              udp dport {{ {mesh}, {vxlan} }} jump {chain}\ntcp dport {mesh} jump {chain}\n}}\n"
         )
     };
+    // The first translation of a connection is its only one, and these change nothing. kube-proxy's come at -110 or later.
+    let pin = |name: &str, condition: &str| {
+        let rules = [("ipv4", "ip"), ("ipv6", "ip6")].map(|(family, ip)| {
+            let verdict = format!("meta nfproto {family} {condition}dnat {ip} to {ip} daddr");
+            format!("udp dport {{ {mesh}, {vxlan} }} {verdict}\ntcp dport {mesh} {verdict}\n")
+        });
+        format!(
+            "chain pin_{name} {{\ntype nat hook {name} priority -150; policy accept;\n{}}}\n",
+            rules.concat()
+        )
+    };
+    let (pinned, translated) = match ports.has_tenants {
+        true => (
+            pin("prerouting", "fib daddr type local ") + &pin("output", ""),
+            format!("ct status dnat oifname != \"{}\" counter drop\n", ports.bridge),
+        ),
+        false => Default::default(),
+    };
     [
         nft::delete_table(FAMILY, TABLE),
         format!("table {FAMILY} {TABLE} {{\n"),
         refused::sets(),
+        pinned,
         chain(
             "to_host",
-            &format!("iifname {{ {with_vrfs} }} return\n{from_behind}{}counter drop\n", refused::rules(&ports.bridge)),
+            &format!("{translated}iifname {{ {with_vrfs} }} return\n{from_behind}{}counter drop\n", refused::rules(&ports.bridge)),
         ),
         // Traffic between containers is not restricted.
         chain(
             "through_host",
             &format!(
-                "{from_behind}iifname {{ {with_vrfs} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
+                "{translated}{from_behind}iifname {{ {with_vrfs} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
             ),
         ),
         // VXLAN packets of the kernel belong to the sender of the inner packet, and are recognised by their priority.
@@ -276,6 +298,7 @@ mod tests {
             mesh: 6783,
             bridge: "weave".to_owned(),
             given: Vec::new(),
+            has_tenants: true,
             behind: behind.parse().unwrap(),
             encrypted: Encrypted::outside("192.0.2.0/24,2001:db8::/32".parse().unwrap()),
         }

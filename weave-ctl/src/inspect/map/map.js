@@ -3,7 +3,8 @@
 const $ = id => document.getElementById(id);
 const snapshot = JSON.parse($('snapshot').textContent);
 const NODE = { w: 148, h: 48 }, PAD = 22, TITLE = 30;
-let data = snapshot, graph, chosen = null, shape = '', places, camera = null;
+let data = snapshot, graph, chosen, shape = '', places, camera = null;
+// `#hosts`, `#dark` and `#denied` in the address choose what is shown first.
 let view = location.hash.includes('hosts') ? 'hosts' : 'services';
 
 function make(parent, tag, attributes = {}, text) {
@@ -62,7 +63,7 @@ function services() {
   for (const one of nodes.values()) {
     const hosts = new Set(one.members.map(member => member.host));
     one.sub = one.others.size > 1 ? `${one.others.size} of them` : [...one.others][0]
-      ?? (one.members.length > 1 ? `${one.members.length} × on ${count(hosts.size, 'host')}` : hosts.size ? `on ${[...hosts][0]}` : 'has ended');
+      ?? (one.members.length > 1 ? `${one.members.length} on ${count(hosts.size, 'host')}` : hosts.size ? `on ${[...hosts][0]}` : 'has ended');
     one.words = [...one.others, ...one.members.flatMap(member => [member.name, member.host, ...member.addresses])].join(' ');
     one.details = panel => {
       if (one.members.length) make(panel, 'h3', {}, count(one.members.length, 'container'));
@@ -140,9 +141,9 @@ function placeServices({ nodes, edges }) {
   const sorted = [...nodes.values()].sort((a, b) => byName(a.id, b.id)), at = new Map(), isLarge = nodes.size > 40;
   const calls = [...edges.values()].map(edge => [edge.from, edge.to]);
   const allowed = [...edges.values()].filter(edge => edge.tone !== 'denied').map(edge => [edge.from, edge.to]);
-  const step = { x: NODE.w + (isLarge ? 44 : 122), y: NODE.h + (isLarge ? 14 : 52) };
+  const step = { x: NODE.w + (isLarge ? 44 : 146), y: NODE.h + (isLarge ? 14 : 52) };
   const groups = [...new Set(sorted.map(node => node.group))].map(name => {
-    const own = sorted.filter(node => node.group === name), most = Math.max(4, Math.ceil(Math.sqrt(own.length) * 1.4));
+    const own = sorted.filter(node => node.group === name), most = Math.max(6, Math.ceil(Math.sqrt(own.length) * 1.4));
     const all = columns(own, allowed).flatMap(column => Array.from({ length: Math.ceil(column.length / most) }, (_, i) => column.slice(i * most, (i + 1) * most)));
     const rows = Math.max(...all.map(column => column.length));
     return { name, all, rows, w: (all.length - 1) * step.x + NODE.w + 2 * PAD, h: (rows - 1) * step.y + NODE.h + 2 * PAD + TITLE };
@@ -150,7 +151,7 @@ function placeServices({ nodes, edges }) {
   // The largest group comes first, and the others fill shelves as wide as suits a screen.
   groups.sort((a, b) => isLarge ? 0 : b.w - a.w);
   const gap = isLarge ? 26 : 76, area = groups.reduce((total, group) => total + (group.w + gap) * (group.h + gap), 0);
-  const width = Math.max(Math.sqrt(area * 1.5), ...groups.map(group => group.w));
+  const width = Math.max(Math.sqrt(area * 1.9), ...groups.map(group => group.w));
   let x = 0, y = 0, shelf = 0;
   for (const group of groups) {
     if (x && x + group.w > width) [x, y, shelf] = [0, y + shelf + gap, 0];
@@ -176,27 +177,36 @@ function placeHosts({ nodes }) {
   const sorted = [...nodes.values()].sort((a, b) => byName(a.name, b.name)), n = sorted.length, steps = 3600;
   const [a, b] = [Math.max(340, n * 19), Math.max(230, n * 14.5)], point = i => ({ x: a * Math.sin(i * 2 * Math.PI / steps), y: -b * Math.cos(i * 2 * Math.PI / steps) });
   // Distances are measured in hosts, which are wider than high.
-  const along = [0];
-  for (let i = 1; i <= steps; i++) along.push(along[i - 1] + Math.max(Math.abs(point(i).x - point(i - 1).x) / (n > 12 ? NODE.w : NODE.h), Math.abs(point(i).y - point(i - 1).y) / NODE.h));
-  return { at: new Map(sorted.map((node, i) => [node.id, point(along.findIndex(length => length >= along[steps] * i / n))])), groups: [] };
+  const lengths = [0];
+  for (let i = 1; i <= steps; i++) lengths.push(lengths[i - 1] + Math.max(Math.abs(point(i).x - point(i - 1).x) / (n > 12 ? NODE.w : NODE.h), Math.abs(point(i).y - point(i - 1).y) / NODE.h));
+  return { at: new Map(sorted.map((node, i) => [node.id, point(lengths.findIndex(length => length >= lengths[steps] * i / n))])), groups: [] };
 }
 
-/** Returns the four points of an edge's curve. Denied and allowed edges between two services take different lanes. */
+const along = ([a, b, c, d], t) => {
+  const at = k => (1 - t) ** 3 * a[k] + 3 * t * (1 - t) ** 2 * b[k] + 3 * t * t * (1 - t) * c[k] + t ** 3 * d[k];
+  return { x: at('x'), y: at('y') };
+};
+const touches = (point, margin) => places.all.some(q => Math.abs(point.x - q.x) < NODE.w / 2 + margin.x && Math.abs(point.y - q.y) < NODE.h / 2 + margin.y);
+
+/** Returns the four points of an edge's curve: of a few ways, the first that passes behind the fewest services. */
 function curve(edge) {
-  const [p, q] = [places.at.get(edge.from.id), places.at.get(edge.to.id)], lane = edge.tone === 'denied' ? 13 : 0, [w, h] = [NODE.w / 2, NODE.h / 2];
-  if (edge.isLink) return [p, p, q, q];
-  const shift = (point, x, y) => ({ x: point.x + x, y: point.y + y }), [dx, dy] = [q.x - p.x, q.y - p.y];
-  if (p === q) return [shift(p, -18, -h), shift(p, -30, -h - 30), shift(p, 30, -h - 30), shift(p, 18, -h)];
-  if (edge.from.group !== edge.to.group && Math.abs(dy) > 2 * NODE.h) {
-    const s = Math.sign(dy), aside = lane * 3 + s * 14, bend = Math.abs(dy) * .4;
-    return [shift(p, aside, s * h), shift(p, aside, s * (h + bend)), shift(q, aside, -s * (h + bend)), shift(q, aside, -s * h)];
-  }
-  if (Math.abs(dx) < NODE.w) return [shift(p, w, lane), shift(p, w + 50, lane), shift(q, w + 50, lane), shift(q, w, lane)];
-  const s = Math.sign(dx), bend = (Math.abs(dx) - NODE.w) / 2, y = lane - (s < 0 ? 8 : 0);
-  // An edge that skips a column goes round the services in it.
-  const isBlocked = [...places.at.values()].some(r => (r.x - p.x) * (q.x - r.x) > 0 && Math.abs(r.y - p.y - dy * (r.x - p.x) / dx) < h + 8);
-  const round = isBlocked ? (dy < 0 ? -1 : 1) * 62 : 0;
-  return [shift(p, s * w, y), shift(p, s * (w + bend * .8), y + round), shift(q, -s * (w + bend * .8), y + round), shift(q, -s * w, y)];
+  const [p, q] = [places.at.get(edge.from.id), places.at.get(edge.to.id)], [w, h] = [NODE.w / 2, NODE.h / 2];
+  // Among many hosts, a link bends to the middle, away from the others.
+  const inward = at => places.all.length > 6 ? { x: at.x * .62, y: at.y * .62 } : at;
+  if (edge.isLink) return [p, inward(p), inward(q), q];
+  // Denied and allowed edges between two services take different lanes.
+  const lane = edge.tone === 'denied' ? 14 : 0, [dx, dy] = [q.x - p.x, q.y - p.y], [sx, sy] = [Math.sign(dx) || 1, Math.sign(dy) || 1];
+  const shift = (point, x, y) => ({ x: point.x + x, y: point.y + y });
+  const side = (at, s, bend, y, round = 0) => [shift(at, s * w, y), shift(at, s * (w + bend), y + round)];
+  const end = (at, s, bend, x = lane * 3 + sy * 14) => [shift(at, x, s * h), shift(at, x, s * (h + bend))];
+  const join = (from, to) => [...from, ...to.reverse()], across = (Math.abs(dx) - NODE.w) * .45, up = Math.abs(dy) * .45, y = lane - (sx < 0 ? 8 : 0);
+  if (p === q) return join(end(p, -1, 30, -22), end(p, -1, 30, 22));
+  const sideways = across > 0 ? [0, 62 * sy, -62 * sy].map(round => join(side(p, sx, across, y, round), side(q, -sx, across, y, round))) : [];
+  const upright = Math.abs(dy) > NODE.h ? [join(end(p, sy, up), end(q, -sy, up))] : [];
+  const others = [...Math.abs(dy) > NODE.h && across > 0 ? [join(end(p, sy, up), side(q, -sx, 70, 14 * -sy))] : [], join(side(p, 1, 46, lane), side(q, 1, 46, lane))];
+  const ways = edge.from.group !== edge.to.group && Math.abs(dy) > 2 * NODE.h ? [...upright, ...others, ...sideways] : [...sideways, ...upright, ...others];
+  const hidden = way => Array.from({ length: 23 }, (_, i) => along(way, (i + 1) / 24)).filter(point => touches(point, { x: -1, y: -1 })).length;
+  return edge.isQuiet ? ways[0] : ways.map(way => [way, hidden(way)]).reduce((best, one) => one[1] < best[1] ? one : best)[0];
 }
 
 // ---- Drawing.
@@ -223,7 +233,7 @@ function drawPanel(item) {
   make(panel, 'h2', {}, `${count(data.containers.length, 'container')} on ${count(data.hosts.length + data.silent.length, 'host')}`);
   if ($('search').value) return list('Found', all.filter(isFound));
   list(view === 'hosts' ? 'Needs a look' : 'Denied', all.filter(one => one.isTrouble));
-  if (view === 'services') list('Busiest', all.filter(one => one.tone === 'busy').sort((a, b) => Math.round(b.width) - Math.round(a.width)).slice(0, 6));
+  if (view === 'services') list('Busiest', all.filter(one => one.tone === 'busy').sort((a, b) => Math.round(2 * b.width) - Math.round(2 * a.width)).slice(0, 6));
   if (data.gaps.length) make(panel, 'h3', {}, 'Not shown');
   data.gaps.forEach(gap => row(panel, 'warning', gap));
   if (view === 'hosts') {
@@ -240,12 +250,15 @@ function draw() {
   graph = view === 'hosts' ? hosts() : services();
   const wanted = view + [...graph.nodes.keys()].sort();
   if (shape !== wanted) [shape, places] = [wanted, view === 'hosts' ? placeHosts(graph) : placeServices(graph)];
+  places.all ??= [...places.at.values()];
+  if (chosen === undefined) chosen = [...graph.edges.values()].find(edge => edge.tone === 'denied' && location.hash.includes('denied'))?.id ?? null;
   const scene = $('scene'), focused = document.activeElement?.dataset?.id, item = graph.nodes.get(chosen) ?? graph.edges.get(chosen);
   const lit = item ? new Set([item, item.from, item.to]) : $('search').value ? new Set([...graph.nodes.values(), ...graph.edges.values()].filter(isFound)) : null;
   for (const edge of lit ? [...graph.edges.values()].filter(edge => lit.has(edge) || !item?.from && (lit.has(edge.from) || lit.has(edge.to))) : []) {
     [edge, edge.from, edge.to].forEach(one => lit.add(one));
   }
-  const classes = one => [one.tone, one.isQuiet && 'quiet', one === item && 'chosen', lit && (lit.has(one) ? 'near' : 'dim')].filter(Boolean).join(' ');
+  const isDimmed = !item?.from || graph.nodes.size > 12;
+  const classes = one => [one.tone, one.isQuiet && 'quiet', one === item && 'chosen', lit && (lit.has(one) ? 'near' : isDimmed && 'dim')].filter(Boolean).join(' ');
   const clickable = (parent, kind, one) => {
     const element = make(parent, 'g', { class: `${kind} ${classes(one)}`, role: 'button', 'data-id': one.id, 'aria-label': one.title });
     if (kind === 'node' || one.isTrouble) element.setAttribute('tabindex', 0);
@@ -260,15 +273,20 @@ function draw() {
   }
   const taken = [];
   for (const edge of [...graph.edges.values()].sort((a, b) => a.isTrouble - b.isTrouble)) {
+    if (edge.isQuiet && graph.edges.size > 3000 && !lit?.has(edge)) continue;
     const [a, b, c, d] = curve(edge), element = clickable(lines, 'edge', edge), path = `M${a.x} ${a.y}C${b.x} ${b.y} ${c.x} ${c.y} ${d.x} ${d.y}`;
     if (!edge.isQuiet || lit?.has(edge)) make(element, 'path', { class: 'hit', d: path });
     make(element, 'path', { class: 'line', d: path, 'stroke-width': edge.width });
     if (!edge.isLink) make(element, 'path', { class: 'tip', d: 'M1 0l-10 5v-10z', transform: `translate(${d.x} ${d.y}) rotate(${Math.atan2(d.y - c.y, d.x - c.x) * 180 / Math.PI})` });
     if (edge.isQuiet && !lit?.has(edge)) continue;
-    const on = t => Object.fromEntries(['x', 'y'].map(k => [k, (1 - t) ** 3 * a[k] + 3 * t * (1 - t) ** 2 * b[k] + 3 * t * t * (1 - t) * c[k] + t ** 3 * d[k]]));
-    const isFree = p => taken.every(q => Math.abs(p.x - q.x) > 110 || Math.abs(p.y - q.y) > 15) && [...places.at.values()].every(q => Math.abs(p.x - q.x) > NODE.w / 2 + 40 || Math.abs(p.y - q.y) > NODE.h / 2 + 8);
-    const spot = [.5, .62, .38, .74, .26].map(on).find(isFree) ?? (edge.isTrouble || graph.nodes.size <= 40 ? on(.5) : null);
-    if (spot) taken.push(spot), make(labels, 'text', { class: `label ${classes(edge)}`, x: spot.x, y: spot.y + 4 }, edge.label);
+    const half = edge.label.length * 3.05 + 7;
+    const isFree = p => taken.every(q => Math.abs(p.x - q.x) > half + q.half || Math.abs(p.y - q.y) > 19) && !touches(p, { x: half, y: 10 });
+    const spot = [.5, .62, .38, .74, .26].map(t => along([a, b, c, d], t)).find(isFree) ?? (edge.isTrouble || graph.nodes.size <= 40 ? along([a, b, c, d], .5) : null);
+    if (!spot) continue;
+    taken.push({ ...spot, half });
+    const label = make(labels, 'g', { class: `label ${classes(edge)}`, transform: `translate(${spot.x} ${spot.y})` });
+    make(label, 'rect', { x: -half, y: -9, width: 2 * half, height: 18, rx: 9 });
+    make(label, 'text', { y: 4 }, edge.label);
   }
   for (const node of graph.nodes.values()) {
     const { x, y } = places.at.get(node.id), element = clickable(boxes, 'node', node), inner = NODE.w - 24;
