@@ -167,7 +167,7 @@ fn no_translation_leads_to_the_ports_of_weave_or_away_from_them() {
         first.wait_connection_to(second, &["established fastdp"])?;
         let dropped = || second.sh("nft list chain inet weave to_host | grep 'status dnat'");
         let attempt = netns::inside(first.netns(), || weave_tests::policy::begin_connection(one, (two, 30000).into()))?;
-        weave_tests::process::wait_for("the translated attempt to be dropped", weave_tests::process::LIMIT, || Ok((!dropped()?.contains("packets 0")).then_some(())))?;
+        wait_for("the translated attempt to be dropped", LIMIT, || Ok((!dropped()?.contains("packets 0")).then_some(())))?;
         ensure!(attempt.peer_addr().is_err(), "a NodePort leads to the mesh");
         client.container.wait_ping(server.ip)
     });

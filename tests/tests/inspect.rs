@@ -300,11 +300,18 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
         let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let (used, unused) = (server.listen(5432)?, server.listen(22)?);
         let lasting = client.connect(&used)?;
-        wait_json(host, "flows", |flows| flows.to_string().contains("5432"))?;
+        // A refused connection is no reason for a rule.
+        ensure!(
+            stranger
+                .inside(|| Ok(TcpStream::connect((server.ip, 23))?))
+                .is_err()
+        );
+        wait_text(host, "flows", &["5432/tcp allowed", "23/tcp no reply"])?;
         let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
         ensure!(
             text.matches("kind: NetworkPolicy").count() == 3
-                && text.contains("allow 1 of the 1")
+                && text.contains("port: 5432")
+                && !text.contains("port: 23")
                 && !text.contains("ipBlock"),
             "{text}"
         );

@@ -7,8 +7,12 @@ use crate::Ipv6;
 
 /// Maximum number of entries of `EDGES`.
 pub const MAX_EDGES: u32 = 1 << 17;
-/// Maximum number of entries of one [`EdgeKey::quota`].
-pub const QUOTA: u64 = 1024;
+/// Maximum number of entries of `EDGE_QUOTAS`.
+pub const MAX_QUOTAS: u32 = 1 << 15;
+/// Index in `EDGE_FLAGS`: 1 while bytes are counted.
+pub const WATCHED: u32 = 0;
+/// Index in `EDGE_FLAGS`: 1 if the next new connection has to wake the daemon.
+pub const ARMED: u32 = 1;
 
 /// Key of `EDGES`.
 #[repr(C)]
@@ -32,11 +36,30 @@ impl EdgeKey {
     /// Network policy has dropped the packets at this port.
     pub const DENIED: u8 = 2;
 
-    /// Returns the key of `EDGE_QUOTAS`: each port has one quota as a client, and one as a server.
+    /// Returns the key of `EDGE_QUOTAS`, whose upper 24 bits are the interface index. A port has a quota for each role and
+    /// verdict. As a server it has 64 of them, among which its clients are spread, so that one of them cannot fill all.
     #[must_use]
     #[inline(always)]
     pub const fn quota(&self) -> u32 {
-        self.ifindex << 1 | (self.flags & Self::OUTBOUND) as u32
+        let group = (self.remote[1].swap_bytes().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58) as u32;
+        self.ifindex << 8
+            | if self.flags & Self::OUTBOUND == 0 {
+                group << 2
+            } else {
+                0
+            }
+            | self.flags as u32
+    }
+
+    /// Returns the maximum number of entries of its quota.
+    #[must_use]
+    #[inline(always)]
+    pub const fn limit(&self) -> u64 {
+        if self.flags & Self::OUTBOUND == 0 {
+            128
+        } else {
+            1024
+        }
     }
 }
 
@@ -46,8 +69,10 @@ impl EdgeKey {
 pub struct EdgeCounts {
     /// Number of attempts to connect: TCP SYNs, and first packets of other flows.
     pub connections: u64,
-    /// Number of other packets that have shown the edge to be in use: at least one of each flow in ten seconds.
-    pub samples: u64,
+    /// Number of later packets that have shown the edge to be in use: at least one of each flow in ten seconds.
+    pub samples: u32,
+    /// Number of TCP connections that the server has accepted. Simultaneous ones may count as one.
+    pub accepted: u32,
     /// Length of the frames in both directions, while somebody watches.
     pub bytes: u64,
 }

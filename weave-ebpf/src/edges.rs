@@ -13,14 +13,18 @@ use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use network_types::ip::Ipv6Hdr;
-use weave_common::edges::{EdgeCounts, EdgeKey, EdgeQuota, MAX_EDGES, QUOTA};
+use weave_common::edges::{ARMED, EdgeCounts, EdgeKey, EdgeQuota, MAX_EDGES, MAX_QUOTAS, WATCHED};
+use weave_common::ipv4_mapped;
 use weave_common::policy::{Direction, FIRST_CLIENT_PORT, ICMP, ICMPV6, SCTP, TCP, UDP};
-use weave_common::{MAX_SOURCES, ipv4_mapped};
 
 use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, protocol, read};
 
 const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 const SLOT_BITS: u32 = 15;
+// Flags of TCP, in the fourth word of its header as it is read.
+const SYN: u32 = 0x0200;
+const RST: u32 = 0x0400;
+const ACK: u32 = 0x1000;
 /// Interval at which a flow is sampled, in ticks of the kernel: 1 to 10 s.
 const SAMPLE: u32 = 1024;
 /// Silence after which a flow without a handshake counts as a new one, in ticks.
@@ -30,13 +34,13 @@ const SILENCE: u32 = 32 * SAMPLE;
 pub static EDGES: HashMap<EdgeKey, EdgeCounts, { MAX_EDGES as usize }, ON_DEMAND> = HashMap::new();
 
 #[btf_map]
-pub static EDGE_QUOTAS: HashMap<u32, EdgeQuota, { 2 * MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+pub static EDGE_QUOTAS: HashMap<u32, EdgeQuota, { MAX_QUOTAS as usize }, ON_DEMAND> = HashMap::new();
 
-/// 1 while bytes are counted.
+/// [`WATCHED`] and [`ARMED`].
 #[btf_map]
-pub static EDGE_WATCH: Array<u32, 1> = Array::new();
+pub static EDGE_FLAGS: Array<u32, 2> = Array::new();
 
-/// Wakes the daemon for a new edge, so that it finds the names before a container ends.
+/// Wakes the daemon for a new connection, so that it finds the names before a container ends.
 #[btf_map]
 pub static EDGE_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
 
@@ -66,8 +70,6 @@ pub unsafe extern "C" fn count_edge(skb: *mut __sk_buff, port: u32, flags: u32) 
 
 #[inline(always)]
 fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
-    const SYN: u32 = 0x0200;
-    const SYN_ACK: u32 = 0x1200;
     let is_sent = flags & EdgeKey::OUTBOUND != 0;
     let (protocol, remote, at) = match protocol(ctx) {
         ETH_P_IP => {
@@ -112,7 +114,15 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         (0 | 2, _) => return None,
         _ => (0, 0),
     };
-    let is_syn = protocol == TCP && read::<u32>(ctx, at + 12)? & SYN_ACK == SYN;
+    let tcp = if protocol == TCP {
+        read::<u32>(ctx, at + 12)?
+    } else {
+        0
+    };
+    // A reset shows no use of an edge, and anybody can provoke one.
+    if tcp & RST != 0 {
+        return None;
+    }
     let (own, other) = if is_sent { (from, to) } else { (to, from) };
     let rest =
         u64::from(own) << 48 | u64::from(other) << 32 | u64::from(ifindex) << 10 | u64::from(protocol) << 2;
@@ -124,7 +134,7 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         (
             bpf_jiffies64() as u32,
             slot.read_volatile(),
-            EDGE_WATCH.get_ptr(0)?.read_volatile() != 0,
+            EDGE_FLAGS.get_ptr(WATCHED)?.read_volatile() != 0,
         )
     };
     let tag = hash >> 16 << 32;
@@ -136,11 +146,12 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     if age >= SAMPLE {
         // SAFETY: as above.
         unsafe { slot.write_volatile(tag | u64::from(now)) };
-    } else if !is_syn && !is_watched {
+    } else if tcp & SYN == 0 && !is_watched {
         return None;
     }
-    let is_reply = from < FIRST_CLIENT_PORT && to >= FIRST_CLIENT_PORT;
-    let is_new = is_syn || protocol != TCP && age >= SILENCE && !is_reply;
+    let is_syn = tcp & (SYN | ACK) == SYN;
+    // A flow without a handshake is new unless it answers a known edge. An echo reply is never new.
+    let mut is_new = is_syn || protocol != TCP && age >= SILENCE && (from != 0 || to == 0);
     let mut key = EdgeKey {
         remote,
         ifindex,
@@ -148,38 +159,40 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         protocol,
         flags,
     };
-    let counts = match EDGES.get_ptr_mut(&key) {
+    let mut counts = EDGES.get_ptr_mut(&key);
+    if counts.is_none() && !is_syn {
+        (key.port, key.flags) = (from, flags ^ EdgeKey::OUTBOUND);
+        counts = EDGES.get_ptr_mut(&key);
+        is_new &= counts.is_none();
+        if is_new || to <= from {
+            (key.port, key.flags) = (to, flags);
+        }
+    }
+    let counts = match counts {
         Some(counts) => counts,
-        None if is_syn => add_edge(&key, true)?,
-        None => {
-            (key.port, key.flags) = (from, flags ^ EdgeKey::OUTBOUND);
-            if let Some(counts) = EDGES.get_ptr_mut(&key) {
-                return add_packet(ctx, counts, false, is_watched);
-            }
-            // The flow may be older than the entries. Its server is taken to have the lower port, if either has a low one.
-            if !is_new && (flags & EdgeKey::DENIED != 0 || from.min(to) >= FIRST_CLIENT_PORT) {
-                return None;
-            }
-            if is_new || to <= from {
-                (key.port, key.flags) = (to, flags);
-            }
+        // The flow may be older than the entries. Its server is taken to have the lower port, if either has a low one. Only
+        // the container's own packets show that it takes part.
+        None if is_new || flags == EdgeKey::OUTBOUND && tcp & SYN == 0 && key.port < FIRST_CLIENT_PORT => {
             add_edge(&key, is_new)?
         }
+        None => return None,
     };
-    add_packet(ctx, counts, is_new, is_watched)
-}
-
-#[inline(always)]
-fn add_packet(ctx: &TcContext, counts: *mut EdgeCounts, is_new: bool, is_watched: bool) -> Option<()> {
-    // SAFETY: the fields are integers of a map's value.
+    // SAFETY: the fields are integers of maps' values.
     unsafe {
-        if is_new {
-            add(&raw mut (*counts).connections, 1);
-        } else {
-            (*counts).samples += 1;
-        }
         if is_watched {
             add(&raw mut (*counts).bytes, ctx.len().into());
+        }
+        if is_new {
+            add(&raw mut (*counts).connections, 1);
+        } else if tcp & SYN != 0 {
+            (*counts).accepted = (*counts).accepted.wrapping_add(1);
+        } else {
+            (*counts).samples = (*counts).samples.wrapping_add(1);
+        }
+        let armed = EDGE_FLAGS.get_ptr_mut(ARMED)?;
+        if (is_new || (*counts).connections == 0 && (*counts).samples == 1) && armed.read_volatile() != 0 {
+            armed.write_volatile(0);
+            let _ = EDGE_EVENTS.output(&ifindex, 0);
         }
     }
     Some(())
@@ -197,7 +210,7 @@ fn add_edge(key: &EdgeKey, is_new: bool) -> Option<*mut EdgeCounts> {
     let quota = EDGE_QUOTAS.get_ptr_mut(&index)?;
     // SAFETY: the fields are integers of a map's value.
     unsafe {
-        if (*quota).used < QUOTA
+        if (*quota).used < key.limit()
             && EDGES
                 .insert(
                     key,
@@ -207,7 +220,6 @@ fn add_edge(key: &EdgeKey, is_new: bool) -> Option<*mut EdgeCounts> {
                 .is_ok()
         {
             add(&raw mut (*quota).used, 1);
-            let _ = EDGE_EVENTS.output(&index, 0);
         }
         let counts = EDGES.get_ptr_mut(key);
         if counts.is_none() && is_new {

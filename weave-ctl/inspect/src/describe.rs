@@ -46,6 +46,13 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         relays: relayed
             .map(|route| (route.dest.clone(), route.via.clone()))
             .collect(),
+        exported: report
+            .services
+            .iter()
+            .filter(|one| one.kind == "export")
+            .flat_map(|one| &one.targets)
+            .filter_map(|target| target.address)
+            .collect(),
         findings: findings.and_then(serde_json::from_value).unwrap_or_default(),
         ..Host::default()
     }

@@ -1,7 +1,6 @@
 //! Edges of the last hour, with the names that their addresses had. No I/O.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
 
 use weave_policy::workload::Port;
 
@@ -18,7 +17,8 @@ const MAX_LOSERS: usize = 64;
 type Key = (End, End, Port, bool, bool);
 
 struct Record {
-    address: IpAddr,
+    probes: u64,
+    answered: bool,
     /// Connections and bytes of each minute that had any.
     minutes: VecDeque<(u32, u32, u64)>,
     /// Time of the last packet, in seconds.
@@ -36,8 +36,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Adds the counts of `edge` at the time `now`, in seconds.
-    pub(crate) fn add(&mut self, now: u64, edge: Edge) {
+    /// Adds the counts of `edge` at the time `now`, in seconds. `is_lasting`: a flow has gone on after its start.
+    pub(crate) fn add(&mut self, now: u64, edge: Edge, is_lasting: bool) {
         let client = Some(edge.from.clone()).filter(|end| end.kind != Kind::Outside);
         let key = (edge.from, edge.to, edge.port, edge.denied, edge.at_client);
         let own = self.clients.get(&client);
@@ -55,12 +55,21 @@ impl History {
             .or_default()
             .entry(key)
             .or_insert_with(|| Record {
-                address: edge.address,
+                probes: 0,
+                answered: false,
                 minutes: VecDeque::new(),
                 seen: now,
                 rule: (None, None),
             });
-        (record.address, record.seen, record.rule) = (edge.address, now, (edge.rule, edge.near_miss));
+        (record.seen, record.answered) = (now, record.answered || edge.answered);
+        record.probes = if is_lasting {
+            0
+        } else {
+            record.probes + edge.probes
+        };
+        if edge.connections > 0 || edge.rule.is_some() {
+            record.rule = (edge.rule, edge.near_miss);
+        }
         let (minute, connections) = (
             (now / 60) as u32,
             u32::try_from(edge.connections).unwrap_or(u32::MAX),
@@ -140,7 +149,8 @@ impl History {
                 port,
                 denied,
                 at_client,
-                address: record.address,
+                probes: record.probes,
+                answered: record.answered,
                 connections: minutes().map(|minute| u64::from(minute.1)).sum(),
                 bytes: minutes().map(|minute| minute.2).sum(),
                 idle_seconds: now - record.seen,
@@ -150,7 +160,7 @@ impl History {
         });
         let lost = self.lost.iter().filter(|(_, (_, at))| *at >= start);
         let lost = lost.map(|(name, (count, _))| {
-            format!("{count} connections of {name} are left out: too many addresses or ports")
+            format!("{count} connections from or to {name} are left out: too many addresses or ports")
         });
         (edges.collect(), lost.collect())
     }
@@ -171,6 +181,7 @@ pub(crate) mod tests {
                 name: name.to_owned(),
                 service,
                 selector,
+                address: None,
             }
         };
         Edge {
@@ -179,7 +190,8 @@ pub(crate) mod tests {
             port: Port { protocol: 6, number },
             denied: false,
             at_client: false,
-            address: [10, 32, 0, 1].into(),
+            probes: 0,
+            answered: true,
             connections: 1,
             bytes: 0,
             idle_seconds: 0,
@@ -192,7 +204,7 @@ pub(crate) mod tests {
     fn an_hour_is_kept_by_the_minute() {
         let mut history = History::default();
         for now in [0, 30, 600, 3000] {
-            history.add(now, edge("web", "db", 5432));
+            history.add(now, edge("web", "db", 5432), false);
         }
         let count = |history: &History, now, seconds| {
             history
@@ -215,11 +227,11 @@ pub(crate) mod tests {
     #[test]
     fn scanners_push_out_only_their_own_edges() {
         let mut history = History::default();
-        history.add(0, edge("web", "db", 5432));
+        history.add(0, edge("web", "db", 5432), false);
         for (scanner, port) in (0..9).flat_map(|scanner| (1..1100).map(move |port| (scanner, port))) {
-            history.add(1, edge(&format!("scanner-{scanner}"), "db", port));
+            history.add(1, edge(&format!("scanner-{scanner}"), "db", port), false);
         }
-        history.add(2, edge("late", "db", 5432));
+        history.add(2, edge("late", "db", 5432), false);
         let (edges, lost) = history.since(2, KEPT);
         assert_eq!((edges.len(), lost.len()), (MAX_EDGES.1, 9));
         assert!(

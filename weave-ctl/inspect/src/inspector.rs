@@ -21,7 +21,7 @@ use weave_policy::world::World;
 use weave_report::Report;
 use weave_types::name::PeerName;
 
-use crate::messages::{Finding, Host, Outcome, Request, Silence, Survey, Wanted};
+use crate::messages::{Finding, Host, Outcome, Request, Silence, Survey, Test, Wanted};
 use crate::recorder::{Query, Recorder};
 use crate::{describe, probe};
 
@@ -79,8 +79,7 @@ impl Inspector {
         }));
         let own = inspector.clone();
         let task = async move {
-            let recording =
-                Recorder::new(own.0.node.clone(), name).run(&own.0.host.config().paths.bpf_dir, queries);
+            let recording = Recorder::new(&own.0.node, own.0.host.config(), name).run(queries);
             tokio::join!(recording, own.receive());
         };
         (inspector, task)
@@ -102,7 +101,9 @@ impl Inspector {
                 ),
             },
         };
-        reply.map_err(RequestError::internal)
+        let mut reply = reply.map_err(RequestError::internal)?;
+        defuse(&mut reply);
+        Ok(reply)
     }
 
     async fn survey(&self, wanted: Wanted) -> Result<Survey, RequestError> {
@@ -162,9 +163,7 @@ impl Inspector {
             waiting.insert((peer, number), sender);
         }
         self.send(peer, &Message::Question(number, request.clone())).await;
-        let mut value = timeout(deadline, answer).await.ok()?.ok()?;
-        defuse(&mut value);
-        serde_json::from_value(value).ok()
+        serde_json::from_value(timeout(deadline, answer).await.ok()?.ok()?).ok()
     }
 
     async fn send(&self, to: PeerName, message: &Message) {
@@ -213,7 +212,11 @@ impl Inspector {
                 serde_json::to_value(Outcome::Failed(NOT_ALLOWED.to_owned()))
             }
             Request::Probe(_, probe) => {
-                let outcome = probe::run(self.0.host.netlink(), &self.world().await?, probe).await;
+                let world = self.world().await?;
+                let outcome = probe::run(self.0.host.netlink(), &world, probe).await;
+                if let (Test::Send(to, port), Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
+                    let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
+                }
                 serde_json::to_value(outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))))
             }
         };
@@ -264,9 +267,14 @@ impl Inspector {
                 "it counts nothing without the BPF programs of the fast path; other hosts count their ends"
                     .to_owned(),
             );
+            return Ok(host);
         }
         let (answer, completed) = oneshot::channel();
-        let _ = self.0.recorder.send((wanted, host, answer)).await;
+        let _ = self
+            .0
+            .recorder
+            .send(Query::Edges(wanted, Box::new(host), answer))
+            .await;
         completed.await.map_err(|_| RequestError::Stopping)
     }
 
@@ -316,7 +324,7 @@ fn shortened(mut host: Host) -> Host {
 fn defuse(value: &mut Value) {
     let safe = |text: &str| {
         text.chars()
-            .filter(|c| !c.is_control())
+            .filter(|c| !c.is_control() && !matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'))
             .take(MAX_TEXT)
             .collect::<String>()
     };

@@ -19,6 +19,10 @@ impl Edge {
 
     fn add(&mut self, other: &Self) {
         self.connections = self.connections.saturating_add(other.connections);
+        (self.probes, self.answered) = (
+            self.probes.saturating_add(other.probes),
+            self.answered || other.answered,
+        );
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.idle_seconds = self.idle_seconds.min(other.idle_seconds);
         if self.rule.is_none() {
@@ -94,8 +98,17 @@ impl Survey {
                 End::clone,
             )
         };
-        let mut merged = all(false);
-        for (key, mut sent) in all(true) {
+        let (mut merged, sent) = (all(false), all(true));
+        // Without a new connection the roles are a guess, which a server could provoke.
+        merged.retain(|key, edge| {
+            edge.connections > 0 || edge.from.kind != Kind::Container || sent.contains_key(key)
+        });
+        for (key, mut sent) in sent {
+            let is_forbidden = !sent.denied
+                && sent
+                    .rule
+                    .as_ref()
+                    .is_some_and(|rule| !rule.contains("audit only"));
             let refused = merged
                 .get(&(key.0.clone(), key.1.clone(), key.2, true))
                 .filter(|_| !sent.denied);
@@ -109,10 +122,23 @@ impl Survey {
                     // Hosts are read at different moments, so a difference may also be the latest denied attempts.
                     sent.connections *= u64::from(refused.is_none());
                     sent.bytes = sent.bytes.saturating_sub(received.bytes) * u64::from(refused.is_none());
-                    sent.idle_seconds = received.idle_seconds;
+                    (sent.idle_seconds, sent.rule) =
+                        (received.idle_seconds, sent.rule.filter(|_| !is_forbidden));
+                    sent.near_miss = sent.near_miss.filter(|_| !is_forbidden);
                     received.add(&sent);
                 }
                 None if refused.is_some() => {}
+                None if is_forbidden && !sent.answered => {
+                    drop(merged.insert((key.0, key.1, key.2, true), Edge { denied: true, ..sent }))
+                }
+                None if is_forbidden => drop(merged.insert(
+                    key,
+                    Edge {
+                        rule: None,
+                        near_miss: None,
+                        ..sent
+                    },
+                )),
                 None => drop(merged.insert(key, sent)),
             }
         }
@@ -255,6 +281,36 @@ mod tests {
                 "shop/web shop/open false 5",
                 "shop/web shop/silent false 5"
             ]
+        );
+    }
+
+    #[test]
+    fn the_documents_speak_for_a_silent_server_and_no_server_makes_up_a_client() {
+        let rule = Some("blocked by NetworkPolicy a".to_owned());
+        let edges = vec![
+            Edge {
+                at_client: true,
+                answered: false,
+                rule,
+                ..edge("web", "db", 22)
+            },
+            Edge {
+                connections: 0,
+                ..edge("db", "evil", 443)
+            },
+        ];
+        let hosts = vec![Host {
+            edges,
+            ..Host::default()
+        }];
+        let found = Survey {
+            hosts,
+            ..Survey::default()
+        }
+        .edges();
+        assert!(
+            matches!(&found[..], [only] if only.denied && only.port.number == 22),
+            "{found:?}"
         );
     }
 

@@ -106,8 +106,10 @@ pub struct Host {
     pub relays: BTreeMap<String, String>,
     pub findings: Vec<Finding>,
     pub edges: Vec<Edge>,
-    /// Time that `edges` cover, in seconds.
-    pub watched_seconds: u64,
+    /// Time that `edges` cover, in seconds; `None` if the host has told none.
+    pub watched_seconds: Option<u64>,
+    /// Servers to which `weave service` leads clients whom the edges do not show.
+    pub exported: Vec<SocketAddr>,
     /// Reasons why `edges` are missing or incomplete.
     pub gaps: Vec<String>,
 }
@@ -167,6 +169,9 @@ pub struct End {
     /// Labels that select it and its replicas.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub selector: Labels,
+    /// Its address, in an edge whose end has no such labels.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -208,6 +213,7 @@ impl End {
             name,
             service,
             selector,
+            address: None,
         }
     }
 
@@ -231,11 +237,18 @@ impl End {
         within == Some("") || name == self.name || name == self.service
     }
 
+    /// As [`Self::is_called`], but `NAMESPACE` needs no slash.
+    #[must_use]
+    pub fn is_among(&self, text: &str) -> bool {
+        self.is_called(text) || self.namespace == text
+    }
+
     /// Returns the end that stands for all its replicas.
     #[must_use]
     pub fn folded(&self) -> Self {
         Self {
             name: self.service.clone(),
+            address: None,
             ..self.clone()
         }
     }
@@ -262,10 +275,12 @@ pub struct Edge {
     pub denied: bool,
     /// Whether the client's host has counted it, and not the server's.
     pub at_client: bool,
-    /// Address of the end that is not the counting container.
-    pub address: IpAddr,
     /// Number of attempts to connect.
     pub connections: u64,
+    /// Number of them that `weave ping` has made; 0 if the edge has had lasting traffic.
+    pub probes: u64,
+    /// Whether a TCP server has accepted any, or the edge has had lasting traffic.
+    pub answered: bool,
     /// Length of the frames in both directions, while somebody watched.
     pub bytes: u64,
     /// Time since the last packet, to about ten seconds.

@@ -1,17 +1,18 @@
 //! The task that moves edges from the kernel into the [`History`], and gives them their names on the way.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::block_in_place;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use weave_common::edges::{EdgeCounts, EdgeKey};
-use weave_common::ip_addr;
+use weave_common::{host_ip, ip_addr};
 use weave_handle::NodeHandle;
+use weave_host::Config;
 use weave_node::policy::{PolicyRequest, PolicyView};
 use weave_overlay::edges::Edges;
 use weave_policy::workload::Port;
@@ -27,167 +28,259 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 /// Time for which bytes are counted after a question with [`Wanted::watch`].
 const WATCH: Duration = Duration::from_secs(15);
+/// Time for which counts wait for the labels of a container, which Docker tells only after its start, and their maximum number.
+const UNNAMED: (Duration, usize) = (Duration::from_secs(8), 4096);
+const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
 
-/// Question for the edges, with the description that they complete.
-pub(crate) type Query = (Wanted, Host, oneshot::Sender<Host>);
+pub(crate) enum Query {
+    /// Completes the description of this host with its edges.
+    Edges(Wanted, Box<Host>, oneshot::Sender<Host>),
+    /// `weave ping` has connected from the port with this interface index.
+    Probed(u32, IpAddr, Port),
+}
 
-pub(crate) struct Recorder {
-    node: NodeHandle,
+/// Counts without names.
+struct Counted {
+    key: EdgeKey,
+    counts: EdgeCounts,
+    is_probe: bool,
+    at: Instant,
+}
+
+pub(crate) struct Recorder<'a> {
+    node: &'a NodeHandle,
+    config: &'a Config,
     /// Nickname of this host.
     name: String,
     started: Instant,
     history: History,
-    /// Containers as of the previous reading, for those that have ended since.
-    earlier: Arc<World>,
+    unnamed: Vec<Counted>,
+    /// Containers as of the previous reading, for those that have just ended.
+    earlier: Option<(Instant, World)>,
 }
 
-impl Recorder {
-    pub(crate) fn new(node: NodeHandle, name: String) -> Self {
+impl<'a> Recorder<'a> {
+    pub(crate) fn new(node: &'a NodeHandle, config: &'a Config, name: String) -> Self {
         Self {
             node,
+            config,
             name,
             started: Instant::now(),
             history: History::default(),
-            earlier: Arc::default(),
+            unnamed: Vec::new(),
+            earlier: None,
         }
     }
 
     /// Runs for ever.
-    pub(crate) async fn run(mut self, bpf_dir: &std::path::Path, mut queries: mpsc::Receiver<Query>) {
+    pub(crate) async fn run(mut self, mut queries: mpsc::Receiver<Query>) {
         loop {
-            let Err(error) = self.follow(bpf_dir, &mut queries).await;
+            let Err(error) = self.follow(&mut queries).await;
             // The programs may be loaded later.
             let until = Instant::now() + 2 * INTERVAL;
-            while let Ok(Some((_, mut host, answer))) = timeout_at(until, queries.recv()).await {
-                if host.gaps.is_empty() {
+            while let Ok(Some(query)) = timeout_at(until, queries.recv()).await {
+                if let Query::Edges(_, mut host, answer) = query {
                     host.gaps.push(format!("nothing is counted: {error:#}"));
+                    let _ = answer.send(*host);
                 }
-                let _ = answer.send(host);
             }
-            tokio::time::sleep_until(until).await;
+            sleep_until(until).await;
         }
     }
 
-    async fn follow(
-        &mut self,
-        bpf_dir: &std::path::Path,
-        queries: &mut mpsc::Receiver<Query>,
-    ) -> anyhow::Result<Infallible> {
-        let mut edges = Edges::open(bpf_dir)?;
+    async fn follow(&mut self, queries: &mut mpsc::Receiver<Query>) -> anyhow::Result<Infallible> {
+        let mut edges = Edges::open(&self.config.paths.bpf_dir)?;
         // SAFETY: the descriptor is owned, and lives as long as the registration.
         let news = unsafe { AsyncFd::register_with_interest(edges.news()?, Interest::READABLE) }
             .map_err(std::io::Error::from)?;
-        let (mut watched_until, mut asked) = (Instant::now(), None::<Query>);
+        // Nobody knows any more who had the addresses of what was counted before the start.
+        block_in_place(|| edges.read(false))?;
+        let (mut watched_until, mut cost) = (Instant::now(), Duration::ZERO);
         loop {
-            let began = Instant::now();
-            if asked.as_ref().is_some_and(|(wanted, ..)| wanted.watch) {
-                watched_until = began + WATCH;
+            let woken = async {
+                sleep((100 * cost).clamp(PAUSE, INTERVAL)).await;
+                match self.unnamed.is_empty() {
+                    true => news.readable().await.map(|mut ready| ready.clear_ready()),
+                    false => Ok(()),
+                }
+            };
+            let is_idle = edges.is_empty() && watched_until + INTERVAL < Instant::now();
+            let query = tokio::select! {
+                Some(query) = queries.recv() => Some(query),
+                woken = woken => woken.map(|()| None)?,
+                () = sleep((100 * cost).clamp(INTERVAL, 6 * INTERVAL)), if !is_idle => None,
+            };
+            let at = Instant::now();
+            match query {
+                Some(Query::Edges(Wanted { watch: true, .. }, ..)) => watched_until = at + WATCH,
+                Some(Query::Probed(ifindex, to, Port { protocol, number })) => {
+                    let key = EdgeKey {
+                        remote: host_ip(to),
+                        ifindex,
+                        port: number,
+                        protocol,
+                        flags: EdgeKey::OUTBOUND,
+                    };
+                    self.unnamed.push(Counted {
+                        key,
+                        counts: EdgeCounts::default(),
+                        is_probe: true,
+                        at,
+                    });
+                }
+                _ => {}
             }
-            self.read(&mut edges, began < watched_until).await?;
-            if let Some((wanted, mut host, answer)) = asked.take() {
+            self.read(&mut edges, at < watched_until).await?;
+            cost = at.elapsed();
+            if let Some(Query::Edges(wanted, mut host, answer)) = query {
                 let (now, seconds) = (
                     self.started.elapsed().as_secs(),
                     wanted.flows.unwrap_or(0).min(KEPT),
                 );
                 let (edges, lost) = self.history.since(now, seconds);
-                (host.edges, host.watched_seconds) = (edges, seconds.min(now));
+                (host.edges, host.watched_seconds) = (edges, Some(seconds.min(now)));
                 host.gaps.extend(lost);
-                let _ = answer.send(host);
-            }
-            let (cost, is_idle) = (began.elapsed(), edges.is_empty() && watched_until < began);
-            let woken = async {
-                sleep((50 * cost).clamp(PAUSE, INTERVAL)).await;
-                news.readable().await.map(|mut ready| ready.clear_ready())
-            };
-            tokio::select! {
-                Some(query) = queries.recv() => asked = Some(query),
-                woken = woken => woken?,
-                () = sleep((100 * cost).clamp(INTERVAL, 6 * INTERVAL)), if !is_idle => {}
+                let _ = answer.send(*host);
             }
         }
     }
 
     async fn read(&mut self, edges: &mut Edges, is_watched: bool) -> anyhow::Result<()> {
-        let (reading, now) = (
-            block_in_place(|| edges.read(is_watched))?,
-            self.started.elapsed().as_secs(),
-        );
+        let (reading, at) = (block_in_place(|| edges.read(is_watched))?, Instant::now());
+        let (now, mut all) = ((at - self.started).as_secs(), std::mem::take(&mut self.unnamed));
         self.history.expire(now);
-        if reading.counted.is_empty() && reading.lost.is_empty() {
+        all.extend(reading.counted.into_iter().map(|(key, counts)| Counted {
+            key,
+            counts,
+            is_probe: false,
+            at,
+        }));
+        if all.is_empty() && reading.lost.is_empty() {
             return Ok(());
         }
-        let world = Arc::new(
-            self.node
-                .policy::<Box<PolicyView>>(PolicyRequest::View)
-                .await?
-                .world,
-        );
-        let earlier = std::mem::replace(&mut self.earlier, Arc::clone(&world));
-        let worlds = [&*world, &*earlier];
+        let world = self
+            .node
+            .policy::<Box<PolicyView>>(PolicyRequest::View)
+            .await?
+            .world;
+        let earlier = self
+            .earlier
+            .take()
+            .filter(|(then, _)| at < *then + 2 * INTERVAL)
+            .map(|(_, world)| world)
+            .unwrap_or_default();
         block_in_place(|| {
-            for (key, counts) in reading.counted {
-                named(worlds, &self.name, &key, counts)
-                    .into_iter()
-                    .for_each(|edge| self.history.add(now, edge));
+            for one in all {
+                let Some(edge) = self.named([&world, &earlier], &one) else {
+                    continue;
+                };
+                let is_new = |end: &End| match (end.kind, end.address) {
+                    (Kind::Container, Some(_)) => end.namespace.is_empty(),
+                    (Kind::Outside, Some(IpAddr::V4(address))) => self
+                        .config
+                        .range
+                        .is_some_and(|range| range.range().contains(address.into())),
+                    (Kind::Outside, Some(IpAddr::V6(address))) => address.is_unique_local(),
+                    _ => false,
+                };
+                if (is_new(&edge.from) || is_new(&edge.to))
+                    && at < one.at + UNNAMED.0
+                    && self.unnamed.len() < UNNAMED.1
+                {
+                    self.unnamed.push(one);
+                } else {
+                    self.history.add(now, edge, one.counts.samples > 0);
+                }
             }
         });
         for (ifindex, count) in reading.lost {
-            self.history
-                .add_lost(now, local_end(worlds, ifindex).to_string(), count);
+            let name = world
+                .ports
+                .get(&ifindex)
+                .and_then(|port| port.workload.as_deref())
+                .map(End::of);
+            self.history.add_lost(
+                now,
+                name.map_or_else(|| "a container".to_owned(), |end| end.to_string()),
+                count,
+            );
         }
+        self.earlier = Some((at, world));
         Ok(())
     }
-}
 
-fn local_end(worlds: [&World; 2], ifindex: u32) -> End {
-    let ports = || worlds.iter().filter_map(|world| world.ports.get(&ifindex));
-    let address = || Some(ports().find_map(|port| port.addresses.first())?.to_string());
-    match ports().find_map(|port| port.workload.as_deref()) {
-        Some(workload) => End::of(workload),
-        None => End::named(
-            Kind::Container,
-            &address().unwrap_or_else(|| "(ended)".to_owned()),
-        ),
+    /// Returns the edge of an entry; `None` if its target is a Kubernetes Service, whose pods count it themselves.
+    fn named(
+        &self,
+        worlds: [&World; 2],
+        Counted {
+            key,
+            counts,
+            is_probe,
+            ..
+        }: &Counted,
+    ) -> Option<Edge> {
+        let ([world, _], other) = (worlds, ip_addr(key.remote));
+        let (at_client, denied) = (
+            key.flags & EdgeKey::OUTBOUND != 0,
+            key.flags & EdgeKey::DENIED != 0,
+        );
+        let port = Port {
+            protocol: key.protocol,
+            number: key.port,
+        };
+        if at_client && !denied && world.is_service_of_pods(other, port) {
+            return None;
+        }
+        let ports = || worlds.iter().filter_map(|world| world.ports.get(&key.ifindex));
+        let own = ports()
+            .flat_map(|port| &port.addresses)
+            .find(|own| own.is_ipv4() == other.is_ipv4())
+            .copied();
+        let local = match ports().find_map(|port| port.workload.as_deref()) {
+            Some(workload) => End::of(workload),
+            None => End::named(
+                Kind::Container,
+                &own.map_or_else(|| "(ended)".to_owned(), |own| own.to_string()),
+            ),
+        };
+        let remote = match worlds.iter().find_map(|world| world.workload(other)) {
+            Some(workload) => End::of(workload),
+            None if world.host.contains(&other) => End::named(Kind::Host, &self.name),
+            None => End::named(Kind::Outside, &other),
+        };
+        let [local, remote] = [(local, own), (remote, Some(other))].map(|(end, address)| End {
+            address: address.filter(|_| end.selector.is_empty()),
+            ..end
+        });
+        let objection = |direction, ends| explain::objection(world, direction, ends, port);
+        let is_fitting = |(rule, _): &(String, _)| denied != rule.contains("audit only");
+        let why = own.and_then(|own| match at_client {
+            // The server's objection counts if its host does not tell of the edge.
+            true => objection(Direction::Egress, [own, other])
+                .filter(is_fitting)
+                .or_else(|| objection(Direction::Ingress, [other, own]).filter(|_| !denied)),
+            false => objection(Direction::Ingress, [own, other]).filter(is_fitting),
+        });
+        let (rule, near_miss) = why.or_else(|| denied.then(|| (NO_RULE.to_owned(), None))).unzip();
+        let (from, to) = if at_client {
+            (local, remote)
+        } else {
+            (remote, local)
+        };
+        Some(Edge {
+            from,
+            to,
+            port,
+            denied,
+            at_client,
+            connections: counts.connections,
+            probes: (*is_probe).into(),
+            answered: counts.accepted > 0 || counts.samples > 0 && counts.connections == 0,
+            bytes: counts.bytes,
+            idle_seconds: 0,
+            rule,
+            near_miss: near_miss.flatten(),
+        })
     }
-}
-
-/// Returns the edge of an entry; `None` if its target is a Kubernetes Service, whose pods count it themselves.
-fn named(worlds: [&World; 2], host: &str, key: &EdgeKey, counts: EdgeCounts) -> Option<Edge> {
-    let ([world, _], address) = (worlds, ip_addr(key.remote));
-    let (at_client, denied) = (
-        key.flags & EdgeKey::OUTBOUND != 0,
-        key.flags & EdgeKey::DENIED != 0,
-    );
-    let port = Port {
-        protocol: key.protocol,
-        number: key.port,
-    };
-    if at_client && !denied && world.is_service_of_pods(address, port) {
-        return None;
-    }
-    let remote = match worlds.iter().find_map(|world| world.workload(address)) {
-        Some(workload) => End::of(workload),
-        None if world.host.contains(&address) => End::named(Kind::Host, &host),
-        None => End::named(Kind::Outside, &address),
-    };
-    let local = local_end(worlds, key.ifindex);
-    let ((from, to), direction) = match at_client {
-        true => ((local, remote), Direction::Egress),
-        false => ((remote, local), Direction::Ingress),
-    };
-    let why = explain::objection(world, (key.ifindex, direction), address, port);
-    let (rule, near_miss) = why.map_or((None, None), |(rule, near_miss)| (Some(rule), near_miss));
-    Some(Edge {
-        from,
-        to,
-        port,
-        denied,
-        at_client,
-        address,
-        connections: counts.connections,
-        bytes: counts.bytes,
-        idle_seconds: 0,
-        rule: rule.filter(|rule| denied != rule.contains("audit only")),
-        near_miss,
-    })
 }

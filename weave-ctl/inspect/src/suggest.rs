@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::json;
+use weave_common::policy::TCP;
 use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
 use weave_policy::world::{Holder, World};
 use weave_policy::{PolicyError, yaml};
@@ -28,13 +29,15 @@ pub struct Suggestion {
 /// Ports by the peer of a rule in YAML.
 type Rules = BTreeMap<String, BTreeSet<Port>>;
 
-/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `edges`.
+/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `edges`. `exported`
+/// are the ports that `weave service` opens to everybody.
 ///
 /// # Errors
 /// Fails if a name or label is not valid in a document.
 pub fn suggest<'a>(
     subjects: impl Iterator<Item = &'a End>,
     edges: &[Edge],
+    exported: &[(&End, u16)],
 ) -> Result<Suggestion, PolicyError> {
     let (mut result, mut services) = (Suggestion::default(), BTreeMap::<_, (&str, [Rules; 2])>::new());
     for end in subjects {
@@ -48,33 +51,76 @@ pub fn suggest<'a>(
                 .or_insert((&end.service, Default::default()));
         }
     }
+    for (end, number) in exported {
+        if let Some((_, [ingress, _])) = services.get_mut(&(&end.namespace, &end.selector)) {
+            let seen = edges
+                .iter()
+                .filter(|edge| edge.to == **end && edge.port.number == *number)
+                .map(|edge| edge.port);
+            let ports = BTreeSet::from_iter(seen.chain([Port {
+                protocol: TCP,
+                number: *number,
+            }]));
+            for all in ["0.0.0.0/0", "::/0"] {
+                ingress
+                    .entry(format!("ipBlock: {{cidr: \"{all}\"}}"))
+                    .or_default()
+                    .extend(&ports);
+            }
+            result.warnings.insert(format!(
+                "port {number} of {} is exported and its clients are unknown, so it is open to all",
+                end.folded()
+            ));
+        }
+    }
     let mut covered = Vec::new();
     for edge in edges.iter().filter(|edge| !edge.denied) {
-        let mut is_covered = false;
+        let (mut is_covered, what) = (
+            false,
+            format!("{} -> {} {}", edge.from.folded(), edge.to.folded(), edge.port),
+        );
         for (direction, own, other) in [(0, &edge.to, &edge.from), (1, &edge.from, &edge.to)] {
             let Some((_, rules)) = services.get_mut(&(&own.namespace, &own.selector)) else {
                 continue;
             };
             let warning = match other.kind {
                 Kind::Host if direction == 1 => None,
+                _ if edge.probes > 0 && edge.probes >= edge.connections => {
+                    Some(format!("{what} is not allowed: only 'weave ping' has used it"))
+                }
+                _ if edge.port.protocol == TCP && !edge.answered => Some(format!(
+                    "connections of {} that no server has accepted are not allowed",
+                    edge.from.folded()
+                )),
+                _ if other.selector.is_empty() && other.address.is_none() => Some(format!(
+                    "{what} is not allowed: one end was gone before it had a name"
+                )),
                 Kind::Host => Some(format!(
                     "{} has clients on its host, which need no rule; those that the host masquerades need an ipBlock",
                     own.folded()
                 )),
-                _ if !has_ports(edge.port.protocol) => Some(format!(
-                    "{} from {} to {} is not allowed: a rule cannot name it",
-                    edge.port,
-                    edge.from.folded(),
-                    edge.to.folded()
-                )),
+                _ if !has_ports(edge.port.protocol) => {
+                    Some(format!("{what} is not allowed: a rule cannot name it"))
+                }
                 _ => {
                     rules[direction]
-                        .entry(peer(own, other, edge.address))
+                        .entry(peer(own, other))
                         .or_default()
                         .insert(edge.port);
                     is_covered = true;
-                    (other.kind == Kind::Container && other.selector.is_empty())
-                        .then(|| format!("{other} has no labels, so it is allowed by its address"))
+                    match other.kind {
+                        _ if edge.rule.is_some() => Some(format!(
+                            "{what} is allowed, although a policy in audit mode would deny it"
+                        )),
+                        _ if !other.selector.is_empty() => None,
+                        Kind::Container => {
+                            Some(format!("{other} has no labels, so it is allowed by its address"))
+                        }
+                        _ => Some(format!(
+                            "{} talks with addresses of no known container: check its ipBlocks",
+                            own.folded()
+                        )),
+                    }
                 }
             };
             result.warnings.extend(warning);
@@ -113,8 +159,8 @@ fn matching(labels: &Labels) -> String {
     format!("{{matchLabels: {{{}}}}}", pairs.join(", "))
 }
 
-fn peer(own: &End, other: &End, address: IpAddr) -> String {
-    if other.selector.is_empty() {
+fn peer(own: &End, other: &End) -> String {
+    if let Some(address) = other.address {
         return format!(
             "ipBlock: {{cidr: \"{address}/{}\"}}",
             if address.is_ipv4() { 32 } else { 128 }
@@ -186,7 +232,13 @@ fn check(result: &mut Suggestion, edges: &[&Edge]) -> Result<(), PolicyError> {
     }
     let world = world.finish();
     for edge in edges {
-        let address = |end| addresses.get(end).copied().unwrap_or(edge.address);
+        let address = |end: &End| {
+            addresses
+                .get(end)
+                .copied()
+                .or(end.address)
+                .unwrap_or(Ipv6Addr::UNSPECIFIED.into())
+        };
         match world.allows(address(&edge.from), address(&edge.to), edge.port) {
             true => result.checked += 1,
             false => result
@@ -211,20 +263,41 @@ mod tests {
             edge("web-1", "x", 443),
             edge("prom", "db", 9187),
         ];
-        (edges[2].to, edges[2].address) = (End::named(Kind::Outside, &"192.0.2.1"), [192, 0, 2, 1].into());
+        edges[2].to = End {
+            address: Some([192, 0, 2, 1].into()),
+            ..End::named(Kind::Outside, &"192.0.2.1")
+        };
         edges[3].from.namespace = "ops".to_owned();
         edges.push(Edge {
             denied: true,
             ..edge("db", "web-1", 22)
         });
-        let result = suggest([&edges[0].from, &edges[1].from, &edges[0].to].into_iter(), &edges).unwrap();
+        edges.extend([
+            Edge {
+                probes: 1,
+                ..edge("web-1", "db", 22)
+            },
+            Edge {
+                answered: false,
+                ..edge("web-2", "db", 22)
+            },
+        ]);
+        let result = suggest(
+            [&edges[0].from, &edges[1].from, &edges[0].to].into_iter(),
+            &edges,
+            &[(&edges[0].from, 80)],
+        )
+        .unwrap();
         assert_eq!(
             (result.documents.len(), result.checked, result.denied.len()),
             (2, 4, 0)
         );
         let text = result.documents.concat();
         assert!(
-            text.contains("192.0.2.1/32") && text.contains("\"ops\"") && !text.contains("port: 22,"),
+            text.contains("192.0.2.1/32")
+                && text.contains("0.0.0.0/0")
+                && text.contains("\"ops\"")
+                && !text.contains("port: 22,"),
             "{text}"
         );
 

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use aya::maps::{Array, HashMap, MapData, RingBuf};
-use weave_common::edges::{EdgeCounts, EdgeKey, EdgeQuota, QUOTA};
+use weave_common::edges::{ARMED, EdgeCounts, EdgeKey, EdgeQuota, WATCHED};
 
 use crate::fastdp::maps::open;
 
 const EDGES: &str = "EDGES";
 const QUOTAS: &str = "EDGE_QUOTAS";
-const WATCH: &str = "EDGE_WATCH";
+const FLAGS: &str = "EDGE_FLAGS";
 const EVENTS: &str = "EDGE_EVENTS";
 /// Maps that the fast path and the filters of network policy share.
-pub(crate) const MAPS: [&str; 5] = [EDGES, QUOTAS, WATCH, EVENTS, "EDGE_FLOWS"];
+pub(crate) const MAPS: [&str; 5] = [EDGES, QUOTAS, FLAGS, EVENTS, "EDGE_FLOWS"];
 /// Time after which an unused entry is removed: normally, and if half of its quota is taken.
 const IDLE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3));
 
@@ -31,7 +31,7 @@ pub struct Reading {
 pub struct Edges {
     edges: HashMap<MapData, EdgeKey, EdgeCounts>,
     quotas: HashMap<MapData, u32, EdgeQuota>,
-    watch: Array<MapData, u32>,
+    flags: Array<MapData, u32>,
     events: RingBuf<MapData>,
     /// Counts of the last reading, and the time of their last change.
     known: BTreeMap<EdgeKey, (EdgeCounts, Instant)>,
@@ -46,13 +46,13 @@ impl Edges {
         Ok(Self {
             edges: open(bpf_dir, EDGES)?,
             quotas: open(bpf_dir, QUOTAS)?,
-            watch: open(bpf_dir, WATCH)?,
+            flags: open(bpf_dir, FLAGS)?,
             events: open(bpf_dir, EVENTS)?,
             known: BTreeMap::new(),
         })
     }
 
-    /// Returns a descriptor that is readable while there are edges that no reading has had.
+    /// Returns a descriptor that is readable after a new connection that no reading has had.
     pub fn news(&self) -> std::io::Result<OwnedFd> {
         self.events.as_fd().try_clone_to_owned()
     }
@@ -65,8 +65,9 @@ impl Edges {
 
     /// Reads all entries, removes unused ones, and has bytes counted from now on if `is_watched`.
     pub fn read(&mut self, is_watched: bool) -> anyhow::Result<Reading> {
-        self.watch.set(0, u32::from(is_watched), 0)?;
         while self.events.next().is_some() {}
+        self.flags.set(WATCHED, u32::from(is_watched), 0)?;
+        self.flags.set(ARMED, 1, 0)?;
         let (now, mut reading, mut used) = (Instant::now(), Reading::default(), BTreeMap::<u32, u64>::new());
         let quotas: BTreeMap<u32, EdgeQuota> = self.quotas.iter().flatten().collect();
         let mut earlier = std::mem::take(&mut self.known);
@@ -78,7 +79,8 @@ impl Edges {
             if counts != old {
                 let added = EdgeCounts {
                     connections: counts.connections.saturating_sub(old.connections),
-                    samples: counts.samples.saturating_sub(old.samples),
+                    samples: counts.samples.wrapping_sub(old.samples),
+                    accepted: counts.accepted.wrapping_sub(old.accepted),
                     bytes: counts.bytes.saturating_sub(old.bytes),
                 };
                 reading.counted.push((key, added));
@@ -86,7 +88,7 @@ impl Edges {
             }
             let is_crowded = quotas
                 .get(&key.quota())
-                .is_some_and(|quota| quota.used > QUOTA / 2);
+                .is_some_and(|quota| quota.used > key.limit() / 2);
             if now - changed < if is_crowded { IDLE.1 } else { IDLE.0 } {
                 self.known.insert(key, (counts, changed));
                 *used.entry(key.quota()).or_default() += 1;
@@ -99,7 +101,7 @@ impl Edges {
             if (earlier.used, earlier.lost) != (used, 0) {
                 let lost = self.quotas.get(&index, 0)?.lost;
                 self.quotas.insert(index, EdgeQuota { used, lost: 0 }, 0)?;
-                reading.lost.extend((lost > 0).then_some((index >> 1, lost)));
+                reading.lost.extend((lost > 0).then_some((index >> 8, lost)));
             } else if used == 0 {
                 self.quotas.remove(&index)?;
             }

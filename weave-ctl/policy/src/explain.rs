@@ -384,18 +384,21 @@ pub fn check<E: From<PolicyError>>(
     })
 }
 
-/// Returns the rule by which the container behind a port denies a connection with `other`, or would without audit mode, and
-/// the near miss.
+/// Returns the rule by which the container at `own` denies a connection with `other`, or would without audit mode, and the near
+/// miss.
 #[must_use]
 pub fn objection(
     world: &World,
-    (ifindex, direction): (u32, Direction),
-    other: IpAddr,
+    direction: Direction,
+    [own, other]: [IpAddr; 2],
     port: Port,
 ) -> Option<(String, Option<String>)> {
-    let local = world.ports.get(&ifindex)?;
-    let set = RuleSet::new(world, local.workload.as_deref()?, direction);
-    let (action, reason) = explain_side(&set, *local.addresses.first()?, other, port);
+    let (action, reason) = explain_side(
+        &RuleSet::new(world, world.workload(own)?, direction),
+        own,
+        other,
+        port,
+    );
     let (rule, miss) = reason
         .split_once(NEAR_MISS)
         .map_or((&*reason, None), |(rule, miss)| (rule, Some(miss.to_owned())));

@@ -1,6 +1,7 @@
 //! `weave flows` and `weave policy suggest`.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
@@ -27,7 +28,7 @@ pub(crate) struct FlowsArgs {
     #[arg(long)]
     denied: bool,
     /// Only what was in use in this time, up to an hour
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = launch::duration)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = since)]
     since: Duration,
     /// Print what is new every two seconds, until interrupted
     #[arg(short, long)]
@@ -37,6 +38,11 @@ pub(crate) struct FlowsArgs {
     json: bool,
 }
 
+fn since(text: &str) -> Result<Duration, &'static str> {
+    let time = launch::duration(text).ok().filter(|time| time.as_secs() <= KEPT);
+    time.ok_or("give a time such as 30s or 10m, up to 1h")
+}
+
 impl FlowsArgs {
     fn selects(&self, survey: &Survey, edge: &Edge) -> bool {
         let is_called = |name: &str| {
@@ -44,9 +50,11 @@ impl FlowsArgs {
                 .parse()
                 .ok()
                 .and_then(|address| survey.containers().find(|one| one.addresses.contains(&address)));
-            [&edge.from, &edge.to]
-                .into_iter()
-                .any(|end| end.is_called(name) || holder.is_some_and(|one| one.end == *end))
+            [&edge.from, &edge.to].into_iter().any(|end| {
+                end.is_among(name)
+                    || holder
+                        .is_some_and(|one| (&one.end.namespace, &one.end.name) == (&end.namespace, &end.name))
+            })
         };
         (edge.denied || !self.denied) && self.name.as_deref().is_none_or(is_called)
     }
@@ -105,7 +113,7 @@ pub(crate) async fn flows(args: FlowsArgs, context: &Context) -> Outcome {
     ));
     let is_unknown = |name: &&String| {
         edges.is_empty()
-            && !survey.containers().any(|one| one.end.is_called(name))
+            && !survey.containers().any(|one| one.end.is_among(name))
             && name.parse::<std::net::IpAddr>().is_err()
     };
     warn(survey.gaps());
@@ -122,6 +130,7 @@ pub(super) fn verdict(edge: &Edge) -> &'static str {
     match (edge.denied, &edge.rule) {
         (true, _) => "DENIED",
         (false, Some(_)) => "audit",
+        (false, None) if edge.port.protocol == 6 && !edge.answered => "no reply",
         (false, None) => "allowed",
     }
 }
@@ -175,7 +184,7 @@ async fn follow(args: &FlowsArgs, context: &Context) -> Outcome {
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
         let line = |edge: Edge| {
             let (lead, plural) = (
-                format!("{} {:<7} ", time.get(11..19).unwrap_or(&time), verdict(&edge)),
+                format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(&edge)),
                 if edge.connections == 1 { "" } else { "s" },
             );
             let counts = format!(
@@ -250,7 +259,46 @@ pub(crate) async fn suggest(args: SuggestArgs, context: &Context) -> Outcome {
             format!("There is no container{place}: see 'weave ls'."),
         ));
     }
-    let mut found = weave_inspect::suggest::suggest(subjects.into_iter(), &edges).map_err(Failure::error)?;
+    // A host that does not count would have its containers' own connections denied.
+    let counts = |name: &String| {
+        survey
+            .hosts
+            .iter()
+            .any(|host| host.name == *name && host.watched_seconds.is_some())
+    };
+    let unseen = BTreeSet::from_iter(
+        survey
+            .containers()
+            .filter(|one| !counts(&one.host))
+            .map(|one| one.end.folded()),
+    );
+    let (skipped, subjects): (Vec<&End>, Vec<_>) = subjects
+        .into_iter()
+        .partition(|end| unseen.contains(&end.folded()));
+    let holder = |address: &SocketAddr| {
+        Some((
+            &survey
+                .containers()
+                .find(|one| one.addresses.contains(&address.ip()))?
+                .end,
+            address.port(),
+        ))
+    };
+    let exported = Vec::from_iter(
+        survey
+            .hosts
+            .iter()
+            .flat_map(|host| &host.exported)
+            .filter_map(holder),
+    );
+    let mut found =
+        weave_inspect::suggest::suggest(subjects.into_iter(), &edges, &exported).map_err(Failure::error)?;
+    found.warnings.extend(skipped.iter().map(|end| {
+        format!(
+            "{} gets no policy, because its host has told no flows",
+            end.folded()
+        )
+    }));
     found.warnings.extend(
         survey
             .gaps()
@@ -260,8 +308,7 @@ pub(crate) async fn suggest(args: SuggestArgs, context: &Context) -> Outcome {
     let watched = survey
         .hosts
         .iter()
-        .map(|host| host.watched_seconds)
-        .filter(|seconds| *seconds > 0)
+        .filter_map(|host| host.watched_seconds)
         .min()
         .unwrap_or(0);
     if args.json {
@@ -269,7 +316,7 @@ pub(crate) async fn suggest(args: SuggestArgs, context: &Context) -> Outcome {
     } else {
         let mut lines = vec![
             format!(
-                "Watched for {}. These policies deny whatever did not happen in that time, such as a nightly backup.",
+                "The hosts have watched for {}. These policies deny whatever did not happen in that time, such as a nightly backup.",
                 units::duration(watched)
             ),
             format!(

@@ -25,6 +25,8 @@ use super::{Context, Failure, Outcome, note, out};
 
 /// Maximum length of a line, in characters.
 const WIDTH: usize = 100;
+/// Time limit for the daemon, which waits up to 20 s for other hosts.
+const TIMEOUT: Duration = Duration::from_secs(35);
 /// Delay before a command says what it waits for.
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
@@ -47,7 +49,7 @@ pub(super) async fn ls(args: LsArgs, context: &Context) -> Outcome {
     let is_wanted = |one: &&Container| {
         args.name
             .as_ref()
-            .is_none_or(|name| one.end.is_called(name) || one.host == *name)
+            .is_none_or(|name| one.end.is_among(name) || one.host == *name)
     };
     let mut containers = Vec::from_iter(survey.containers().filter(is_wanted));
     containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
@@ -68,11 +70,19 @@ pub(super) async fn ls(args: LsArgs, context: &Context) -> Outcome {
         rows,
     ));
     warn(survey.gaps());
-    Ok(())
+    match args.name.filter(|_| containers.is_empty()) {
+        Some(name) => Err(Failure::new(
+            1,
+            format!("No container, service, namespace or host with containers is called {name}."),
+        )),
+        None => Ok(()),
+    }
 }
 
 async fn call<T: DeserializeOwned>(client: &Client, request: &Request) -> Result<T, Failure> {
-    let reply = client.request_json("/inspect", request).await;
+    let reply = tokio::time::timeout(TIMEOUT, client.request_json("/inspect", request)).await;
+    let reply =
+        reply.map_err(|_| Failure::new(1, "The daemon on this host does not answer: run 'weave doctor'."))?;
     if reply.as_ref().is_ok_and(|reply| reply.status == 403) {
         return Err(Failure::new(
             1,

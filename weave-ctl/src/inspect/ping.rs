@@ -153,7 +153,9 @@ impl<'a> Ping<'a> {
             ),
         );
         let server = server.map(|(one, _)| one);
-        let last = server.map(|one| self.host_of(one)).transpose()?.flatten();
+        // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
+        let last = server.map(|one| self.host_of(one)).transpose();
+        let (last, down) = last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
         let targets = given.map_or_else(
             || server.map(|one| one.addresses.clone()).unwrap_or_default(),
             |address| vec![address],
@@ -161,10 +163,17 @@ impl<'a> Ping<'a> {
         let (source, target) = self.route((first, client), &targets, server).await?;
         self.policy(source, target, port, server.is_some()).await?;
         let peer = server.and_then(|one| self.survey.names().find(|(_, name)| *name == one.host));
-        self.hops(first, peer.map_or(&first.peer, |(peer, _)| peer))?;
+        match (&down, peer) {
+            (Some(fault), _) => self.step("path", format!("unknown: {}", fault.what)),
+            (None, Some((peer, _))) => self.hops(first, peer)?,
+            (None, None) => {}
+        }
 
         let name = server.map_or_else(|| target.to_string(), |one| one.end.to_string());
         let sent = self.probe(first, source, Test::Send(target, port)).await?;
+        if let Some(down) = down.filter(|_| !matches!(sent, Probed::Answered { .. } | Probed::Refused)) {
+            return Err(down);
+        }
         let listeners = match last.filter(|_| has_ports(port.protocol)) {
             Some(host) => self
                 .probe(host, target, Test::Listeners(port.protocol))
@@ -180,6 +189,10 @@ impl<'a> Ping<'a> {
         let serves =
             |one: &SocketAddr| one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target);
         let listens = listeners.as_ref().map(|all| all.iter().any(serves));
+        let may_echo = self
+            .check(source, target, ECHO)
+            .await
+            .is_ok_and(|reply| !reply.denied);
         let summary = match sent {
             Probed::Answered { micros, .. } => format!(
                 "{name} answers on {port} in {}",
@@ -189,7 +202,7 @@ impl<'a> Ping<'a> {
                 return fault(
                     "refused",
                     format!("{name} listens on {port}, but refuses the connection"),
-                    "check the firewall inside that container, and whether the server is for IPv6 only",
+                    "check the firewall inside that container, and whether the server listens for this version of IP",
                 );
             }
             Probed::Refused => return Err(nothing_listens(&name, port, listeners)),
@@ -197,7 +210,22 @@ impl<'a> Ping<'a> {
                 return Err(nothing_listens(&name, port, listeners));
             }
             Probed::Silence { .. } if port.protocol == UDP && listens == Some(true) => {
-                format!("{name} listens on {port}; it has not answered an empty datagram, as is usual")
+                if may_echo
+                    && matches!(
+                        self.probe(first, source, Test::Send(target, ECHO)).await?,
+                        Probed::Silence { .. } | Probed::Unreachable(_)
+                    )
+                {
+                    return Err(self
+                        .silence(
+                            format!("{name} listens on {port}, but answers neither that nor ICMP"),
+                            [Some(first), last],
+                        )
+                        .await);
+                }
+                format!(
+                    "{name} listens on {port}, and weave lets it pass; whether the datagram has arrived is unknown, as it got no answer"
+                )
             }
             Probed::Unreachable(why) => {
                 return Err(self
@@ -210,12 +238,12 @@ impl<'a> Ping<'a> {
                     .await);
             }
         };
-        if server.is_some()
-            && self
-                .check(source, target, ECHO)
-                .await
-                .is_ok_and(|reply| !reply.denied)
-        {
+        if !may_echo {
+            self.step(
+                "size",
+                "large packets were not tried, because policy denies ICMP".to_owned(),
+            );
+        } else if server.is_some() {
             match self.probe(first, source, Test::SendLarge(target)).await? {
                 Probed::Answered { bytes, .. } => {
                     self.step("size", format!("packets of {bytes} bytes arrive"))
@@ -567,7 +595,7 @@ impl<'a> Ping<'a> {
                 cause: "no-answer",
                 what,
                 run: vec![
-                    "check the firewalls inside both containers, then run 'weave doctor --all'".to_owned(),
+                    "check that the target exists and has no firewall of its own, then run 'weave doctor --all'".to_owned(),
                 ],
             },
         }

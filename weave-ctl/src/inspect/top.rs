@@ -119,7 +119,12 @@ impl Screen {
                 .filter(|(edge, _)| edge.denied || !self.only_denied),
         );
         // Only a change of magnitude moves a row.
-        flows.sort_by_key(|(edge, [_, bytes])| (!edge.denied, -(bytes.max(1.0).log10() as i32)));
+        flows.sort_by_key(|(edge, [_, bytes])| {
+            (
+                !edge.denied || edge.idle_seconds > 30,
+                -(bytes.max(1.0).log10() as i32),
+            )
+        });
         let host_rows = (survey.names().count() as u16)
             .saturating_add(2)
             .min(frame.area().height / 3);
@@ -132,7 +137,15 @@ impl Screen {
             survey.containers().count()
         );
         frame.render_widget(Line::from(title).reversed(), head);
-        frame.render_widget(Line::from("Tab switch  d denied  q quit ").right_aligned(), head);
+        frame.render_widget(
+            Line::from(format!(
+                "{} {}flows  Tab switch  d denied  q quit ",
+                flows.len(),
+                if self.only_denied { "denied " } else { "" }
+            ))
+            .right_aligned(),
+            head,
+        );
 
         let flow = |(edge, [connections, bytes]): &&(Edge, [f64; 2])| {
             let (from, to, rate) = (
@@ -162,7 +175,7 @@ impl Screen {
                     Fill(1),
                     Fill(1),
                     Length(9),
-                    Length(7),
+                    Length(8),
                     Length(8),
                     Length(12),
                     Length(9),

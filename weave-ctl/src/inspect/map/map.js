@@ -25,7 +25,7 @@ function size(bytes) {
 }
 function rate(flows) {
   const bytes = sum(flows, 'bytes_per_second');
-  return flows[0].denied ? 'denied' : bytes ? `${size(bytes)}/s` : 'idle';
+  return flows[0].denied ? 'denied' : flows.some(flow => flow.rule) ? 'audit' : bytes ? `${size(bytes)}/s` : 'idle';
 }
 
 // ---- What is shown: nodes and edges with their details.
@@ -132,8 +132,11 @@ function columns(items, calls) {
     }
     return depth.get(item);
   };
+  // Where all call each other, that alone would give one long row.
+  const nearest = item => Math.min(Infinity, ...callers.get(item).map(visit).filter(found => found < visit(item)));
   const result = [];
-  for (const item of items) (result[visit(item)] ??= []).push(item);
+  items.forEach(visit);
+  for (const item of items) (result[Math.min(visit(item), nearest(item) + 2)] ??= []).push(item);
   return result.filter(Boolean);
 }
 
@@ -232,7 +235,7 @@ function drawPanel(item) {
   }
   make(panel, 'h2', {}, `${count(data.containers.length, 'container')} on ${count(data.hosts.length + data.silent.length, 'host')}`);
   if ($('search').value) return list('Found', all.filter(isFound));
-  list(view === 'hosts' ? 'Needs a look' : 'Denied', all.filter(one => one.isTrouble));
+  list(view === 'hosts' ? 'Needs a look' : 'Denied, or marked by audit', all.filter(one => one.isTrouble));
   if (view === 'services') list('Busiest', all.filter(one => one.tone === 'busy').sort((a, b) => Math.round(2 * b.width) - Math.round(2 * a.width)).slice(0, 6));
   if (data.gaps.length) make(panel, 'h3', {}, 'Not shown');
   data.gaps.forEach(gap => row(panel, 'warning', gap));
