@@ -12,12 +12,12 @@ use aya_ebpf::btf_maps::{Array, HashMap, RingBuf};
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
-use network_types::ip::Ipv6Hdr;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::edges::{ARMED, EdgeCounts, EdgeKey, EdgeQuota, MAX_EDGES, MAX_QUOTAS, WATCHED};
 use weave_common::ipv4_mapped;
 use weave_common::policy::{Direction, FIRST_CLIENT_PORT, ICMP, ICMPV6, SCTP, TCP, UDP};
 
-use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, protocol, read};
+use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, header_at, protocol, read, word};
 
 const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 const SLOT_BITS: u32 = 15;
@@ -65,7 +65,66 @@ pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) 
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub unsafe extern "C" fn count_edge(skb: *mut __sk_buff, port: u32, flags: u32) -> u32 {
-    observe(&TcContext::new(skb), port, flags as u8).is_some().into()
+    let ctx = TcContext::new(skb);
+    (is_sampled(&ctx, port, flags as u8) != Some(true) && observe(&ctx, port, flags as u8).is_some()).into()
+}
+
+/// Returns whether the frame needs no counting. This is a shortcut of [`observe`] for the most common ones.
+#[inline(always)]
+fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
+    const PORTS: usize = ETH_LEN + Ipv4Hdr::LEN;
+    let frame = header_at::<[u8; PORTS + 14]>(ctx.data(), ctx.data_end(), 0)?;
+    let number = frame[ETH_LEN + 9];
+    let is_plain = protocol(ctx) == ETH_P_IP && frame[ETH_LEN] == IPV4_NO_OPTIONS;
+    if !is_plain || number != UDP && (number != TCP || u32::from(frame[PORTS + 13]) << 8 & SYN != 0) {
+        return None;
+    }
+    // A later fragment has no ports, and is not counted whatever the result is.
+    let (remote, ports) = match flags & EdgeKey::OUTBOUND {
+        0 => (
+            word::<u32, _>(frame, ETH_LEN + 12),
+            word::<u32, _>(frame, PORTS).rotate_left(16),
+        ),
+        _ => (word(frame, ETH_LEN + 16), word(frame, PORTS)),
+    };
+    let recent = Recent::find(u64::from(remote), ports, ifindex, number, flags)?;
+    Some(recent.age < SAMPLE && !is_watched()?)
+}
+
+/// Slot of a flow in `EDGE_FLOWS`.
+struct Recent {
+    slot: *mut u64,
+    /// Value for a sample at this moment.
+    renewed: u64,
+    /// Ticks since the flow's last sample; [`SILENCE`] if the slot has another flow.
+    age: u32,
+}
+
+impl Recent {
+    /// `ports`: those of the container and of the other end, as in the header of a packet that it sends.
+    #[inline(always)]
+    fn find(remote: u64, ports: u32, ifindex: u32, protocol: u8, flags: u8) -> Option<Self> {
+        let mix = |value: u64| value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let rest = u64::from(ports) << 32
+            | u64::from(ifindex << 10 | u32::from(protocol) << 2 | u32::from(flags >> 1));
+        let hash = mix(mix(remote).rotate_left(32) ^ rest);
+        let slot = EDGE_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
+        // SAFETY: a plain helper call, and an aligned integer of a map, which all CPUs read and write as a whole.
+        let (now, found) = unsafe { (bpf_jiffies64() as u32, slot.read_volatile()) };
+        let renewed = hash >> 17 << 32 | u64::from(now);
+        let age = if (found ^ renewed) >> 32 == 0 {
+            now.wrapping_sub(found as u32)
+        } else {
+            SILENCE
+        };
+        Some(Self { slot, renewed, age })
+    }
+}
+
+#[inline(always)]
+fn is_watched() -> Option<bool> {
+    // SAFETY: an aligned integer of a map.
+    Some(unsafe { EDGE_FLAGS.get_ptr(WATCHED)?.read_volatile() } != 0)
 }
 
 #[inline(always)]
@@ -124,28 +183,19 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         return None;
     }
     let (own, other) = if is_sent { (from, to) } else { (to, from) };
-    let rest =
-        u64::from(own) << 48 | u64::from(other) << 32 | u64::from(ifindex) << 10 | u64::from(protocol) << 2;
-    let mix = |value: u64| value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let hash = mix(mix(remote[0] ^ remote[1].rotate_left(32)) ^ rest.rotate_left(32) ^ u64::from(flags >> 1));
-    let slot = EDGE_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
-    // SAFETY: a plain helper call, and aligned integers of maps, which all CPUs read and write as a whole.
-    let (now, found, is_watched) = unsafe {
-        (
-            bpf_jiffies64() as u32,
-            slot.read_volatile(),
-            EDGE_FLAGS.get_ptr(WATCHED)?.read_volatile() != 0,
-        )
-    };
-    let tag = hash >> 16 << 32;
-    let age = if (found ^ tag) >> 32 == 0 {
-        now.wrapping_sub(found as u32)
+    let ports = u32::from(other.to_be()) << 16 | u32::from(own.to_be());
+    let folded = if remote[0] == 0 {
+        remote[1] >> 32
     } else {
-        SILENCE
+        remote[0] ^ remote[1].rotate_left(32)
     };
+    let (Recent { slot, renewed, age }, is_watched) = (
+        Recent::find(folded, ports, ifindex, protocol, flags)?,
+        is_watched()?,
+    );
     if age >= SAMPLE {
-        // SAFETY: as above.
-        unsafe { slot.write_volatile(tag | u64::from(now)) };
+        // SAFETY: as in `Recent::find`.
+        unsafe { slot.write_volatile(renewed) };
     } else if tcp & SYN == 0 && !is_watched {
         return None;
     }
