@@ -111,7 +111,7 @@ spec:
           resources:
             requests:
               cpu: 50m
-              memory: 64Mi
+              memory: 96Mi
           securityContext: {privileged: true}
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:

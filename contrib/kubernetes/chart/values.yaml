@@ -25,4 +25,4 @@ podAnnotations: {}
 resources:
   requests:
     cpu: 50m
-    memory: 64Mi
+    memory: 96Mi

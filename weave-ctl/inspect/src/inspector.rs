@@ -137,6 +137,20 @@ impl Inspector {
                 other.why = Silence::WeaveNet;
             }
         }
+        // Cloned machines have one nickname.
+        let names = Vec::from_iter(
+            hosts
+                .iter()
+                .map(|host| &host.name)
+                .chain(silent.iter().map(|host| &host.name))
+                .cloned(),
+        );
+        let own = hosts.iter_mut().map(|host| (&mut host.name, &host.peer));
+        for (name, peer) in own.chain(silent.iter_mut().map(|host| (&mut host.name, &host.peer))) {
+            if names.iter().filter(|other| *other == name).count() > 1 {
+                *name = format!("{name}({peer})");
+            }
+        }
         for Host { name, containers, .. } in &mut hosts {
             containers
                 .iter_mut()

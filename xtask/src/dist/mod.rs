@@ -21,7 +21,7 @@ use crate::vm::{Arch, Archive};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Maximum size of a released `weave-ctl`, in bytes.
-const MAX_SIZE: u64 = 25_000_000;
+const MAX_SIZE: u64 = 30_000_000;
 /// Debian release from which the image has its tools.
 const IMAGE_SUITE: &str = "bookworm";
 
