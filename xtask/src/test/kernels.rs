@@ -34,7 +34,8 @@ const SMOKE: Group = Group {
 const DATAPATHS: Group = Group {
     name: "datapaths",
     members: &[
-        "ecn",
+        "ecn::marks_pass_esp",
+        "ecn::marks_pass_open_vswitch",
         "esp",
         "netkit",
         "ovs",
