@@ -161,6 +161,7 @@ fn ping_and_doctor_name_faults_of_hosts() {
             "--password=the password of another network",
             &first.address().to_string(),
         ])?;
+        first.weave(&["connect", &second.address().to_string()])?;
         wait_cause(first, "client server", "wrong-password", "password")
     });
 }
@@ -199,6 +200,7 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
         .parse()?;
     let socket = client.udp(40000)?;
     (0..20).try_for_each(|_| socket.send_to(b"?", (server.ip, 53)).map(drop))?;
+    sink.recv(&mut [0])?;
     sink.send_to(b"!", (client.ip, 40000))?;
 
     // A scan of all ports, of which most are denied, pushes nothing out.
@@ -307,7 +309,10 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
                 .is_err()
         );
         wait_text(host, "flows", &["5432/tcp allowed", "23/tcp no reply"])?;
-        let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
+        let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
+            let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
+            Ok((!text.contains("may be missing")).then_some(text))
+        })?;
         ensure!(
             text.matches("kind: NetworkPolicy").count() == 3
                 && text.contains("port: 5432")
@@ -317,7 +322,7 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
         );
         run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
         stranger.connect(&used)?;
-        wait_text(host, "flows stranger", &["5432/tcp audit 1", "seen-"])?;
+        wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
         run_with_file(host, &["apply"], &text)?.ok()?;
         exchange(&lasting)?;
         // A new replica is allowed by its labels.

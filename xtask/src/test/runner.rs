@@ -15,8 +15,9 @@ use crate::shell::{as_root, run as run_command, target};
 
 /// Number of parallel tests per processor. Most tests spend most of their time waiting.
 const PER_PROCESSOR: usize = 5;
-/// Parts of the names of tests that measure speed or must lose no packet. They run one by one after all others.
-const SEQUENTIAL: [&str; 3] = [
+/// Parts of the names of tests that measure speed, must lose no packet, or start a browser. They run one by one after all others.
+const SEQUENTIAL: [&str; 4] = [
+    "inspect::a_browser",
     "sleeve::engine_tests::",
     "kubernetes::traffic::",
     "kubernetes::rollouts::",
