@@ -166,7 +166,7 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
 
 #[test]
 fn the_ipsec_of_the_hosts_protects_containers() {
-    Plan::mesh(2).test("own-ipsec", |lab: &Lab| {
+    Plan::mesh(2).without_firewall().test("own-ipsec", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         ensure!(first.has_esp()?, Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 datapaths"));
         for (host, other) in [(first, second), (second, first)] {
