@@ -175,7 +175,7 @@ impl<'a> Recorder<'a> {
                     continue;
                 };
                 let is_new = |end: &End| match (end.kind, end.address) {
-                    (Kind::Container, Some(_)) => end.namespace.is_empty(),
+                    (Kind::Container, _) => end.namespace.is_empty(),
                     (Kind::Outside, Some(IpAddr::V4(address))) => self
                         .config
                         .range
