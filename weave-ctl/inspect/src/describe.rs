@@ -1,4 +1,4 @@
-//! What a host says of itself and of the others, from its report and its containers. No I/O.
+//! Descriptions of this host and of the others, from its report and its containers. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -87,7 +87,7 @@ impl fmt::Display for Silence {
     }
 }
 
-/// What a host says of itself.
+/// The description of one host, as it answers a survey.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {

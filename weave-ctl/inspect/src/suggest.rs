@@ -20,7 +20,7 @@ pub struct Suggestion {
     pub documents: Vec<String>,
     /// Number of observed edges that the documents were found to allow.
     pub checked: usize,
-    /// What the documents do not cover.
+    /// Warnings about traffic that the documents do not cover.
     pub warnings: BTreeSet<String>,
     /// Observed edges that the documents would deny.
     pub denied: Vec<String>,

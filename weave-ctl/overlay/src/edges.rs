@@ -19,7 +19,7 @@ pub(crate) const MAPS: [&str; 5] = [EDGES, QUOTAS, FLAGS, EVENTS, "EDGE_FLOWS"];
 /// Time after which an unused entry is removed: normally, and if half of its quota is taken.
 const IDLE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3));
 
-/// What the programs have counted since the last [`Edges::read`].
+/// The programs' counts since the last [`Edges::read`].
 #[derive(Debug, Default)]
 pub struct Reading {
     pub counted: Vec<(EdgeKey, EdgeCounts)>,
