@@ -109,20 +109,18 @@ fn hosts<'a>(lab: &'a Lab, package: &Path) -> Result<[Systemd<'a>; 2]> {
     Ok([boot(1)?, boot(2)?])
 }
 
-fn run(hosts: &[Systemd<'_>; 2], step: &Step) -> Result<()> {
+/// Runs a step. `invitation` is the last line that `weave invite` has printed.
+fn run(hosts: &[Systemd<'_>; 2], step: &Step, invitation: &mut String) -> Result<()> {
     let host = &hosts[step.host];
-    if let Some(file) = step
-        .command
-        .strip_prefix("scp -q ")
-        .and_then(|rest| rest.strip_suffix(" host2:"))
-    {
-        let path = format!("/var/lib/home/{file}");
-        fs::copy(host.file(&path)?, hosts[1].file(&path)?)?;
-        return Ok(());
-    }
+    let command = if step.command.starts_with("weave join") {
+        invitation.clone()
+    } else {
+        step.command.clone()
+    };
     // A busy machine may be slower than the documents expect, so a step is undone and repeated until it fits.
     let undo = match step.command.as_str() {
-        command if command.starts_with("weave launch") => "weave stop",
+        command if command.starts_with("weave init") => "weave reset --force",
+        command if command.starts_with("weave join") => "weave stop",
         command if command.contains("--name=web") => "docker rm -f web",
         _ => "true",
     };
@@ -130,10 +128,8 @@ fn run(hosts: &[Systemd<'_>; 2], step: &Step) -> Result<()> {
         &format!("`{}` to print {:#?}", step.command, step.output),
         LIMIT,
         || {
-            let shown = process::run_at_terminal(
-                host.command("script")?,
-                &format!("cd /var/lib/home; {}", step.command),
-            )?;
+            let shown =
+                process::run_at_terminal(host.command("script")?, &format!("cd /var/lib/home; {command}"))?;
             let lines: Vec<String> = shown
                 .stdout
                 .lines()
@@ -141,6 +137,10 @@ fn run(hosts: &[Systemd<'_>; 2], step: &Step) -> Result<()> {
                 .map(single_spaces)
                 .collect();
             if shown.success() && lines_match(&step.output, &lines) {
+                lines
+                    .iter()
+                    .filter(|line| line.starts_with("weave join"))
+                    .for_each(|line| invitation.clone_from(line));
                 return Ok(Some(()));
             }
             host.sh(undo)?;
@@ -167,7 +167,9 @@ fn the_sessions_of_readme_and_getting_started_print_what_they_show() {
         ensure!(short.len() <= long.len());
         let release = Release::make(lab.host(1)?, "deb", 1)?;
         let hosts = hosts(lab, &release.file(".deb")?)?;
-        long.iter().try_for_each(|step| run(&hosts, step))
+        let mut invitation = String::new();
+        long.iter()
+            .try_for_each(|step| run(&hosts, step, &mut invitation))
     });
 }
 

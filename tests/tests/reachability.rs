@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use weave_tests::reachability::{self, Summary};
 
-/// The first has CNI, a route and a host without the fast path; the second has Docker and a password.
+/// The first has CNI, a route, host keys and a host without the fast path; the second has Docker and a password.
 const DEFAULT_SEEDS: &str = "1,16";
 
 /// The environment variable `WEAVE_REACHABILITY_SEEDS` selects other seeds, separated by commas.

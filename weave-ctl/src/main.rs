@@ -16,6 +16,7 @@ mod expose;
 mod failure;
 mod for_weave_net;
 mod generated;
+mod hosts;
 mod inspect;
 #[cfg(feature = "kubernetes")]
 mod kube;
@@ -96,9 +97,14 @@ enum Command {
     Flows(inspect::FlowsArgs),
     Forget(targets::ForgetArgs),
     Hide(expose::HideArgs),
+    Hosts(hosts::HostsArgs),
+    Init(launch::InitArgs),
+    Invite(hosts::InviteArgs),
+    Join(launch::JoinArgs),
     #[cfg(feature = "kubernetes")]
     Kube(kube::KubeArgs),
     Launch(Box<launch::LaunchArgs>),
+    Lock(hosts::LockArgs),
     Logs(logs::LogsArgs),
     Ls(inspect::LsArgs),
     Man(generated::ManArgs),
@@ -110,9 +116,11 @@ enum Command {
     Policy(policy::PolicyArgs),
     Prime(targets::PrimeArgs),
     Ps(ps::PsArgs),
+    Recover(hosts::RecoverArgs),
     Report(query::ReportArgs),
     Reset(reset::ResetArgs),
     Restart(restart::RestartArgs),
+    Revoke(hosts::RevokeArgs),
     Rmpeer(targets::RmpeerArgs),
     Run(run::RunArgs),
     Service(service::ServiceArgs),
@@ -202,7 +210,8 @@ fn run(args: &[String], env: Env) -> Outcome {
     };
     let mut context = Context { env, local };
     let name = args.first().map(String::as_str);
-    if name != Some("launch") {
+    let is_running = || weave_daemon::lock::Lock::holder(&context.env.paths.run_dir).is_some();
+    if !matches!(name, Some("launch" | "join")) && (name != Some("init") || is_running()) {
         context.env.follow_daemon();
     }
     match name {
@@ -318,7 +327,14 @@ fn suggestion(error: Option<&clap::Error>) -> String {
 
 fn dispatch(command: Command, context: &Context, args: &[String]) -> Outcome {
     match command {
-        Command::Launch(options) => launch::launch(*options, context, args),
+        Command::Launch(options) => launch::launch(*options, context, args, None),
+        Command::Init(args) => launch::init(args, context),
+        Command::Join(args) => launch::join(args, context),
+        Command::Invite(args) => block_on(hosts::invite(args, context)),
+        Command::Hosts(args) => block_on(hosts::hosts(args, context)),
+        Command::Revoke(args) => block_on(hosts::revoke(args, context)),
+        Command::Lock(args) => block_on(hosts::lock(args, context)),
+        Command::Recover(args) => block_on(hosts::recover(args, context)),
         Command::Version(args) => query::version(&args, context),
         Command::Cni(args) => cni::cni(&args),
         #[cfg(feature = "kubernetes")]

@@ -118,6 +118,7 @@ fn changed(mut values: Values, change: Change) -> Result<Values, Failure> {
 fn check_changeable(name: &str) -> Outcome {
     let why = match name {
         _ if name.contains("password") => "use 'weave password change', or 'weave stop' and 'weave launch'",
+        "--host-key" => "use 'weave stop' and 'weave launch'",
         "--data-dir" | "--name" | "--ipalloc-range" | "--iprange" => {
             "this host would lose its addresses; run 'weave reset' and launch anew"
         }

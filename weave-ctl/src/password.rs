@@ -50,9 +50,9 @@ pub(super) async fn password(args: PasswordArgs, context: &Context) -> Outcome {
     match args.step {
         Step::Change { password_file } => {
             let new = match password_file {
-                Some(file) => read_password(&file)?,
+                Some(file) => read_password(&file, "password")?,
                 None if io::stdin().is_terminal() => ask_twice()?,
-                None => read_password(Path::new("/dev/stdin"))?,
+                None => read_password(Path::new("/dev/stdin"), "password")?,
             };
             check_password(&new)?.map(note);
             out(&client.post("/password", new.as_bytes()).await?);
@@ -91,7 +91,7 @@ fn ask_twice() -> Result<Password, Failure> {
 }
 
 /// Reads a line from the terminal without showing it.
-fn ask(prompt: &str) -> io::Result<Password> {
+pub(crate) fn ask(prompt: &str) -> io::Result<Password> {
     let mut stdin = io::stdin().lock();
     let shown = tcgetattr(&stdin)?;
     let mut hidden = shown.clone();

@@ -45,7 +45,25 @@ pub(super) async fn reset(args: &ResetArgs, context: &Context) -> Outcome {
             Run 'weave launch --resume' first; or 'weave reset --force', and then 'weave rmpeer' on another host.";
         return Err(Failure::error(super::terminal::wording(text, for_people)));
     }
-    if running && let Some(why) = hand_over(&context.env.client()).await {
+    let client = context.env.client().without_waiting();
+    let report = tokio::time::timeout(
+        if running { STOP_TIMEOUT } else { Duration::ZERO },
+        client.report(),
+    )
+    .await;
+    let network = report.ok().and_then(|report| report.ok()?.network);
+    // The addresses of a clone belong to its original.
+    let is_shut_out = network.as_ref().is_some_and(|network| network.shut_out.is_some());
+    if let Some(network) = network.filter(|network| !is_shut_out && network.hosts.len() > 1) {
+        note(&format!(
+            "NOTE: this host's key stays a member until an admin runs 'weave revoke {:.16}'.",
+            network.key
+        ));
+    }
+    if running
+        && !is_shut_out
+        && let Some(why) = hand_over(&context.env.client()).await
+    {
         note(&format!(
             "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
         ));

@@ -6,21 +6,15 @@ use crate::Command;
 
 /// Headings, and the commands that get a line below each. All other commands are only named.
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("This host", &["launch", "restart", "options", "stop", "reset"]),
-    ("Other hosts", &["connect", "forget", "rmpeer", "password"]),
+    (
+        "This host",
+        &["init", "join", "launch", "restart", "options", "stop", "reset"],
+    ),
+    ("Other hosts", &["invite", "hosts", "revoke", "connect"]),
     (
         "Containers",
         &[
-            "attach",
-            "detach",
-            "run",
-            "env",
-            "cni",
-            "dns-add",
-            "dns-lookup",
-            "expose",
-            "service",
-            "policy",
+            "attach", "detach", "run", "env", "dns-add", "expose", "service", "policy",
         ],
     ),
     (

@@ -7,7 +7,7 @@ use weave_testkit::vector;
 pub type Target = (&'static str, fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
 /// All targets. The functions stand in the crates, because they use what is private there.
-pub const TARGETS: [Target; 14] = [
+pub const TARGETS: [Target; 15] = [
     ("gob", weave_mesh::fuzzing::gob, || {
         ["ipam-ring", "db-owned", "features"].map(vector).into()
     }),
@@ -26,6 +26,11 @@ pub const TARGETS: [Target; 14] = [
         "reconcile",
         weave_mesh::fuzzing::reconcile,
         weave_mesh::fuzzing::reconcile_packets,
+    ),
+    (
+        "roster",
+        weave_mesh::fuzzing::roster,
+        weave_mesh::fuzzing::roster_inputs,
     ),
     ("ipam", weave_ipam::fuzzing::payload, || {
         ["ipam-accepted", "ipam-ring"].map(vector).into()

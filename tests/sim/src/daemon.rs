@@ -16,9 +16,10 @@ use weave_mesh::core::{self as mesh, CompletedHandshake, Mesh};
 use weave_mesh::crypto::{Password, SessionKey};
 use weave_mesh::handshake::Features;
 use weave_mesh::passwords::{Passwords, Proofs};
+use weave_mesh::roster::Hex;
 use weave_node::{
-    AddressConfig, Config, ConnectionCommand, Greeting, Handshake, Input, Node, Output, Saved, Targets, Time,
-    policy,
+    AddressConfig, Config, ConnectionCommand, Greeting, Handshake, HostKey, Input, Node, Output, Saved,
+    Targets, Time, policy,
 };
 use weave_paths::mtu::Mtu;
 use weave_paths::sleeve::headers::Headers;
@@ -144,10 +145,20 @@ impl Process for Daemon {
 
     fn on_connected(world: &mut World<Self>, node: usize, mesh: CompletedHandshake) {
         let passwords = world.nodes[node].greeting().passwords.as_ref();
-        let session = passwords.map(|_| SessionKey::new([end_of(mesh.conn).0 as u8; 32]));
-        let proofs = session.as_ref().zip(passwords);
+        let other = (0..world.nodes.len()).find(|other| name(*other) == mesh.features.name);
+        let credentials = |node: usize| world.nodes[node].greeting().credentials.as_deref();
+        let remote = other.and_then(credentials);
+        let uses_keys = [credentials(node), remote]
+            .iter()
+            .all(|one| one.is_some_and(|one| one.own().is_some()));
+        let session =
+            (uses_keys || passwords.is_some()).then(|| SessionKey::new([end_of(mesh.conn).0 as u8; 32]));
+        let proofs = session.as_ref().zip(passwords).filter(|_| !uses_keys);
         let handshake = Handshake {
             proofs: proofs.map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
+            key: remote
+                .filter(|_| uses_keys)
+                .map(|theirs| (theirs.key.public(), theirs.roster.chain(theirs.key.public()))),
             mesh,
             local: address(node).ip(),
             session,
@@ -223,7 +234,8 @@ impl World<Daemon> {
 
     fn config(&mut self, node: usize, to: &[usize], saved: &Saved) -> Config {
         let host = &self.nodes[node];
-        let (launch, sealed) = (&host.launch, host.launch.has_password);
+        let credentials = host.saved_credentials();
+        let (launch, sealed) = (&host.launch, host.launch.has_password || credentials.is_some());
         Config {
             nickname: format!("host{node}"),
             is_name_given: false,
@@ -233,7 +245,14 @@ impl World<Daemon> {
                 known: targets(to),
                 ..Targets::default()
             },
-            passwords: sealed.then(|| Passwords {
+            host_key: match credentials {
+                Some(credentials) => HostKey::Saved(credentials),
+                None if sealed => {
+                    HostKey::Spare(Hex::hash_of(format!("{node} {:?}", self.now).as_bytes()).into())
+                }
+                None => HostKey::None,
+            },
+            passwords: launch.has_password.then(|| Passwords {
                 current: Password::new(b"secret".into()),
                 previous: None,
             }),
@@ -248,11 +267,12 @@ impl World<Daemon> {
             policy: policy::Config {
                 is_kubernetes: false,
                 is_enabled: host.containers.enforced.is_some(),
+                ipv6: None,
             },
             paths: weave_paths::Config {
                 name: saved.identity.name,
                 port: PORT,
-                has_password: sealed,
+                is_encrypted: sealed,
                 no_fastdp: (!launch.has_fast_path).then(|| "the kernel is too old".to_owned()),
                 has_sleeve: true,
                 has_aes: true,
@@ -360,6 +380,7 @@ impl World<Daemon> {
                     self.nodes[node].memory_mut().greeting = Some(greeting)
                 }
                 ConnectionCommand::Resolve(_)
+                | ConnectionCommand::Joined(..)
                 | ConnectionCommand::Proven(_)
                 | ConnectionCommand::KnownPeers(_) => {}
             },

@@ -36,6 +36,8 @@ pub enum ClientRequest {
     SaveDocument(String, Option<u16>),
     /// Admit this container at the port with this interface index.
     Admit(String, u32),
+    /// Execute this command about host keys, given as JSON. It may be refused.
+    Trust(String),
     /// Return the complete report.
     Report,
 }

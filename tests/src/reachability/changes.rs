@@ -46,6 +46,8 @@ pub(super) enum Change {
     Restart {
         is_killed: bool,
     },
+    /// Revokes the second host. This cannot be undone, so it is the last change of a lab.
+    Revoke,
 }
 
 impl Config {
@@ -83,6 +85,7 @@ impl Config {
             Change::Forwarding(is_on) => this.forwards = is_on,
             Change::Firewall(firewall) => this.firewall = firewall,
             Change::Restart { .. } => {}
+            Change::Revoke => self.is_revoked = true,
         }
     }
 }

@@ -159,6 +159,10 @@ impl Host {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Config {
     pub has_password: bool,
+    /// Whether the hosts have keys. Both are admins.
+    pub has_keys: bool,
+    /// Whether the first host has revoked the second.
+    pub is_revoked: bool,
     pub hosts: [Host; 2],
     pub containers: BTreeMap<usize, Container>,
     /// Names and namespaces of the containers that were detached.

@@ -85,8 +85,10 @@ pub fn plan() -> Plan {
 /// At the first difference from the model, with the seed and all commands.
 pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
     let mut dice = Dice::new(seed);
+    let mut config = dice.launch_options();
+    config.has_keys = !config.has_password && seed % 2 == 1;
     let mut trial = Trial {
-        site: Site::launch(lab, dice.launch_options()).with_context(|| format!("seed {seed}"))?,
+        site: Site::launch(lab, config).with_context(|| format!("seed {seed}"))?,
         dice,
         ports: ClientPorts::default(),
         wire: None,
@@ -145,12 +147,19 @@ impl Trial<'_> {
             self.compare()?;
             self.summary.configurations += 1;
         }
+        if self.site.config.has_keys {
+            self.change(0, &Change::Revoke)?;
+            self.compare()?;
+        }
         Ok(())
     }
 
     fn change(&mut self, host: usize, change: &Change) -> Result<()> {
-        // Only policies promise to end conversations.
-        if !matches!(change, Change::ApplyPolicy(..) | Change::DeletePolicy(_)) {
+        // Only policies and revocations promise to end conversations.
+        if !matches!(
+            change,
+            Change::ApplyPolicy(..) | Change::DeletePolicy(_) | Change::Revoke
+        ) {
             self.conversations.clear();
         }
         self.summary.changes += 1;
@@ -207,6 +216,10 @@ impl Trial<'_> {
         self.wire = Some(wire);
         self.summary.allowed += allowed.len();
         self.summary.forbidden += forbidden.len();
+        if config.is_revoked {
+            // The models of names and of `policy check` are those of one network.
+            return Ok(());
+        }
         self.summary.names += names::compare(&self.site)?;
         self.ask(&mut dice, &allowed, true)?;
         self.ask(&mut dice, &forbidden, false)

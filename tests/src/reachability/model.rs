@@ -1,7 +1,7 @@
 //! The reference model: who may reach what in a configuration. It is written from the documents, and must use no code
 //! of weave. It follows a connection from host to host.
 //!
-//! Password, fast path, bandwidth limits, restarts and the address family do not appear here: they must change nothing.
+//! Password, host keys, fast path, bandwidth limits, restarts and the address family do not appear here: they must change nothing.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -87,7 +87,10 @@ impl Config {
 
     fn leave_container(&self, sender: &Container, probe: &Probe) -> Expected {
         let (source, to) = (probe.source, probe.to);
-        let enter = |host| self.at_host(host, Client::Weave(source), to);
+        let enter = |host| {
+            self.at_host(host, Client::Weave(source), to)
+                .only_if(self.are_joined(sender.host, host))
+        };
         let is_on_link = subnet_of(source) == subnet_of(*to.ip());
         match probe.kind {
             // Only the fast path checks source addresses (docs/isolation.md).
@@ -115,6 +118,11 @@ impl Config {
         }
     }
 
+    /// Returns whether frames pass between two hosts.
+    fn are_joined(&self, one: usize, other: usize) -> bool {
+        one == other || !self.is_revoked
+    }
+
     /// Returns whether a container may send from an address: its own, or a free one in the network that it is allowed.
     fn may_use(&self, sender: &Container, source: Ipv4Addr) -> bool {
         let is_allowed = sender.may_float && subnet_of(source) == Some(sender.subnets[0]);
@@ -124,6 +132,7 @@ impl Config {
     fn direct(&self, sender: &Container, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
         self.container_at(*to.ip()).map_or(Blocked, |target| {
             Answered(Node::Container(target.number))
+                .only_if(self.are_joined(sender.host, target.host))
                 .only_if(self.may_send(sender, to) && self.admits(target, source, to.port()))
         })
     }
@@ -248,10 +257,13 @@ impl Config {
         };
         match (self.container_at(ip), self.host_at(ip)) {
             (Some(target), _) => Answered(Node::Container(target.number))
+                .only_if(self.are_joined(host, target.host))
                 .only_if(PORTS.contains(&to.port()))
                 .only_if(client.is_none_or(|client| self.admits(target, client, to.port())))
                 .only_if(target.host == host || self.admits(target, own, to.port())),
-            (_, Some(other)) if other != host => self.at_host(other, Client::Weave(own), to),
+            (_, Some(other)) if other != host && !self.is_revoked => {
+                self.at_host(other, Client::Weave(own), to)
+            }
             _ => Blocked,
         }
     }
@@ -260,6 +272,11 @@ impl Config {
         let (source, address, port) = (probe.source, *probe.to.ip(), probe.to.port());
         let needs_rule = address != GROUP;
         let target = match receiver {
+            // The labels of the other host's containers no longer shut a frame out.
+            Node::Container(number) if self.is_revoked => {
+                return Unspecified.only_if(self.containers[&number].host == sender.host);
+            }
+            Node::Host(host) if !self.are_joined(host, sender.host) => return Blocked,
             Node::Container(number) => &self.containers[&number],
             Node::Host(host) => {
                 let place = self.presence(host, source);

@@ -61,7 +61,18 @@ impl<'a> Site<'a> {
         };
         for host in HOSTS {
             site.surround(host)?;
-            site.run(Node::Host(host), &site.launch_command(host))?;
+            let mut command = site.launch_command(host);
+            if site.config.has_keys {
+                command = command.trim_end_matches(&uplink(1 - host).to_string()).to_owned();
+                command = match host {
+                    0 => command.replace(" launch ", " init "),
+                    _ => {
+                        let invite = format!("weave-ctl invite --admin --token-only --address {}", uplink(0));
+                        command.replace(" launch ", " join ") + &site.run(Node::Host(0), &invite)?
+                    }
+                };
+            }
+            site.run(Node::Host(host), &command)?;
         }
         site.wait_connected()?;
         Ok(site)
@@ -252,6 +263,10 @@ impl<'a> Site<'a> {
                 format!(
                     "for t in iptables ip6tables; do {relax}; done # after loading the rules of Docker and ufw"
                 )
+            }
+            Change::Revoke => {
+                self.is_in_flux = true;
+                format!("weave-ctl revoke {}", self.host(1).name())
             }
             Change::Restart { is_killed: false } => "weave-ctl stop; weave-ctl launch --resume".to_owned(),
             Change::Restart { is_killed: true } => {

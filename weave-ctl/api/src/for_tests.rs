@@ -33,6 +33,7 @@ pub fn config() -> Config {
         conn_limit: 0,
         targets: weave_node::Targets::default(),
         passwords: None,
+        host_key: Default::default(),
         addresses: Some(AddressConfig {
             range,
             default_subnet: range,
@@ -45,7 +46,7 @@ pub fn config() -> Config {
         paths: weave_paths::Config {
             name,
             port: 6783,
-            has_password: false,
+            is_encrypted: false,
             no_fastdp: None,
             has_sleeve: true,
             has_aes: false,

@@ -13,8 +13,9 @@ use tokio::time::timeout;
 use weave_handle::peer_names;
 use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
-use weave_mesh::handshake::Features;
-use weave_mesh::transport::{self, Connected, HandshakeFailure, Reader, Reservation, Writer};
+use weave_mesh::crypto::Password;
+use weave_mesh::passwords::Passwords;
+use weave_mesh::transport::{self, Accepted, Connected, HandshakeFailure, Reader, Reservation, Writer};
 use weave_node::{ConnectionCommand, Greeting, Handshake, Input, NodeReport};
 use weave_types::trusted::TrustedSubnets;
 
@@ -32,8 +33,11 @@ const CAPACITY: usize = 1024;
 
 /// Event of a task.
 pub(crate) enum Event {
-    /// A handshake has succeeded. The connection has no ID yet.
-    Connected(Box<(Connected, CompletedHandshake)>),
+    /// A handshake has succeeded, with the address that was dialled and this host's number for the connection. The connection
+    /// has no ID yet.
+    Connected(Box<(Connected, Accepted)>, Option<SocketAddr>, u64),
+    /// A member has refused this host, with these records.
+    Refused(Vec<String>),
     /// Input for the mesh, with the memory that is reserved for a received message.
     Mesh(MeshInput, Option<Reservation>),
     Sent(ConnId),
@@ -123,24 +127,33 @@ impl Connections {
 
     /// Turns an event into the node's input. A new connection gets its ID.
     pub(crate) fn register(&mut self, event: Event) -> (Input, Option<Reservation>) {
-        let (mut connected, mesh) = match event {
+        let ((mut connected, accepted), dialled, our_conn_id) = match event {
             Event::Mesh(input, reservation) => return (Input::Mesh(input), reservation),
             Event::Sent(conn) => return (Input::Sent(conn), None),
-            Event::Connected(done) => *done,
+            Event::Refused(records) => return (Input::Refused(records), None),
+            Event::Connected(done, dialled, our_conn_id) => (*done, dialled, our_conn_id),
         };
         self.next += 1;
-        let handshake = Handshake {
-            mesh: CompletedHandshake {
-                conn: self.next,
-                ..mesh
-            },
-            local: connected.local.ip(),
-            session: connected.session.take(),
-            proofs: connected.proofs.take(),
-            is_trusted: connected.trusted_by_us,
+        let input = match accepted {
+            Accepted::Applicant(key, secret, host) => Input::Applicant(self.next, (key, secret, host)),
+            Accepted::Peer(features) => Input::Connected(Box::new(Handshake {
+                mesh: CompletedHandshake {
+                    conn: self.next,
+                    outbound: dialled.is_some(),
+                    dialled,
+                    remote: connected.remote,
+                    features,
+                    our_conn_id,
+                },
+                local: connected.local.ip(),
+                key: connected.key.take(),
+                session: connected.session.take(),
+                proofs: connected.proofs.take(),
+                is_trusted: connected.trusted_by_us,
+            })),
         };
         self.unstarted.insert(self.next, connected);
-        (Input::Connected(Box::new(handshake)), None)
+        (input, None)
     }
 
     /// Carries out a command of the node. Commands for a closed connection do nothing.
@@ -182,6 +195,10 @@ impl Connections {
                     });
                 }
             }
+            ConnectionCommand::Joined(conn, result) => self.execute(ConnectionCommand::SendAndClose(
+                conn,
+                transport::join_answer(result),
+            )),
             ConnectionCommand::Proven(conn) => self
                 .live
                 .get(&conn)
@@ -248,39 +265,63 @@ impl Shared {
         self.send(event).await;
     }
 
-    /// Connects and performs the handshake. During a password change, a peer that refuses the new password is dialled
-    /// again with the previous one.
+    /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
+    /// while the network moves to keys, and the previous password during a change.
     async fn connect(&self, target: SocketAddr) -> Event {
-        let passwords = self.greeting.borrow().passwords.clone();
-        let mut password = passwords.as_ref().map(|passwords| &passwords.current);
-        let mut previous = passwords
-            .as_ref()
-            .and_then(|passwords| passwords.previous.as_ref());
+        let Greeting {
+            passwords,
+            mut credentials,
+            ..
+        } = self.greeting.borrow().clone();
+        let (mut password, mut previous) = both(passwords.as_ref());
         loop {
             let stream = match transport::dial(target, self.host).await {
                 Ok(stream) => stream,
                 Err(error) => return dial_failed(target, error.to_string(), false),
             };
             let ours = self.greeting_for(target).features;
-            match transport::perform_handshake(stream, &ours, password, true).await {
-                Ok(done) => return connected(done, Some(target), &ours),
+            let is_moving = password.is_some() && credentials.as_ref().is_some_and(|ours| !ours.is_locked());
+            match transport::greet(stream, &ours, (password, None), credentials.as_deref(), true).await {
+                Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
                 Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
-                Err(error) => return dial_failed(target, error.to_string(), true),
+                Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
+                Err(error) => return dial_failed(target, self.explain(error).await, true),
             }
         }
     }
 
     /// Performs the handshake of an accepted connection.
     async fn answer(self: Arc<Self>, stream: TcpStream, remote: SocketAddr) -> Event {
-        let Greeting { features, passwords } = self.greeting_for(remote);
-        match transport::accept(stream, &features, passwords.as_ref()).await {
-            Ok(done) => connected(done, None, &features),
+        let Greeting {
+            features,
+            passwords,
+            credentials,
+        } = self.greeting_for(remote);
+        match transport::greet(
+            stream,
+            &features,
+            both(passwords.as_ref()),
+            credentials.as_deref(),
+            false,
+        )
+        .await
+        {
+            Ok(done) => Event::Connected(Box::new(done), None, features.conn_id),
             Err(error) => MeshInput::AcceptFailed {
                 remote: transport::canonical(remote),
-                error: error.to_string(),
+                error: self.explain(error).await,
             }
             .into(),
         }
+    }
+
+    /// Returns the text of a failure, and passes on the records that have come with it.
+    async fn explain(&self, error: HandshakeFailure) -> String {
+        let text = error.to_string();
+        if let HandshakeFailure::Refused { records, .. } = error {
+            self.send(Event::Refused(records)).await;
+        }
+        text
     }
 
     /// Looks up the host name of a configured peer.
@@ -307,20 +348,9 @@ fn dial_failed(target: SocketAddr, error: String, connected: bool) -> Event {
     .into()
 }
 
-fn connected(
-    (connected, features): (Connected, Features),
-    dialled: Option<SocketAddr>,
-    ours: &Features,
-) -> Event {
-    let done = CompletedHandshake {
-        conn: 0,
-        outbound: dialled.is_some(),
-        dialled,
-        remote: connected.remote,
-        features,
-        our_conn_id: ours.conn_id,
-    };
-    Event::Connected(Box::new((connected, done)))
+/// Returns the current password and the previous one.
+fn both(passwords: Option<&Passwords>) -> (Option<&Password>, Option<&Password>) {
+    passwords.map_or((None, None), |all| (Some(&all.current), all.previous.as_ref()))
 }
 
 async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip: Arc<AtomicU32>) {
@@ -408,9 +438,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use tokio::io::AsyncWriteExt;
-    use weave_mesh::crypto::Password;
-    use weave_mesh::handshake::HEADER;
-    use weave_mesh::passwords::Passwords;
+    use weave_mesh::handshake::{Features, HEADER};
     use weave_types::name::PeerName;
 
     use super::*;
@@ -434,6 +462,7 @@ mod tests {
             Greeting {
                 features: features(1),
                 passwords,
+                credentials: None,
             },
             trusted,
             None,

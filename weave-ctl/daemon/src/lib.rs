@@ -8,6 +8,7 @@ mod daemon;
 mod data_loss;
 mod endpoints;
 pub mod exiting;
+pub mod host_key;
 mod known_addresses;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;

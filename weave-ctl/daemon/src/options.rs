@@ -80,6 +80,8 @@ pub struct LaunchOptions {
     /// Password that encrypts traffic between peers; never empty.
     /// The daemon takes it at its start, which leaves `None` here.
     pub password: Option<Password>,
+    /// Whether the host must have a key, or must not; `None` if it takes one when its network moves to keys.
+    pub host_key: Option<bool>,
     /// Location in which the password is kept for the next start.
     pub saved_password: SavedPassword,
     /// Networks in which only the control connection is encrypted.

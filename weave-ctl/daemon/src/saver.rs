@@ -8,8 +8,8 @@ use tokio::sync::mpsc as async_mpsc;
 use weave_node::{KNOWN_PEERS_KEY, Save, SaveFailure};
 use weave_store::Store;
 
-use crate::data_loss;
 use crate::saved_password::SavedPassword;
+use crate::{data_loss, host_key};
 
 /// Places in which the node's state is kept.
 pub(crate) struct Storage {
@@ -37,6 +37,10 @@ impl Storage {
             }
             Save::Targets(peers) => self.store.save_direct_peers(peers)?,
             Save::Passwords(passwords) => self.password.save(passwords)?,
+            Save::Credentials(credentials) => {
+                host_key::save(&self.password.folders, credentials)?;
+                self.store.set_flag(host_key::HAS_KEY, "yes")?;
+            }
             Save::Membership(name) => data_loss::write_member_file(&self.data_dir, *name)?,
             Save::Retry => self
                 .store

@@ -25,7 +25,7 @@ use weave_inspect::Inspector;
 use weave_mesh::crypto::Password;
 use weave_mesh::passwords::Passwords;
 use weave_net::Netlink;
-use weave_node::{Node, Request};
+use weave_node::{HostKey, Node, Request};
 use weave_services::Services;
 use weave_store::Store;
 
@@ -218,7 +218,12 @@ async fn run_once(
     write_launch_file(&options.paths.run_dir, Launched::begin);
     let nl = Netlink::current().await?;
     let bridge = nl.find_link(&options.bridge).await?;
-    let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), passwords.is_some()).await?;
+    let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
+    let mut is_encrypted = passwords.is_some();
+    if let HostKey::Saved(credentials) = &host_key {
+        (is_encrypted, options.name) = (true, credentials.own().map(|own| own.name).or(options.name));
+    }
+    let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
     let initial = InitialPeers::choose(&mut options, &saved)?;
     for line in absent_addresses(&options)
         .into_iter()
@@ -228,7 +233,7 @@ async fn run_once(
     }
     let (handle, mut inbox) = weave_handle::channel();
     let guarded = Guarded::new(
-        settings::host(&options, saved.identity.name, passwords.is_some()),
+        settings::host(&options, saved.identity.name, is_encrypted),
         nl,
         bridge,
     )
@@ -250,7 +255,7 @@ async fn run_once(
     let config = settings::node(
         &options,
         &initial,
-        passwords.clone(),
+        (passwords.clone(), host_key),
         prepared.paths(),
         host.policy().is_enabled().await,
     );
@@ -291,7 +296,7 @@ async fn run_once(
         store: Arc::clone(store),
         password: options.saved_password.clone(),
         data_dir: options.paths.data_dir.clone(),
-        peers_file: crate::data_loss::peers_file(&options.paths, passwords.is_some()),
+        peers_file: crate::data_loss::peers_file(&options.paths, is_encrypted),
     };
     let daemon = Daemon::new(
         (node, started),
@@ -336,7 +341,7 @@ async fn run_once(
         (reporter, joined),
         &containers,
         &stopped,
-        (&mut tasks, passwords.is_some()),
+        (&mut tasks, is_encrypted),
     );
     #[cfg(feature = "kubernetes")]
     if let Some(settings) = options.kubernetes.clone() {
@@ -415,7 +420,7 @@ fn serve_http(
     (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
     containers: &Containers,
     stopped: &watch::Receiver<Option<ExitReason>>,
-    (tasks, has_password): (&mut JoinSet<()>, bool),
+    (tasks, is_encrypted): (&mut JoinSet<()>, bool),
 ) -> (Status, JoinSet<()>) {
     let control = settings::control(&reporter.options, &reporter.node, reporter.dns.clone());
     let reporter = Arc::new(reporter);
@@ -431,7 +436,7 @@ fn serve_http(
     };
     let own = (
         parts.options.nickname.clone(),
-        has_password || parts.options.allow_inspection,
+        is_encrypted || parts.options.allow_inspection,
     );
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
     tasks.spawn(task);

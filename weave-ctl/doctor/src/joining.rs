@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weave_report::{Connection, Report, State};
 
-use super::{Finding, HostFacts, Names, Severity, View, connections, list, ring};
+use super::{Finding, HostFacts, Names, Severity, View, connections, hosts, list, ring};
 
 /// Findings of `doctor` that [`unreached`] replaces by shorter ones.
 const UNREACHED: [&str; 2] = ["target-unreachable", "peers-lost"];
@@ -17,6 +17,8 @@ const MAX_PROBLEMS: usize = 3;
 pub struct Joining {
     /// Whether waiting longer is unlikely to change the text.
     pub is_settled: bool,
+    /// Whether traffic flows to another host.
+    pub has_joined: bool,
     /// Lines about hosts, path and encryption, or about what is wrong, and the next step.
     pub text: String,
 }
@@ -66,6 +68,9 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     };
     lines.push(match established.len() {
         _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
+        0 if report.network.is_some() => {
+            "Next: 'weave invite' prints a line with which another host joins.".to_owned()
+        }
         0 => format!("Next: on another host, run 'weave launch ADDRESS_OF_THIS_HOST'{password}."),
         // The proxy runs only where Docker does.
         _ if report.plugin.is_some() && report.proxy.is_some() => {
@@ -77,6 +82,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         || !pending.is_empty()
         || established.iter().any(|one| may_become_faster(one));
     Joining {
+        has_joined: !established.is_empty(),
         is_settled: !is_changing
             && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
         text: lines.join("\n") + "\n",
@@ -86,7 +92,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
 /// Returns the problems of the connections. `pending` are those that carry no traffic yet.
 fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<Finding> {
     let router = &view.report.router;
-    let mut problems = [connections::check(view), ring::check(view)].concat();
+    let mut problems = [hosts::check(view), connections::check(view), ring::check(view)].concat();
     problems.retain(|finding| {
         finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
     });

@@ -10,6 +10,7 @@ mod daemon;
 pub mod facts;
 pub(crate) mod finding;
 mod host;
+mod hosts;
 mod ipv6;
 pub mod joining;
 mod limits;
@@ -58,6 +59,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
         let names = Names::new(report);
         let view = View { report, facts, names };
         for check in [
+            hosts::check,
             ring::check,
             space::check,
             names::check,

@@ -78,6 +78,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(match collision.outcome.contains("by itself") {
             true => Finding::note("name-collision", what)
                 .why("the hosts are clones of each other; nothing needs to be done"),
+            false if view.report.network.is_some() => Finding::problem("name-collision", what)
+                .run("weave hosts, on both, says which one is the clone"),
             false => name_collision(what),
         });
     }

@@ -272,6 +272,8 @@ fn cases() -> Vec<Case> {
         ("target-is-ourselves", Note, failing("cannot connect to ourself"), &["weave forget 172.30.0.2"]),
         ("password-differs", Problem, failing("password specified, but peer requested an unencrypted connection"), &["172.30.0.2"]),
         ("password-differs", Problem, failing("Unable to decrypt TCP msg"), &["WEAVE_PASSWORD"]),
+        ("not-a-member", Problem, vec![("/Network", json!({"Fingerprint": "", "Key": "", "Locked": true, "ShutOut": "this host was revoked", "Warnings": [], "Hosts": []}))], &["was revoked"]),
+        ("host-keys", Warning, vec![("/Network", json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": ["no admin is left"], "Hosts": []}))], &["no admin"]),
         ("password-change", Warning, vec![("/Router/PasswordChange", json!(
             {"Begun": true, "Previous": ["b(h2)"], "Different": []}))], &["b(h2)", "'weave password change' there"]),
         ("connection-limit", Warning, failing("Connection limit reached (2)"), &["--conn-limit"]),

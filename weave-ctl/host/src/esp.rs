@@ -69,9 +69,9 @@ impl Esp {
     /// Returns whether a next hop of an earlier daemon matches this daemon's encryption options, and still has its tunnel.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
         match hop.flags & NextHop::ENCRYPTED {
-            0 => !config.has_password || config.trusted_subnets.contains(ip_addr(hop.remote_ip)),
+            0 => !config.is_encrypted || config.trusted_subnets.contains(ip_addr(hop.remote_ip)),
             _ => {
-                config.has_password
+                config.is_encrypted
                     && self
                         .0
                         .as_ref()
@@ -156,17 +156,19 @@ impl Esp {
         self.0.iter_mut().for_each(|tunnels| tunnels.end_session(conn));
     }
 
-    /// Replaces old keys, repairs tunnels, and deletes those that neither a connection nor one of `hops` uses.
+    /// Replaces old keys, repairs tunnels, and deletes those that neither a connection nor one of `hops` has used within
+    /// `grace`.
     pub(crate) async fn check(
         &mut self,
         host: &Shared,
         now: Now,
         hops: &BTreeMap<u32, NextHop>,
+        grace: std::time::Duration,
     ) -> Result<(), NetError> {
         let Ok(tunnels) = &mut self.0 else { return Ok(()) };
         let encrypted = hops.values().filter(|hop| hop.flags & NextHop::ENCRYPTED != 0);
         let in_use = tunnels.connected().chain(encrypted.map(remote_of)).collect();
-        let checked = tunnels.check(now, host.config.key_lifetime, &in_use)?;
+        let checked = tunnels.check(now, host.config.key_lifetime, &in_use, grace)?;
         host.repairs.record(&checked.repairs);
         tokio::spawn(host.firewall.port_rules.demand_encryption(tunnels.remotes()));
         for (conn, offer) in checked.offers {

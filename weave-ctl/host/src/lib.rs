@@ -80,7 +80,7 @@ pub struct Config {
     pub no_masq_local: bool,
     /// Whether frames that containers send from foreign addresses are dropped.
     pub spoof_check: bool,
-    pub has_password: bool,
+    pub is_encrypted: bool,
     pub key_lifetime: KeyLifetime,
     pub trusted_subnets: TrustedSubnets,
     pub peers_behind: TrustedSubnets,

@@ -123,7 +123,7 @@ impl Guarded {
         // The mark tells a launch that finds none of weave's files whether this host has a password.
         let marked = async {
             Mark::Encrypted
-                .set(nl, &nl.link(&config.bridge).await?, config.has_password)
+                .set(nl, &nl.link(&config.bridge).await?, config.is_encrypted)
                 .await
         };
         marked.await.unwrap_or_else(|error| tracing::warn!("{error}"));
@@ -142,7 +142,7 @@ impl Guarded {
         let paths = weave_paths::Config {
             name: config.name,
             port: config.port,
-            has_password: config.has_password,
+            is_encrypted: config.is_encrypted,
             no_fastdp: overlays.fastdp.is_err().then(|| match config.no_fastdp {
                 true => "--no-fastdp".to_owned(),
                 false => "this host has no fast path: see weave status".to_owned(),
@@ -238,7 +238,7 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     let narrowest = narrowest.min_by_key(|link| (!external.contains(link.1), *link));
     // With both families, IPv4 is assumed.
     let ipv6 = narrowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
-    let sealed = config.has_password;
+    let sealed = config.is_encrypted;
     Ok(Mtu::auto(narrowest, Headers { ipv6, sealed }))
 }
 

@@ -8,7 +8,7 @@ use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_net::xfrm::{Direction, LANES, Policy, State, Xfrm};
 use weave_net::{NetError, Netns};
-use weave_overlay::fastdp::esp::{GRACE, KeyLifetime, States, derive_key};
+use weave_overlay::fastdp::esp::{KeyLifetime, States, derive_key};
 use weave_paths::esp::{KeyParameters, MIN_SPI, Message};
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -173,12 +173,13 @@ impl Tunnels {
     }
 
     /// Replaces old keys, restores policies, and deletes everything that is no longer needed. `in_use`: neighbours to
-    /// which this host may send encrypted VXLAN.
+    /// which this host may send encrypted VXLAN. Other tunnels remain for `grace`.
     pub(crate) fn check(
         &mut self,
         now: Now,
         lifetime: KeyLifetime,
         in_use: &BTreeSet<SocketAddr>,
+        grace: std::time::Duration,
     ) -> Result<TunnelCheck, NetError> {
         // Entries that belong to a tunnel are taken out of these two; the rest is deleted.
         let mut states = BTreeMap::from_iter(self.xfrm.states()?);
@@ -187,7 +188,7 @@ impl Tunnels {
             if in_use.contains(remote) {
                 tunnel.needed_at = now;
             }
-            now < tunnel.needed_at + GRACE
+            now <= tunnel.needed_at + grace
         });
         let mut checked = TunnelCheck::default();
         for (remote, tunnel) in &mut self.tunnels {

@@ -19,6 +19,7 @@ use weave_node::policy::PolicyOutput;
 use weave_node::{Input, NodeReport};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
+use weave_overlay::fastdp::esp::GRACE;
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, PathInput};
 use weave_report::Report;
@@ -239,7 +240,7 @@ impl Worker {
                     .open(host, now, conn, &path, self.overlays.open_vswitch().is_some())
                     .await
                 {
-                    let checked = self.check_tunnels().await;
+                    let checked = self.check_tunnels(GRACE).await;
                     self.record_failure(checked);
                 }
                 if path.has_fast_path
@@ -261,6 +262,10 @@ impl Worker {
                 self.routes.remove(conn, &mut self.overlays)?;
             }
             KernelCommand::Tables(tables) => self.overlays.set_tables(tables)?,
+            KernelCommand::DropUnusedTunnels if self.esp.has_tunnels() => {
+                self.check_tunnels(Duration::ZERO).await?
+            }
+            KernelCommand::DropUnusedTunnels => {}
             KernelCommand::ShortId(id) => self.overlays.set_short_id(id)?,
         }
         Ok(())
@@ -401,7 +406,7 @@ impl Worker {
                 .transpose()?;
             self.report_traffic(true).await?;
             if self.esp.has_tunnels() {
-                self.check_tunnels().await?;
+                self.check_tunnels(GRACE).await?;
             }
         }
         if is_due(&mut self.due.sweep, SWEEP) {
@@ -436,11 +441,12 @@ impl Worker {
         Ok(())
     }
 
-    async fn check_tunnels(&mut self) -> anyhow::Result<()> {
+    /// `grace`: time for which a tunnel outlasts its last use.
+    async fn check_tunnels(&mut self, grace: Duration) -> anyhow::Result<()> {
         // The next hops are read from the kernel, because the last update of them may have failed.
         let hops = self.overlays.backend().map(Backend::next_hops);
         let hops = hops.transpose()?.unwrap_or_default();
-        Ok(self.esp.check(&self.host, self.now(), &hops).await?)
+        Ok(self.esp.check(&self.host, self.now(), &hops, grace).await?)
     }
 
     /// Logs a failure, after which everything is written again. No failure of the host ends the daemon.

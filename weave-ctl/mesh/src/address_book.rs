@@ -35,11 +35,11 @@ pub enum DialPermission {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownPeer {
     pub(crate) name: PeerName,
-    pub(crate) nickname: String,
+    pub nickname: String,
     /// Listening addresses, the latest first.
-    pub(crate) addresses: Vec<SocketAddr>,
-    /// Time at which the peer was last seen, in Unix seconds, accurate to some hours.
-    pub(crate) seen: i64,
+    pub addresses: Vec<SocketAddr>,
+    /// Time at which the peer was last seen, in Unix seconds. While it is reachable, this is accurate to some hours.
+    pub seen: i64,
     /// True if this host had a connection with the peer; false if it is known only from other peers.
     pub(crate) met: bool,
     /// Permission to dial the peer.
@@ -132,6 +132,21 @@ impl AddressBook {
             peer.seen = unix_now;
             self.changed = true;
         }
+    }
+
+    /// Records the time at which a peer has become unreachable.
+    pub(crate) fn mark_lost(&mut self, name: PeerName, unix_now: i64) {
+        if let Some(peer) = self.peers.get_mut(&name) {
+            (peer.seen, self.changed) = (unix_now, true);
+        }
+    }
+
+    pub(crate) fn get(&self, name: PeerName) -> Option<&KnownPeer> {
+        self.peers.get(&name)
+    }
+
+    pub(crate) fn remove(&mut self, names: &BTreeSet<PeerName>) {
+        self.changed |= self.peers.extract_if(.., |name, _| names.contains(name)).count() > 0;
     }
 
     fn update(&mut self, name: PeerName, nickname: &str, addrs: &[SocketAddr], met: bool, unix_now: i64) {

@@ -329,7 +329,7 @@ impl Mesh {
         self.send_full_channels(call, conn);
     }
 
-    fn send_full_channels(&mut self, call: &mut Call<'_>, conn: ConnId) {
+    pub(super) fn send_full_channels(&mut self, call: &mut Call<'_>, conn: ConnId) {
         for name in call.channels.names() {
             if let Some(data) = self.full_state(call, name) {
                 self.put(call, conn, (Arc::from(name), Slot::Gossip), Item::Data(data));

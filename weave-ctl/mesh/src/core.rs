@@ -272,7 +272,17 @@ impl Mesh {
             } => {
                 self.send(conn, Message::OverlayControl { index, tag, data }.encode());
             }
-            Input::Password { conn, proof } => self.send(conn, Message::Password(proof).encode()),
+            Input::Prove { conn, proof } => self.send(conn, proof.encode()),
+            Input::Exclude(peers) => {
+                self.address_book.remove(&peers);
+                self.peers.excluded = peers;
+                self.collect_garbage(call);
+            }
+            Input::Reconcile => {
+                for conn in Vec::from_iter(self.connections.iter().map(|(conn, _)| conn)) {
+                    self.send_full_channels(call, conn);
+                }
+            }
             Input::Shutdown => self.shutdown(call),
         }
     }
@@ -443,6 +453,7 @@ impl Mesh {
         let names = call.channels.names();
         for peer in gone {
             tracing::info!("Removed unreachable peer {}({})", peer.name, peer.nickname);
+            self.address_book.mark_lost(peer.name, call.unix_now);
             self.out.push(Output::PeerRemoved(peer.name));
             for name in &names {
                 self.with_channel(call, name, |channel, context| {

@@ -1,5 +1,6 @@
 //! Inputs, outputs and counters of the mesh.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use weave_types::name::{PeerName, ShortId};
@@ -7,7 +8,6 @@ use weave_types::name::{PeerName, ShortId};
 use super::ConnId;
 use super::handshake::Features;
 use super::message::Message;
-use super::passwords::Proof;
 use super::targets::{Families, ResolvedPeer};
 
 /// Configuration of a mesh.
@@ -115,8 +115,12 @@ pub enum Input {
         /// Payload, defined by the overlay.
         data: Vec<u8>,
     },
-    /// Proof of the current password, to send to the remote.
-    Password { conn: ConnId, proof: Proof },
+    /// Proof of a password or of a host key, to send to the remote.
+    Prove { conn: ConnId, proof: Message },
+    /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their addresses are forgotten.
+    Exclude(BTreeSet<PeerName>),
+    /// Compares all channels with all neighbours now, because records that were refused may be welcome.
+    Reconcile,
     /// Closes all connections and stops dialling.
     Shutdown,
 }

@@ -226,8 +226,8 @@ impl Mesh {
         call.sender = Some(conn);
         self.statistics.traffic.count_received(&message);
         let verdict = match message {
-            // The driver handles the password proofs of neighbours.
-            Message::Heartbeat | Message::Password(_) => Ok(()),
+            // The driver handles the proofs of neighbours.
+            Message::Heartbeat | Message::Password(_) | Message::Key(_) => Ok(()),
             Message::NameTaken(holder) => {
                 // A heartbeat proves to the neighbour that this process is alive.
                 if let Some(connection) = self.connections.get_mut(conn) {

@@ -3,14 +3,25 @@
 //! Error texts equal those of Weave Net, because users and scripts know them from `weave status connections`.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use weave_types::name::{InvalidPeerName, PeerName, ShortId};
 
 use super::gob::{Decoder, GobError, encode_strings};
 
-/// Header that both sides send first: protocol name, lowest and highest version. Only version 2 is supported,
-/// as every peer since Weave Net 1.1 has it (wire.md 1.7).
-pub const HEADER: [u8; 7] = *b"weave\x02\x02";
+/// Protocol version with a password or without one. Every peer since Weave Net 1.1 has it (wire.md 1.7).
+pub const CLASSIC: u8 = 2;
+/// Protocol version with host keys (wire.md 13.3).
+pub const KEYS: u8 = 3;
+
+/// Returns the header that both sides send first: protocol name, lowest and highest version.
+#[must_use]
+pub const fn header(versions: &RangeInclusive<u8>) -> [u8; 7] {
+    [b'w', b'e', b'a', b'v', b'e', *versions.start(), *versions.end()]
+}
+
+/// Header of a host without a key.
+pub const HEADER: [u8; 7] = header(&(CLASSIC..=CLASSIC));
 
 /// Flag byte of a peer without password (wire.md 2.3).
 pub const FLAG_PLAIN: u8 = 0;
@@ -48,16 +59,24 @@ pub enum HeaderError {
     NotRecognised([u8; 5]),
     /// The version ranges do not overlap.
     #[error(
-        "remote version range [{min},{max}] is incompatible with ours [{},{}]",
-        HEADER[5],
-        HEADER[6]
+        "remote version range [{},{}] is incompatible with ours [{},{}]{}",
+        theirs.start(), theirs.end(), ours.start(), ours.end(), advice(*theirs.start(), *ours.start())
     )]
     Incompatible {
-        /// Lowest version of the remote.
-        min: u8,
-        /// Highest version of the remote.
-        max: u8,
+        theirs: RangeInclusive<u8>,
+        ours: RangeInclusive<u8>,
     },
+}
+
+/// Explains different lowest versions, if one of them demands a host key.
+fn advice(theirs: u8, ours: u8) -> &'static str {
+    match (theirs, ours) {
+        (KEYS, _) => {
+            ": that network uses host keys; run 'weave stop', and 'weave join' with a token from 'weave invite'"
+        }
+        (_, KEYS) => ": that host has no key; it needs 'weave join' with a token from 'weave invite'",
+        _ => "",
+    }
 }
 
 /// Formats bytes as Go does.
@@ -66,16 +85,17 @@ fn go_bytes(bytes: &[u8]) -> String {
     format!("[{}]", numbers.join(" "))
 }
 
-/// Accepts a header whose version range includes the local version.
-pub(crate) fn check_header(theirs: [u8; 7]) -> Result<(), HeaderError> {
-    let ([name @ .., our_min, our_max], [their_name @ .., min, max]) = (HEADER, theirs);
-    if name != their_name {
-        return Err(HeaderError::NotRecognised(their_name));
+/// Returns the highest version that both the remote's header and `ours` include.
+pub(crate) fn check_header(theirs: [u8; 7], ours: RangeInclusive<u8>) -> Result<u8, HeaderError> {
+    let [name @ .., min, max] = theirs;
+    if !HEADER.starts_with(&name) {
+        return Err(HeaderError::NotRecognised(name));
     }
-    if our_max.min(max) < our_min.max(min) {
-        return Err(HeaderError::Incompatible { min, max });
-    }
-    Ok(())
+    let version = ours.clone().rfind(|version| (min..=max).contains(version));
+    version.ok_or(HeaderError::Incompatible {
+        theirs: min..=max,
+        ours,
+    })
 }
 
 /// Mismatch between the remote's flag byte and the local one (wire.md 2.3).
@@ -294,14 +314,14 @@ mod tests {
 
     #[test]
     fn headers() {
-        let check = |bytes: &[u8; 7]| check_header(*bytes).map_err(|e| e.to_string());
+        let check = |bytes: &[u8; 7]| check_header(*bytes, 2..=2).map_err(|e| e.to_string());
         for good in [
             b"weave\x01\x02",
             b"weave\x02\x02",
             b"weave\x00\xff",
             b"weave\x02\x03",
         ] {
-            assert_eq!(check(good), Ok(()));
+            assert_eq!(check(good), Ok(2));
         }
         for (bad, text) in [
             (
@@ -309,8 +329,8 @@ mod tests {
                 "remote version range [1,1] is incompatible with ours [2,2]",
             ),
             (
-                b"weave\x03\x04",
-                "remote version range [3,4] is incompatible with ours [2,2]",
+                b"weave\x04\x05",
+                "remote version range [4,5] is incompatible with ours [2,2]",
             ),
             (
                 b"weave\x02\x01",

@@ -52,6 +52,8 @@ pub enum Message {
     NameTaken(Box<NameHolder>),
     /// Tag 18, not sent to Weave Net: proof of the sender's current password.
     Password(Proof),
+    /// Tag 19, not sent to Weave Net: proof of the sender's host key, on a connection that was made with a password.
+    Key(String),
 }
 
 const HEARTBEAT: u8 = 0;
@@ -64,6 +66,8 @@ const RECONCILE: u8 = 17;
 const NAME_TAKEN: u8 = 16;
 /// Not part of Weave Net's protocol.
 const PASSWORD: u8 = 18;
+/// Not part of Weave Net's protocol.
+const KEY: u8 = 19;
 
 /// Error in a message that closes the connection (wire.md 2.6).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -104,6 +108,7 @@ impl Message {
             RECONCILE => Ok(Some(Self::Reconcile(payload.to_vec()))),
             NAME_TAKEN => Ok(NameHolder::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder)))),
             PASSWORD => Ok(payload.try_into().ok().map(Proof::from_bytes).map(Self::Password)),
+            KEY => Ok(String::from_utf8(payload.to_vec()).ok().map(Self::Key)),
             _ => Ok(None),
         }
     }
@@ -127,6 +132,7 @@ impl Message {
             Self::Reconcile(payload) => [&[RECONCILE], payload.as_slice()].concat(),
             Self::NameTaken(holder) => [&[NAME_TAKEN], holder.encode().as_slice()].concat(),
             Self::Password(proof) => [&[PASSWORD], proof.as_bytes().as_slice()].concat(),
+            Self::Key(proof) => [&[KEY], proof.as_bytes()].concat(),
         }
     }
 }

@@ -36,6 +36,10 @@ pub struct Collision {
 
 const WE_YIELD: &str = "this host takes another name by itself";
 const THEY_YIELD: &str = "the other host takes another name by itself";
+/// Advice for a host whose name is bound to its key.
+const CLONED: &str = "one host is a clone of the other, and has its key. On the clone, run 'weave reset' and join with a new token";
+/// Minimum time between two attempts to reach a reported clone.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Detection of a live peer with the local peer's name.
 struct Detection {
@@ -68,12 +72,22 @@ pub(super) struct NameConflict {
     /// Local claim to the name; `None` if the driver cannot change the name.
     ours: Option<Claim>,
     seen: BTreeMap<Option<IpAddr>, Collision>,
+    /// Whether the name is bound to a key. A neighbour's word is then not enough to make this peer yield.
+    is_bound: bool,
+    /// Earliest time at which a reported clone is dialled.
+    probe_at: Now,
 }
 
 impl Mesh {
     /// Sets the local claim to the name. Without a claim, collisions only lead to refused connections.
     pub fn set_claim(&mut self, claim: Claim) {
         self.name_conflict.ours = Some(claim);
+    }
+
+    /// Notes that the name is bound to this host's key. Another peer with the name is then a clone, which only a handshake
+    /// with it can prove.
+    pub fn bind_name(&mut self) {
+        self.name_conflict.is_bound = true;
     }
 
     /// Returns the membership of this peer in a cluster.
@@ -122,7 +136,7 @@ impl Mesh {
                     nickname: String::new(),
                     address: None,
                     outcome,
-                    yields,
+                    yields: yields && !self.name_conflict.is_bound,
                     confirmed: true,
                 },
             );
@@ -150,11 +164,12 @@ impl Mesh {
         };
         let address = targets::canonical(SocketAddr::new(handshake.remote.ip(), port));
         // The remote answers, so it is not an earlier process, unless it has the same instance.
-        let confirmed = claim.is_none_or(|theirs| {
-            self.name_conflict
-                .ours
-                .is_none_or(|o| o.instance != theirs.instance)
-        });
+        let confirmed = self.name_conflict.is_bound
+            || claim.is_none_or(|theirs| {
+                self.name_conflict
+                    .ours
+                    .is_none_or(|o| o.instance != theirs.instance)
+            });
         let yields = self
             .our_claim()
             .is_some_and(|ours| ours.yields_to(claim.as_ref()));
@@ -176,7 +191,12 @@ impl Mesh {
         if holder.name != self.config.name || holder.claim.uid == self.config.uid {
             return;
         }
-        let yields = holder.yields && !self.is_name_fixed();
+        let yields = holder.yields && !self.is_name_fixed() && !self.name_conflict.is_bound;
+        if self.name_conflict.is_bound && self.name_conflict.probe_at <= now {
+            self.name_conflict.probe_at = now + PROBE_INTERVAL;
+            self.out
+                .extend(holder.address.map(|target| Output::Dial { target }));
+        }
         self.record_collision(
             now,
             Detection {
@@ -205,6 +225,11 @@ impl Mesh {
             yields,
             confirmed,
         } = detection;
+        let outcome = if self.name_conflict.is_bound {
+            CLONED
+        } else {
+            outcome
+        };
         let seen = &mut self.name_conflict.seen;
         let ip = address.map(|address| address.ip());
         let recent = |c: &&Collision| now.saturating_sub(c.last) < FORGOTTEN_AFTER;

@@ -6,10 +6,11 @@
 
 use std::fmt;
 
-use sha2::{Digest as _, Sha256};
-use zeroize::{Zeroize as _, Zeroizing};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
 
 use super::crypto::{Password, SessionKey};
+use super::roster::{Hex, PublicKey, Purpose, SecretKey};
 
 /// Passwords with which a host accepts connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,10 +63,23 @@ impl Proof {
     }
 
     fn new(password: &Password, session: &SessionKey, by_dialler: bool) -> Self {
-        let end: &[u8] = if by_dialler { b"dialler" } else { b"dialled" };
-        let parts = [b"weave password\0", session.as_bytes().as_slice(), end];
+        let parts = [
+            b"weave password\0",
+            session.as_bytes().as_slice(),
+            end(by_dialler),
+        ];
         Self(hmac_sha256(password.as_bytes(), &parts))
     }
+}
+
+fn end(is_dialler: bool) -> &'static [u8] {
+    if is_dialler { b"dialler" } else { b"dialled" }
+}
+
+/// Name of one end of one connection, which that end signs to prove its host key (wire.md 13.5).
+#[derive(PartialEq, Serialize, Deserialize)]
+struct End {
+    connection: Hex<32>,
 }
 
 /// Hidden, because a proof allows offline guessing of the password.
@@ -114,30 +128,39 @@ impl Proofs {
     pub fn remote_has(&self, password: &Password) -> bool {
         self.theirs == Proof::new(password, &self.session, !self.outbound)
     }
+
+    fn end(&self, is_dialler: bool) -> End {
+        End {
+            connection: Hex(hmac_sha256(
+                self.session.as_bytes(),
+                &[b"weave key\0", end(is_dialler)],
+            )),
+        }
+    }
+
+    /// Returns the proof that this end has a host key.
+    #[must_use]
+    pub fn prove_key(&self, key: &SecretKey) -> String {
+        key.sign(Purpose::Connection, &self.end(self.outbound))
+    }
+
+    /// Returns the host key that the remote has proved; `None` if the proof is invalid, or for another connection.
+    #[must_use]
+    pub fn proved_key(&self, proof: &str) -> Option<PublicKey> {
+        let is_theirs = serde_json::from_str(proof).is_ok_and(|end: End| end == self.end(!self.outbound));
+        Purpose::Connection.signer(proof).filter(|_| is_theirs)
+    }
 }
 
 /// Computes HMAC-SHA256 (RFC 2104) of the concatenated parts.
 fn hmac_sha256(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
-    const BLOCK: usize = 64;
-    let mut hashed = Zeroizing::new([0; 32]);
-    let key = if key.len() > BLOCK {
-        *hashed = Sha256::digest(key).into();
-        hashed.as_slice()
-    } else {
-        key
-    };
-    let padded = |filler: u8| {
-        let mut block = Zeroizing::new([filler; BLOCK]);
-        block.iter_mut().zip(key).for_each(|(byte, key)| *byte ^= key);
-        Sha256::new().chain_update(block.as_slice())
-    };
-    let inner = parts
-        .iter()
-        .fold(padded(0x36), |hash, part| hash.chain_update(part));
-    let mut inner = inner.finalize();
-    let code = padded(0x5c).chain_update(inner.as_slice()).finalize().into();
-    inner.as_mut_slice().zeroize();
-    code
+    let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
+    parts.iter().for_each(|part| context.update(part));
+    context
+        .sign()
+        .as_ref()
+        .try_into()
+        .unwrap_or_else(|_| unreachable!("SHA-256 has 32 bytes"))
 }
 
 #[cfg(test)]

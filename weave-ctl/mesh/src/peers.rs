@@ -45,6 +45,8 @@ pub(crate) struct Peers {
     links: usize,
     short_ids: ShortIds,
     history: BTreeMap<PeerName, History>,
+    /// Peers that get no entry, even if others are connected to them.
+    pub(crate) excluded: BTreeSet<PeerName>,
 }
 
 impl Peers {
@@ -63,6 +65,7 @@ impl Peers {
             table: BTreeMap::from([(own.name, own)]),
             links,
             short_ids,
+            excluded: BTreeSet::new(),
         }
     }
 
@@ -169,7 +172,7 @@ impl Peers {
         let mut applied = Applied::default();
         let mut new = BTreeSet::new();
         for summary in &update {
-            if self.table.contains_key(&summary.name) {
+            if self.table.contains_key(&summary.name) || self.excluded.contains(&summary.name) {
                 continue;
             }
             if self.is_full_for_gossip() {
@@ -245,7 +248,7 @@ impl Peers {
             if link.name == from || kept.len() >= room {
                 continue;
             }
-            if !self.table.contains_key(&link.name) {
+            if !self.table.contains_key(&link.name) && !self.excluded.contains(&link.name) {
                 if self.is_full_for_gossip() {
                     continue;
                 }
@@ -276,7 +279,8 @@ impl Peers {
             && let Some(name) = worklist.pop()
         {
             for link in self.table.get(&name).map_or(&[][..], |p| &p.connections) {
-                if reached.insert(link.name) {
+                let is_present = self.table.contains_key(&link.name) && !self.excluded.contains(&link.name);
+                if is_present && reached.insert(link.name) {
                     worklist.push(link.name);
                 }
             }

@@ -9,6 +9,7 @@ use weave_types::connection::ConnectionState;
 use weave_types::name::{PeerName, ShortId};
 
 use super::ConnId;
+use super::address_book::KnownPeer;
 use super::channel::Membership;
 use super::core::{Counters, Mesh};
 use super::routes::{Edges, Tree};
@@ -113,6 +114,12 @@ impl Mesh {
     #[must_use]
     pub fn has_left(&self, peer: PeerName) -> bool {
         self.address_book.has_left(peer)
+    }
+
+    /// Returns what is remembered of a peer.
+    #[must_use]
+    pub fn remembered(&self, peer: PeerName) -> Option<&KnownPeer> {
+        self.address_book.get(peer)
     }
 
     /// Returns the owner of a short ID.

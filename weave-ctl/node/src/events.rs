@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
 use weave_mesh::passwords::{Passwords, Proofs};
+use weave_mesh::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
 use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
 use weave_types::address::Cidr;
@@ -38,6 +40,10 @@ impl Time {
 pub enum Input {
     /// A TCP connection has completed its handshake.
     Connected(Box<Handshake>),
+    /// A host wants to join, with its key and the secret of a token. Answered by [`ConnectionCommand::Joined`].
+    Applicant(ConnId, (PublicKey, Hex<16>, Applicant)),
+    /// A member has refused this host, with these records of the roster.
+    Refused(Vec<String>),
     /// Event for the mesh: a received message, the end of a connection, a failed dial, the result of a lookup.
     Mesh(mesh::Input),
     /// One message of [`ConnectionCommand::Send`] has been written.
@@ -78,7 +84,9 @@ pub struct Handshake {
     pub mesh: CompletedHandshake,
     /// Address of this host in the connection.
     pub local: IpAddr,
-    /// Session key; `None` without a password.
+    /// Key of the peer and the admissions that it has presented, if the connection was made with host keys.
+    pub key: Option<(PublicKey, Vec<String>)>,
+    /// Session key; `None` without a password or host keys.
     pub session: Option<SessionKey>,
     /// Password proofs; `None` without a password.
     pub proofs: Option<Proofs>,
@@ -138,6 +146,8 @@ pub enum ConnectionCommand {
     Send(ConnId, Vec<u8>),
     /// Sends a last message on a connection that has not been started.
     SendAndClose(ConnId, Vec<u8>),
+    /// Answers an applicant with the records of the roster, or refuses it, and closes the connection.
+    Joined(ConnId, Result<Vec<String>, Refusal>),
     /// An overlay of the connection works, which raises the memory limit for the messages of its peer.
     Proven(ConnId),
     Close(ConnId),
@@ -152,6 +162,8 @@ pub enum ConnectionCommand {
 pub struct Greeting {
     /// Features to announce. `conn_id` and `trusted` have to be set for each connection.
     pub features: Features,
-    /// Accepted passwords; `None` without encryption.
+    /// Accepted passwords, unless the credentials say that the network is locked.
     pub passwords: Option<Passwords>,
+    /// Key of this host, and the roster.
+    pub credentials: Option<Arc<Credentials>>,
 }

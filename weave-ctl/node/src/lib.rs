@@ -26,6 +26,7 @@ mod report;
 mod request;
 mod saving;
 mod send_quota;
+pub mod trust;
 
 pub use events::{ConnectionCommand, ContainerLife, Greeting, Handshake, Input, Output, Time};
 pub use identity::PeerIdentity;
@@ -33,6 +34,7 @@ pub use node::{AddressConfig, Config, Node};
 pub use report::{Detail, NodeReport, ReportedPath};
 pub use request::{Reply, Request, RequestError, RequestId, Targets};
 pub use saving::{InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, Saved, Updates};
+pub use trust::{HostKey, TrustRequest};
 
 /// Returns whether the text is a full container ID of Docker: 64 hexadecimal digits.
 #[must_use]

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected};
+use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
-use weave_mesh::reconcile::{Reconcile, Stamp, Stamps, hash};
+use weave_mesh::reconcile::{Stamp, hash};
+use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Shares, correction};
 use weave_mesh::serial;
 use weave_types::name::PeerName;
@@ -25,8 +25,6 @@ pub const LIMITS: Limits = Limits {
 
 /// Addresses of multicast groups.
 pub type Groups = BTreeSet<IpAddr>;
-/// Peer names as numbers, which are the keys of their records.
-type Keys = BTreeSet<u64>;
 
 /// Groups that each neighbour needs for itself and the peers behind it, with its short ID. A neighbour that is not listed
 /// needs all.
@@ -69,9 +67,10 @@ impl Record {
 pub struct Multicast {
     /// Record of this host, as it should be. The version is 0 until it has been published.
     own: Record,
+    /// Records by the peer name as a number.
     records: BTreeMap<u64, (Stamp, Record)>,
     shares: Shares,
-    /// Keys for [`Reconcile::changed`].
+    /// Keys for [`RecordSet::unannounced`].
     changed: Keys,
     /// Whether this host's record has changed since the last tick.
     must_repeat: bool,
@@ -114,15 +113,14 @@ impl Multicast {
     fn publish(&mut self, out: &mut dyn ChannelContext, version: u64) {
         (self.own.version, self.must_repeat) = (version, true);
         self.store(self.own.clone());
-        self.changed.insert(self.own.peer.as_u64());
-        out.broadcast(Arc::new(Keys::from([self.own.peer.as_u64()])));
+        self.broadcast(out, [self.own.peer.as_u64()].into());
     }
 
     /// Repeats the latest change once, as a broadcast misses peers while the topology changes.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         self.topology_changed();
         if std::mem::take(&mut self.must_repeat) {
-            out.broadcast(Arc::new(Keys::from([self.own.peer.as_u64()])));
+            self.broadcast(out, [self.own.peer.as_u64()].into());
         }
     }
 
@@ -177,8 +175,11 @@ impl Multicast {
         self.records
             .insert(record.peer.as_u64(), (record.stamp(), record));
     }
+}
 
-    /// Merges the records of a message. Returns the keys of those about known peers, and of the new ones among them.
+impl RecordSet for Multicast {
+    const LIMITS: Limits = LIMITS;
+
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         let (mut valid, mut new) = (Keys::new(), Keys::new());
         let lines = payload.split(|byte| *byte == b'\n');
@@ -199,7 +200,7 @@ impl Multicast {
                 {
                     self.publish(out, version);
                 }
-            } else if self.stamp(key).is_none_or(|old| beats(old).is_gt()) {
+            } else if self.version(key).is_none_or(|old| beats(old).is_gt()) {
                 self.store(record);
                 new.insert(key);
             }
@@ -207,113 +208,25 @@ impl Multicast {
         (valid, new)
     }
 
-    fn lines(&self, keys: impl Iterator<Item = u64>) -> Vec<u8> {
+    fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8> {
         let records = keys.filter_map(|key| self.records.get(&key));
         records.flat_map(|(_, record)| record.line()).collect()
     }
 
-    /// Returns records to pass on.
-    fn forward(&mut self, keys: Keys) -> Option<GossipData> {
-        self.changed.extend(&keys);
-        self.gossip_for(&keys)
-    }
-}
-
-fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
-    data.downcast_ref::<Keys>().into_iter().flatten().copied()
-}
-
-impl Channel for Multicast {
-    fn limits(&self) -> Limits {
-        LIMITS
+    fn keys(&self) -> Keys {
+        self.records.keys().copied().collect()
     }
 
-    fn on_unicast(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Result<(), Rejected> {
-        Ok(())
-    }
-
-    fn on_broadcast(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        _: PeerName,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
-        let (valid, _) = self.receive(out, payload);
-        Ok(self.forward(valid))
-    }
-
-    fn on_gossip(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
-        let (_, new) = self.receive(out, payload);
-        Ok(self.forward(new))
-    }
-
-    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
-        self.gossip_for(&self.records.keys().copied().collect())
-    }
-
-    fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
-        Arc::new(keys(&old).chain(keys(&new)).collect::<Keys>())
-    }
-
-    fn encode(&mut self, _: i64, data: &GossipData) -> Vec<u8> {
-        self.lines(keys(data))
-    }
-
-    fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
-        Some(self)
-    }
-
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, _: &str) {
-        self.remove(peer);
-        self.changed.insert(peer.as_u64());
-    }
-}
-
-impl Reconcile for Multicast {
-    fn scope(&self) -> u32 {
-        0
-    }
-
-    fn atomic(&self) -> bool {
-        false
-    }
-
-    fn max_version(&self) -> u64 {
-        u64::MAX
-    }
-
-    fn forwards_by_gossip(&self) -> bool {
-        false
-    }
-
-    fn stamps(&self) -> Stamps {
-        self.records
-            .iter()
-            .map(|(key, (stamp, _))| (*key, *stamp))
-            .collect()
-    }
-
-    fn stamp(&self, key: u64) -> Option<Stamp> {
+    fn version(&self, key: u64) -> Option<Stamp> {
         self.records.get(&key).map(|(stamp, _)| *stamp)
     }
 
-    fn changed(&mut self) -> Keys {
-        std::mem::take(&mut self.changed)
+    fn unannounced(&mut self) -> &mut Keys {
+        &mut self.changed
     }
 
-    fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
-        self.lines(std::mem::take(wanted).into_keys())
-    }
-
-    fn apply(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Option<Keys> {
-        Some(self.receive(out, payload).1)
-    }
-
-    fn gossip_for(&self, keys: &Keys) -> Option<GossipData> {
-        (!keys.is_empty()).then(|| Arc::new(keys.clone()) as GossipData)
+    fn on_peer_gone(&mut self, peer: PeerName) {
+        self.remove(peer);
+        self.changed.insert(peer.as_u64());
     }
 }

@@ -3,6 +3,7 @@
 mod commit;
 mod connections;
 mod greeting;
+mod members;
 mod requests;
 
 use std::net::SocketAddr;
@@ -16,12 +17,14 @@ use weave_mesh::core::{self as mesh, Mesh};
 use weave_mesh::message::Message;
 use weave_mesh::name_claim::Claim;
 use weave_mesh::passwords::Passwords;
+use weave_mesh::roster::Applicant;
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 
+pub(crate) use self::members::Waiting;
 use crate::addresses::Addresses;
 use crate::links::Links;
 use crate::multicast::Multicast;
@@ -30,6 +33,7 @@ use crate::parts::{Gossip, Parts};
 use crate::passwords::Keyring;
 use crate::policy::{self, Policy, PolicyInput};
 use crate::saving::{Held, Saving, TargetChange, Then};
+use crate::trust::{HostKey, Trust};
 use crate::{
     ConnectionCommand, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity, Request, RequestError,
     RequestId, Save, Saved, Targets, Time,
@@ -53,8 +57,9 @@ pub struct Config {
     pub conn_limit: usize,
     /// Peers to dial at the start.
     pub targets: Targets,
-    /// Accepted passwords; `None` without encryption.
+    /// Accepted passwords, if any.
     pub passwords: Option<Passwords>,
+    pub host_key: HostKey,
     /// Address allocation; `None` if disabled.
     pub addresses: Option<AddressConfig>,
     /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
@@ -107,6 +112,7 @@ pub struct Node {
     paths: Paths,
     links: Links,
     keyring: Keyring,
+    effects: members::Effects,
     saving: Saving,
     /// Output that waits for changes of the allocator which are not being saved yet.
     held: Held,
@@ -184,6 +190,13 @@ impl Node {
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
             mailbox: Default::default(),
+            trust: Trust::new(
+                Applicant {
+                    name,
+                    nickname: config.nickname.clone(),
+                },
+                std::mem::take(&mut config.host_key),
+            ),
         };
         let mut gossip = Gossip::new(mesh, parts);
         let names = saved.prefixed(names::PREFIX)?;
@@ -204,6 +217,7 @@ impl Node {
             rng,
             gossip,
             links: Links::default(),
+            effects: members::Effects::default(),
             saving,
             held: Held::default(),
             given_peers: Vec::new(),
@@ -214,6 +228,7 @@ impl Node {
         node.update_claim();
         node.announce_own_ranges();
         node.retarget(time, targets);
+        node.follow_roster(time);
         Ok(node)
     }
 
@@ -270,12 +285,22 @@ impl Node {
             Input::Saved(result) => self.on_saved(time, result),
             _ if matches!(self.stage, Stage::Stopped) => {}
             Input::Connected(handshake) => self.on_connected(time, *handshake),
+            Input::Applicant(conn, applicant) => self.on_applicant(time, conn, applicant),
+            Input::Refused(records) => drop(self.gossip.parts.trust.add(&records)),
             Input::Mesh(input) => {
                 match &input {
                     mesh::Input::Received {
                         conn,
                         message: Message::Password(proof),
                     } => self.keyring.receive(*conn, *proof),
+                    mesh::Input::Received {
+                        conn,
+                        message: Message::Key(proof),
+                    } => {
+                        if let Some(key) = self.keyring.proved_key(*conn, proof) {
+                            self.gossip.parts.trust.set_key(*conn, key);
+                        }
+                    }
                     mesh::Input::Closed { conn, .. } => self.disconnect(*conn),
                     _ => {}
                 }
@@ -320,6 +345,8 @@ impl Node {
             Input::Cancel(id) => self.cancel(id),
             Input::Stop { will_restart } => return self.stop(time, will_restart),
         }
+        // A revocation takes effect before the next message is read.
+        self.follow_roster(time);
         self.settle(time);
     }
 
@@ -329,6 +356,7 @@ impl Node {
         if !matches!(self.stage, Stage::Stopped) {
             self.finish_start(time);
             self.run_timers(time);
+            self.follow_roster(time);
             self.gossip.relay_takeovers(time);
             self.settle(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
@@ -410,6 +438,7 @@ impl Node {
         self.announce_own_ranges();
         self.gossip.names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
+        self.tick_roster(time);
         self.update_claim();
         if self.gossip.allocator().is_some_and(Allocator::has_ring)
             && !std::mem::replace(&mut self.is_member_saved, true)
@@ -488,6 +517,7 @@ impl Node {
                 };
                 self.paths.add(time.now, &self.gossip.mesh, new);
                 self.prove_password(time, conn);
+                self.prove_key(time, conn);
             }
             mesh::Output::SendAndClose { conn, body } => {
                 self.connection(ConnectionCommand::SendAndClose(conn, body))
@@ -564,6 +594,7 @@ impl Node {
             open.extend(delayed.into_iter().map(|(id, _)| id));
         }
         self.save_known_peers(time);
+        self.save_credentials();
         if let Some(names) = &mut self.gossip.parts.names {
             self.saving.update(names.take_unsaved());
         }

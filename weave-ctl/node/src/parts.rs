@@ -1,6 +1,6 @@
 //! The mesh with the parts that gossip over it. A part can send only while the mesh lends it its channel.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use weave_dns::names;
@@ -19,6 +19,7 @@ use crate::mailbox::{self, Mailbox};
 use crate::multicast::{self, Multicast};
 use crate::names::NameTable;
 use crate::policy::{Context, Policy};
+use crate::trust::{self, Surroundings, Trust};
 
 /// Parts with a gossip channel.
 pub(crate) struct Parts {
@@ -31,6 +32,7 @@ pub(crate) struct Parts {
     pub(crate) policy: Policy,
     pub(crate) multicast: Multicast,
     pub(crate) mailbox: Mailbox,
+    pub(crate) trust: Trust,
 }
 
 impl Channels for Parts {
@@ -41,6 +43,7 @@ impl Channels for Parts {
             .chain([takeover_channel::CHANNEL])
             .chain(self.names.iter().map(|_| names::CHANNEL))
             .chain([policy::CHANNEL, multicast::CHANNEL, mailbox::CHANNEL])
+            .chain(self.trust.is_enabled().then_some(trust::CHANNEL))
             .collect()
     }
 
@@ -52,6 +55,7 @@ impl Channels for Parts {
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
             (multicast::CHANNEL, ..) => Some(&mut self.multicast),
             (mailbox::CHANNEL, ..) => Some(&mut self.mailbox),
+            (trust::CHANNEL, ..) if self.trust.is_enabled() => Some(&mut self.trust),
             _ => None,
         }
     }
@@ -145,6 +149,37 @@ impl Gossip {
         });
     }
 
+    /// Lends the host keys their channel.
+    pub(crate) fn trust<R>(
+        &mut self,
+        time: Time,
+        act: impl FnOnce(&mut Trust, &mut dyn ChannelContext) -> R,
+    ) -> R {
+        self.with(time, trust::CHANNEL, |parts, out| act(&mut parts.trust, out))
+    }
+
+    /// Returns the host keys, with what they may read of the other parts.
+    pub(crate) fn trust_with_surroundings(&mut self, time: Time) -> (&mut Trust, Surroundings<'_>) {
+        let (now, owners) = (time.unix_s(), self.owners());
+        let (mesh, policies) = (&self.mesh, &self.parts.policy.channel().records);
+        (
+            &mut self.parts.trust,
+            Surroundings {
+                now,
+                mesh,
+                owners,
+                policies,
+            },
+        )
+    }
+
+    /// Returns the peers that own address space.
+    pub(crate) fn owners(&self) -> BTreeSet<PeerName> {
+        self.allocator()
+            .map(|allocator| allocator.ring().owners())
+            .unwrap_or_default()
+    }
+
     /// Sends a message to the mailbox of a peer, if a route leads there.
     pub(crate) fn mail(&mut self, time: Time, to: PeerName, message: Vec<u8>) {
         self.with(time, mailbox::CHANNEL, |_, out| drop(out.unicast(to, message)));
@@ -202,7 +237,10 @@ impl Gossip {
     fn forget_departed(&mut self, time: Time, message: &TakeoverMessage) {
         if let TakeoverMessage::Left { peer } = message {
             self.mesh.mark_left(&peer.to_string());
-            self.parts.policy.forget_host(time, *peer);
+            // With host keys, labels are not withdrawn on another host's word while their own host is there.
+            if self.parts.trust.locked().is_none() {
+                self.parts.policy.forget_host(time, *peer);
+            }
         }
     }
 }

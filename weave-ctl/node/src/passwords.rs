@@ -7,6 +7,7 @@ use weave_mesh::channel::FEATURE_IMPLEMENTATION;
 use weave_mesh::crypto::Password;
 use weave_mesh::handshake::Features;
 use weave_mesh::passwords::{Passwords, Proof, Proofs};
+use weave_mesh::roster::{PublicKey, SecretKey};
 use weave_report::password::{PasswordChange, PasswordMatch};
 
 use crate::RequestError;
@@ -20,6 +21,8 @@ struct Remote {
     label: String,
     is_weave_net: bool,
     proofs: Proofs,
+    /// Whether it has been sent the proof of this host's key.
+    knows_key: bool,
 }
 
 /// Passwords of this host, and what is known about those of its neighbours.
@@ -48,6 +51,7 @@ impl Keyring {
             label: format!("{}({})", features.name, features.nickname),
             is_weave_net: !features.extra.contains_key(FEATURE_IMPLEMENTATION),
             proofs,
+            knows_key: false,
         };
         let is_accepted = self.compare(&remote) != PasswordMatch::Different;
         self.remotes.extend(is_accepted.then_some((conn, remote)));
@@ -72,6 +76,20 @@ impl Keyring {
             .get_mut(&conn)
             .filter(|remote| !remote.is_weave_net)?;
         remote.proofs.update(&self.passwords.as_ref()?.current)
+    }
+
+    /// Returns the proof of this host's key for a neighbour, unless it has one already.
+    pub(crate) fn take_key_proof(&mut self, conn: ConnId, key: &SecretKey) -> Option<String> {
+        let remote = self
+            .remotes
+            .get_mut(&conn)
+            .filter(|remote| !remote.is_weave_net)?;
+        (!std::mem::replace(&mut remote.knows_key, true)).then(|| remote.proofs.prove_key(key))
+    }
+
+    /// Returns the host key that a neighbour has proved.
+    pub(crate) fn proved_key(&self, conn: ConnId, proof: &str) -> Option<PublicKey> {
+        self.remotes.get(&conn)?.proofs.proved_key(proof)
     }
 
     fn compare(&self, remote: &Remote) -> PasswordMatch {

@@ -19,6 +19,7 @@ use weave_ipam::allocator::Allocator;
 use weave_ipam::operations::EXPOSE;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
+use weave_mesh::roster::Credentials;
 use weave_paths::heartbeat_timing::next_multiple;
 use weave_policy::document::Document;
 use weave_policy::gossip::{PolicyChannel, Receipts};
@@ -26,6 +27,7 @@ use weave_policy::kubernetes::Cluster;
 use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::{LocalPort, World};
 use weave_types::Now;
+use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
 pub use events::{
@@ -71,6 +73,8 @@ pub struct Config {
     pub is_kubernetes: bool,
     /// Whether an earlier daemon has left rules in the kernel.
     pub is_enabled: bool,
+    /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
+    pub ipv6: Option<Ipv6Range>,
 }
 
 /// State of the other parts that network policy reads.
@@ -158,7 +162,7 @@ impl Policy {
             channel: PolicyChannel::new(records),
             ports: Ports::restore(saved.prefixed(PORT_PREFIX)?, config.is_kubernetes),
             cluster: Cluster::restore(objects.values().filter(|_| config.is_kubernetes)),
-            members: Members::restore(saved)?,
+            members: Members::restore(saved, config.ipv6)?,
             host_addresses: BTreeSet::new(),
             sources: None,
             folder: None,
@@ -195,6 +199,21 @@ impl Policy {
     pub(crate) fn set_host_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         self.host_addresses = addresses;
         self.revision += 1;
+    }
+
+    /// Follows a change of the roster. Returns whether neighbours may have records that this host lacks now.
+    pub(crate) fn set_credentials(&mut self, time: Time, credentials: Arc<Credentials>) -> bool {
+        let is_incomplete = self.channel.records.set_credentials(credentials);
+        if self.ports.is_scanned() {
+            self.publish_containers(time);
+        }
+        self.ring_changed();
+        is_incomplete
+    }
+
+    /// Notes a change of the address ring, which decides with host keys whose labels count.
+    pub(crate) fn ring_changed(&mut self) {
+        self.revision += u64::from(self.channel.records.locked().is_some());
     }
 
     /// Withdraws the labels of the containers of a host that has left for good.
@@ -392,10 +411,11 @@ impl Policy {
     fn tick(&mut self, context: &Context<'_>) {
         let Time { now, unix_ms } = context.time;
         self.last_tick = now;
-        for host in self
+        let may_withdraw = self.channel.records.may_administer();
+        let departed = self
             .members
-            .departed(context, &self.channel.records, self.channel.is_in_use())
-        {
+            .departed(context, &self.channel.records, self.channel.is_in_use());
+        for host in departed.into_iter().filter(|_| may_withdraw) {
             tracing::info!(
                 "{host} has left, or runs Weave Net: the labels of its containers no longer count"
             );

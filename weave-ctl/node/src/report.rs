@@ -12,6 +12,7 @@ use weave_mesh::channel_traffic::ChannelTraffic;
 use weave_mesh::core::Mesh;
 use weave_mesh::events::Sent;
 use weave_mesh::gossip::TOPOLOGY;
+use weave_mesh::handshake::{CLASSIC, KEYS};
 use weave_mesh::status::{ConnectionStatus, Retry};
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::switch::FASTDP;
@@ -22,9 +23,6 @@ use weave_types::name::{PeerName, ShortId};
 use crate::parts::Gossip;
 use crate::passwords::Keyring;
 use crate::{Config, PeerIdentity, Time};
-
-/// Supported version of the mesh protocol (wire.md 1.7).
-const PROTOCOL: u8 = 2;
 
 /// Level of detail of a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +72,8 @@ impl Sources<'_> {
     pub(crate) fn report(&self, gossip: &mut Gossip, detail: Detail) -> NodeReport {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
         let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
+        let (trust, around) = gossip.trust_with_surroundings(self.time);
+        let (network, ours) = (trust.report(&around, detail), trust.credentials().cloned());
         let trees = if detail == Detail::All {
             gossip.mesh.broadcast_routes()
         } else {
@@ -94,10 +94,17 @@ impl Sources<'_> {
             ready: true,
             version: weave_types::VERSION.to_owned(),
             router: Router {
+                protocol_min_version: if ours.as_ref().is_some_and(|ours| ours.is_locked()) {
+                    KEYS
+                } else {
+                    CLASSIC
+                },
+                protocol_max_version: if ours.is_some() { KEYS } else { CLASSIC },
                 connections,
                 broadcast_routes: broadcast_routes.collect(),
                 ..self.router(mesh, detail)
             },
+            network,
             ipam: ipam.map(|ipam| weave_report::Ipam { ipv6_prefix, ..ipam }),
             dns: self.dns(gossip, detail),
             policy: gossip.parts.policy.report(),
@@ -187,9 +194,7 @@ impl Sources<'_> {
             });
         Router {
             protocol: "weave".to_owned(),
-            protocol_min_version: PROTOCOL,
-            protocol_max_version: PROTOCOL,
-            encryption: self.keyring.passwords().is_some(),
+            encryption: self.config.paths.is_encrypted,
             password_change: self.keyring.progress(),
             peer_discovery: self.config.discovery,
             name: self.identity.name.to_string(),

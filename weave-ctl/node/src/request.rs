@@ -17,7 +17,7 @@ use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
 
 use crate::policy::{PolicyRequest, PolicyView};
-use crate::{Detail, NodeReport};
+use crate::{Detail, NodeReport, TrustRequest};
 
 /// Request to a node. The answer is [`Reply::Done`] unless another is named, and follows once its changes are saved.
 pub enum Request {
@@ -87,6 +87,8 @@ pub enum Request {
     FinishPassword {
         force: bool,
     },
+    /// Command about host keys: [`Reply::Text`].
+    Trust(TrustRequest),
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
     AddName {
         owner: String,

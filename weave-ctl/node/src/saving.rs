@@ -2,6 +2,7 @@
 //! everything else neither waits for the disk nor needs it.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -9,9 +10,11 @@ use serde_json::Value;
 use weave_ipam::persist::{Changes, Persisted};
 use weave_mesh::ConnId;
 use weave_mesh::passwords::Passwords;
+use weave_mesh::roster::Credentials;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
+use crate::node::Waiting;
 use crate::request::Answer;
 use crate::{PeerIdentity, RequestError, RequestId, Targets};
 
@@ -37,6 +40,7 @@ pub enum Save {
     /// Peers to dial, as the user wrote them. After a failure the earlier ones stay.
     Targets(Vec<String>),
     Passwords(Passwords),
+    Credentials(Arc<Credentials>),
     /// Evidence, outside the store, that the host with this name has an address ring.
     Membership(PeerName),
     /// Repetition of the writes that have failed so far.
@@ -114,6 +118,8 @@ pub(crate) enum Then {
     Retarget(RequestId, TargetChange),
     /// Answers a request about the password with this text.
     Tell(RequestId, String),
+    /// Answers those who wait for a change of the credentials.
+    Credentials(Vec<Waiting>),
     /// Notes whether [`Save::Membership`] has to be repeated.
     Member,
     Nothing,
@@ -150,6 +156,12 @@ impl Saving {
     /// Returns whether changes of the allocator are being saved. Further ones wait, and are saved together.
     pub(crate) fn holds_output(&self) -> bool {
         self.started.iter().any(|then| matches!(then, Then::Release(_)))
+    }
+
+    pub(crate) fn saves_credentials(&self) -> bool {
+        self.started
+            .iter()
+            .any(|then| matches!(then, Then::Credentials(_)))
     }
 
     pub(crate) fn is_idle(&self) -> bool {

@@ -110,6 +110,8 @@ pub enum KernelCommand {
     Close(ConnId),
     /// Replaces the forwarding tables of the fast path.
     Tables(forwarding::Tables),
+    /// Deletes at once the tunnels that neither a connection nor a next hop uses.
+    DropUnusedTunnels,
     /// Sets the short ID of this host.
     ShortId(ShortId),
 }

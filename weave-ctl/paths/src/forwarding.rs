@@ -168,6 +168,16 @@ impl Forwarding {
         self.replaced.retain(|_, replaced| !unwanted(&replaced.hop));
     }
 
+    /// Forgets the earlier next hops to a peer, and through it.
+    pub fn forget_peer(&mut self, peer: PeerName) {
+        let Some(id) = self.short_ids.remove(&peer) else {
+            return;
+        };
+        self.forget_next_hops(|hop| hop.via == id);
+        self.usable.remove(&id);
+        self.retained.remove(&id);
+    }
+
     /// Time at which the next retained next hop expires.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Now> {

@@ -148,7 +148,7 @@ impl Neighbour {
             ipv6_prefix: extra.get(feature::IPV6_PREFIX).cloned(),
             implementation,
             reports_direct: feature::has(extra, feature::DIRECT_HEARTBEATS),
-            sealed: config.has_password.then_some(new.key.is_some()),
+            sealed: config.is_encrypted.then_some(new.key.is_some()),
             proved: None,
             route: None,
             problem: None,

@@ -36,7 +36,8 @@ pub struct Config {
     pub name: PeerName,
     /// TCP port of the mesh.
     pub port: u16,
-    pub has_password: bool,
+    /// Whether this host has a password or a key.
+    pub is_encrypted: bool,
     /// Reason why this host has no fast path.
     pub no_fastdp: Option<String>,
     pub has_sleeve: bool,
@@ -86,6 +87,8 @@ pub struct Paths {
     forwarding: Forwarding,
     /// Whether [`Self::flush`] has to compute the tables.
     is_stale: bool,
+    /// Whether a peer has been expelled since then.
+    has_expelled: bool,
     out: Vec<PathOutput>,
 }
 
@@ -98,6 +101,7 @@ impl Paths {
             neighbours: BTreeMap::new(),
             timers: BTreeSet::new(),
             is_stale: true,
+            has_expelled: false,
             out: Vec::new(),
         }
     }
@@ -202,6 +206,19 @@ impl Paths {
         self.is_stale = true;
     }
 
+    /// Keeps nothing for a peer that must not return, once its connection has been removed. `addresses` are those that it is
+    /// known to have had, by which the next hops of an earlier daemon are recognised.
+    pub fn expel(&mut self, peer: PeerName, addresses: &[SocketAddr]) {
+        let is_at = |hop: &NextHop| {
+            addresses
+                .iter()
+                .any(|address| address.ip() == ip_addr(hop.remote_ip))
+        };
+        self.forwarding.forget_next_hops(is_at);
+        self.forwarding.forget_peer(peer);
+        (self.is_stale, self.has_expelled) = (true, true);
+    }
+
     /// Notes that routes or short IDs of the mesh have changed.
     pub fn topology_changed(&mut self) {
         self.is_stale = true;
@@ -296,6 +313,9 @@ impl Paths {
         if self.config.no_fastdp.is_none() {
             let tables = self.forwarding.update(now, &view);
             self.kernel(KernelCommand::Tables(tables));
+        }
+        if std::mem::take(&mut self.has_expelled) {
+            self.kernel(KernelCommand::DropUnusedTunnels);
         }
     }
 

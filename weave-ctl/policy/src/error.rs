@@ -31,6 +31,8 @@ pub enum PolicyError {
     Record(&'static str),
     #[error("the policies and labels exceed {0} MiB from one host, or {1} MiB from all: delete some")]
     Full(usize, usize),
+    #[error("only an admin can change policies, and this host is none: see 'weave hosts'")]
+    NotAdmin,
     #[error("{0} is ambiguous: write {choices}", choices = .1.join(" or "))]
     Ambiguous(String, Vec<String>),
     #[error("no attached container is called {0}: give its name, NAMESPACE/NAME, or an address")]

@@ -2,11 +2,11 @@
 //! enforced. A message consists of lines of JSON. Weave Net peers relay the channel without reading it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected};
-use weave_mesh::reconcile::{Reconcile, Stamp, Stamps};
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::reconcile::Stamp;
+use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Standing};
 use weave_mesh::serial;
 use weave_types::name::PeerName;
@@ -18,7 +18,6 @@ pub const CHANNEL: &str = "weave-policy";
 /// Size from which no further record is added to a message, in bytes. Messages have at most 10 MiB (wire.md 2).
 const MAX_MESSAGE: usize = 6 << 20;
 
-type Keys = BTreeSet<u64>;
 /// Versions of records, by key.
 type Versions = BTreeMap<u64, u64>;
 
@@ -64,7 +63,7 @@ pub struct Delivery {
 /// State of the channel.
 pub struct PolicyChannel {
     pub records: Records,
-    /// Keys for [`Reconcile::changed`].
+    /// Keys for [`RecordSet::unannounced`].
     changed: Keys,
     receipts: Receipts,
     /// Confirmations that deliveries wait for.
@@ -128,10 +127,7 @@ impl PolicyChannel {
                 .filter(|(_, entry)| entry.record.origin == self.records.own);
             keys.extend(own.map(|(key, _)| key));
         }
-        if !keys.is_empty() {
-            self.changed.extend(&keys);
-            out.broadcast(Arc::new(keys));
-        }
+        self.broadcast(out, keys);
     }
 
     /// Returns a [`Delivery`] that waits for all reachable hosts with containers to confirm the unsent changes. Sends
@@ -196,9 +192,16 @@ impl PolicyChannel {
             Receipts::default()
         }
     }
+}
 
-    /// Merges the records of a message. Returns the keys of the valid ones, and of those among them that were new.
-    fn receive(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
+fn now_ms(out: &dyn ChannelContext) -> u64 {
+    out.unix_now().unsigned_abs().saturating_mul(1000)
+}
+
+impl RecordSet for PolicyChannel {
+    const LIMITS: Limits = LIMITS;
+
+    fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         self.has_received = true;
         let (mut valid, mut new) = (Keys::new(), Keys::new());
         for line in str::from_utf8(payload).unwrap_or("?").lines() {
@@ -235,164 +238,64 @@ impl PolicyChannel {
                 }
             }
         }
+        valid.retain(|key| self.records.entries.contains_key(key));
         (valid, new)
     }
 
-    /// Encodes records until there are `limit` bytes.
-    fn lines(&self, keys: impl Iterator<Item = u64>, limit: usize) -> Vec<u8> {
+    fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8> {
         let mut lines = Vec::new();
         for entry in keys.filter_map(|key| self.records.entries.get(&key)) {
             lines.extend(entry.line.as_bytes());
             lines.push(b'\n');
-            if lines.len() >= limit {
+            if lines.len() >= MAX_MESSAGE {
                 break;
             }
         }
         lines
     }
 
-    /// Returns records to pass on.
-    fn forward(&mut self, keys: Keys) -> Option<GossipData> {
-        self.changed.extend(&keys);
-        (!keys.is_empty()).then(|| Arc::new(keys) as GossipData)
-    }
-}
-
-fn now_ms(out: &dyn ChannelContext) -> u64 {
-    out.unix_now().unsigned_abs().saturating_mul(1000)
-}
-
-fn keys(data: &GossipData) -> impl Iterator<Item = u64> {
-    data.downcast_ref::<Keys>().into_iter().flatten().copied()
-}
-
-impl Channel for PolicyChannel {
-    fn limits(&self) -> Limits {
-        LIMITS
+    fn keys(&self) -> Keys {
+        self.records.entries.keys().copied().collect()
     }
 
-    fn on_unicast(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        from: PeerName,
-        payload: &[u8],
-    ) -> Result<(), Rejected> {
+    fn version(&self, key: u64) -> Option<Stamp> {
+        self.records.entries.get(&key).map(|entry| entry.stamp)
+    }
+
+    fn unannounced(&mut self) -> &mut Keys {
+        &mut self.changed
+    }
+
+    fn goes_first(&self, key: u64) -> bool {
+        self.records
+            .entries
+            .get(&key)
+            .and_then(Entry::document_id)
+            .is_some()
+    }
+
+    /// A starting neighbour waits to hear that there are no documents.
+    fn is_silent(&self) -> bool {
+        false
+    }
+
+    /// Neighbours that only relay the channel are spared the labels as long as no document needs them.
+    fn is_relayed(&self) -> bool {
+        self.is_in_use()
+    }
+
+    fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
         if out.is_known(from)
             && let Ok(Confirmation { versions, enforced }) = serde_json::from_slice(payload)
         {
             let confirmed = self.confirmed.entry(from).or_default();
-            confirmed.versions.extend(
-                versions
-                    .into_iter()
-                    .filter(|(key, _)| self.records.entries.contains_key(key)),
-            );
+            let is_known = |(key, _): &(u64, u64)| self.records.entries.contains_key(key);
+            confirmed.versions.extend(versions.into_iter().filter(is_known));
             confirmed.enforced = enforced;
         }
-        Ok(())
     }
 
-    fn on_broadcast(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        _: PeerName,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
-        let (mut valid, _) = self.receive(out, payload);
-        valid.retain(|key| self.records.entries.contains_key(key));
-        Ok(self.forward(valid))
-    }
-
-    fn on_gossip(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        payload: &[u8],
-    ) -> Result<Option<GossipData>, Rejected> {
-        let (_, new) = self.receive(out, payload);
-        Ok(self.forward(new))
-    }
-
-    fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
-        Some(Arc::new(self.records.entries.keys().copied().collect::<Keys>()))
-    }
-
-    fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
-        Arc::new(keys(&old).chain(keys(&new)).collect::<Keys>())
-    }
-
-    fn encode(&mut self, _: i64, data: &GossipData) -> Vec<u8> {
-        // Documents come first, in case not everything fits.
-        let mut keys: Vec<u64> = keys(data).collect();
-        keys.sort_by_key(|key| {
-            self.records
-                .entries
-                .get(key)
-                .and_then(Entry::document_id)
-                .is_none()
-        });
-        self.lines(keys.into_iter(), MAX_MESSAGE)
-    }
-
-    /// Neighbours that only relay the channel are spared the labels as long as no document needs them.
-    fn wants_gossip(&self, _: Neighbour) -> bool {
-        self.is_in_use()
-    }
-
-    fn reconcile(&mut self) -> Option<&mut dyn Reconcile> {
-        Some(self)
-    }
-
-    /// Containers outlive their host's daemon, and so do their records.
-    fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &str) {}
-}
-
-impl Reconcile for PolicyChannel {
-    fn scope(&self) -> u32 {
-        0
-    }
-
-    fn atomic(&self) -> bool {
-        false
-    }
-
-    fn max_version(&self) -> u64 {
-        u64::MAX
-    }
-
-    fn forwards_by_gossip(&self) -> bool {
-        false
-    }
-
-    fn stamps(&self) -> Stamps {
-        self.records
-            .entries
-            .iter()
-            .map(|(key, entry)| (*key, entry.stamp))
-            .collect()
-    }
-
-    fn stamp(&self, key: u64) -> Option<Stamp> {
-        self.records.entries.get(&key).map(|entry| entry.stamp)
-    }
-
-    fn changed(&mut self) -> Keys {
-        std::mem::take(&mut self.changed)
-    }
-
-    /// Ignores the caller's size limit in favour of `MAX_MESSAGE`: documents that were applied together must take
-    /// effect together.
-    fn records(&mut self, wanted: &mut Stamps, _: usize) -> Vec<u8> {
-        self.lines(std::iter::from_fn(|| Some(wanted.pop_first()?.0)), MAX_MESSAGE)
-    }
-
-    fn apply(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Option<Keys> {
-        Some(self.receive(out, payload).1)
-    }
-
-    fn gossip_for(&self, keys: &Keys) -> Option<GossipData> {
-        Some(Arc::new(keys.clone()))
-    }
-
-    fn up_to_date(&mut self, _: PeerName) {
+    fn on_agreement(&mut self) {
         self.has_received = true;
     }
 }

@@ -6,6 +6,9 @@
 //! API server ── parse ─────▶ kubernetes ────────┘            └── explain ──▶ answers to `weave policy`
 //! ```
 
+mod authority;
+#[cfg(test)]
+mod authority_tests;
 pub mod block;
 pub mod compile;
 pub mod document;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_mesh::reconcile::{Stamp, hash};
 use weave_mesh::records::{Limits, Shares, Standing, correction, highest_timestamp};
+use weave_mesh::roster::{Credentials, PublicKey, Purpose};
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
@@ -120,6 +121,8 @@ pub(crate) struct Entry {
     /// Encoded record, as its origin wrote it.
     pub(crate) line: String,
     pub(crate) stamp: Stamp,
+    /// Host key that has signed the line.
+    pub(crate) signer: Option<PublicKey>,
     pub(crate) document: Option<Arc<Document>>,
 }
 
@@ -159,6 +162,7 @@ impl Entry {
         let line = line.to_owned();
         is_valid
             .then_some(Self {
+                signer: Purpose::Policy.signer(&line),
                 record,
                 line,
                 stamp,
@@ -245,6 +249,10 @@ pub struct Records {
     pub(crate) unsent: BTreeSet<u64>,
     /// Keys of all records that have changed since [`Self::take_changes`].
     changes: BTreeSet<u64>,
+    /// Key that signs this host's records, and the roster that decides whose records count.
+    pub(crate) credentials: Option<Arc<Credentials>>,
+    /// Whether a record was refused for its signature since the roster last changed.
+    pub(crate) has_refused: bool,
 }
 
 impl Records {
@@ -259,6 +267,8 @@ impl Records {
             shares: Shares::new(own, LIMITS),
             unsent,
             changes,
+            credentials: None,
+            has_refused: false,
         };
         for line in saved {
             match Entry::decode(line, now) {
@@ -282,6 +292,17 @@ impl Records {
         let (origin, known) = (entry.record.origin, self.entries.get(&entry.key()));
         if known.is_some_and(|known| !entry.is_newer_than(known)) {
             return Ok(false);
+        }
+        // Keys are hashes, so a member could choose a name for which its record takes the place of another.
+        let displaces = |known: &Entry| {
+            known.document_id() != entry.document_id()
+                || entry.document_id().is_none() && known.record.origin != origin
+        };
+        if !self.is_authorised(&entry) || self.locked().is_some() && known.is_some_and(displaces) {
+            self.has_refused = true;
+            return Err(PolicyError::Record(
+                "it is not signed by a host that may publish it",
+            ));
         }
         // This host must see the version of a forged list of its containers in order to correct it. There are only few.
         if origin != self.own || entry.document_id().is_some() {
@@ -345,15 +366,21 @@ impl Records {
                     .fold(now, |version, existing| {
                         correction(version, existing.stamp.version, true, u64::MAX).unwrap_or(version)
                     });
-            let line = serde_json::to_string(&Record {
+            let record = Record {
                 origin,
                 version,
                 content,
-            })
-            .unwrap_or_default();
+            };
+            let line = match &self.credentials {
+                Some(credentials) => credentials.key.sign(Purpose::Policy, &record),
+                None => serde_json::to_string(&record).unwrap_or_default(),
+            };
             Entry::decode(&line, u64::MAX).map_err(|why| why.at(format!("cannot publish {name}")))
         };
         let entries: Vec<Entry> = contents.into_iter().map(entry).collect::<Result<_, _>>()?;
+        if !entries.iter().all(|entry| self.is_authorised(entry)) {
+            return Err(PolicyError::NotAdmin);
+        }
         // A withdrawal always succeeds, because it is the way out of a full store.
         if entries
             .iter()
@@ -444,12 +471,13 @@ impl Records {
                 endpoints,
                 run,
             };
-            let is_due =
-                self.entries
-                    .get(&content.key(self.own))
-                    .map_or(has_any, |Entry { record, .. }| {
-                        record.content != content || now.saturating_sub(record.version) > DAY_MS
-                    });
+            let is_due = self.entries.get(&content.key(self.own)).map_or(
+                has_any,
+                |Entry { record, signer, .. }| {
+                    let is_unsigned = signer.is_none() && self.credentials.is_some();
+                    record.content != content || is_unsigned || now.saturating_sub(record.version) > DAY_MS
+                },
+            );
             is_due.then_some(content)
         });
         self.publish(now, self.own, changed.collect())

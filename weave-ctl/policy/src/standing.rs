@@ -2,7 +2,7 @@
 //! records go when there is no room.
 
 use std::cmp::Reverse;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
@@ -73,26 +73,27 @@ impl Records {
 
     /// Returns the containers of other hosts without those of strangers. Of two with one address, the one that has it
     /// comes later. `owner` returns the host from whose space an address is allocated. Only containers for which `counts`
-    /// returns true are considered.
+    /// returns true are considered. With host keys, a container with an address from another host's space is left out.
     pub fn credible_endpoints(
         &self,
         now: u64,
         standing: impl Fn(PeerName) -> Standing,
-        owner: impl Fn(Ipv4Addr) -> Option<PeerName>,
+        owner: impl Fn(IpAddr) -> Option<PeerName>,
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<&Endpoint> {
         let all = self.remote_endpoints();
+        let owners = |endpoint: &Endpoint| {
+            Vec::from_iter(endpoint.addresses.iter().filter_map(|address| owner(*address)))
+        };
         let mut all: Vec<_> = all
             .filter(|(host, endpoint)| counts(endpoint) && standing(*host) != Standing::Stranger)
+            .filter(|(host, endpoint)| {
+                self.locked().is_none() || owners(endpoint).iter().all(|owner| owner == host)
+            })
             .collect();
         all.sort_by_cached_key(|(host, endpoint)| {
-            let owners = || {
-                endpoint.addresses.iter().filter_map(|address| match address {
-                    IpAddr::V4(address) => owner(*address),
-                    IpAddr::V6(_) => None,
-                })
-            };
-            let is_owner = owners().next().is_some() && owners().all(|owner| owner == *host);
+            let owners = owners(endpoint);
+            let is_owner = !owners.is_empty() && owners.iter().all(|owner| owner == host);
             // A time in the far future would win for ever.
             let is_plausible = endpoint.since <= now.saturating_add(DAY_MS);
             (standing(*host), is_owner, is_plausible, endpoint.since)

@@ -4,6 +4,7 @@
 
 pub mod fastdp;
 pub(crate) mod health;
+pub mod hosts;
 pub mod password;
 pub mod policy;
 pub mod service;
@@ -47,6 +48,9 @@ pub struct Report {
     /// Docker network plugins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plugin: Option<Plugin>,
+    /// Extension: host keys, if the network has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<hosts::Network>,
     /// Extension: BPF fast path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_datapath: Option<FastDatapath>,
@@ -162,7 +166,7 @@ pub struct Router {
     pub protocol_min_version: u8,
     /// Highest supported version of the mesh protocol.
     pub protocol_max_version: u8,
-    /// Whether a password is set.
+    /// Whether this host has a password or a key.
     pub encryption: bool,
     /// Whether this peer connects to peers learned from other peers.
     pub peer_discovery: bool,

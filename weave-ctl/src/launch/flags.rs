@@ -28,6 +28,10 @@ pub struct LaunchArgs {
     /// Run without a password although this host has had one; everyone who reaches its port can then join
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     pub(super) no_password: Option<bool>,
+    /// Whether this host must have a key, from 'weave init' or 'weave join'. False deletes its key, and keeps it from taking
+    /// one when its network moves from a password to host keys
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    pub(super) host_key: Option<bool>,
     /// Subnets in which traffic between peers is not encrypted, if both peers list them
     #[arg(long, value_name = "CIDR,...")]
     pub(super) trusted_subnets: Option<String>,

@@ -2,6 +2,7 @@
 
 mod dns;
 mod duration;
+mod entry;
 mod flags;
 mod options;
 mod other_flags;
@@ -16,6 +17,7 @@ mod summary;
 mod tests;
 
 pub(super) use duration::duration;
+pub(super) use entry::{InitArgs, JoinArgs, init, join};
 pub use flags::LaunchArgs;
 pub(super) use flags::{flag_error, normalised};
 pub(super) use options::DEFAULT_RANGE;

@@ -125,6 +125,7 @@ pub fn checked(args: LaunchArgs, env: &Env) -> Result<LaunchOptions, Failure> {
         no_fastdp: args.no_fastdp.unwrap_or(env.no_fastdp),
         no_masq_local: args.no_masq_local.unwrap_or(false),
         password,
+        host_key: args.host_key,
         saved_password: SavedPassword {
             folders: saved::folders(&env.paths, args.data_dir.as_deref()),
         },

@@ -39,7 +39,7 @@ pub(super) fn choose(args: &LaunchArgs, env: &Env) -> Result<Option<Password>, F
             ));
         }
         (Some(password), None) => password.clone(),
-        (None, Some(file)) => read(file)?,
+        (None, Some(file)) => read(file, "password")?,
         (None, None) => env.password.clone(),
     };
     // Arguments that are not UTF-8 contain this replacement character.
@@ -91,6 +91,22 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
     })
 }
 
+/// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it gives the key up.
+pub(super) fn keep_beside_key(
+    options: &mut LaunchOptions,
+    is_locked: bool,
+) -> Result<Option<&'static str>, Failure> {
+    let is_given = options.password.is_some();
+    let kept = keep(options);
+    match options.host_key {
+        Some(false) if options.password.is_none() => Err(refusal("gives up its key, and has no password")),
+        Some(false) => kept,
+        _ if is_locked => Ok((is_given && !options.managed)
+            .then_some("NOTE: this network uses host keys; the password has no effect.")),
+        _ => Ok(kept.unwrap_or_default()),
+    }
+}
+
 /// Refuses a launch without a password after a version that saved nothing, if that may have had one. Only its log can
 /// tell. Without the log, the launch is refused if the user relies on the last one with `resumes`.
 pub(super) fn check_earlier_version(options: &LaunchOptions, resumes: bool) -> Outcome {
@@ -127,10 +143,10 @@ pub(crate) fn check(password: &Password) -> Result<Option<&'static str>, Failure
     Ok(weakness(password))
 }
 
-/// Reads a password from a file, without its final newline.
-pub(crate) fn read(path: &Path) -> Result<Password, Failure> {
+/// Reads a password or another secret from a file, without its final newline.
+pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     let shown = path.display();
-    let failed = |e: io::Error| fatal(format!("cannot read the password from {shown}: {e}"));
+    let failed = |e: io::Error| fatal(format!("cannot read the {what} from {shown}: {e}"));
     let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     if metadata.is_file() && metadata.permissions().mode() & 0o006 != 0 {
@@ -148,7 +164,7 @@ pub(crate) fn read(path: &Path) -> Result<Password, Failure> {
     }
     if bytes.is_empty() {
         return Err(fatal(format!(
-            "the password file {shown} is empty: write the password into it, or leave out --password-file."
+            "the {what} file {shown} is empty: write the {what} into it."
         )));
     }
     Ok(Password::new(std::mem::take(&mut bytes)))

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::parser::ValueSource;
+use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::saved_password::{self, SavedPassword};
 use weave_net::{Netlink, ipv6};
@@ -99,11 +100,11 @@ fn folders_of(paths: &Paths, values: &Values) -> Vec<PathBuf> {
     folders(paths, data_dir.map(Path::new))
 }
 
-/// Returns whether a file holds the options or the password.
+/// Returns whether a file holds the options, the password or the key.
 pub(crate) fn is_saved_file(path: &Path) -> bool {
     saved_password::FILES
         .iter()
-        .chain([&FILE])
+        .chain([&FILE, &host_key::FILE])
         .any(|name| path.ends_with(name))
 }
 
@@ -299,12 +300,13 @@ impl Completed {
     }
 }
 
-/// Removes the saved options and the saved password.
+/// Removes the saved options, the password and the key.
 pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
     let saved = load(&folders(paths, None)).ok().flatten().unwrap_or_default();
     let folders = folders_of(paths, &saved);
     folders
         .iter()
-        .try_for_each(|folder| crate::reset::remove(&folder.join(FILE)))?;
+        .flat_map(|folder| [FILE, host_key::FILE].map(|name| folder.join(name)))
+        .try_for_each(|file| crate::reset::remove(&file))?;
     SavedPassword { folders }.forget()
 }

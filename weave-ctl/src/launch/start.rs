@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 
 use weave_daemon::lock::{Lock, LockError};
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf, unusable_values};
+use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, unusable_values};
 use weave_net::firewall::blocking_chains;
 use weave_net::{NetError, Netlink, overlap};
 use weave_report::fastdp::UNCHECKED;
 
+use super::entry::Entry;
 use super::flags::LaunchArgs;
 use super::options::{checked, fatal};
 use super::password;
@@ -38,8 +39,14 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a progress message is printed to the terminal.
 const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 
-/// Runs `weave launch`. `given_words` are the arguments, beginning with `launch`.
-pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Outcome {
+/// Runs `weave launch`. `given_words` are the arguments, beginning with `launch`. With `entry` the host gets a key, after all
+/// checks have passed.
+pub(crate) fn launch(
+    args: LaunchArgs,
+    context: &Context,
+    given_words: &[String],
+    entry: Option<&Entry>,
+) -> Outcome {
     // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
@@ -86,15 +93,29 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
     }
     // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
     // reads it from a pipe.
-    if foreground && !detached && password::exposed(given_words) {
+    if foreground && !detached && entry.is_none() && password::exposed(given_words) {
         let error = spawn::daemon_command(&options, given_words)?.exec();
         return Err(Failure::error(format!("cannot start the daemon: {error}")));
     }
-    if !no_password {
-        password::keep(&mut options)?.map(note);
+    let credentials = match host_key::load(&options.saved_password.folders) {
+        Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
+        loaded => loaded.unwrap_or_default(),
+    };
+    let has_key = entry.is_some() || credentials.is_some();
+    if has_key && options.host_key.is_none() {
+        // Restarts get this option too, so that they do not open the host if its files are lost.
+        words.insert(1, "--host-key".to_owned());
     }
+    match (no_password, has_key) {
+        (true, _) => None,
+        (false, true) => {
+            password::keep_beside_key(&mut options, credentials.is_none_or(|ours| ours.is_locked()))?
+        }
+        (false, false) => password::keep(&mut options)?,
+    }
+    .map(note);
     if let Some(completed) = &completed {
-        if !no_password && options.password.is_none() && !completed.has_record {
+        if !no_password && !has_key && options.password.is_none() && !completed.has_record {
             password::check_earlier_version(&options, options.resume && !foreground)?;
         }
         let has_run = options
@@ -113,7 +134,17 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         options.password.as_ref().and_then(password::weakness).map(note);
     }
     wait_for_previous_daemon(&options.paths.run_dir);
+    let mut enter = |options: &mut LaunchOptions| -> Outcome {
+        let peers = entry
+            .map(|entry| entry.enter(options))
+            .transpose()?
+            .unwrap_or_default();
+        options.peers.extend(peers.clone());
+        words.extend(peers);
+        Ok(())
+    };
     if foreground {
+        enter(&mut options)?;
         return run_in_foreground(options, completed);
     }
     let client = Client::new(&options.http_addr, &options.paths.run_dir).without_waiting();
@@ -127,6 +158,7 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
     let absent = absent_addresses(&options).into_iter();
     let absent = absent.chain(absent_resolv_conf(&options));
     absent.for_each(|line| note(&format!("WARNING: {line}")));
+    enter(&mut options)?;
     let restarts_service = replaces && !once && restart::systemd::has_options();
     if replaces {
         block_on(stop::before_restart(context, restarts_service))?;
@@ -142,6 +174,11 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         Err(_) if once || restarts_service => {}
         Err(_) => drop(start()),
     }
+    if ready.is_err() && entry.is_some() {
+        note(
+            "This host has got its key. Once the cause below is mended, start it with 'weave launch' and the same options.",
+        );
+    }
     ready?;
     if let Some(completed) = completed {
         completed.save(&options);
@@ -152,8 +189,11 @@ pub fn launch(args: LaunchArgs, context: &Context, given_words: &[String]) -> Ou
         warn_no_fast_path(&options, &client).await;
         warn_blocking_chains(&options).await;
         if !options.http_addr.is_empty() {
-            if Terminal::from_process().is_terminal {
-                return summary::print(&client, options.resume || !options.peers.is_empty()).await;
+            if Terminal::from_process().is_terminal || entry.is_some() {
+                let has_joined = summary::print(&client, options.resume || !options.peers.is_empty()).await?;
+                return (has_joined || !matches!(entry, Some(Entry::Join(_))))
+                    .then_some(())
+                    .ok_or(Failure::silent(1));
             }
             warn_unresolved(&client, &options.peers).await;
         }

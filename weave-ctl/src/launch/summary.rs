@@ -7,7 +7,7 @@ use weave_doctor::joining::describe;
 
 use crate::client::Client;
 use crate::doctor::collect::resolve;
-use crate::{Outcome, note, out};
+use crate::{Failure, note, out};
 
 /// Time limit for the connections to settle.
 const LIMIT: Duration = Duration::from_secs(8);
@@ -15,7 +15,8 @@ const LIMIT: Duration = Duration::from_secs(8);
 const STEADY: Duration = Duration::from_millis(1500);
 const POLL: Duration = Duration::from_millis(100);
 
-pub(super) async fn print(client: &Client, has_peers: bool) -> Outcome {
+/// Returns whether the host has joined a network.
+pub(super) async fn print(client: &Client, has_peers: bool) -> Result<bool, Failure> {
     if has_peers {
         note("Connecting to the other hosts...");
     }
@@ -34,7 +35,7 @@ pub(super) async fn print(client: &Client, has_peers: bool) -> Outcome {
         }
         if joining.is_settled && (!has_peers || since.elapsed() >= STEADY) || started.elapsed() >= LIMIT {
             out(&joining.text);
-            return Ok(());
+            return Ok(joining.has_joined);
         }
         tokio::time::sleep(POLL).await;
     }

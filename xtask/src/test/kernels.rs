@@ -37,6 +37,7 @@ const DATAPATHS: Group = Group {
         "ecn::marks_pass_esp",
         "ecn::marks_pass_open_vswitch",
         "esp",
+        "host_keys::a_revoked_host_loses_its_keys_for_encrypted_traffic",
         "netkit",
         "ovs",
         "ways::the_ipsec_of_the_hosts_protects_containers",

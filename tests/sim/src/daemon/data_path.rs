@@ -379,6 +379,7 @@ impl World<Daemon> {
             }
             KernelCommand::Keys(_, esp::Message::InUse)
             | KernelCommand::Carries(..)
+            | KernelCommand::DropUnusedTunnels
             | KernelCommand::ShortId(_) => {}
         }
     }

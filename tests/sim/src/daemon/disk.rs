@@ -1,11 +1,13 @@
 //! Simulated disk. Saves take time, may fail or hang, and survive a crash only if they have finished.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use rand::RngExt;
 use serde_json::Value;
 use weave_ipam::persist::Persisted;
 use weave_ipam::ring::Entry;
+use weave_mesh::roster::Credentials;
 use weave_node::{Input, PeerIdentity, Save, SaveFailure, Saved};
 
 use super::{Daemon, Event};
@@ -33,6 +35,7 @@ pub enum DiskHealth {
 struct Content {
     addresses: Option<Persisted>,
     values: BTreeMap<String, Value>,
+    credentials: Option<Arc<Credentials>>,
 }
 
 impl Content {
@@ -47,6 +50,7 @@ impl Content {
                     };
                 }
             }
+            Save::Credentials(credentials) => self.credentials = Some(credentials),
             // Every launch names its targets and its password.
             Save::Targets(_) | Save::Passwords(_) | Save::Membership(_) | Save::Retry => {}
         }
@@ -73,6 +77,12 @@ impl Daemon {
     #[must_use]
     pub fn saved_addresses(&self) -> Option<Persisted> {
         self.disk.content.addresses.clone()
+    }
+
+    /// Returns the key and the roster on the disk.
+    #[must_use]
+    pub fn saved_credentials(&self) -> Option<Arc<Credentials>> {
+        self.disk.content.credentials.clone()
     }
 
     /// Returns the other values on the disk.
@@ -218,7 +228,11 @@ impl World<Daemon> {
                 addresses = content.addresses;
             }
             Save::LearntAddresses(_) | Save::Updates(_) => delayed.push(save),
-            Save::Targets(_) | Save::Passwords(_) | Save::Membership(_) | Save::Retry => {}
+            Save::Credentials(_)
+            | Save::Targets(_)
+            | Save::Passwords(_)
+            | Save::Membership(_)
+            | Save::Retry => {}
         }
         SaveFailure {
             why: FULL.to_owned(),

@@ -85,6 +85,7 @@ impl World<Daemon> {
                 None => PolicyRequest::Delete(vec![document(&name, 1).id]),
             }),
             ClientRequest::SaveDocument(..) => Request::Flush,
+            ClientRequest::Trust(json) => Request::Trust(serde_json::from_str(&json).unwrap()),
             ClientRequest::Report => Request::Report(Detail::All),
             ClientRequest::Admit(name, ifindex) => {
                 let workload = Workload {
@@ -135,6 +136,7 @@ impl World<Daemon> {
             // The owner may have had no addresses.
             (ClientRequest::Release(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
             (ClientRequest::Depart | ClientRequest::Remove(_) | ClientRequest::Connect(_), Ok(_)) => {}
+            (ClientRequest::Trust(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
             (ClientRequest::Report, Ok(Reply::Report(_))) => {}
             (ClientRequest::Name(name, exists), Ok(_)) => {
                 let key = weave_node::names::key(

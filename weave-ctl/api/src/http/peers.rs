@@ -7,8 +7,8 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::routing::{delete, post};
 use weave_mesh::crypto::Password;
-use weave_node::Request;
 use weave_node::policy::PolicyRequest;
+use weave_node::{Request, RequestError};
 
 use super::Control;
 use super::params::Params;
@@ -24,6 +24,7 @@ pub(super) fn routes() -> Router<Control> {
         .route("/forget", post(forget))
         .route("/peer", delete(depart))
         .route("/peer/{id}", delete(remove_peer))
+        .route("/hosts", post(hosts))
         .route("/password", post(change_password).delete(finish_password))
 }
 
@@ -54,6 +55,14 @@ async fn depart(State(control): State<Control>) -> RouteResult {
     }
     departed?;
     Ok(reply::no_content())
+}
+
+async fn hosts(State(control): State<Control>, body: Bytes) -> RouteResult {
+    // The parser's message could quote the recovery key.
+    let request = serde_json::from_slice(&body).map_err(|_| RequestError::bad("invalid request"))?;
+    Ok(reply::text(
+        control.node.ask::<String>(Request::Trust(request)).await?,
+    ))
 }
 
 /// The request body is the new password, byte for byte.

@@ -6,13 +6,13 @@ use futures_util::FutureExt as _;
 use weave_api::http::{Control, DnsAddress, HasEnded};
 use weave_handle::NodeHandle;
 use weave_mesh::passwords::Passwords;
-use weave_node::AddressConfig;
+use weave_node::{AddressConfig, HostKey};
 use weave_types::name::PeerName;
 
 use super::saved_state::InitialPeers;
 use crate::options::{LaunchOptions, Mtu};
 
-pub(super) fn host(options: &LaunchOptions, name: PeerName, has_password: bool) -> weave_host::Config {
+pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) -> weave_host::Config {
     weave_host::Config {
         name,
         host: options.host,
@@ -37,7 +37,7 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, has_password: bool) 
         no_esp: options.no_esp,
         no_masq_local: options.no_masq_local,
         spoof_check: options.spoof_check,
-        has_password,
+        is_encrypted,
         key_lifetime: options.key_lifetime,
         trusted_subnets: options.trusted_subnets.clone(),
         peers_behind: options.peers_behind.clone(),
@@ -50,7 +50,7 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, has_password: bool) 
 pub(super) fn node(
     options: &LaunchOptions,
     initial: &InitialPeers,
-    passwords: Option<Passwords>,
+    (passwords, host_key): (Option<Passwords>, HostKey),
     paths: &weave_paths::Config,
     has_rules: bool,
 ) -> weave_node::Config {
@@ -61,6 +61,7 @@ pub(super) fn node(
         conn_limit: options.conn_limit,
         targets: initial.targets.clone(),
         passwords,
+        host_key,
         addresses: options.ipam.as_ref().map(|ipam| AddressConfig {
             range: ipam.range,
             default_subnet: ipam.default_subnet,
@@ -72,6 +73,7 @@ pub(super) fn node(
         policy: weave_node::policy::Config {
             is_kubernetes: options.policy.kubernetes,
             is_enabled: has_rules,
+            ipv6: options.ipv6(),
         },
         paths: paths.clone(),
         seed: rand::random(),

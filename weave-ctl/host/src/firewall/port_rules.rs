@@ -44,7 +44,7 @@ impl PortRules {
                 given: Vec::new(),
                 has_tenants: config.is_kubernetes,
                 behind: config.peers_behind.clone(),
-                encrypted: Encrypted::outside(config.trusted_subnets.clone()).filter(|_| config.has_password),
+                encrypted: Encrypted::outside(config.trusted_subnets.clone()).filter(|_| config.is_encrypted),
             })),
             installed: Arc::default(),
             encrypted: watch::Sender::default(),

@@ -298,6 +298,7 @@ fn show(message: &Message) -> String {
         Message::OverlayControl { index, tag, data } => format!("control {index} {tag} {data:?}"),
         Message::Reconcile(payload) => format!("reconcile {payload:?}"),
         Message::NameTaken(holder) => format!("name taken by {}", holder.nickname),
+        Message::Key(proof) => proof.clone(),
         Message::Password(proof) => format!("{proof:?}"),
     }
 }

@@ -6,6 +6,8 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::os::fd::AsRawFd as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -15,16 +17,18 @@ use tokio::time::{Instant, timeout};
 use zeroize::Zeroizing;
 
 use super::budget::MessageMemory;
+use super::tls::{self, Remote};
 use super::{Reader, TransportError, Writer, canonical, socket};
 use crate::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
 use crate::handshake::{
-    FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError, MAX_FEATURES,
-    check_flag, check_header,
+    CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError, KEYS,
+    MAX_FEATURES, check_flag, check_header, header,
 };
-use crate::passwords::{Passwords, Proofs};
+use crate::passwords::Proofs;
+use crate::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
 
 /// Timeout of the header exchange.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the rest of the handshake if the remote dialled.
 const INBOUND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the rest of the handshake if this peer dialled, and for each later message.
@@ -60,6 +64,22 @@ pub enum HandshakeFailure {
     /// Invalid features (wire.md 2.5).
     #[error(transparent)]
     Features(#[from] FeaturesError),
+    /// The remote has refused this host. `records` prove a revocation.
+    #[error("the host at {remote} refuses: {why}")]
+    Refused {
+        remote: SocketAddr,
+        why: Refusal,
+        records: Vec<String>,
+    },
+    /// This host has refused the remote's key.
+    #[error("the host at {0} {text}", text = if *.1 == Refusal::Revoked { "was revoked" } else { "is not a member of this network" })]
+    Unwelcome(SocketAddr, Refusal),
+    /// The remote does not have the key that a token names.
+    #[error("the host at {0} is not the one that has issued the token, and was not told the secret")]
+    Impostor(SocketAddr),
+    /// Invalid first message inside TLS (wire.md 13.3).
+    #[error("the remote has sent an invalid greeting")]
+    Hello,
     /// The connection itself has failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
@@ -67,7 +87,6 @@ pub enum HandshakeFailure {
 
 /// Connection that has completed its handshake. Dropping both halves closes it with RST and discards unsent
 /// data. Dropping only the writer tells the remote that no more messages will follow.
-#[derive(Debug)]
 pub struct Connected {
     pub reader: Reader,
     pub writer: Writer,
@@ -78,14 +97,65 @@ pub struct Connected {
     /// Session key if the messages are encrypted. They are whenever there is a password, also between peers
     /// that trust each other.
     pub session: Option<SessionKey>,
-    /// Password proofs of an encrypted connection.
+    /// Proofs of a connection that was made with a password.
     pub proofs: Option<Proofs>,
+    /// Key of the remote and the admissions that it has presented, on a connection that was made with host keys.
+    pub key: Option<(PublicKey, Vec<String>)>,
     /// True if this peer has declared that it trusts the remote. If the remote has done the same (`trusted`
     /// in its features), data frames are not encrypted (wire.md 2.7).
     pub trusted_by_us: bool,
 }
 
+impl std::fmt::Debug for Connected {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.reader.endpoints)
+    }
+}
+
+/// Result of a handshake.
+#[derive(Debug)]
+pub enum Accepted {
+    Peer(Features),
+    /// Host that has dialled in order to join: its key, the secret of its token, and its names.
+    Applicant(PublicKey, Hex<16>, Applicant),
+}
+
 impl Connected {
+    /// Sets a socket up. The first read ends after `timeout`.
+    pub(super) fn new(stream: TcpStream, timeout: Duration) -> Result<Self, TransportError> {
+        let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
+        socket::configure(&stream).map_err(io_error)?;
+        let local = canonical(stream.local_addr().map_err(io_error)?);
+        let remote = canonical(stream.peer_addr().map_err(io_error)?);
+        let (endpoints, socket) = (format!("tcp {local}->{remote}"), stream.as_raw_fd());
+        let (read, write) = stream.into_split();
+        Ok(Self {
+            writer: Writer {
+                half: Box::new(write),
+                endpoints: endpoints.clone(),
+                sealer: None,
+            },
+            reader: Reader {
+                half: Box::new(read),
+                socket,
+                endpoints,
+                buffer: Vec::new(),
+                timeout: READ_TIMEOUT,
+                deadline: Some(Instant::now() + timeout),
+                skipped: 0,
+                opener: None,
+                memory: MessageMemory::new(),
+                reservation: None,
+            },
+            local,
+            remote,
+            session: None,
+            proofs: None,
+            key: None,
+            trusted_by_us: false,
+        })
+    }
+
     /// Sends a final message and waits until the remote has had time to read it.
     pub async fn send_and_close(mut self, body: &[u8]) {
         if self.writer.send(body).await.is_ok() {
@@ -108,18 +178,36 @@ pub async fn perform_handshake(
         .await
 }
 
-/// Performs the handshake on an accepted connection. During a change of the password, the remote may use
-/// either one.
-pub async fn accept(
+/// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the protocol (wire.md 13.3).
+/// `passwords`: the one to use, and a previous one that a dialling peer may use instead.
+pub async fn greet(
     stream: TcpStream,
     ours: &Features,
-    passwords: Option<&Passwords>,
-) -> Result<(Connected, Features), HandshakeFailure> {
+    (password, previous): (Option<&Password>, Option<&Password>),
+    credentials: Option<&Credentials>,
+    outbound: bool,
+) -> Result<(Connected, Accepted), HandshakeFailure> {
     let parameters = HandshakeParameters {
-        previous: passwords.and_then(|passwords| passwords.previous.as_ref()),
-        ..HandshakeParameters::new(ours, passwords.map(|passwords| &passwords.current), false)
+        previous,
+        ..HandshakeParameters::new(ours, password, outbound)
     };
-    parameters.perform(stream).await
+    let min = match credentials {
+        Some(credentials) if credentials.is_locked() || password.is_none() => KEYS,
+        _ => CLASSIC,
+    };
+    let max = credentials.and_then(Credentials::own).map_or(min, |_| KEYS);
+    let (mut link, version) = parameters.open(stream, min..=max).await?;
+    let Some(credentials) = credentials.filter(|_| version == KEYS) else {
+        let theirs = parameters.finish_classic(&mut link).await?;
+        return Ok((link, Accepted::Peer(theirs)));
+    };
+    match tls::authenticate(&mut link, credentials, outbound).await? {
+        Remote::Applicant(key, secret, host) => return Ok((link, Accepted::Applicant(key, secret, host))),
+        Remote::Member(key, chain) => link.key = Some((key, chain)),
+    }
+    link.writer.send(&ours.encode()).await?;
+    let theirs = Features::decode(link.reader.frame(MAX_FEATURES).await?.body())?;
+    Ok((link, Accepted::Peer(theirs)))
 }
 
 /// Local parameters of a handshake.
@@ -147,60 +235,45 @@ impl<'a> HandshakeParameters<'a> {
     }
 
     pub(super) async fn perform(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
-        let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
-        socket::configure(&stream).map_err(io_error)?;
-        let local = canonical(stream.local_addr().map_err(io_error)?);
-        let remote = canonical(stream.peer_addr().map_err(io_error)?);
-        let endpoints = format!("tcp {local}->{remote}");
-        let (read, write) = stream.into_split();
-        let mut writer = Writer {
-            half: write,
-            endpoints: endpoints.clone(),
-            sealer: None,
-        };
-        let mut reader = Reader {
-            half: read,
-            endpoints,
-            buffer: Vec::new(),
-            timeout: self.read_timeout,
-            deadline: Some(Instant::now() + self.header_timeout),
-            skipped: 0,
-            opener: None,
-            memory: MessageMemory::new(),
-            reservation: None,
-        };
-        exchange_headers(&mut reader, &mut writer).await?;
+        let (mut link, _) = self.open(stream, CLASSIC..=CLASSIC).await?;
+        let theirs = self.finish_classic(&mut link).await?;
+        Ok((link, theirs))
+    }
+
+    /// Exchanges the headers, and returns the version of the protocol.
+    async fn open(
+        &self,
+        stream: TcpStream,
+        versions: RangeInclusive<u8>,
+    ) -> Result<(Connected, u8), HandshakeFailure> {
+        let mut link = Connected::new(stream, self.header_timeout)?;
+        (link.reader.timeout, link.trusted_by_us) = (self.read_timeout, self.ours.trusted);
+        let version = exchange_headers(&mut link, versions).await?;
         let rest = match self.outbound {
             true => self.read_timeout,
             false => self.read_timeout.min(INBOUND_TIMEOUT),
         };
-        reader.deadline = Some(Instant::now() + rest);
-        let secrets = async {
-            let secret = self.exchange_keys(&mut reader, &mut writer, remote).await?;
-            let theirs = self.exchange_features(&mut reader, &mut writer, remote).await?;
-            Ok((secret, theirs))
+        link.reader.deadline = Some(Instant::now() + rest);
+        Ok((link, version))
+    }
+
+    /// Performs the rest of the handshake of version 2.
+    async fn finish_classic(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
+        let Connected {
+            reader,
+            writer,
+            remote,
+            ..
+        } = link;
+        let theirs = async {
+            (link.session, link.proofs) = self.exchange_keys(reader, writer, *remote).await?.unzip();
+            self.exchange_features(reader, writer, *remote).await
         };
-        match secrets.await {
-            Ok((secret, theirs)) => {
-                let (session, proofs) = secret.unzip();
-                let connected = Connected {
-                    reader,
-                    writer,
-                    local,
-                    remote,
-                    session,
-                    proofs,
-                    trusted_by_us: self.ours.trusted,
-                };
-                Ok((connected, theirs))
-            }
-            Err(error) => {
-                if matches!(error, HandshakeFailure::Password { .. }) {
-                    close_gracefully(&mut reader, &mut writer).await;
-                }
-                Err(error)
-            }
+        let theirs = theirs.await;
+        if matches!(theirs, Err(HandshakeFailure::Password { .. })) {
+            close_gracefully(reader, writer).await;
         }
+        theirs
     }
 
     /// Exchanges flags, and public keys if both ends have a password (wire.md 2.3, 2.4). All later messages
@@ -308,12 +381,23 @@ impl<'a> HandshakeParameters<'a> {
     }
 }
 
-async fn exchange_headers(reader: &mut Reader, writer: &mut Writer) -> Result<(), HandshakeFailure> {
-    writer.write(&HEADER).await?;
+/// Returns the version of the protocol.
+pub(super) async fn exchange_headers(
+    link: &mut Connected,
+    versions: RangeInclusive<u8>,
+) -> Result<u8, HandshakeFailure> {
+    let Connected { reader, writer, .. } = link;
+    writer.write(&header(&versions)).await?;
     let header = reader.fill_in_time(HEADER.len()).await;
     let got = std::mem::take(&mut reader.buffer);
     match (header, <[u8; 7]>::try_from(got.as_slice())) {
-        (Ok(()), Ok(header)) => Ok(check_header(header)?),
+        (Ok(()), Ok(header)) => {
+            let version = check_header(header, versions);
+            if matches!(version, Err(HeaderError::Incompatible { .. })) {
+                close_gracefully(reader, writer).await;
+            }
+            Ok(version?)
+        }
         (result, _) => {
             let cause = result.err().map_or_else(String::new, |e| e.to_string());
             Err(match got.is_empty() {
@@ -326,7 +410,7 @@ async fn exchange_headers(reader: &mut Reader, writer: &mut Writer) -> Result<()
 }
 
 /// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed the connection as well.
-async fn close_gracefully(reader: &mut Reader, writer: &mut Writer) {
+pub(super) async fn close_gracefully(reader: &mut Reader, writer: &mut Writer) {
     let _ = writer.half.shutdown().await;
     let mut rest = (&mut reader.half).take(MAX_FEATURES as u64);
     let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;

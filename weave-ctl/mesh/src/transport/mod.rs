@@ -9,19 +9,20 @@ mod sealed_tests;
 mod socket;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tls;
 
 use std::io;
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use budget::MessageMemory;
 pub use budget::Reservation;
-pub use establish::{Connected, HandshakeFailure, accept, perform_handshake};
+pub use establish::{Accepted, Connected, HandshakeFailure, greet, perform_handshake};
 pub use socket::{canonical, dial, listen, listen_on};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+pub use tls::{Issuer, join_answer};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::crypto::{Exhausted, TAG, TcpCipher, Undecryptable};
@@ -73,9 +74,11 @@ impl TransportError {
 }
 
 /// Receiving half of a connection.
-#[derive(Debug)]
 pub struct Reader {
-    half: OwnedReadHalf,
+    /// TCP, or TLS over it.
+    half: Box<dyn AsyncRead + Send + Sync + Unpin>,
+    /// Socket that `half` owns.
+    socket: RawFd,
     endpoints: String,
     /// Received part of the current message, including its length.
     buffer: Vec<u8>,
@@ -109,8 +112,7 @@ impl Reader {
     /// Round-trip time as measured by the kernel.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
-        let stream: &TcpStream = self.half.as_ref();
-        socket::round_trip(stream)
+        socket::round_trip(&self.socket)
     }
 
     /// Takes the memory reservation of the latest message, which ends when the result is dropped. Small
@@ -188,8 +190,11 @@ impl Reader {
                 .memory
                 .unless_reclaimed(half.read_buf(&mut self.buffer))
                 .await;
-            if read.map_err(io::Error::other)?? == 0 {
-                return Ok(false);
+            match read.map_err(io::Error::other)? {
+                Ok(0) => return Ok(false),
+                // TLS says this when TCP ends. Messages have a length, so none can be cut off unnoticed.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
+                other => drop(other?),
             }
         }
         Ok(true)
@@ -220,9 +225,8 @@ impl Frame {
 }
 
 /// Sending half of a connection.
-#[derive(Debug)]
 pub struct Writer {
-    half: OwnedWriteHalf,
+    half: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     endpoints: String,
     /// Cipher of an encrypted connection, set after the key exchange.
     sealer: Option<TcpCipher>,
@@ -251,7 +255,11 @@ impl Writer {
     }
 
     async fn write(&mut self, bytes: &[u8]) -> Result<(), TransportError> {
-        self.half.write_all(bytes).await.map_err(|error| {
+        let written = async {
+            self.half.write_all(bytes).await?;
+            self.half.flush().await
+        };
+        written.await.map_err(|error| {
             let text = format!("write {}: write: {}", self.endpoints, socket::reason(&error));
             TransportError::new(&error, text)
         })

@@ -9,6 +9,7 @@ use super::super::crypto::{KeyPair, Password, SessionKey};
 use super::super::gob::{Decoder, Value};
 use super::super::handshake::{FLAG_ENCRYPTED, Features, HEADER};
 use super::super::passwords::Passwords;
+use super::super::roster::{Applicant, Credentials, Hex, Roster, SecretKey};
 use super::establish::HandshakeParameters;
 use super::tests::{features, pair};
 use super::*;
@@ -136,7 +137,13 @@ async fn both_passwords_are_accepted_during_a_change() {
         let (a, b) = pair().await;
         let (ours, theirs) = (features(1), features(2));
         let (a, b) = tokio::join!(
-            accept(a, &ours, Some(&passwords)),
+            greet(
+                a,
+                &ours,
+                (Some(&passwords.current), passwords.previous.as_ref()),
+                None,
+                false
+            ),
             perform_handshake(b, &theirs, Some(dialler), true)
         );
         if !accepted {
@@ -145,7 +152,7 @@ async fn both_passwords_are_accepted_during_a_change() {
             continue;
         }
         let ((mut a, of_b), (mut b, of_a)) = (a.unwrap(), b.unwrap());
-        assert_eq!((of_a, of_b), (features(1), features(2)));
+        assert!(of_a == features(1) && matches!(of_b, Accepted::Peer(of_b) if of_b == features(2)));
         assert!(a.session == b.session && a.proofs.unwrap().remote_has(dialler));
         let body = Message::Heartbeat.encode();
         for (from, to) in [(&mut a.writer, &mut b.reader), (&mut b.writer, &mut a.reader)] {
@@ -431,4 +438,59 @@ async fn trust_is_exchanged() {
     assert_eq!((b.trusted_by_us, of_a.trusted), (false, true));
     // The control connection is encrypted all the same.
     assert!(a.session.is_some() && b.session.is_some());
+}
+
+/// Returns the credentials of the founder of a network. Its key and its recovery key follow from `number`.
+fn founder(number: u8) -> Credentials {
+    let key = SecretKey::from(Hex([number; 32]));
+    let host = Applicant {
+        name: features(1).name,
+        nickname: String::new(),
+    };
+    let roster = Roster::found(&Hex([!number; 32]).into(), (key.public(), host), true).unwrap();
+    Credentials::new(key, roster)
+}
+
+#[tokio::test]
+async fn both_ends_of_tls_get_the_same_new_key() {
+    let (ours, features, mut keys) = (founder(1), features(1), Vec::new());
+    for _ in 0..2 {
+        let (a, b) = pair().await;
+        let end = |stream, outbound| greet(stream, &features, (None, None), Some(&ours), outbound);
+        let ((mut a, _), (mut b, _)) = tokio::try_join!(end(a, false), end(b, true)).unwrap();
+        assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
+        let large = Message::Reconcile(vec![7; 1 << 20]);
+        let body = large.encode();
+        let ((), received) = tokio::try_join!(a.writer.send(&body), b.reader.next()).unwrap();
+        assert_eq!(received, large);
+        keys.push(a.session.take());
+        drop(a);
+        assert!(matches!(b.reader.next().await, Err(TransportError::Ended(_))));
+    }
+}
+
+#[tokio::test]
+async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
+    let ((a, b), ours, theirs, features) = (pair().await, founder(1), founder(2), features(1));
+    let stranger = async {
+        let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
+        establish::exchange_headers(&mut link, 3..=3).await.unwrap();
+        assert_eq!(
+            tls::encrypt(&mut link, &theirs.key, true).await.unwrap(),
+            ours.key.public()
+        );
+        // The admissions of the listener itself do not help another key.
+        let hello = tls::Hello::Member(ours.roster.chain(ours.key.public()));
+        link.writer
+            .send(&serde_json::to_vec(&hello).unwrap())
+            .await
+            .unwrap();
+        assert_eq!(
+            link.reader.frame(1000).await.unwrap().body(),
+            br#"{"refused":["NotMember",[]]}"#
+        );
+        assert!(link.reader.frame(1000).await.is_err());
+    };
+    let (refused, ()) = tokio::join!(greet(a, &features, (None, None), Some(&ours), false), stranger);
+    assert!(matches!(refused, Err(HandshakeFailure::Unwelcome(..))));
 }

@@ -83,14 +83,19 @@ async fn messages_are_exchanged() {
 }
 
 #[tokio::test]
-async fn closing_resets_the_connection() {
+async fn a_reset_is_reported_as_by_weave_net() {
     let (a, mut b) = connected().await;
     let text = format!(
         "read tcp {}->{}: read: connection reset by peer",
         b.local, b.remote
     );
-    a.writer.half.forget();
-    drop(a.reader);
+    // Connecting to no address resets the connection, as closing does, without announcing the end of the stream first.
+    let nowhere = libc::sockaddr {
+        sa_family: libc::AF_UNSPEC as _,
+        sa_data: [0; 14],
+    };
+    // SAFETY: the socket is open, and the address is readable for its size.
+    unsafe { libc::connect(a.reader.socket, &raw const nowhere, size_of_val(&nowhere) as _) };
     assert_eq!(b.reader.next().await.unwrap_err().to_string(), text);
     let error = b.writer.send(&[0]).await.unwrap_err().to_string();
     assert_eq!(
@@ -291,7 +296,8 @@ async fn an_announced_length_allocates_no_memory() {
 #[tokio::test]
 async fn socket_options() {
     let (a, _b) = connected().await;
-    let stream = a.reader.half.reunite(a.writer.half).unwrap();
+    // SAFETY: `a` keeps the socket open.
+    let stream = unsafe { std::os::fd::BorrowedFd::borrow_raw(a.reader.socket) };
     let socket = socket2::SockRef::from(&stream);
     assert_eq!(socket.linger().unwrap(), Some(Duration::ZERO));
     assert!(socket.tcp_nodelay().unwrap());

@@ -32,6 +32,9 @@ impl Node {
             .as_ref()
             .is_some_and(|addresses| addresses.allocator().is_read_only());
         let mut changes = addresses.filter(|_| !is_busy).and_then(Addresses::take_changes);
+        if changes.is_some() {
+            self.gossip.parts.policy.ring_changed();
+        }
         // A paused allocator changes nothing by itself: these changes came from other peers.
         if let Some(changes) = changes.take_if(|_| is_paused) {
             self.saving.start(Save::LearntAddresses(changes), Then::Nothing);
@@ -121,8 +124,10 @@ impl Node {
                 if result.is_ok() && !matches!(self.stage, Stage::Stopped) {
                     self.retarget(time, change);
                 }
-                self.out.push(Output::Answer(id, done()));
+                self.out
+                    .extend((id != super::members::INTERNAL).then(|| Output::Answer(id, done())));
             }
+            (Then::Credentials(waiting), _) => self.on_credentials_saved(time, waiting, why),
             (Then::Tell(id, text), result) => {
                 let not_saved = |failure: SaveFailure| {
                     RequestError::Internal(format!(

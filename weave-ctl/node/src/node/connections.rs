@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
+use weave_mesh::message::Message;
 use weave_types::socket_address::is_link_local;
 
 use super::Node;
@@ -21,13 +22,22 @@ impl Node {
         let Handshake {
             mesh: done,
             local,
+            key,
             session,
             proofs,
             is_trusted,
         } = handshake;
-        if !self.keyring.admit(done.conn, &done.features, proofs) {
+        let has_password = self
+            .keyring
+            .admit(done.conn, &done.features, proofs)
+            .then_some(())
+            .ok_or(REVOKED);
+        if let Err(why) =
+            has_password.and_then(|()| self.gossip.parts.trust.admit(done.conn, done.features.name, key))
+        {
+            self.keyring.remove(done.conn);
             self.connection(ConnectionCommand::Close(done.conn));
-            let error = REVOKED.to_owned();
+            let error = why.to_owned();
             let failed = match done.dialled {
                 None => mesh::Input::AcceptFailed {
                     remote: done.remote,
@@ -41,6 +51,8 @@ impl Node {
             };
             return self.gossip.handle(time, failed);
         }
+        // The peer may have shown its own admission, after which its name is no longer excluded.
+        self.follow_roster(time);
         // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
         let key = session.filter(|_| !(is_trusted && done.features.trusted));
         self.links.add(done.conn, local, done.remote, key);
@@ -56,6 +68,7 @@ impl Node {
 
     pub(super) fn disconnect(&mut self, conn: ConnId) {
         self.keyring.remove(conn);
+        self.gossip.parts.trust.remove(conn);
         if self.links.remove(conn) {
             self.connection(ConnectionCommand::Close(conn));
         }
@@ -63,7 +76,13 @@ impl Node {
 
     pub(super) fn prove_password(&mut self, time: Time, conn: ConnId) {
         if let Some(proof) = self.keyring.take_proof(conn) {
-            self.gossip.handle(time, mesh::Input::Password { conn, proof });
+            self.gossip.handle(
+                time,
+                mesh::Input::Prove {
+                    conn,
+                    proof: Message::Password(proof),
+                },
+            );
         }
     }
 
@@ -100,11 +119,11 @@ impl Node {
     }
 
     pub(super) fn announce_known_peers(&mut self) {
-        // Without a password anybody could announce addresses.
+        // Without a password or keys anybody could announce addresses.
         let addresses = self
             .gossip
             .mesh
-            .peer_addresses(self.keyring.passwords().is_some())
+            .peer_addresses(self.config.paths.is_encrypted)
             .collect();
         self.connection(ConnectionCommand::KnownPeers(addresses));
     }

@@ -16,7 +16,8 @@ impl Node {
         let claim = Claim {
             standing: self.gossip.mesh.standing(),
             stake: match () {
-                () if self.config.is_name_given => Stake::Chosen,
+                // Of two hosts with one key, one has to give way.
+                () if self.config.is_name_given && !self.has_bound_name() => Stake::Chosen,
                 () if self.gossip.parts.policy.ports().iter().next().is_some() => Stake::Containers,
                 () if self.gossip.allocator().is_some_and(owns_space) => Stake::Space,
                 () => Stake::Nothing,
@@ -69,13 +70,27 @@ impl Node {
         Greeting {
             features,
             passwords: self.keyring.passwords().cloned(),
+            credentials: self.gossip.parts.trust.credentials().cloned(),
         }
     }
 
-    /// Saves a random name, because another live peer keeps the current one.
+    fn has_bound_name(&self) -> bool {
+        self.gossip
+            .parts
+            .trust
+            .credentials()
+            .is_some_and(|ours| ours.own().is_some())
+    }
+
+    /// Saves a random name, because another live peer keeps the current one. A clone of a host with a key cannot do that, and
+    /// disconnects.
     pub(super) fn take_new_name(&mut self, time: Time, why: &str) {
         if matches!(self.stage, Stage::Renamed | Stage::Stopped) {
             return;
+        } else if self.has_bound_name() {
+            tracing::error!("This host is a clone, and disconnects: {why}");
+            self.gossip.parts.trust.is_clone = true;
+            return self.gossip.handle(time, weave_mesh::core::Input::Shutdown);
         }
         let Some(mut next) = self.identity.successor(why, time.unix_ms / 1000, &mut self.rng) else {
             return tracing::warn!(

@@ -122,6 +122,21 @@ impl Node {
             Request::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
             Request::Connect(targets) => Ok(self.queue_targets(id, TargetChange::Connect(targets))),
             Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
+            Request::Trust(request) => {
+                let (trust, around) = self.gossip.trust_with_surroundings(time);
+                let text = trust
+                    .execute(&around, request)
+                    .map_err(RequestError::BadRequest)?;
+                self.answer_when_saved(id, text);
+                Ok(When::Later)
+            }
+            Request::ChangePassword(_) | Request::FinishPassword { .. }
+                if self.gossip.parts.trust.locked().is_some() =>
+            {
+                Err(RequestError::bad(
+                    "this network uses host keys, and no password: 'weave revoke' excludes a host",
+                ))
+            }
             Request::ChangePassword(new) => self.change_password(time, id, new),
             Request::FinishPassword { force } => {
                 let (text, revoked) = self.keyring.finish(force)?;

@@ -2,12 +2,14 @@
 //! records of a member count while it is away. Those of a stranger do not.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::Value;
 use weave_mesh::records::Standing;
 use weave_policy::records::{Endpoint, Records};
 use weave_types::Now;
+use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
 use super::Context;
@@ -30,10 +32,11 @@ pub(super) struct Members {
     owners: BTreeSet<PeerName>,
     /// Time since which a host runs another daemon than the one that has published its containers.
     silent_since: BTreeMap<PeerName, Now>,
+    ipv6: Option<Ipv6Range>,
 }
 
 impl Members {
-    pub(super) fn restore(saved: &Saved) -> Result<Self, InvalidValue> {
+    pub(super) fn restore(saved: &Saved, ipv6: Option<Ipv6Range>) -> Result<Self, InvalidValue> {
         let hosts = saved
             .prefixed::<bool>(PREFIX)?
             .keys()
@@ -49,6 +52,7 @@ impl Members {
                 .flat_map(|saved| saved.ring.owners())
                 .collect(),
             silent_since: BTreeMap::new(),
+            ipv6,
         })
     }
 
@@ -146,7 +150,12 @@ impl Members {
         records: &'a Records,
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<&'a Endpoint> {
-        let owner = |address: std::net::Ipv4Addr| context.allocator?.ring().owner(address.into());
+        let owner = |address: IpAddr| {
+            context.allocator?.ring().owner(match address.to_canonical() {
+                IpAddr::V4(address) => address.into(),
+                IpAddr::V6(address) => self.ipv6?.implied_by(address)?,
+            })
+        };
         records.credible_endpoints(context.time.unix_ms, self.standing(context), owner, counts)
     }
 }

@@ -1,0 +1,221 @@
+//! Simulation of a network with host keys: partitions, restarts, and admins that revoke each other.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use weave_ipam::mode::InitMode;
+use weave_mesh::roster::{Credentials, Hex, SecretKey};
+use weave_node::TrustRequest;
+use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name, node_of};
+
+const SEEDS: u64 = 6;
+const PEERS: usize = 7;
+/// Hosts 0 and 1 are admins. Nobody revokes these hosts, of which one is on each side of a partition.
+const WITNESSES: [usize; 3] = [4, 5, 6];
+
+fn recovery_key() -> SecretKey {
+    Hex([7; 32]).into()
+}
+
+struct Network {
+    world: World<Daemon>,
+    rng: SmallRng,
+    /// Hosts that each host has saved as revoked, unless revocations may be void.
+    seen_revoked: Option<Vec<BTreeSet<usize>>>,
+}
+
+impl Network {
+    /// Launches hosts with a password, and moves them to keys.
+    fn new(seed: u64) -> Self {
+        let settings = Settings {
+            seed,
+            peers: PEERS,
+            discovery: true,
+            conn_limit: 0,
+            same_short_id: false,
+        };
+        let mut world = World::with_daemons(settings, |_| Launch {
+            range: "10.32.0.0/24".parse().unwrap(),
+            init: InitMode::Seed((0..PEERS).map(name).collect()),
+            has_password: true,
+            has_fast_path: true,
+        });
+        (0..PEERS).for_each(|node| world.launch(node, &WITNESSES));
+        world.run_until("a full mesh", 60, |world| world.full_mesh());
+        let (rng, seen_revoked) = (SmallRng::seed_from_u64(seed), Some(vec![BTreeSet::new(); PEERS]));
+        let mut network = Self {
+            world,
+            rng,
+            seen_revoked,
+        };
+        network.command(0, &TrustRequest::Found(recovery_key()));
+        network.wait_members(&Vec::from_iter(0..PEERS));
+        let closed = network.world.closed.clone();
+        network.command(0, &TrustRequest::Lock { force: false });
+        network.command(1, &TrustRequest::Recover(recovery_key()));
+        network.world.run(40);
+        assert!(
+            (0..PEERS).all(|node| network.saved(node).is_locked()),
+            "seed {seed}"
+        );
+        assert_eq!(
+            network.world.closed, closed,
+            "seed {seed}: the lock has closed a connection"
+        );
+        network
+    }
+
+    fn command(&mut self, node: usize, request: &TrustRequest) {
+        self.world.send_request(
+            node,
+            ClientRequest::Trust(serde_json::to_string(request).unwrap()),
+        );
+    }
+
+    fn revoke(&mut self, by: usize, node: usize) {
+        self.command(
+            by,
+            &TrustRequest::Revoke {
+                host: format!("host{node}"),
+                recovery: None,
+            },
+        );
+    }
+
+    fn saved(&self, node: usize) -> Arc<Credentials> {
+        self.world.nodes[node].saved_credentials().unwrap()
+    }
+
+    /// Waits until these hosts have the same roster, in which they are the members.
+    fn wait_members(&mut self, members: &[usize]) {
+        let names = BTreeSet::from_iter(members.iter().copied().map(name));
+        self.world.run_until("one roster", 300, |world| {
+            let rosters = members.iter().map(|node| {
+                world.nodes[*node]
+                    .saved_credentials()
+                    .map(|saved| saved.roster.clone())
+            });
+            let rosters = Vec::from_iter(rosters);
+            let is_right = rosters
+                .iter()
+                .all(|one| *one == rosters[0] && one.as_ref().is_some_and(|one| one.names() == names));
+            is_right.then_some(()).ok_or(format!(
+                "{:?}",
+                Vec::from_iter(rosters.iter().flatten().map(|one| one.names()))
+            ))
+        });
+    }
+
+    /// Runs with crashes and lost connections, and checks that no revoked key returns.
+    fn shake(&mut self, rounds: usize) {
+        for _ in 0..rounds {
+            let node = self.rng.random_range(0..PEERS);
+            match self.rng.random_range(0..4) {
+                0 => {
+                    self.world.crash(node);
+                    self.world.launch(node, &WITNESSES);
+                }
+                1 => self.world.lose_connections(5),
+                _ => {}
+            }
+            self.world
+                .run_for(Duration::from_millis(self.rng.random_range(1..3000)));
+            for node in 0..PEERS {
+                let now = BTreeSet::from_iter(self.saved(node).roster.expelled().into_iter().map(node_of));
+                if let Some(seen) = &mut self.seen_revoked
+                    && !std::mem::replace(&mut seen[node], now).is_subset(&seen[node])
+                {
+                    self.world
+                        .fail(&format!("a revoked key has returned on host {node}"));
+                }
+            }
+        }
+    }
+
+    /// Checks that the members are a network of their own, which owns all addresses.
+    fn check_end(&mut self, members: &[usize]) {
+        self.wait_members(members);
+        let names = BTreeSet::from_iter(members.iter().copied().map(name));
+        self.world.run_until("a network of the members", 300, |world| {
+            for node in members {
+                let host = world.nodes[*node].node();
+                let (peers, owners) = (
+                    BTreeSet::from_iter(host.mesh().peers().map(|peer| peer.name)),
+                    host.allocator().unwrap().ring().owners(),
+                );
+                if peers != names || !owners.is_subset(&names) {
+                    return Err(format!(
+                        "host {node} has the peers {peers:?} and the owners {owners:?}"
+                    ));
+                }
+            }
+            Ok(())
+        });
+        for (member, other) in members
+            .iter()
+            .flat_map(|member| (0..PEERS).map(move |other| (*member, other)))
+        {
+            assert!(members.contains(&other) || !self.world.forwards(member, other));
+        }
+    }
+}
+
+#[test]
+fn admins_that_revoke_each_other_are_both_out_and_no_revoked_key_returns() {
+    for seed in 0..SEEDS {
+        let mut network = Network::new(seed);
+        network.world.partition(|node| node % 2);
+        // Each also revokes a member on the other side.
+        for (admin, other, member) in [(0, 1, 3), (1, 0, 2)] {
+            network.revoke(admin, member);
+            network.revoke(admin, other);
+        }
+        network.world.run(40);
+        network.shake(10);
+        network.world.partition(|_| 0);
+        network.shake(20);
+        network.check_end(&WITNESSES);
+    }
+}
+
+#[test]
+fn what_a_revoked_admin_does_in_a_partition_is_void() {
+    for seed in 0..SEEDS {
+        let mut network = Network::new(seed);
+        network.seen_revoked = None;
+        network.world.partition(|node| node % 2);
+        network.revoke(0, 1);
+        network.revoke(1, 2);
+        network.world.run(40);
+        assert!(network.saved(5).roster.expelled().contains(&name(2)));
+        network.shake(10);
+        network.world.partition(|_| 0);
+        network.shake(20);
+        network.check_end(&[0, 2, 3, 4, 5, 6]);
+    }
+}
+
+#[test]
+fn a_revocation_ends_the_next_hops_at_once_and_the_others_keep_theirs() {
+    for seed in 0..SEEDS {
+        let mut network = Network::new(seed);
+        assert!(network.world.forwards(3, 4));
+        network.revoke(0, 3);
+        for step in 0..1000 {
+            network.world.run_for(Duration::from_millis(10));
+            assert!(
+                network.world.forwards(2, 4) && network.world.forwards(4, 0),
+                "seed {seed}"
+            );
+            let passes = |other| network.world.forwards(3, other) || network.world.forwards(other, 3);
+            assert!(
+                step < 200 || ![0, 1, 2, 4, 5, 6].into_iter().any(passes),
+                "seed {seed}"
+            );
+        }
+    }
+}

@@ -1,0 +1,515 @@
+//! Networks with host keys: `init`, `invite`, `join`, `revoke`, `recover`, and the move from a password.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_mesh::roster::token::Token;
+use weave_mesh::roster::{Credentials, Hex, Roster};
+use weave_tests::endpoints::{answered, longest_ping_gap};
+use weave_tests::lab::{Host, Lab, Options, Plan, netns};
+use weave_tests::process::{Background, LIMIT, Output, wait_for};
+use weave_tests::wiretap::{Wiretap, secret_pings};
+
+const PASSWORD: &str = "correct horse battery staple";
+const ENCRYPTED: &str = "established encrypted";
+const FILE: &str = "weave-credentials.json";
+
+/// Runs `init` or `join`.
+fn enter(host: &Host, command: &str, more: &[&str]) -> Result<Output> {
+    host.weave(&[&[command, "--no-restart", "--nickname", &host.name()], more].concat())
+}
+
+/// Founds a network, and returns its recovery key.
+fn init(host: &Host, options: &[&str]) -> Result<String> {
+    let printed = enter(host, "init", options)?.ok()?;
+    let key = printed
+        .split_whitespace()
+        .find(|word| word.starts_with("WEAVE-RECOVERY-"));
+    key.map(str::to_owned).context(printed.clone())
+}
+
+fn invite(admin: &Host, options: &[&str]) -> Result<String> {
+    Ok(admin
+        .weave(&[&["invite", "--token-only"], options].concat())?
+        .ok()?
+        .trim()
+        .to_owned())
+}
+
+/// Runs the line that `invite` prints.
+fn join(host: &Host, admin: &Host, options: &[&str]) -> Result<()> {
+    let line = admin.weave(&[&["invite"], options].concat())?.ok()?;
+    let output = enter(host, "join", &Vec::from_iter(line.split_whitespace().skip(2)))?;
+    // A busy machine may need longer than the command waits.
+    ensure!(
+        output.success() || output.stdout.contains("keeps trying"),
+        "{output}"
+    );
+    host.wait_connection_to(admin, &["established"]).map(drop)
+}
+
+/// Waits until a command prints all these texts. Columns are separated by one space.
+fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
+    wait_for(
+        &format!("{texts:?} from '{command}' on {}", host.name()),
+        LIMIT,
+        || {
+            let output = host.exec(&["sh", "-c", command])?;
+            let all = Vec::from_iter(
+                output
+                    .stdout
+                    .split_whitespace()
+                    .chain(output.stderr.split_whitespace()),
+            )
+            .join(" ");
+            ensure!(texts.iter().all(|text| all.contains(text)), "{output}");
+            Ok(Some(()))
+        },
+    )
+}
+
+/// Waits until `host` lists these hosts, each as `NICKNAME:ROLE`.
+fn wait_roles(host: &Host, expected: &str) -> Result<()> {
+    wait_for(&format!("{expected} on {}", host.name()), LIMIT, || {
+        let hosts = host.report()?.network.context("no host keys")?.hosts;
+        let mut roles = Vec::from_iter(hosts.iter().map(|one| format!("{}:{}", one.nick_name, one.role)));
+        roles.sort();
+        ensure!(roles.join(" ") == expected, "{roles:?}");
+        Ok(Some(()))
+    })
+}
+
+fn refused(output: Output, text: &str) -> Result<()> {
+    ensure!(
+        output.code == 1 && output.stderr.contains(text),
+        "expected {text:?}: {output}"
+    );
+    Ok(())
+}
+
+fn check_no_loss(pings: Background) -> Result<()> {
+    let before = answered(&pings.printed()?).len();
+    wait_for("further ping responses", LIMIT, || {
+        Ok((answered(&pings.printed()?).len() > before + 20).then_some(()))
+    })?;
+    let lost = longest_ping_gap(&pings.interrupt(LIMIT)?.stdout);
+    ensure!(lost == 0, "{lost} consecutive pings were lost");
+    Ok(())
+}
+
+/// Returns a command that applies a policy which selects no container.
+fn apply(name: &str) -> String {
+    let spec = r#"{"podSelector":{"matchLabels":{"app":"none"}}}"#;
+    format!(
+        r#"echo '{{"apiVersion":"networking.k8s.io/v1","kind":"NetworkPolicy","metadata":{{"name":"{name}"}},"spec":{spec}}}' | weave-ctl policy apply -f /dev/stdin"#
+    )
+}
+
+/// Stops a host, changes its saved credentials, and launches it again.
+fn tamper(host: &Host, change: impl FnOnce(&mut Credentials) -> Result<()>) -> Result<()> {
+    host.weave(&["stop"])?.ok()?;
+    let mut credentials = serde_json::from_slice(&fs::read(host.data_dir().join(FILE))?)?;
+    change(&mut credentials)?;
+    fs::write(host.run_dir().join(FILE), serde_json::to_vec(&credentials)?)?;
+    host.weave(&["launch", "--resume"])?.ok().map(drop)
+}
+
+#[test]
+fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
+    Plan::mesh(4).test("tokens", |lab: &Lab| {
+        let [admin, member, guest, other] = lab.hosts() else {
+            unreachable!()
+        };
+        init(admin, &["--ipalloc-range", "10.40.0.0/16"])?;
+        init(other, &[])?;
+        let (used, expiring, withdrawn) = (
+            invite(admin, &[])?,
+            invite(admin, &["--expires", "1s"])?,
+            invite(admin, &[])?,
+        );
+        let file = member.run_dir().with_extension("token");
+        fs::write(&file, &used)?;
+        enter(
+            member,
+            "join",
+            &[
+                "--ipalloc-range=10.40.0.0/16",
+                "--token-file",
+                &file.to_string_lossy(),
+            ],
+        )?;
+        member.wait_connection_to(admin, &[ENCRYPTED])?;
+        admin.weave(&["invite", "--withdraw", &withdrawn])?.ok()?;
+        wait_output(
+            admin,
+            "echo $(weave-ctl invite --list | wc -l) lines",
+            &["1 lines"],
+        )?;
+        let valid = invite(admin, &["--uses", "2"])?;
+        let token: Token = valid.parse()?;
+        let wrong = Token {
+            secret: Hex([0; 16]),
+            ..token.clone()
+        };
+        let diverted = Token {
+            addresses: vec![other.address().to_string()],
+            ..token
+        };
+        for (token, text) in [
+            (used.clone(), "has been used"),
+            (expiring, "has expired"),
+            (withdrawn, "was withdrawn"),
+            (wrong.encode(), "is unknown"),
+            (diverted.encode(), "not the one that has issued the token"),
+            (valid[..valid.len() - 2].to_owned(), "not a complete token"),
+        ] {
+            refused(enter(guest, "join", &[&token])?, text)?;
+            ensure!(!guest.data_dir().join(FILE).exists() && guest.daemon_pids().is_empty());
+        }
+        refused(
+            member.weave(&["invite"])?,
+            "only an admin can do this: run it on h1",
+        )?;
+        refused(member.weave(&["revoke", "h1"])?, "only an admin")?;
+        refused(
+            member.exec(&["sh", "-c", &apply("mine")])?,
+            "only an admin can change policies",
+        )?;
+
+        // A host that was away admits a member of which it has never heard, while no admin is up.
+        member.weave(&["stop"])?.ok()?;
+        join(guest, admin, &[])?;
+        let there = guest.endpoint("there")?;
+        admin.weave(&["stop"])?.ok()?;
+        member.weave(&["launch", "--resume"])?.ok()?;
+        member
+            .weave(&[
+                "connect",
+                &guest.address().to_string(),
+                &other.address().to_string(),
+            ])?
+            .ok()?;
+        wait_roles(member, "h1:admin h2:member h3:member")?;
+        wait_output(
+            member,
+            "weave-ctl status connections",
+            &["is not a member of this network"],
+        )?;
+        let here = member.endpoint("here")?;
+        here.container.wait_ping(there.ip)?;
+        let wiretap = Wiretap::start(lab, member)?;
+        check_no_loss(secret_pings(&here.container, there.ip)?)?;
+        ensure!(wiretap.summary()?.clear == 0, "packets are not encrypted");
+        for host in [admin, member] {
+            ensure!(
+                !host.log().contains(&used[20..])
+                    && !host.log().contains(&used.parse::<Token>()?.secret.to_string())
+            );
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_revoked_host_passes_no_packet_and_the_others_lose_none() {
+    // Unencrypted packets take the fast path on every kernel. It goes on without a daemon, unless it is told otherwise.
+    Plan::mesh(4).test("revoke", |lab: &Lab| {
+        revoke(lab, &["--trusted-subnets", "0.0.0.0/0,::/0"])
+    });
+}
+
+#[test]
+fn a_revoked_host_loses_its_keys_for_encrypted_traffic() {
+    Plan::mesh(4).test("revokesealed", |lab: &Lab| revoke(lab, &[]));
+}
+
+fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
+    let [admin, member, late, victim] = lab.hosts() else {
+        unreachable!()
+    };
+    init(admin, options)?;
+    [member, late, victim]
+        .iter()
+        .try_for_each(|host| join(host, admin, &[]))?;
+    let ends = lab
+        .hosts()
+        .iter()
+        .map(|host| host.endpoint(&format!("c{}", host.name())))
+        .collect::<Result<Vec<_>>>()?;
+    victim
+        .weave(&["dns-add", &ends[3].container.id(), "-h", "spy.weave.local"])?
+        .ok()?;
+    wait_output(member, "weave-ctl status dns", &["spy"])?;
+    ends[..3]
+        .iter()
+        .try_for_each(|end| ends[3].container.wait_ping(end.ip))?;
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.wait_connections(3, "established"))?;
+    ends[0].container.wait_ping(ends[1].ip)?;
+    let backup = fs::read(victim.data_dir().join(FILE))?;
+    let pings = ends[0]
+        .container
+        .spawn(&["ping", "-n", "-i", "0.02", &ends[1].ip.to_string()])?;
+
+    // One host is down, and its kernel goes on forwarding. The victim's daemon is dead, so it cannot comply.
+    late.kill_daemon()?;
+    victim.kill_daemon()?;
+    ensure!(admin.weave(&["revoke", "h4"])?.ok()?.contains("h4 is revoked"));
+    late.weave(&["launch", "--resume"])?.ok()?;
+    for (host, end) in lab.hosts().iter().zip(&ends).take(3) {
+        wait_roles(host, "h1:admin h2:member h3:member h4:revoked")?;
+        // Next hops that are not removed last for a minute, and IPsec states for ten seconds more.
+        wait_for(
+            "the next hop and the IPsec states to go",
+            Duration::from_secs(30),
+            || {
+                let states = host.sh("ip xfrm state || true")?;
+                let is_gone = !ends[3]
+                    .container
+                    .exec(&["ping", "-c1", "-W1", &end.ip.to_string()])?
+                    .success();
+                Ok((is_gone && !states.contains(&format!("{} ", victim.address()))).then_some(()))
+            },
+        )?;
+        end.container.no_ping(ends[3].ip)?;
+    }
+    wait_output(
+        member,
+        "echo $(weave-ctl status dns | grep -c spy) names",
+        &["0 names"],
+    )?;
+
+    // The backup knows nothing of the revocation.
+    victim.weave(&["launch", "--resume"])?.ok()?;
+    wait_output(victim, "weave-ctl hosts", &["this host was revoked"])?;
+    tamper(victim, |credentials| {
+        *credentials = serde_json::from_slice(&backup)?;
+        Ok(())
+    })?;
+    wait_output(victim, "weave-ctl doctor", &["this host was revoked"])?;
+    ends[3].container.no_ping(ends[1].ip)?;
+    wait_output(
+        member,
+        "echo $(weave-ctl status ipam | grep -c h4) ranges",
+        &["0 ranges"],
+    )?;
+    check_no_loss(pings)?;
+
+    victim.weave(&["reset"])?.ok()?;
+    join(victim, admin, &[])?;
+    victim.endpoint("again")?.container.wait_ping(ends[1].ip)
+}
+
+#[test]
+fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
+    Plan::mesh(4).test("backdate", |lab: &Lab| {
+        let [admin, rogue, member, friend] = lab.hosts() else {
+            unreachable!()
+        };
+        let recovery = init(admin, &[])?;
+        join(rogue, admin, &["--admin"])?;
+        join(member, rogue, &[])?;
+        rogue.sh(&apply("honest"))?;
+        wait_output(admin, "weave-ctl policy list", &["honest"])?;
+        let ends = [admin.endpoint("a")?, rogue.endpoint("b")?];
+        ends[1].container.wait_ping(ends[0].ip)?;
+
+        let partition = lab.partition(&[true, false, false, false])?;
+        admin.weave(&["revoke", "h2"])?.ok()?;
+        join(friend, rogue, &["--admin"])?;
+        rogue.sh(&format!("{}; weave-ctl policy delete honest", apply("backdated")))?;
+        wait_output(member, "weave-ctl policy list", &["backdated"])?;
+        wait_roles(member, "h1:admin h2:admin h3:member h4:admin")?;
+        partition.unblock()?;
+        member.weave(&["connect", &admin.address().to_string()])?.ok()?;
+        for host in [admin, member] {
+            wait_roles(host, "h1:admin h2:revoked h3:member h4:void")?;
+            wait_output(
+                host,
+                "weave-ctl policy list; echo $(weave-ctl policy list | grep -c backdated) late",
+                &["honest", "0 late"],
+            )?;
+            host.wait_connections(1, "established")?;
+        }
+        ends[1].container.no_ping(ends[0].ip)?;
+
+        let recover = |key: &str| member.exec(&["sh", "-c", &format!("echo {key} | weave-ctl recover")]);
+        refused(
+            recover(&format!("WEAVE-RECOVERY-{}", "0".repeat(64)))?,
+            "not the recovery key",
+        )?;
+        recover(&recovery)?.ok()?;
+        member.weave(&["revoke", "h1"])?.ok()?;
+        wait_roles(member, "h1:revoked h2:revoked h3:admin h4:void")
+    });
+}
+
+#[test]
+fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody() {
+    Plan::mesh(2).test("pretend", |lab: &Lab| {
+        let (admin, member) = (lab.host(1)?, lab.host(2)?);
+        init(admin, &[])?;
+        join(member, admin, &[])?;
+        // The member replaces the roster by one of its own, in which it has another name.
+        tamper(member, |ours| {
+            let host = |name, nickname: &str| weave_mesh::roster::Applicant {
+                name,
+                nickname: nickname.to_owned(),
+            };
+            let (root, (key, real)) = (
+                Hex([1; 32]).into(),
+                ours.roster
+                    .hosts()
+                    .iter()
+                    .find(|(key, _)| **key != ours.key.public())
+                    .context("no admin")?,
+            );
+            let admission = weave_mesh::roster::Statement::Admit {
+                key: *key,
+                host: host(real.name, "h1"),
+                admin: false,
+            };
+            let admission = ours.key.sign(weave_mesh::roster::Purpose::Roster, &admission);
+            let forged = Roster::found(
+                &root,
+                (ours.key.public(), host("02:00:00:00:00:99".parse()?, "h2")),
+                true,
+            );
+            ours.roster = forged
+                .and_then(|forged| forged.with([admission.as_str()].into_iter()))
+                .context("no roster")?;
+            Ok(())
+        })?;
+        wait_for("the refusal", LIMIT, || {
+            Ok(admin
+                .log()
+                .contains("not the one that belongs to its key")
+                .then_some(()))
+        })?;
+        wait_roles(admin, "h1:admin h2:member")
+    });
+}
+
+#[test]
+fn a_network_moves_from_its_password_to_keys_without_a_lost_packet() {
+    Plan::mesh(4)
+        .options(Options::new().password(PASSWORD))
+        .test("lock", |lab: &Lab| {
+            let [first, second, third, left] = lab.hosts() else {
+                unreachable!()
+            };
+            lab.launch_all(&[])?;
+            lab.hosts()
+                .iter()
+                .try_for_each(|host| host.wait_connections(3, ENCRYPTED))?;
+            let ends = [second.endpoint("a")?, third.endpoint("b")?, left.endpoint("c")?];
+            third.sh(&apply("earlier"))?;
+            left.weave(&["stop"])?.ok()?;
+            left.launch(&["--host-key=false", &first.address().to_string()])?;
+            ends[1..]
+                .iter()
+                .try_for_each(|end| ends[0].container.wait_ping(end.ip))?;
+            let pings = ends[0]
+                .container
+                .spawn(&["ping", "-n", "-i", "0.02", &ends[1].ip.to_string()])?;
+
+            ensure!(first.weave(&["init"])?.ok()?.contains("WEAVE-RECOVERY-"));
+            wait_roles(first, "h1:admin h2:member h3:member h4:not enrolled")?;
+            refused(first.weave(&["revoke", "h2"])?, "run 'weave lock' first")?;
+            refused(first.weave(&["lock"])?, "would be locked out: h4")?;
+            first.weave(&["lock", "--force"])?.ok()?;
+            wait_output(
+                left,
+                "weave-ctl status connections",
+                &["that network uses host keys"],
+            )?;
+            for host in [first, second, third] {
+                wait_output(
+                    host,
+                    "weave-ctl status; weave-ctl policy list",
+                    &["Protocol: weave 3 ", "earlier"],
+                )?;
+            }
+            ends[2].container.no_ping(ends[0].ip)?;
+            check_no_loss(pings)?;
+
+            // The lock outlasts a restart with the password, and the loss of the key.
+            second.weave(&["stop"])?.ok()?;
+            second.launch(&[&first.address().to_string()])?;
+            wait_output(
+                second,
+                "weave-ctl status; weave-ctl policy list",
+                &["Protocol: weave 3 ", "earlier"],
+            )?;
+            second.wait_connection_to(first, &[ENCRYPTED])?;
+            third.weave(&["stop"])?.ok()?;
+            [third.run_dir(), third.data_dir()]
+                .iter()
+                .try_for_each(|folder| fs::remove_file(folder.join(FILE)))?;
+            refused(
+                third.weave(&["launch", "--resume"])?,
+                "the key of this host is lost",
+            )?;
+
+            // The host that was left out joins, and keeps its containers.
+            left.weave(&["stop"])?.ok()?;
+            enter(left, "join", &[&invite(first, &[])?])?;
+            ends[2].container.wait_ping(ends[0].ip)
+        });
+}
+
+#[test]
+fn a_clone_is_told_to_join_anew_and_the_original_stays() {
+    Plan::mesh(3).test("clone", |lab: &Lab| {
+        let [admin, original, clone] = lab.hosts() else {
+            unreachable!()
+        };
+        init(admin, &[])?;
+        join(original, admin, &[])?;
+        let ends = [admin.endpoint("a")?, original.endpoint("b")?];
+        clone.sh(&format!(
+            "mkdir -p $WEAVE_DATA_DIR; cp -a {}/weave* $WEAVE_DATA_DIR",
+            original.data_dir().display()
+        ))?;
+        clone.weave(&["launch", "--resume"])?.ok()?;
+        wait_output(clone, "weave-ctl hosts", &["this host is a clone", "weave join"])?;
+        admin.wait_connection_to(original, &[ENCRYPTED])?;
+        clone.weave(&["reset"])?.ok()?;
+        join(clone, admin, &[])?;
+        wait_roles(admin, "h1:admin h2:member h3:member")?;
+        ends[0].container.wait_ping(ends[1].ip)?;
+        clone.endpoint("c")?.container.wait_ping(ends[1].ip)
+    });
+}
+
+#[test]
+fn a_stranger_learns_only_that_it_is_weave_and_a_public_key() {
+    Plan::mesh(2).test("stranger", |lab: &Lab| {
+        let (host, stranger) = (lab.host(1)?, lab.host(2)?);
+        init(host, &[])?;
+        for hello in [
+            b"weave\x01\x02\x00".as_slice(),
+            b"weave\x03\x03GET / HTTP/1.0\r\n\r\n",
+        ] {
+            let received = netns::inside(stranger.netns(), || {
+                let mut stream = TcpStream::connect((host.address(), 6783))?;
+                stream.set_read_timeout(Some(LIMIT))?;
+                let mut received = vec![0; 7];
+                stream.read_exact(&mut received)?;
+                stream.write_all(hello)?;
+                let _may_be_reset = stream.read_to_end(&mut received);
+                Ok(received)
+            })?;
+            // At most an alert of TLS follows the header.
+            ensure!(
+                received.starts_with(b"weave\x03\x03") && received.len() <= 14,
+                "{received:?}"
+            );
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,17 @@
+//! Checks of a network with host keys.
+
+use super::{Finding, View};
+
+pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
+    let Some(network) = &view.report.network else {
+        return Vec::new();
+    };
+    let shut_out = network.shut_out.iter().map(|why| {
+        Finding::problem("not-a-member", why.clone()).why("no other host exchanges traffic with this one")
+    });
+    let warnings = network
+        .warnings
+        .iter()
+        .map(|what| Finding::warning("host-keys", what.clone()).run("weave hosts"));
+    shut_out.chain(warnings).collect()
+}

@@ -1,0 +1,167 @@
+//! Ed25519 keys (RFC 8032), and JSON objects that are signed with them (wire.md 13.1).
+
+use std::fmt;
+use std::str::FromStr;
+
+use data_encoding::HEXLOWER;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
+
+/// Bytes that are written as lower-case hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hex<const N: usize>(pub [u8; N]);
+
+/// Public key of a host, or of a network's recovery key.
+pub type PublicKey = Hex<32>;
+/// SHA-256 hash of a signed line.
+pub type Digest = Hex<32>;
+/// First half of the SHA-256 hash of a public key or of a token's secret.
+pub type Fingerprint = Hex<16>;
+
+/// A text is not the expected number of hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected {0} hexadecimal digits")]
+pub struct NotHex(usize);
+
+impl<const N: usize> Hex<N> {
+    /// Returns the first `N` bytes, at most 32, of the SHA-256 hash of `bytes`.
+    #[must_use]
+    pub fn hash_of(bytes: &[u8]) -> Self {
+        Self(Sha256::digest(bytes).first_chunk().copied().unwrap_or([0; N]))
+    }
+
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        Hex::hash_of(&self.0)
+    }
+}
+
+impl<const N: usize> fmt::Display for Hex<N> {
+    /// A precision shortens the text.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&HEXLOWER.encode(&self.0))
+    }
+}
+
+impl<const N: usize> fmt::Debug for Hex<N> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self:.8}…")
+    }
+}
+
+impl<const N: usize> FromStr for Hex<N> {
+    type Err = NotHex;
+
+    fn from_str(text: &str) -> Result<Self, NotHex> {
+        let bytes = HEXLOWER.decode(text.as_bytes()).unwrap_or_default();
+        bytes.try_into().map(Self).map_err(|_| NotHex(2 * N))
+    }
+}
+
+impl<const N: usize> Serialize for Hex<N> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de, const N: usize> Deserialize<'de> for Hex<N> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// Purpose of a signature. It is signed too, so that no signature is valid for another purpose.
+#[derive(Debug, Clone, Copy)]
+pub enum Purpose {
+    /// Record of the roster.
+    Roster,
+    /// Record of network policy.
+    Policy,
+    /// Request to be admitted while a network moves from a password to keys.
+    Enrolment,
+    /// Proof of a host's key on a connection that was made with a password.
+    Connection,
+}
+
+impl Purpose {
+    fn message(self, signed: &str) -> String {
+        let name = match self {
+            Self::Roster => "roster",
+            Self::Policy => "policy",
+            Self::Enrolment => "enrolment",
+            Self::Connection => "connection",
+        };
+        format!("weave {name}\n{signed}")
+    }
+
+    /// Returns the key that has signed a line for this purpose; `None` if it has no valid signature.
+    #[must_use]
+    pub fn signer(self, line: &str) -> Option<PublicKey> {
+        let (signed, signature) = line.strip_suffix("\"}")?.rsplit_once(SIGNATURE)?;
+        let key: PublicKey = signed.strip_suffix('"')?.rsplit_once(SIGNER)?.1.parse().ok()?;
+        let signature: Hex<64> = signature.parse().ok()?;
+        let verified =
+            UnparsedPublicKey::new(&ED25519, key.0).verify(self.message(signed).as_bytes(), &signature.0);
+        verified.ok().map(|()| key)
+    }
+}
+
+/// Beginnings of the last two members of a signed JSON object.
+const SIGNER: &str = ",\"by\":\"";
+const SIGNATURE: &str = ",\"signature\":\"";
+
+/// Private key of a host, or a recovery key. It is never printed.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Hex<32>", into = "Hex<32>")]
+pub struct SecretKey {
+    seed: Zeroizing<[u8; 32]>,
+    public: PublicKey,
+}
+
+fn key_pair(seed: &[u8; 32]) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(seed).unwrap_or_else(|_| unreachable!("any 32 bytes are a seed"))
+}
+
+/// Takes 32 random bytes.
+impl From<Hex<32>> for SecretKey {
+    fn from(Hex(seed): Hex<32>) -> Self {
+        let public = key_pair(&seed).public_key().as_ref().try_into();
+        Self {
+            seed: Zeroizing::new(seed),
+            public: Hex(public.unwrap_or_default()),
+        }
+    }
+}
+
+impl From<SecretKey> for Hex<32> {
+    fn from(key: SecretKey) -> Self {
+        Self(*key.seed)
+    }
+}
+
+impl SecretKey {
+    #[must_use]
+    pub fn public(&self) -> PublicKey {
+        self.public
+    }
+
+    /// Encodes a value as one line of JSON, with the further members `by` and `signature`. The value must be a structure
+    /// with at least one field.
+    #[must_use]
+    pub fn sign(&self, purpose: Purpose, value: &impl Serialize) -> String {
+        let mut signed = serde_json::to_string(value).unwrap_or_default();
+        signed.pop();
+        signed += &format!("{SIGNER}{}\"", self.public);
+        let signature = key_pair(&self.seed).sign(purpose.message(&signed).as_bytes());
+        format!("{signed}{SIGNATURE}{}\"}}", HEXLOWER.encode(signature.as_ref()))
+    }
+}
+
+impl fmt::Debug for SecretKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretKey(..)")
+    }
+}

@@ -1,0 +1,504 @@
+//! The roster of a network with host keys: the signed records that admit and revoke hosts, and who is a member because of
+//! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
+
+mod key;
+#[cfg(test)]
+mod tests;
+pub mod token;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub use key::{Digest, Fingerprint, Hex, PublicKey, Purpose, SecretKey};
+use serde::{Deserialize, Serialize};
+use weave_types::name::PeerName;
+
+use crate::peers::MAX_NICKNAME;
+use crate::record_set::Keys;
+
+/// Room for records, in bytes: about 25,000 admissions. Only the recovery key can add more. Records that have no effect get
+/// the first quarter only.
+const ROOM: usize = 8 << 20;
+/// Maximum number of admissions from the recovery key to a host.
+pub const MAX_CHAIN: usize = 64;
+/// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open count.
+const MAX_ROUNDS: usize = 16;
+
+/// Name and nickname with which a host asks to be admitted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applicant {
+    pub name: PeerName,
+    pub nickname: String,
+}
+
+/// Content of a record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "kind")]
+pub enum Statement {
+    /// Its signer is the recovery key of a new network.
+    Found,
+    /// Makes a key a member, and binds a peer name to it.
+    Admit {
+        key: PublicKey,
+        host: Applicant,
+        admin: bool,
+    },
+    /// Excludes a key. Of the lines that it has signed, only those in `keeps` still count.
+    Revoke { key: PublicKey, keeps: BTreeSet<Digest> },
+    /// Ends the use of the password. `keeps` are the records of network policy that count without an authorised signature.
+    Lock { keeps: BTreeSet<Digest> },
+}
+
+/// Statement with a valid signature.
+#[derive(Debug, PartialEq, Eq)]
+struct Record {
+    line: String,
+    digest: Digest,
+    by: PublicKey,
+    statement: Statement,
+}
+
+impl Record {
+    fn decode(line: &str) -> Option<Self> {
+        let (by, statement) = (Purpose::Roster.signer(line)?, serde_json::from_str(line).ok()?);
+        let is_unprintable = |text: &str| text.len() > MAX_NICKNAME || text.contains(char::is_control);
+        if line.contains('\n')
+            || matches!(&statement, Statement::Admit { host, .. } if is_unprintable(&host.nickname))
+        {
+            return None;
+        }
+        Some(Self {
+            line: line.to_owned(),
+            digest: Hex::hash_of(line.as_bytes()),
+            by,
+            statement,
+        })
+    }
+
+    fn admits_admin(&self) -> Option<PublicKey> {
+        match self.statement {
+            Statement::Admit { key, admin: true, .. } => Some(key),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the key of a line in the gossip channel.
+fn gossip_key(line: &str) -> u64 {
+    u64::from_be_bytes(Hex::hash_of(line.as_bytes()).0)
+}
+
+/// Role of a host that was admitted at some time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Its admission does not count, because the admin who signed it was revoked.
+    Void,
+    Member,
+    /// Member that may invite, revoke and change policies.
+    Admin,
+    Revoked,
+}
+
+/// Host that was admitted at some time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Host {
+    pub name: PeerName,
+    pub nickname: String,
+    pub role: Role,
+}
+
+impl Host {
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        matches!(self.role, Role::Member | Role::Admin)
+    }
+}
+
+/// Reason why a host is refused. The text is for the user of that host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[allow(missing_docs, reason = "each variant is described by its text")]
+pub enum Refusal {
+    #[error(
+        "this host is not a member of its network: run 'weave reset', and 'weave join' with a token of that network"
+    )]
+    NotMember,
+    #[error("this host was revoked: run 'weave reset', and 'weave join' with a new token")]
+    Revoked,
+    #[error("the token is unknown there, or was withdrawn: get a new one with 'weave invite'")]
+    UnknownToken,
+    #[error(
+        "the token has been used: get a new one with 'weave invite', or one for several hosts with --uses"
+    )]
+    UsedToken,
+    #[error("the token has expired: get a new one with 'weave invite'")]
+    ExpiredToken,
+    #[error("it is no longer an admin, so its tokens are void: run 'weave invite' on an admin")]
+    NotAdmin,
+    #[error(
+        "a member has this host's peer name: revoke that member first, or run 'weave reset' here and join without --name"
+    )]
+    NameTaken,
+    #[error("it cannot save the admission: see 'weave doctor' there, and get a new token")]
+    NotSaved,
+    #[error("it cannot sign this admission: the nickname is not valid, or the roster is full")]
+    Unacceptable,
+}
+
+/// Set of revocations, by the key that they exclude.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Revocations(BTreeMap<PublicKey, Vec<Arc<Record>>>);
+
+impl Revocations {
+    fn among<'a>(records: impl IntoIterator<Item = &'a Arc<Record>>) -> Self {
+        let mut all = Self::default();
+        for record in records {
+            if let Statement::Revoke { key, .. } = record.statement {
+                all.0.entry(key).or_default().push(Arc::clone(record));
+            }
+        }
+        all
+    }
+
+    /// Returns whether a line counts in spite of all revocations of its signer.
+    fn spare(&self, signer: PublicKey, line: Digest) -> bool {
+        let keeps = |one: &Arc<Record>| matches!(&one.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line));
+        self.0.get(&signer).into_iter().flatten().all(keeps)
+    }
+}
+
+/// Records of a network, and what follows from them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Vec<String>", into = "Vec<String>")]
+pub struct Roster {
+    /// Public half of the recovery key, from which all authority comes.
+    root: PublicKey,
+    /// Records whose signer is or has been an admin, by their key in the gossip channel.
+    records: BTreeMap<u64, Arc<Record>>,
+    revocations: Revocations,
+    /// Records that count, each after the admission of its signer.
+    valid: Vec<Arc<Record>>,
+    /// Hosts whose admission as an admin counts, also revoked ones.
+    admins: BTreeSet<PublicKey>,
+    hosts: BTreeMap<PublicKey, Host>,
+    is_locked: bool,
+    /// Records of network policy that count although no admin has signed them.
+    kept_at_lock: BTreeSet<Digest>,
+}
+
+impl From<Roster> for Vec<String> {
+    fn from(roster: Roster) -> Self {
+        roster
+            .records
+            .values()
+            .map(|record| record.line.clone())
+            .collect()
+    }
+}
+
+impl TryFrom<Vec<String>> for Roster {
+    type Error = &'static str;
+
+    fn try_from(lines: Vec<String>) -> Result<Self, Self::Error> {
+        Self::decode(lines.iter().map(String::as_str))
+            .ok_or("the record of the network's foundation is missing")
+    }
+}
+
+impl Roster {
+    /// Founds a network, with one admin.
+    #[must_use]
+    pub fn found(recovery: &SecretKey, (key, host): (PublicKey, Applicant), is_locked: bool) -> Option<Self> {
+        let lock = is_locked.then(|| Statement::Lock {
+            keeps: BTreeSet::new(),
+        });
+        let statements = [
+            Statement::Found,
+            Statement::Admit {
+                key,
+                host,
+                admin: true,
+            },
+        ];
+        let lines = Vec::from_iter(
+            statements
+                .iter()
+                .chain(&lock)
+                .map(|one| recovery.sign(Purpose::Roster, one)),
+        );
+        Self::try_from(lines).ok().filter(|roster| roster.is_admin(key))
+    }
+
+    /// Reads all records of a network. Returns `None` if the one of its foundation is missing.
+    pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Self> {
+        let records = Vec::from_iter(lines.filter_map(Record::decode).map(Arc::new));
+        let root = records.iter().find(|one| one.statement == Statement::Found)?.by;
+        Some(Self::evaluate(root, &records))
+    }
+
+    /// Returns the records that count if these revocations do, each after the admission of its signer.
+    fn counting<'a>(
+        root: PublicKey,
+        records: &'a [Arc<Record>],
+        revocations: &Revocations,
+    ) -> Vec<&'a Arc<Record>> {
+        let mut by_signer = BTreeMap::<_, Vec<_>>::new();
+        for record in records
+            .iter()
+            .filter(|one| one.by == root || revocations.spare(one.by, one.digest))
+        {
+            by_signer.entry(record.by).or_default().push(record);
+        }
+        let (mut found, mut next) = (by_signer.remove(&root).unwrap_or_default(), 0);
+        while let Some(admin) = found.get(next).map(|record| record.admits_admin()) {
+            found.extend(admin.and_then(|key| by_signer.remove(&key)).unwrap_or_default());
+            next += 1;
+        }
+        found
+    }
+
+    /// Returns the revocations that surely count, and those that may: they differ if admins have revoked each other. This
+    /// is the alternating fixpoint of Van Gelder (1989).
+    fn resolve(root: PublicKey, records: &[Arc<Record>]) -> (Revocations, Revocations) {
+        let left_by = |others: &Revocations| Revocations::among(Self::counting(root, records, others));
+        let mut sure = Revocations::default();
+        for _ in 0..MAX_ROUNDS {
+            let next = left_by(&left_by(&sure));
+            if std::mem::replace(&mut sure, next) == sure {
+                break;
+            }
+        }
+        let possible = left_by(&sure);
+        (sure, possible)
+    }
+
+    fn evaluate(root: PublicKey, records: &[Arc<Record>]) -> Self {
+        let rooted = Self::counting(root, records, &Revocations::default()).into_iter();
+        let records = rooted.filter(|one| one.statement != Statement::Found || one.by == root);
+        let records = BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
+        let sorted = Vec::from_iter(records.values().cloned());
+        // In doubt a key is out.
+        let (_, revocations) = Self::resolve(root, &sorted);
+        let valid = Vec::from_iter(Self::counting(root, &sorted, &revocations).into_iter().cloned());
+        let (mut hosts, mut is_locked, mut kept_at_lock) = (BTreeMap::new(), false, BTreeSet::new());
+        let all = valid
+            .iter()
+            .map(|one| (one, true))
+            .chain(sorted.iter().map(|one| (one, false)));
+        for (record, counts) in all {
+            match &record.statement {
+                Statement::Admit { key, host, admin } => {
+                    let role = match (counts, admin) {
+                        _ if revocations.0.contains_key(key) => Role::Revoked,
+                        (true, true) => Role::Admin,
+                        (true, false) => Role::Member,
+                        (false, _) => Role::Void,
+                    };
+                    let Applicant { name, nickname } = host.clone();
+                    let host = hosts.entry(*key).or_insert(Host { name, nickname, role });
+                    host.role = host.role.max(role);
+                }
+                // Nothing opens a network again, not even the revocation of the admin who has locked it.
+                Statement::Lock { keeps } => {
+                    is_locked = true;
+                    kept_at_lock.extend(keeps.iter().filter(|_| counts));
+                }
+                Statement::Found | Statement::Revoke { .. } => {}
+            }
+        }
+        Self {
+            root,
+            records,
+            revocations,
+            admins: valid.iter().filter_map(|one| one.admits_admin()).collect(),
+            valid,
+            hosts,
+            is_locked,
+            kept_at_lock,
+        }
+    }
+
+    /// Returns the roster with further records; `None` if none of them is new, signed by an admin or a former one, and has
+    /// room.
+    pub fn with<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Option<Self> {
+        let new = lines.filter(|line| !self.records.contains_key(&gossip_key(line)));
+        let mut new = Vec::from_iter(new.filter_map(Record::decode).map(Arc::new));
+        // This check is quick, and the only one that a stranger can cause.
+        if !new
+            .iter()
+            .any(|one| one.by == self.root || self.hosts.contains_key(&one.by))
+        {
+            return None;
+        }
+        let all = |new: &[Arc<Record>]| Vec::from_iter(self.records.values().chain(new).cloned());
+        let size = |new: &[Arc<Record>]| all(new).iter().map(|one| one.line.len()).sum::<usize>();
+        if size(&new) > ROOM / 4 {
+            let all = all(&new);
+            let (sure, _) = Self::resolve(self.root, &all);
+            let effective = BTreeSet::from_iter(
+                Self::counting(self.root, &all, &sure)
+                    .iter()
+                    .map(|one| one.digest),
+            );
+            new.retain(|one| effective.contains(&one.digest));
+        }
+        if size(&new) > ROOM {
+            new.retain(|one| one.by == self.root);
+        }
+        Some(Self::evaluate(self.root, &all(&new))).filter(|next| next.records.len() > self.records.len())
+    }
+
+    /// Returns the roster with the admissions that another host presents, if they make its key a member; `None` if it is one
+    /// without them. Other records are ignored: the host is not trusted yet.
+    ///
+    /// # Errors
+    /// Fails if the key is not that of a member.
+    pub fn check(&self, key: PublicKey, chain: &[String]) -> Result<Option<Self>, Refusal> {
+        match self.hosts.get(&key).map(|host| host.role) {
+            Some(Role::Member | Role::Admin) => return Ok(None),
+            Some(Role::Revoked) => return Err(Refusal::Revoked),
+            Some(Role::Void) | None => {}
+        }
+        let is_admission = |line: &&str| matches!(serde_json::from_str(line), Ok(Statement::Admit { .. }));
+        let next = self.with(
+            chain
+                .iter()
+                .take(MAX_CHAIN)
+                .map(String::as_str)
+                .filter(is_admission),
+        );
+        next.filter(|next| next.member(key).is_some())
+            .map(Some)
+            .ok_or(Refusal::NotMember)
+    }
+
+    /// Returns the admissions that lead from the recovery key to a host.
+    #[must_use]
+    pub fn chain(&self, mut key: PublicKey) -> Vec<String> {
+        let mut chain = Vec::new();
+        let admits = |one: &Record, wanted, as_admin: bool| matches!(one.statement, Statement::Admit { key, admin, .. } if key == wanted && (admin || !as_admin));
+        let all = || self.valid.iter().chain(self.records.values());
+        while key != self.root
+            && chain.len() < MAX_CHAIN
+            && let Some(record) = all().find(|one| admits(one, key, !chain.is_empty()))
+        {
+            chain.push(record.line.clone());
+            key = record.by;
+        }
+        chain
+    }
+
+    /// Returns the records that prove to a host that it was revoked.
+    #[must_use]
+    pub fn proof_of_revocation(&self, key: PublicKey) -> Vec<String> {
+        let first = self.revocations.0.get(&key).and_then(|all| all.first());
+        first.map_or_else(Vec::new, |one| {
+            [self.chain(one.by), vec![one.line.clone()]].concat()
+        })
+    }
+
+    /// Returns the revocation of a key. It keeps what counts of the key's records, and the lines in `keeps`.
+    #[must_use]
+    pub fn revocation(&self, key: PublicKey, mut keeps: BTreeSet<Digest>) -> Statement {
+        let counting = self.valid.iter().chain(self.revocations.0.values().flatten());
+        keeps.extend(counting.filter(|one| one.by == key).map(|one| one.digest));
+        Statement::Revoke { key, keeps }
+    }
+
+    /// Returns the members of which a revocation is void, because its signer was revoked.
+    pub fn spared(&self) -> impl Iterator<Item = &Host> {
+        let all = Revocations::among(self.records.values()).0.into_keys();
+        all.filter_map(|key| self.member(key))
+    }
+
+    /// Returns whether a line was signed by an admin: by a present one, or by a revoked one before its revocation.
+    #[must_use]
+    pub fn is_by_admin(&self, signer: PublicKey, line: Digest) -> bool {
+        self.admins.contains(&signer) && self.revocations.spare(signer, line)
+    }
+
+    /// Returns whether a record of network policy was in force when the network was locked.
+    #[must_use]
+    pub fn was_kept_at_lock(&self, line: Digest) -> bool {
+        self.kept_at_lock.contains(&line)
+    }
+
+    /// Public half of the recovery key.
+    #[must_use]
+    pub fn root(&self) -> PublicKey {
+        self.root
+    }
+
+    /// All hosts that were ever admitted.
+    #[must_use]
+    pub fn hosts(&self) -> &BTreeMap<PublicKey, Host> {
+        &self.hosts
+    }
+
+    #[must_use]
+    pub fn member(&self, key: PublicKey) -> Option<&Host> {
+        self.hosts.get(&key).filter(|host| host.is_member())
+    }
+
+    #[must_use]
+    pub fn is_admin(&self, key: PublicKey) -> bool {
+        self.hosts.get(&key).is_some_and(|host| host.role == Role::Admin)
+    }
+
+    /// Returns the peer names of the members.
+    #[must_use]
+    pub fn names(&self) -> BTreeSet<PeerName> {
+        let members = self.hosts.values().filter(|host| host.is_member());
+        members.map(|host| host.name).collect()
+    }
+
+    /// Returns the peer names of former members that no member has now.
+    #[must_use]
+    pub fn expelled(&self) -> BTreeSet<PeerName> {
+        &self.hosts.values().map(|host| host.name).collect() - &self.names()
+    }
+
+    /// Returns the keys of all records in the gossip channel.
+    #[must_use]
+    pub fn keys(&self) -> Keys {
+        self.records.keys().copied().collect()
+    }
+
+    /// Returns the record with a key of the gossip channel.
+    #[must_use]
+    pub fn line(&self, key: u64) -> Option<&str> {
+        self.records.get(&key).map(|record| record.line.as_str())
+    }
+}
+
+/// All that a host knows and saves of its network with host keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credentials {
+    /// Key of this host.
+    pub key: SecretKey,
+    pub roster: Roster,
+    /// Tokens that this host has issued.
+    pub invitations: Vec<token::Invitation>,
+}
+
+impl Credentials {
+    #[must_use]
+    pub fn new(key: SecretKey, roster: Roster) -> Self {
+        Self {
+            key,
+            roster,
+            invitations: Vec::new(),
+        }
+    }
+
+    /// Returns this host's entry in the roster; `None` while it waits to be enrolled.
+    #[must_use]
+    pub fn own(&self) -> Option<&Host> {
+        self.roster.hosts.get(&self.key.public())
+    }
+
+    /// Returns whether only keys count, and no password. A host that was left out keeps its password.
+    #[must_use]
+    pub fn is_locked(&self) -> bool {
+        self.roster.is_locked && self.own().is_some()
+    }
+}

@@ -1,0 +1,117 @@
+//! Tokens with which hosts join, and what their issuer keeps of them (wire.md 13.4).
+
+use std::str::FromStr;
+
+use data_encoding::BASE64URL_NOPAD;
+use serde::{Deserialize, Serialize};
+
+use super::{Fingerprint, Hex, Refusal};
+
+/// Beginning of every token.
+pub const TOKEN_PREFIX: &str = "WEAVE1-";
+/// Maximum number of addresses in a token.
+pub const MAX_ADDRESSES: usize = 8;
+/// Maximum number of invitations of a host. Those that have ended are kept while there is room, for clear errors.
+const MAX_INVITATIONS: usize = 256;
+
+/// Everything that a host needs to join. It is never printed, except by [`Self::encode`].
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    /// Fingerprint of the network's recovery key.
+    pub network: Fingerprint,
+    /// Fingerprint of the issuer's key. The secret is told to nobody else.
+    pub issuer: Fingerprint,
+    pub secret: Hex<16>,
+    /// Addresses or names of the issuer, each as `HOST` or `HOST:PORT`.
+    pub addresses: Vec<String>,
+}
+
+/// A text is not a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("this is not a complete token: copy all of what 'weave invite' has printed, from {TOKEN_PREFIX} on")]
+pub struct DamagedToken;
+
+impl Token {
+    #[must_use]
+    pub fn encode(&self) -> String {
+        let addresses = self.addresses.join(",");
+        let body = [
+            &self.network.0,
+            &self.issuer.0,
+            &self.secret.0,
+            addresses.as_bytes(),
+        ]
+        .concat();
+        let checksum = Hex::<3>::hash_of(&body).0;
+        TOKEN_PREFIX.to_owned() + &BASE64URL_NOPAD.encode(&[&checksum, body.as_slice()].concat())
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let bytes = BASE64URL_NOPAD
+            .decode(text.strip_prefix(TOKEN_PREFIX)?.as_bytes())
+            .ok()?;
+        let (checksum, body) = bytes.split_first_chunk::<3>()?;
+        let (network, rest) = body.split_first_chunk()?;
+        let (issuer, rest) = rest.split_first_chunk()?;
+        let (secret, addresses) = rest.split_first_chunk()?;
+        let addresses = Vec::from_iter(str::from_utf8(addresses).ok()?.split(',').map(str::to_owned));
+        let is_valid = addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|one| is_address(one));
+        (is_valid && Hex::hash_of(body).0 == *checksum).then_some(Self {
+            network: Hex(*network),
+            issuer: Hex(*issuer),
+            secret: Hex(*secret),
+            addresses,
+        })
+    }
+}
+
+/// Returns whether a text can be an address in a token. It becomes an argument of the daemon, so it is no option.
+#[must_use]
+pub fn is_address(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".:[]-_".contains(c);
+    !text.is_empty() && !text.starts_with('-') && text.chars().all(is_allowed)
+}
+
+impl FromStr for Token {
+    type Err = DamagedToken;
+
+    fn from_str(text: &str) -> Result<Self, DamagedToken> {
+        Self::decode(text).ok_or(DamagedToken)
+    }
+}
+
+/// Token as its issuer keeps it: without the secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// Fingerprint of the secret.
+    pub id: Fingerprint,
+    /// Number of hosts that may still join.
+    pub uses: u32,
+    /// End of the validity, in Unix seconds of the issuer's clock.
+    pub expires: i64,
+    /// Whether the hosts become admins.
+    pub is_admin: bool,
+}
+
+impl Invitation {
+    /// Fails if nobody can join with the token any more. `now` is in Unix seconds.
+    pub fn check(&self, now: i64) -> Result<(), Refusal> {
+        match self {
+            Self { uses: 0, .. } => Err(Refusal::UsedToken),
+            Self { expires, .. } if *expires <= now => Err(Refusal::ExpiredToken),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds this invitation to a list. Returns `false` if the list is full of valid ones.
+    pub fn add_to(self, all: &mut Vec<Self>, now: i64) -> bool {
+        if all.len() >= MAX_INVITATIONS {
+            let Some(ended) = all.iter().position(|one| one.check(now).is_err()) else {
+                return false;
+            };
+            all.remove(ended);
+        }
+        all.push(self);
+        true
+    }
+}

@@ -1,0 +1,312 @@
+//! Protocol version 3: TLS 1.3 with raw public keys (RFC 7250), and the messages by which hosts then show that they are
+//! members, or ask to join (wire.md 13.3, 13.4).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde::{Deserialize, Serialize};
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
+use tokio_rustls::rustls::crypto::{ring, verify_tls13_signature_with_raw_key};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::AlwaysResolvesServerRawPublicKeys;
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use zeroize::Zeroizing;
+
+use super::establish::{Connected, HandshakeFailure, close_gracefully, exchange_headers};
+use super::{Reader, TransportError, Writer};
+use crate::crypto::SessionKey;
+use crate::handshake::{KEYS, MAX_FEATURES};
+use crate::message::MAX_BODY;
+use crate::roster::token::Token;
+use crate::roster::{Applicant, Credentials, Hex, PublicKey, Refusal, Role, Roster, SecretKey};
+
+/// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC 8410).
+const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+/// Label of the exporter (RFC 8446 section 7.5) from which the keys of sleeve and ESP are derived.
+const EXPORTER: &[u8] = b"EXPORTER-weave-overlays";
+
+/// First message of each end inside TLS, as JSON.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Hello {
+    /// The sender is a member, by these admissions.
+    Member(Vec<String>),
+    /// The dialling host wants to join, with the secret of a token.
+    Join(Hex<16>, Applicant),
+    /// Answer to `Join`.
+    Joined(Vec<String>),
+    /// The sender refuses the receiver. The records prove a revocation.
+    Refused(Refusal, Vec<String>),
+}
+
+/// Encodes the answer to a [`Hello::Join`].
+#[must_use]
+pub fn join_answer(result: Result<Vec<String>, Refusal>) -> Vec<u8> {
+    let hello = result.map_or_else(|why| Hello::Refused(why, Vec::new()), Hello::Joined);
+    serde_json::to_vec(&hello).unwrap_or_default()
+}
+
+/// Verifier that only makes the remote prove that it has its key. The roster decides afterwards whether the key is welcome.
+#[derive(Debug)]
+struct AnyKey;
+
+/// Implements the methods that both kinds of verifiers have.
+macro_rules! verify_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Err(Error::General("TLS 1.2 is not offered".to_owned()))
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            key: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let algorithms = ring::default_provider().signature_verification_algorithms;
+            verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, &algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            vec![SignatureScheme::ED25519]
+        }
+
+        fn requires_raw_public_keys(&self) -> bool {
+            true
+        }
+    };
+}
+
+impl ServerCertVerifier for AnyKey {
+    verify_signatures!();
+
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+}
+
+impl ClientCertVerifier for AnyKey {
+    verify_signatures!();
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+}
+
+/// Runs the handshake of TLS. Returns the remote's key and the key of the overlays.
+async fn start_tls(
+    link: &mut Connected,
+    key: &SecretKey,
+    outbound: bool,
+) -> Result<(PublicKey, SessionKey), Box<dyn std::error::Error + Send + Sync>> {
+    let private = Zeroizing::new([PRIVATE_PREFIX, &Hex::from(key.clone()).0].concat());
+    let public = [PUBLIC_PREFIX, &key.public().0].concat();
+    let signer = ring::sign::any_eddsa_type(&private.as_slice().into())?;
+    let ours = Arc::new(CertifiedKey::new(vec![public.into()], signer));
+    let provider = Arc::new(ring::default_provider());
+    let tcp = tokio::io::join(
+        std::mem::replace(&mut link.reader.half, Box::new(tokio::io::empty())),
+        std::mem::replace(&mut link.writer.half, Box::new(tokio::io::sink())),
+    );
+    // Sessions are never resumed, so that each connection proves both keys.
+    let (secret, tls): (_, TlsStream<_>) = if outbound {
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyKey))
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(ours)));
+        config.resumption = Resumption::disabled();
+        let tls = TlsConnector::from(Arc::new(config))
+            .connect(link.remote.ip().into(), tcp)
+            .await?;
+        (
+            tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?,
+            tls.into(),
+        )
+    } else {
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(Arc::new(AnyKey))
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(ours)));
+        config.send_tls13_tickets = 0;
+        let tls = TlsAcceptor::from(Arc::new(config)).accept(tcp).await?;
+        (
+            tls.get_ref().1.export_keying_material([0; 32], EXPORTER, None)?,
+            tls.into(),
+        )
+    };
+    let theirs = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let theirs = theirs.and_then(|key| key.strip_prefix(PUBLIC_PREFIX)?.try_into().ok());
+    let (read, write) = tokio::io::split(tls);
+    (link.reader.half, link.writer.half) = (Box::new(read), Box::new(write));
+    Ok((
+        Hex(theirs.ok_or("its key is not Ed25519")?),
+        SessionKey::new(secret),
+    ))
+}
+
+/// Encrypts a connection after the headers, within the reader's deadline. Returns the remote's key.
+pub(super) async fn encrypt(
+    link: &mut Connected,
+    key: &SecretKey,
+    outbound: bool,
+) -> Result<PublicKey, HandshakeFailure> {
+    let deadline = link.reader.deadline.unwrap_or_else(tokio::time::Instant::now);
+    let result = tokio::time::timeout_at(deadline, start_tls(link, key, outbound)).await;
+    let result = result.unwrap_or_else(|_| Err(super::socket::TIMEOUT.into()));
+    let (theirs, session) =
+        result.map_err(|error| TransportError::Io(format!("TLS with {}: {error}", link.remote)))?;
+    link.session = Some(session);
+    Ok(theirs)
+}
+
+async fn send(writer: &mut Writer, hello: &Hello) -> Result<(), TransportError> {
+    writer.send(&serde_json::to_vec(hello).unwrap_or_default()).await
+}
+
+async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFailure> {
+    let frame = reader.frame(max).await?;
+    // The error could quote a secret.
+    serde_json::from_slice(frame.body()).map_err(|_| HandshakeFailure::Hello)
+}
+
+/// What the remote has turned out to be.
+pub(super) enum Remote {
+    /// Member, with its key and its admissions.
+    Member(PublicKey, Vec<String>),
+    Applicant(PublicKey, Hex<16>, Applicant),
+}
+
+/// Encrypts a connection, and checks that both ends are members. The listener tells nothing before it has done so.
+pub(super) async fn authenticate(
+    link: &mut Connected,
+    ours: &Credentials,
+    outbound: bool,
+) -> Result<Remote, HandshakeFailure> {
+    let key = encrypt(link, &ours.key, outbound).await?;
+    let Connected {
+        reader,
+        writer,
+        remote,
+        ..
+    } = link;
+    let (roster, remote) = (&ours.roster, *remote);
+    let hello = Hello::Member(roster.chain(ours.key.public()));
+    let is_known = roster.member(key).is_some();
+    let verdict = if roster
+        .hosts()
+        .get(&key)
+        .is_some_and(|host| host.role == Role::Revoked)
+    {
+        Err(Refusal::Revoked)
+    } else {
+        if outbound {
+            send(writer, &hello).await?;
+        }
+        match receive(reader, if is_known { MAX_BODY } else { MAX_FEATURES }).await? {
+            Hello::Member(chain) => roster.check(key, &chain).map(|_| chain),
+            Hello::Join(secret, host) if !outbound => return Ok(Remote::Applicant(key, secret, host)),
+            // Anybody can say this, but only the word of a member counts.
+            Hello::Refused(why, records) if is_known => {
+                return Err(HandshakeFailure::Refused { remote, why, records });
+            }
+            _ => Err(Refusal::NotMember),
+        }
+    };
+    match verdict {
+        Ok(chain) => {
+            if !outbound {
+                send(writer, &hello).await?;
+            }
+            reader.authenticated().store(true, Ordering::Relaxed);
+            Ok(Remote::Member(key, chain))
+        }
+        Err(why) => {
+            // The refusal is reported, whether the remote gets it or not.
+            let _ = send(writer, &Hello::Refused(why, roster.proof_of_revocation(key))).await;
+            close_gracefully(reader, writer).await;
+            Err(HandshakeFailure::Unwelcome(remote, why))
+        }
+    }
+}
+
+/// Connection to the issuer of a token, which has proved its key.
+pub struct Issuer(Connected);
+
+impl Issuer {
+    /// Checks that the host at the other end has issued the token. Nothing secret is sent.
+    pub async fn meet(
+        stream: tokio::net::TcpStream,
+        token: &Token,
+        key: &SecretKey,
+    ) -> Result<Self, HandshakeFailure> {
+        let mut link = Connected::new(stream, super::establish::HEADER_TIMEOUT)?;
+        let remote = link.remote;
+        match exchange_headers(&mut link, KEYS..=KEYS).await {
+            Err(HandshakeFailure::Header(crate::handshake::HeaderError::Incompatible { .. })) => {}
+            Err(error) => return Err(error),
+            Ok(_) if encrypt(&mut link, key, true).await?.fingerprint() == token.issuer => {
+                return Ok(Self(link));
+            }
+            Ok(_) => {}
+        }
+        Err(HandshakeFailure::Impostor(remote))
+    }
+
+    /// Uses the token, and returns the roster in which this host is a member.
+    pub async fn join(
+        self,
+        token: &Token,
+        key: &SecretKey,
+        host: Applicant,
+    ) -> Result<Roster, HandshakeFailure> {
+        let Connected {
+            mut reader,
+            mut writer,
+            remote,
+            ..
+        } = self.0;
+        reader.deadline = None;
+        reader.authenticated().store(true, Ordering::Relaxed);
+        send(&mut writer, &Hello::Join(token.secret, host)).await?;
+        match receive(&mut reader, MAX_BODY).await? {
+            Hello::Refused(why, records) => Err(HandshakeFailure::Refused { remote, why, records }),
+            Hello::Joined(lines) => Roster::try_from(lines)
+                .ok()
+                .filter(|roster| {
+                    roster.root().fingerprint() == token.network && roster.member(key.public()).is_some()
+                })
+                .ok_or(HandshakeFailure::Hello),
+            _ => Err(HandshakeFailure::Hello),
+        }
+    }
+}

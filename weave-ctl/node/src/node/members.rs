@@ -1,0 +1,211 @@
+//! Effects of the roster on the other parts: connections, next hops, network policy, addresses and the disk.
+
+use std::collections::BTreeSet;
+
+use weave_mesh::ConnId;
+use weave_mesh::core as mesh;
+use weave_mesh::message::Message;
+use weave_mesh::roster::{Applicant, Hex, PublicKey, Refusal};
+use weave_types::name::PeerName;
+
+use super::Node;
+use crate::saving::{TargetChange, Then};
+use crate::{ConnectionCommand, Output, RequestError, RequestId, Save, Time};
+
+/// ID of the requests that the node makes itself. They get no answer.
+pub(super) const INTERNAL: RequestId = RequestId::MAX;
+/// Number of ticks for which all members must have been reachable before the addresses of a revoked host are taken over.
+const SETTLED_TICKS: u8 = 2;
+
+/// Client that waits until the credentials are saved.
+pub(crate) enum Waiting {
+    /// Request, with the text of its answer.
+    Request(RequestId, String),
+    /// Connection of a host that has been admitted.
+    Applicant(ConnId),
+}
+
+/// Progress of the roster's effects.
+#[derive(Default)]
+pub(super) struct Effects {
+    /// Peer names that were expelled at the last change.
+    expelled: BTreeSet<PeerName>,
+    waiting: Vec<Waiting>,
+    /// Whether the last save has failed, and is repeated with the next tick.
+    has_failed: bool,
+    /// Number of ticks for which this host has been the one to take over addresses.
+    settled: u8,
+}
+
+impl Node {
+    /// Applies a change of the roster, and saves the credentials. Nothing but answers waits for the disk.
+    pub(super) fn follow_roster(&mut self, time: Time) {
+        if self.gossip.parts.trust.is_changed()
+            && let Some(credentials) = self.gossip.trust(time, |trust, out| trust.take_changed(out))
+        {
+            if credentials.own().is_some() {
+                self.gossip.mesh.bind_name();
+                self.update_claim();
+            }
+            self.greet();
+            for conn in self.gossip.parts.trust.connections() {
+                self.prove_key(time, conn);
+            }
+            self.expel(time);
+            if self.gossip.parts.policy.set_credentials(time, credentials) {
+                self.gossip.handle(time, mesh::Input::Reconcile);
+            }
+        }
+        // Changes that arrive during a save go into the next one.
+        if !self.saving.saves_credentials() {
+            self.save_credentials();
+        }
+    }
+
+    /// Saves the credentials, if they have changed or somebody waits for them.
+    pub(super) fn save_credentials(&mut self) {
+        let trust = &mut self.gossip.parts.trust;
+        if (trust.is_unsaved || !self.effects.waiting.is_empty())
+            && let Some(credentials) = trust.credentials().cloned()
+        {
+            trust.is_unsaved = false;
+            let waiting = std::mem::take(&mut self.effects.waiting);
+            self.saving
+                .start(Save::Credentials(credentials), Then::Credentials(waiting));
+        }
+    }
+
+    /// Cuts off the peers that are not members.
+    fn expel(&mut self, time: Time) {
+        let Some(expelled) = self.gossip.parts.trust.locked().map(|roster| roster.expelled()) else {
+            return;
+        };
+        let mut new = &expelled - &self.effects.expelled;
+        for (conn, name, why) in self.gossip.parts.trust.unwelcome() {
+            tracing::info!("disconnecting {name}: {why}");
+            self.close(time, conn, why.to_owned());
+            new.insert(name);
+        }
+        for name in new {
+            let known = self
+                .mesh()
+                .remembered(name)
+                .map(|peer| peer.addresses.clone())
+                .unwrap_or_default();
+            let targets = known
+                .iter()
+                .flat_map(|address| self.gossip.mesh.direct_at(*address));
+            let targets = Vec::from_iter(targets.map(str::to_owned));
+            if !targets.is_empty() && expelled.contains(&name) {
+                self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
+            }
+            self.paths.expel(name, &known);
+        }
+        if self.effects.expelled != expelled {
+            self.effects.expelled.clone_from(&expelled);
+            self.gossip.handle(time, mesh::Input::Exclude(expelled));
+        }
+    }
+
+    /// Proves this host's key on a connection that was made with the password, unless that has been done.
+    pub(super) fn prove_key(&mut self, time: Time, conn: ConnId) {
+        let ours = self.gossip.parts.trust.credentials();
+        if let Some(proof) = ours.and_then(|ours| self.keyring.take_key_proof(conn, &ours.key)) {
+            self.gossip.handle(
+                time,
+                mesh::Input::Prove {
+                    conn,
+                    proof: Message::Key(proof),
+                },
+            );
+        }
+    }
+
+    pub(super) fn on_applicant(
+        &mut self,
+        time: Time,
+        conn: ConnId,
+        (key, secret, host): (PublicKey, Hex<16>, Applicant),
+    ) {
+        match self.gossip.parts.trust.redeem(time.unix_s(), key, secret, host) {
+            Ok(()) => self.effects.waiting.push(Waiting::Applicant(conn)),
+            Err(why) => self.connection(ConnectionCommand::Joined(conn, Err(why))),
+        }
+    }
+
+    /// Answers a request with `text` once the credentials are saved.
+    pub(super) fn answer_when_saved(&mut self, id: RequestId, text: String) {
+        self.effects.waiting.push(Waiting::Request(id, text));
+    }
+
+    pub(super) fn on_credentials_saved(
+        &mut self,
+        time: Time,
+        waiting: Vec<Waiting>,
+        failure: Option<String>,
+    ) {
+        if let Some(why) = failure.as_ref().filter(|_| !self.effects.has_failed) {
+            tracing::error!("cannot save the key and the roster: {why}");
+        }
+        self.effects.has_failed = failure.is_some();
+        if failure.is_none() && !std::mem::replace(&mut self.gossip.parts.trust.is_key_saved, true) {
+            self.gossip.trust(time, |trust, out| trust.enrol(out));
+        }
+        for client in waiting {
+            self.out.push(match (client, &failure) {
+                (Waiting::Request(id, text), None) => Output::Answer(id, Ok(text.into())),
+                (Waiting::Request(id, _), Some(why)) => {
+                    let why = format!("the change is in force, but this host cannot save it and may forget it in a restart: {why}");
+                    Output::Answer(id, Err(RequestError::Internal(why)))
+                }
+                (Waiting::Applicant(conn), _) => {
+                    let ours = self.gossip.parts.trust.credentials().filter(|_| failure.is_none());
+                    let roster = ours.map(|ours| ours.roster.clone().into()).ok_or(Refusal::NotSaved);
+                    Output::Connection(ConnectionCommand::Joined(conn, roster))
+                }
+            });
+        }
+    }
+
+    pub(super) fn tick_roster(&mut self, time: Time) {
+        self.gossip.parts.trust.is_unsaved |= self.effects.has_failed;
+        self.gossip.trust(time, |trust, out| trust.enrol(out));
+        let owners = self.gossip.owners();
+        let abandoned = &owners & &self.effects.expelled;
+        let is_heir = !abandoned.is_empty() && self.is_heir(&owners);
+        self.effects.settled = if is_heir {
+            self.effects.settled.saturating_add(1)
+        } else {
+            0
+        };
+        for peer in abandoned
+            .iter()
+            .filter(|_| self.effects.settled > SETTLED_TICKS)
+            .take(1)
+        {
+            self.gossip.addresses(time, |addresses, out| {
+                addresses
+                    .allocator_mut()
+                    .remove_peer(out, INTERNAL, &peer.to_string(), false)
+            });
+        }
+    }
+
+    /// Returns whether this host takes over the addresses of revoked hosts. The one with the lowest name does, but only while
+    /// all others are reachable: one that is not may still get addresses from a revoked host.
+    fn is_heir(&self, owners: &BTreeSet<PeerName>) -> bool {
+        let members = self
+            .gossip
+            .parts
+            .trust
+            .locked()
+            .map(|roster| roster.names())
+            .unwrap_or_default();
+        let is_present = |peer: &&PeerName| self.mesh().peer(**peer).is_some();
+        let mut others = members
+            .union(owners)
+            .filter(|peer| !self.effects.expelled.contains(peer));
+        others.all(|peer| is_present(&peer) || self.mesh().has_left(*peer))
+            && members.iter().find(is_present) == Some(&self.identity.name)
+    }
+}

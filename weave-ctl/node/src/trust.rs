@@ -1,0 +1,331 @@
+//! Host keys: this host's credentials, the gossip channel `weave-roster`, and the keys that neighbours have proved
+//! (wire.md 13).
+
+mod commands;
+mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(crate) use commands::Surroundings;
+pub use commands::TrustRequest;
+use weave_mesh::ConnId;
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::reconcile::Stamp;
+use weave_mesh::record_set::{Keys, RecordSet};
+use weave_mesh::records::Limits;
+use weave_mesh::roster::{
+    Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement,
+};
+use weave_types::name::PeerName;
+
+/// Name of the mesh channel.
+pub const CHANNEL: &str = "weave-roster";
+/// Size from which no further record is added to a message, in bytes. It is more than a roster has room for.
+const MAX_MESSAGE: usize = 9 << 20;
+
+/// Key with which a host starts.
+#[derive(Debug, Clone, Default)]
+pub enum HostKey {
+    /// The host has none and takes none: it has no password, is a Kubernetes node, or was told so.
+    #[default]
+    None,
+    /// New key, which the host takes if its network moves from the password to keys.
+    Spare(SecretKey),
+    Saved(Arc<Credentials>),
+}
+
+/// State of the host keys on one host.
+pub(crate) struct Trust {
+    own: Applicant,
+    key: HostKey,
+    /// Peer name of each connection, with the key that the peer has proved.
+    neighbours: BTreeMap<ConnId, (PeerName, Option<PublicKey>)>,
+    /// Keys for [`RecordSet::unannounced`].
+    unannounced: Keys,
+    /// Records that this host has signed or was shown, and has not broadcast yet.
+    unsent: Keys,
+    /// Whether the roster has changed since [`Self::take_changed`].
+    is_changed: bool,
+    /// Whether the credentials have changed since their last save began.
+    pub(crate) is_unsaved: bool,
+    /// Whether this host's key is on the disk. It asks for no admission before that.
+    pub(crate) is_key_saved: bool,
+    /// Whether an older process with this host's key is running.
+    pub(crate) is_clone: bool,
+    /// Peers that ask to be enrolled with another key than the one to which their name is bound.
+    mismatched: BTreeSet<PeerName>,
+}
+
+impl Trust {
+    pub(crate) fn new(own: Applicant, key: HostKey) -> Self {
+        let is_saved = matches!(key, HostKey::Saved(_));
+        Self {
+            own,
+            key,
+            neighbours: BTreeMap::new(),
+            unannounced: Keys::new(),
+            unsent: Keys::new(),
+            is_changed: is_saved,
+            // One of the copies may be missing.
+            is_unsaved: is_saved,
+            is_key_saved: is_saved,
+            is_clone: false,
+            mismatched: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether the host takes part in the channel.
+    pub(crate) fn is_enabled(&self) -> bool {
+        !matches!(self.key, HostKey::None)
+    }
+
+    pub(crate) fn credentials(&self) -> Option<&Arc<Credentials>> {
+        match &self.key {
+            HostKey::Saved(credentials) => Some(credentials),
+            HostKey::None | HostKey::Spare(_) => None,
+        }
+    }
+
+    /// Returns the credentials for a change, which is then saved.
+    fn change(&mut self) -> Option<&mut Credentials> {
+        let HostKey::Saved(credentials) = &mut self.key else {
+            return None;
+        };
+        self.is_unsaved = true;
+        Some(Arc::make_mut(credentials))
+    }
+
+    /// Returns the roster, if only keys count.
+    pub(crate) fn locked(&self) -> Option<&Roster> {
+        let credentials = self.credentials().filter(|credentials| credentials.is_locked());
+        credentials.map(|credentials| &credentials.roster)
+    }
+
+    /// Takes a roster that has all records of the present one. Returns the keys of the new records.
+    fn replace(&mut self, roster: Roster) -> Keys {
+        let new = &roster.keys() - &self.keys();
+        if let HostKey::Spare(key) = &self.key {
+            tracing::info!(
+                "the network moves to host keys; its fingerprint is {}",
+                roster.root().fingerprint()
+            );
+            self.key = HostKey::Saved(Arc::new(Credentials::new(key.clone(), roster.clone())));
+        }
+        if let Some(credentials) = self.change() {
+            credentials.roster = roster;
+        }
+        self.is_changed = true;
+        new
+    }
+
+    /// Adds records that have not come by gossip, and broadcasts the new ones. Returns whether there were any.
+    pub(crate) fn add(&mut self, lines: &[String]) -> bool {
+        let next = self
+            .credentials()
+            .and_then(|ours| ours.roster.with(lines.iter().map(String::as_str)));
+        let new = next.map(|roster| self.replace(roster)).unwrap_or_default();
+        self.unsent.extend(&new);
+        !new.is_empty()
+    }
+
+    /// Signs a statement with this host's key, and adds it. Returns whether the roster has taken it.
+    fn sign(&mut self, statement: &Statement) -> bool {
+        let line = self
+            .credentials()
+            .map(|ours| ours.key.sign(Purpose::Roster, statement));
+        self.add(line.as_slice())
+    }
+
+    /// Returns the credentials after a change of the roster, and broadcasts the records that others lack.
+    pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Credentials>> {
+        let unsent = std::mem::take(&mut self.unsent);
+        self.broadcast(out, unsent);
+        self.is_changed = false;
+        self.credentials().cloned()
+    }
+
+    pub(crate) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
+    /// Adds a connection. `key`: the one with which it was made, and the admissions that the peer has presented.
+    ///
+    /// # Errors
+    /// Says why the peer is not welcome. The roster may have changed since the handshake began.
+    pub(crate) fn admit(
+        &mut self,
+        conn: ConnId,
+        name: PeerName,
+        key: Option<(PublicKey, Vec<String>)>,
+    ) -> Result<(), &'static str> {
+        if let Some(((key, chain), ours)) = key.as_ref().zip(self.credentials())
+            && let Ok(Some(roster)) = ours.roster.check(*key, chain)
+        {
+            let new = self.replace(roster);
+            self.unsent.extend(new);
+        }
+        let key = key.map(|(key, _)| key);
+        match self.objection(name, key) {
+            _ if self.is_clone => Err("this host is a clone of another one"),
+            Some(why) if key.is_some() || self.locked().is_some() => Err(why),
+            _ => {
+                self.neighbours.insert(conn, (name, key));
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the reason why a peer with this name and proved key is not a member.
+    fn objection(&self, name: PeerName, key: Option<PublicKey>) -> Option<&'static str> {
+        let Some((key, ours)) = key.zip(self.credentials()) else {
+            return Some("the network is locked, and the peer has no key");
+        };
+        match ours.roster.member(key) {
+            Some(host) if host.name == name => None,
+            Some(_) => Some("the peer's name is not the one that belongs to its key"),
+            None => Some("the peer is not a member any more"),
+        }
+    }
+
+    /// Notes the key that a neighbour has proved on a connection that was made with the password.
+    pub(crate) fn set_key(&mut self, conn: ConnId, key: PublicKey) {
+        if let Some((_, proved)) = self.neighbours.get_mut(&conn) {
+            proved.get_or_insert(key);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, conn: ConnId) {
+        self.neighbours.remove(&conn);
+    }
+
+    pub(crate) fn connections(&self) -> Vec<ConnId> {
+        self.neighbours.keys().copied().collect()
+    }
+
+    /// Returns the connections with peers that are not members, each with the reason.
+    pub(crate) fn unwelcome(&self) -> Vec<(ConnId, PeerName, &'static str)> {
+        let all = self.neighbours.iter().filter(|_| self.locked().is_some());
+        all.filter_map(|(conn, (name, key))| Some((*conn, *name, self.objection(*name, *key)?)))
+            .collect()
+    }
+
+    /// Asks the admins for an admission, if this host has none yet.
+    pub(crate) fn enrol(&self, out: &mut dyn ChannelContext) {
+        if let Some(ours) = self
+            .credentials()
+            .filter(|ours| self.is_key_saved && ours.own().is_none())
+        {
+            let request = ours.key.sign(Purpose::Enrolment, &self.own);
+            for (_, admin) in ours
+                .roster
+                .hosts()
+                .iter()
+                .filter(|(key, _)| ours.roster.is_admin(**key))
+            {
+                // The request is repeated with each tick.
+                let _ = out.unicast(admin.name, request.clone().into());
+            }
+        }
+    }
+
+    /// Uses a token for the host with this key. `now` is in Unix seconds.
+    pub(crate) fn redeem(
+        &mut self,
+        now: i64,
+        key: PublicKey,
+        secret: Hex<16>,
+        host: Applicant,
+    ) -> Result<(), Refusal> {
+        let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
+        let mut invitations = ours.invitations.iter().enumerate();
+        let (at, invitation) = invitations
+            .find(|(_, one)| one.id == secret.fingerprint())
+            .ok_or(Refusal::UnknownToken)?;
+        invitation.check(now)?;
+        let (admin, label) = (invitation.is_admin, format!("{}({})", host.name, host.nickname));
+        match () {
+            () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => return Err(Refusal::NotAdmin),
+            // Every host joins with a new key.
+            () if ours.roster.hosts().contains_key(&key) => return Err(Refusal::Unacceptable),
+            () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
+            () => {}
+        }
+        if !self.sign(&Statement::Admit { key, host, admin }) {
+            return Err(Refusal::Unacceptable);
+        }
+        if let Some(invitation) = self.change().and_then(|ours| ours.invitations.get_mut(at)) {
+            invitation.uses -= 1;
+        }
+        tracing::info!("{label} has joined, with the key {key:.16}");
+        Ok(())
+    }
+}
+
+impl RecordSet for Trust {
+    /// The roster has a limit of its own.
+    const LIMITS: Limits = Limits::NO_RECORDS;
+
+    fn keys(&self) -> Keys {
+        self.credentials()
+            .map(|ours| ours.roster.keys())
+            .unwrap_or_default()
+    }
+
+    /// Records never change.
+    fn version(&self, key: u64) -> Option<Stamp> {
+        self.credentials()?
+            .roster
+            .line(key)
+            .map(|_| Stamp { version: 1, tag: 0 })
+    }
+
+    fn unannounced(&mut self) -> &mut Keys {
+        &mut self.unannounced
+    }
+
+    fn receive(&mut self, _: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
+        let lines = str::from_utf8(payload).unwrap_or_default().lines();
+        let next = match self.credentials() {
+            Some(ours) => ours.roster.with(lines),
+            None => Roster::decode(lines),
+        };
+        let new = next.map(|roster| self.replace(roster)).unwrap_or_default();
+        (new.clone(), new)
+    }
+
+    fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8> {
+        let mut lines = Vec::new();
+        while lines.len() < MAX_MESSAGE
+            && let Some((key, ours)) = keys.next().zip(self.credentials())
+        {
+            lines.extend(
+                ours.roster
+                    .line(key)
+                    .iter()
+                    .flat_map(|line| line.bytes().chain([b'\n'])),
+            );
+        }
+        lines
+    }
+
+    /// Enrols a host. Until the network is locked, whoever has the password is a member.
+    fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
+        let is_open = |ours: &&Arc<Credentials>| !ours.is_locked() && ours.roster.is_admin(ours.key.public());
+        if let Some(roster) = self.credentials().filter(is_open).map(|ours| &ours.roster)
+            && let Ok(host) = serde_json::from_slice::<Applicant>(payload)
+            && (host.name == from && out.is_known(from))
+            && let Some(key) = Purpose::Enrolment.signer(&String::from_utf8_lossy(payload))
+            && !roster.hosts().contains_key(&key)
+        {
+            match roster.names().contains(&from) {
+                true => drop(self.mismatched.insert(from)),
+                false => drop(self.sign(&Statement::Admit {
+                    key,
+                    host,
+                    admin: false,
+                })),
+            }
+        }
+    }
+}

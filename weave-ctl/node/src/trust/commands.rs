@@ -1,0 +1,303 @@
+//! Commands about host keys: `init` on a running network, `invite`, `revoke`, `lock` and `recover`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weave_mesh::core::Mesh;
+use weave_mesh::roster::token::Invitation;
+use weave_mesh::roster::{Credentials, Fingerprint, PublicKey, Purpose, Role, Roster, SecretKey, Statement};
+use weave_policy::records::Records;
+use weave_types::name::PeerName;
+use weave_types::{table, units};
+
+use super::{HostKey, Trust};
+
+const NO_KEYS: &str = "this network has no host keys: see 'weave init --help'";
+const NOT_LOCKED: &str = "the password still lets everybody in who has it: run 'weave lock' first";
+const FULL: &str = "the roster is full; only the recovery key can add to it";
+
+/// Request about host keys, as the body of `POST /hosts` (control.md 10). The answer is a text for the user.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TrustRequest {
+    /// Begins the move from the password to keys, with a new recovery key.
+    Found(SecretKey),
+    /// Accepts the token whose secret has the fingerprint `id`, for `seconds`.
+    Invite {
+        id: Fingerprint,
+        uses: u32,
+        seconds: u32,
+        is_admin: bool,
+    },
+    Invitations,
+    /// Withdraws the token whose ID begins like this.
+    Withdraw(String),
+    /// Revokes the host with this nickname, peer name or beginning of its key. The recovery key signs if it is given.
+    Revoke {
+        host: String,
+        recovery: Option<SecretKey>,
+    },
+    /// Ends the use of the password. `force`: although hosts are not enrolled.
+    Lock {
+        force: bool,
+    },
+    /// Makes this host an admin, with the recovery key.
+    Recover(SecretKey),
+}
+
+/// State of the other parts that the commands read.
+pub(crate) struct Surroundings<'a> {
+    /// Unix seconds.
+    pub(crate) now: i64,
+    pub(crate) mesh: &'a Mesh,
+    /// Peers that own address space.
+    pub(crate) owners: BTreeSet<PeerName>,
+    pub(crate) policies: &'a Records,
+}
+
+/// Returns the key of the member that a user means.
+fn find(roster: &Roster, text: &str) -> Result<PublicKey, String> {
+    let all = roster.hosts().iter();
+    // A host chooses its nickname, so none hides the key or the peer name of another.
+    let is_exact = |key: &PublicKey, name: PeerName| {
+        text.len() >= 8 && key.to_string().starts_with(text) || name.to_string() == text
+    };
+    let is_nickname = !all.clone().any(|(key, host)| is_exact(key, host.name));
+    let found = Vec::from_iter(
+        all.filter(|(key, host)| is_exact(key, host.name) || is_nickname && host.nickname == text),
+    );
+    let members = Vec::from_iter(found.iter().filter(|(_, host)| host.role != Role::Revoked));
+    match (members.as_slice(), found.first()) {
+        ([(key, _)], _) | ([], Some((key, _))) => Ok(**key),
+        ([], None) => Err(format!("no host is called {text}: see 'weave hosts'")),
+        _ => Err(format!(
+            "several hosts are called {text}: give the key of one, as 'weave hosts' shows it"
+        )),
+    }
+}
+
+fn check_recovery(roster: &Roster, key: &SecretKey) -> Result<(), String> {
+    let wrong = || {
+        format!(
+            "this is not the recovery key of the network {:.16}",
+            roster.root().fingerprint()
+        )
+    };
+    (key.public() == roster.root()).then_some(()).ok_or_else(wrong)
+}
+
+fn check_admin(ours: &Credentials) -> Result<(), String> {
+    if ours.roster.is_admin(ours.key.public()) {
+        return Ok(());
+    }
+    let admins = ours
+        .roster
+        .hosts()
+        .values()
+        .filter(|host| host.role == Role::Admin);
+    Err(
+        match Vec::from_iter(admins.map(|host| host.nickname.as_str())).join(" or ") {
+            none if none.is_empty() => {
+                "only an admin can do this, and none is left: run 'weave recover'".to_owned()
+            }
+            admins => format!("only an admin can do this: run it on {admins}"),
+        },
+    )
+}
+
+impl Trust {
+    /// Executes a request, and returns the text for the user.
+    pub(crate) fn execute(
+        &mut self,
+        around: &Surroundings<'_>,
+        request: TrustRequest,
+    ) -> Result<String, String> {
+        if let TrustRequest::Found(recovery) = &request {
+            return self.found(recovery);
+        }
+        let ours = self.credentials().ok_or(NO_KEYS)?.clone();
+        if let Some(why) = self.shut_out() {
+            return Err(why);
+        }
+        match request {
+            TrustRequest::Found(_) => Ok(String::new()),
+            TrustRequest::Invite {
+                id,
+                uses,
+                seconds,
+                is_admin,
+            } => {
+                check_admin(&ours)?;
+                self.locked().ok_or(NOT_LOCKED)?;
+                let expires = around.now.saturating_add(seconds.into());
+                let new = Invitation {
+                    id,
+                    uses,
+                    expires,
+                    is_admin,
+                };
+                let is_added = self
+                    .change()
+                    .is_some_and(|ours| new.add_to(&mut ours.invitations, around.now));
+                is_added
+                    .then(String::new)
+                    .ok_or("this host has too many valid tokens: withdraw some".to_owned())
+            }
+            TrustRequest::Invitations => {
+                let row = |one: &Invitation| {
+                    let role = if one.is_admin { "admin" } else { "member" };
+                    let left = units::duration(one.expires.abs_diff(around.now));
+                    [
+                        format!("{:.8}", one.id),
+                        role.to_owned(),
+                        one.uses.to_string(),
+                        format!("in {left}"),
+                    ]
+                };
+                let valid = ours
+                    .invitations
+                    .iter()
+                    .filter(|one| one.check(around.now).is_ok());
+                Ok(table::render(
+                    ["ID", "ROLE", "USES LEFT", "EXPIRES"],
+                    valid.map(row),
+                ))
+            }
+            TrustRequest::Withdraw(id) => {
+                let is_meant = |one: &mut Invitation| id.len() >= 8 && one.id.to_string().starts_with(&id);
+                match self
+                    .change()
+                    .map(|ours| ours.invitations.extract_if(.., is_meant).count())
+                {
+                    Some(1..) => Ok("The token is withdrawn.\n".to_owned()),
+                    _ => Err(
+                        "this host has issued no such token: see 'weave invite --list' on each admin"
+                            .to_owned(),
+                    ),
+                }
+            }
+            TrustRequest::Revoke { host, recovery } => self.revoke(around, &ours, &host, recovery.as_ref()),
+            TrustRequest::Lock { force } => self.lock(around, &ours, force),
+            TrustRequest::Recover(recovery) => {
+                check_recovery(&ours.roster, &recovery)?;
+                let (key, host) = (ours.key.public(), self.own.clone());
+                self.add(&[recovery.sign(
+                    Purpose::Roster,
+                    &Statement::Admit {
+                        key,
+                        host,
+                        admin: true,
+                    },
+                )]);
+                Ok(format!(
+                    "{} is an admin now. Revoke the admins that are lost.\n",
+                    self.own.nickname
+                ))
+            }
+        }
+    }
+
+    fn found(&mut self, recovery: &SecretKey) -> Result<String, String> {
+        let key = match &self.key {
+            HostKey::Spare(key) => key.public(),
+            HostKey::Saved(_) => {
+                return Err("this network has host keys already: see 'weave hosts'".to_owned());
+            }
+            HostKey::None => {
+                let why = "only a network with a password can move to host keys while it runs, and not in Kubernetes or with \
+                           --host-key=false. To found a new network, run 'weave stop' first";
+                return Err(why.to_owned());
+            }
+        };
+        let roster =
+            Roster::found(recovery, (key, self.own.clone()), false).ok_or("the nickname is not valid")?;
+        self.unsent = self.replace(roster);
+        Ok(String::new())
+    }
+
+    fn revoke(
+        &mut self,
+        around: &Surroundings<'_>,
+        ours: &Credentials,
+        text: &str,
+        recovery: Option<&SecretKey>,
+    ) -> Result<String, String> {
+        let roster = &ours.roster;
+        recovery.map_or_else(|| check_admin(ours), |key| check_recovery(roster, key))?;
+        self.locked().ok_or(NOT_LOCKED)?;
+        let key = find(roster, text)?;
+        let host = roster.hosts().get(&key).ok_or(NO_KEYS)?;
+        if key == ours.key.public() {
+            return Err("a host cannot revoke itself: run this on another admin".to_owned());
+        } else if host.role == Role::Revoked && recovery.is_none() {
+            return Ok(format!("{} is revoked already.\n", host.nickname));
+        }
+        let revocation = roster.revocation(key, around.policies.signed_by(key));
+        let line = recovery.unwrap_or(&ours.key).sign(Purpose::Roster, &revocation);
+        if !self.add(&[line]) && host.role != Role::Revoked {
+            return Err(FULL.to_owned());
+        }
+        let others = roster
+            .hosts()
+            .values()
+            .filter(|other| other.is_member() && other.name != host.name);
+        let absent = others.filter(|other| around.mesh.peer(other.name).is_none());
+        let mut text = format!("{} is revoked, with its key {key:.16}.\n", host.nickname);
+        if let absent @ [_, ..] = &Vec::from_iter(absent.map(|other| other.nickname.as_str()))[..] {
+            text += &format!(
+                "These hosts are unreachable, and accept it until they meet one that knows: {}\n",
+                absent.join(", ")
+            );
+        }
+        Ok(text)
+    }
+
+    fn lock(&mut self, around: &Surroundings<'_>, ours: &Credentials, force: bool) -> Result<String, String> {
+        if ours.is_locked() {
+            return Ok("The network is locked already.\n".to_owned());
+        }
+        check_admin(ours)?;
+        let left = self.not_enrolled(around).into_iter();
+        let left = Vec::from_iter(left.map(|name| report_name(around.mesh, name)));
+        if !left.is_empty() && !force {
+            return Err(format!(
+                "these hosts are not enrolled, and would be locked out: {}\nStart or upgrade them, or remove them with 'weave rmpeer'. \
+                 After 'weave lock --force' they need 'weave join'.",
+                left.join(", ")
+            ));
+        }
+        let keeps = around.policies.unauthorised(&ours.roster);
+        self.sign(&Statement::Lock { keeps }).then_some(()).ok_or(FULL)?;
+        Ok("The network is locked: only hosts with a key can connect, and only admins can change policies.\n".to_owned())
+    }
+
+    /// Returns the peers that take part in the network, or own addresses in it, and have no key in the roster.
+    pub(super) fn not_enrolled(&self, around: &Surroundings<'_>) -> BTreeSet<PeerName> {
+        let Some(ours) = self.credentials() else {
+            return BTreeSet::new();
+        };
+        let owners = around
+            .owners
+            .iter()
+            .copied()
+            .filter(|owner| !around.mesh.has_left(*owner));
+        let mut peers = BTreeSet::from_iter(around.mesh.peers().map(|peer| peer.name).chain(owners));
+        for host in ours.roster.hosts().values() {
+            peers.remove(&host.name);
+        }
+        peers.extend(self.mismatched.iter().filter(|_| !ours.is_locked()));
+        peers
+    }
+}
+
+/// Returns the nickname of a peer, or its name if that is unknown.
+pub(super) fn report_name(mesh: &Mesh, name: PeerName) -> String {
+    let remembered = || mesh.remembered(name).map(|peer| peer.nickname.clone());
+    let nickname = mesh
+        .peer(name)
+        .map(|peer| peer.nickname.clone())
+        .or_else(remembered);
+    nickname
+        .filter(|text| !text.is_empty())
+        .unwrap_or_else(|| name.to_string())
+}

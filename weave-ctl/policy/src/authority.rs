@@ -1,0 +1,110 @@
+//! Authority over records in a network with host keys (wire.md 13.6): admins publish documents, and each member the labels of
+//! its own containers.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use weave_mesh::roster::{Credentials, Digest, PublicKey, Purpose, Roster};
+
+use crate::records::{Entry, Records};
+
+impl Entry {
+    fn digest(&self) -> Digest {
+        Digest::hash_of(self.line.as_bytes())
+    }
+
+    /// Returns whether the record's own signature makes it count.
+    fn is_signed_rightly(&self, roster: &Roster) -> bool {
+        let Some((key, host)) = self.signer.and_then(|key| roster.hosts().get_key_value(&key)) else {
+            return false;
+        };
+        let is_origin = host.name == self.record.origin;
+        match self.document_id() {
+            Some(_) => is_origin && roster.is_by_admin(*key, self.digest()),
+            // An admin withdraws the labels of a host that has left.
+            None => {
+                is_origin && host.is_member()
+                    || self.endpoints().is_empty() && roster.is_by_admin(*key, self.digest())
+            }
+        }
+    }
+}
+
+impl Records {
+    /// Returns the roster, if it decides whose records count.
+    #[must_use]
+    pub fn locked(&self) -> Option<&Roster> {
+        let credentials = self
+            .credentials
+            .as_ref()
+            .filter(|credentials| credentials.is_locked());
+        credentials.map(|credentials| &credentials.roster)
+    }
+
+    /// Returns whether this host may publish documents, and withdraw the labels of other hosts.
+    #[must_use]
+    pub fn may_administer(&self) -> bool {
+        let key = self
+            .credentials
+            .as_ref()
+            .map(|credentials| credentials.key.public());
+        self.locked()
+            .zip(key)
+            .is_none_or(|(roster, key)| roster.is_admin(key))
+    }
+
+    pub(crate) fn is_authorised(&self, entry: &Entry) -> bool {
+        self.locked().is_none_or(|roster| {
+            entry.is_signed_rightly(roster)
+                || roster.was_kept_at_lock(entry.digest())
+                    && (entry.document_id().is_some() || roster.names().contains(&entry.record.origin))
+        })
+    }
+
+    /// Follows a change of the roster, and removes the records that no longer count. Returns whether other hosts may have
+    /// records that this one lacks now: those that the removed ones had replaced, and those that were refused.
+    pub fn set_credentials(&mut self, credentials: Arc<Credentials>) -> bool {
+        self.credentials = Some(Arc::clone(&credentials));
+        let void = Vec::from_iter(
+            self.entries
+                .values()
+                .filter(|entry| !self.is_authorised(entry))
+                .map(Entry::key),
+        );
+        for key in &void {
+            // The founder of a network keeps the policies that it had before.
+            let unsigned = self
+                .entries
+                .get(key)
+                .filter(|entry| entry.document_id().is_some() && credentials.roster.hosts().len() == 1);
+            let adopted = unsigned.and_then(|entry| {
+                let mut record: serde_json::Value = entry.line.parse().ok()?;
+                *record.get_mut("origin")? = serde_json::json!(self.own);
+                Entry::decode(&credentials.key.sign(Purpose::Policy, &record), u64::MAX).ok()
+            });
+            self.set(*key, None);
+            adopted
+                .into_iter()
+                .for_each(|entry| self.set(entry.key(), Some(entry)));
+        }
+        std::mem::take(&mut self.has_refused) || !void.is_empty()
+    }
+
+    /// Returns the documents and deletions that a key has signed, for its revocation to keep.
+    #[must_use]
+    pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
+        let signed = self.entries.values().filter(|entry| entry.signer == Some(key));
+        let lasting = signed.filter(|entry| entry.endpoints().is_empty());
+        lasting.map(Entry::digest).collect()
+    }
+
+    /// Returns the records that would not count with host keys, for the lock to keep.
+    #[must_use]
+    pub fn unauthorised(&self, roster: &Roster) -> BTreeSet<Digest> {
+        let others = self
+            .entries
+            .values()
+            .filter(|entry| !entry.is_signed_rightly(roster));
+        others.map(Entry::digest).collect()
+    }
+}

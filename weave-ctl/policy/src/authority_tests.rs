@@ -1,0 +1,132 @@
+//! Records that a member which has been taken over sends.
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use weave_mesh::records::Standing;
+use weave_mesh::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+use weave_types::name::PeerName;
+
+use crate::records::{Endpoint, Entry, Records};
+use crate::workload::Workload;
+use crate::yaml;
+
+const ADMIN: u8 = 1;
+const MEMBER: u8 = 2;
+const OBSERVER: u8 = 3;
+
+fn secret(number: u8) -> SecretKey {
+    Hex([number; 32]).into()
+}
+
+fn name(number: u8) -> PeerName {
+    PeerName::from_u64(number.into()).unwrap()
+}
+
+/// Returns a roster in which the member and the observer are the only other hosts.
+fn roster(is_locked: bool) -> Roster {
+    let host = |number| Applicant {
+        name: name(number),
+        nickname: String::new(),
+    };
+    let admit = |number| {
+        secret(ADMIN).sign(
+            Purpose::Roster,
+            &Statement::Admit {
+                key: secret(number).public(),
+                host: host(number),
+                admin: false,
+            },
+        )
+    };
+    let founded = Roster::found(&secret(0), (secret(ADMIN).public(), host(ADMIN)), is_locked).unwrap();
+    founded
+        .with([admit(MEMBER), admit(OBSERVER)].iter().map(String::as_str))
+        .unwrap()
+}
+
+/// Returns the records of a host that calls itself `origin`, signs with the key `signer`, and obeys no rule.
+fn publisher(origin: u8, signer: Option<u8>) -> Records {
+    let mut records = Records::restore(name(origin), 1, [].into_iter());
+    signer.map(|signer| records.set_credentials(Arc::new(Credentials::new(secret(signer), roster(false)))));
+    records
+}
+
+/// Returns an observer that has been sent all these records.
+fn observe(sent: &Records) -> Records {
+    let mut records = Records::restore(name(OBSERVER), 1, [].into_iter());
+    records.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), roster(true))));
+    for entry in sent.entries.values() {
+        let _may_be_refused = records.merge(Entry::decode(&entry.line, 1).unwrap(), true);
+    }
+    records
+}
+
+fn apply(records: &mut Records) {
+    let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p}, spec: {podSelector: {}}}";
+    records.apply(1, yaml::parse("p", text).unwrap()).unwrap();
+}
+
+#[test]
+fn only_documents_that_an_admin_has_signed_count() {
+    for (origin, signer, counts) in [
+        (ADMIN, Some(ADMIN), true),
+        (MEMBER, Some(MEMBER), false),
+        (ADMIN, Some(MEMBER), false),
+        (ADMIN, None, false),
+    ] {
+        let mut sent = publisher(origin, signer);
+        apply(&mut sent);
+        assert_eq!(
+            observe(&sent).documents().count(),
+            usize::from(counts),
+            "{origin} {signer:?}"
+        );
+    }
+}
+
+#[test]
+fn labels_count_only_from_their_host_and_for_its_own_addresses() {
+    let owner = |address: std::net::IpAddr| match address.to_string().as_str() {
+        "10.32.0.1" => Some(name(ADMIN)),
+        "10.32.0.2" => Some(name(MEMBER)),
+        _ => None,
+    };
+    for (origin, signer, address, counts) in [
+        (MEMBER, Some(MEMBER), "10.32.0.2", true),
+        (MEMBER, Some(MEMBER), "10.32.0.1", false),
+        (ADMIN, Some(MEMBER), "10.32.0.1", false),
+        (ADMIN, None, "10.32.0.1", false),
+        // An address outside the range belongs to no host.
+        (MEMBER, Some(MEMBER), "192.0.2.1", true),
+    ] {
+        let workload = Workload {
+            name: "c".to_owned(),
+            namespace: "default".to_owned(),
+            ..Workload::default()
+        };
+        let endpoint = Endpoint {
+            addresses: vec![address.parse().unwrap()],
+            ..Endpoint::of_container(workload)
+        };
+        let mut sent = publisher(origin, signer);
+        sent.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
+        let count = observe(&sent)
+            .credible_endpoints(1, |_| Standing::Present, owner, |_| true)
+            .len();
+        assert_eq!(count, usize::from(counts), "{origin} {signer:?} {address}");
+    }
+}
+
+#[test]
+fn the_founder_keeps_its_earlier_policies() {
+    let mut records = publisher(ADMIN, None);
+    apply(&mut records);
+    let host = Applicant {
+        name: name(ADMIN),
+        nickname: String::new(),
+    };
+    let alone = Roster::found(&secret(0), (secret(ADMIN).public(), host), true).unwrap();
+    records.set_credentials(Arc::new(Credentials::new(secret(ADMIN), alone)));
+    assert_eq!(observe(&records).documents().count(), 1);
+}

@@ -1,0 +1,38 @@
+//! Hosts of a network with host keys, as `weave hosts` shows them.
+
+use serde::{Deserialize, Serialize};
+
+/// Network with host keys, as one host knows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Network {
+    /// Fingerprint of the recovery key, in hexadecimal digits.
+    pub fingerprint: String,
+    /// Public key of this host, in hexadecimal digits.
+    pub key: String,
+    /// Whether only keys count. Until then the password does too.
+    pub locked: bool,
+    /// Reason why this host takes no part, with the remedy.
+    pub shut_out: Option<String>,
+    /// Things that an admin should see to.
+    pub warnings: Vec<String>,
+    /// Hosts by nickname; empty in a report for metrics.
+    pub hosts: Vec<Host>,
+}
+
+/// Host that is or has been in the network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Host {
+    pub nick_name: String,
+    /// Peer name.
+    pub name: String,
+    /// Public key in hexadecimal digits; empty if it is not enrolled.
+    pub key: String,
+    /// `admin`, `member`, `revoked`, `void` or `not enrolled`.
+    pub role: String,
+    /// Addresses at which it has listened, the latest first.
+    pub addresses: Vec<String>,
+    /// Time since it was reachable: 0 while it is, `None` if that is unknown.
+    pub last_seen_seconds: Option<u64>,
+}

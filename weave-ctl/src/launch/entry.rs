@@ -1,0 +1,255 @@
+//! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
+
+use std::path::PathBuf;
+
+use futures_util::future::select_ok;
+use weave_daemon::host_key;
+use weave_daemon::lock::Lock;
+use weave_daemon::options::LaunchOptions;
+use weave_handle::peer_names;
+use weave_mesh::roster::token::{DamagedToken, TOKEN_PREFIX, Token};
+use weave_mesh::roster::{Applicant, Credentials, Roster, SecretKey};
+use weave_mesh::transport::{self, Issuer};
+use weave_node::TrustRequest;
+
+use crate::hosts::{read_secret, recovery_text, send};
+use crate::terminal::wording;
+use crate::{Command, Context, Failure, Outcome, block_on, need_root, note, out};
+
+/// Found a closed network, which hosts join by invitation
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The command launches weave, makes this host an admin, and prints a recovery key, once.\n\
+    If weave is running with a password, it moves that network to host keys instead: the other hosts enrol by\n\
+    themselves, 'weave hosts' shows who is left, and 'weave lock' ends the use of the password.\n\n\
+    Examples:\n  weave init\n  weave init --ipalloc-range 10.2.0.0/16 --trusted-subnets 10.0.1.0/24"
+)]
+pub(crate) struct InitArgs {
+    /// Options of 'weave launch'
+    #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
+    launch_options: Vec<String>,
+}
+
+/// Join a closed network, with a token from 'weave invite'
+#[derive(Debug, clap::Args)]
+#[command(
+    override_usage = "weave join [LAUNCH_OPTIONS]... [TOKEN | --token-file FILE]",
+    after_help = "Without a token among the arguments, where other users of this host can see it for a moment, it is read from\n\
+    the file or from standard input. The exit status is 0 if the host has joined.\n\n\
+    Examples:\n  weave join WEAVE1-…\n  weave join --nickname edge --token-file /run/token\n  ssh host1 weave invite | weave join"
+)]
+pub(crate) struct JoinArgs {
+    /// Options of 'weave launch', and the token
+    #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
+    launch_options: Vec<String>,
+}
+
+/// Way in which a host gets its key.
+pub(crate) enum Entry {
+    Found,
+    Join(Token),
+}
+
+pub(crate) fn init(args: InitArgs, context: &Context) -> Outcome {
+    need_root()?;
+    if Lock::holder(&context.env.paths.run_dir).is_none() {
+        return launch(args.launch_options, context, &Entry::Found);
+    } else if !args.launch_options.is_empty() {
+        return Err(Failure::error(
+            "weave is running, so 'weave init' takes no options. To found a new network, run 'weave stop' first.",
+        ));
+    }
+    let recovery = host_key::generate();
+    block_on(send(
+        &context.env.client(),
+        &TrustRequest::Found(recovery.clone()),
+    ))?;
+    print_recovery_key(&recovery);
+    out(
+        "The network moves to host keys, with this host as its admin. The other hosts enrol by themselves.\n\
+         Next: 'weave hosts' shows who is left; then 'weave lock' ends the use of the password.\n",
+    );
+    Ok(())
+}
+
+pub(crate) fn join(args: JoinArgs, context: &Context) -> Outcome {
+    need_root()?;
+    if Lock::holder(&context.env.paths.run_dir).is_some() {
+        let text = "weave is already running. 'weave hosts' shows its network; to join another one, run 'weave reset' first.";
+        return Err(Failure::new(super::RUNNING, text));
+    }
+    let (mut options, mut file, mut words) = (Vec::new(), None, args.launch_options.into_iter());
+    while let Some(word) = words.next() {
+        match word.strip_prefix("--token-file=") {
+            Some(path) => file = Some(PathBuf::from(path)),
+            None if word == "--token-file" => {
+                file = Some(
+                    words
+                        .next()
+                        .ok_or_else(|| Failure::error("--token-file needs the name of a file."))?
+                        .into(),
+                )
+            }
+            None if word == "-" => {}
+            None => options.push(word),
+        }
+    }
+    let is_token = |word: &mut String| word.starts_with(TOKEN_PREFIX);
+    if !options.iter_mut().any(is_token) {
+        // A word that is left over is a damaged token. The input may be the whole line that `invite` prints.
+        parse(&options)?;
+        let text = read_secret(file.as_deref(), "token")?;
+        let given = Vec::from_iter(options.iter().filter_map(|word| word.split('=').next()));
+        let is_needed = |word: &&str| {
+            !["sudo", "weave", "join"].contains(word)
+                && !word.split('=').next().is_some_and(|name| given.contains(&name))
+        };
+        let read = Vec::from_iter(text.split_whitespace().filter(is_needed).map(str::to_owned));
+        options.extend(read);
+    }
+    let tokens = Vec::from_iter(options.extract_if(.., is_token));
+    let [token] = tokens.as_slice() else {
+        return Err(Failure::error(DamagedToken));
+    };
+    launch(
+        options,
+        context,
+        &Entry::Join(token.parse().map_err(Failure::error)?),
+    )
+}
+
+/// Parses options of `launch`, and returns them with its command line.
+fn parse(options: &[String]) -> Result<(super::LaunchArgs, Vec<String>), Failure> {
+    let words = [&["launch".to_owned()], options].concat();
+    match crate::parse(&words)? {
+        Command::Launch(args)
+            if args.password.is_some()
+                || args.password_file.is_some()
+                || args.host_key.is_some()
+                || args.resume.is_some() =>
+        {
+            Err(Failure::error(
+                "--password, --password-file, --host-key and --resume are for 'weave launch'. To move a network with a password to host keys, run 'weave init' while it runs.",
+            ))
+        }
+        Command::Launch(args) if !args.has_peers() => Ok((*args, words)),
+        // The word is not quoted, because it may be part of a token.
+        _ => Err(Failure::error(format!(
+            "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
+        ))),
+    }
+}
+
+fn launch(options: Vec<String>, context: &Context, entry: &Entry) -> Outcome {
+    let (args, words) = parse(&options)?;
+    super::launch(args, context, &words, Some(entry))
+}
+
+fn print_recovery_key(key: &SecretKey) {
+    out(&format!(
+        "Recovery key. It is shown only now; keep it secret, and away from the hosts:\n\n  {}\n\n\
+         With it, 'weave recover' makes a new admin if all are lost.\n",
+        recovery_text(key)
+    ));
+}
+
+impl Entry {
+    /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has changed.
+    pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
+        let failed = |error: anyhow::Error| Failure::error(format!("ERROR: {error:#}"));
+        let folders = &options.saved_password.folders;
+        let saved = host_key::load(folders).map_err(failed)?;
+        match (
+            self,
+            saved
+                .as_ref()
+                .and_then(|saved| Some((saved.own()?, saved.roster.root().fingerprint()))),
+        ) {
+            // An earlier attempt has got this far.
+            (Self::Join(token), Some((own, network))) if own.is_member() && network == token.network => {
+                note("NOTE: this host is a member already, so the token is not used.");
+                return Ok(token.addresses.clone());
+            }
+            (_, Some((own, _))) => {
+                let state = if own.is_member() {
+                    "is a member of a network already: 'weave launch --resume' starts it"
+                } else {
+                    "was revoked"
+                };
+                return Err(Failure::error(format!(
+                    "This host {state}. To begin anew, run 'weave reset --force' first."
+                )));
+            }
+            (Self::Found, None) if options.password.is_some() => {
+                return Err(Failure::error(
+                    "This host has a password. To move its network to host keys, run 'weave launch --resume' and then 'weave init'. To found a new one, \
+                     unset WEAVE_PASSWORD and run 'weave reset --force' first.",
+                ));
+            }
+            _ => {}
+        }
+        weave_daemon::check_options(options).map_err(failed)?;
+        let (key, name) = (
+            host_key::generate(),
+            host_key::name_for_new_key(options).map_err(failed)?,
+        );
+        let host = Applicant {
+            name,
+            nickname: options.nickname.clone(),
+        };
+        let save = |roster| {
+            host_key::save(folders, &Credentials::new(key.clone(), roster))
+                .map_err(|error| failed(error.context("cannot save this host's key")))
+        };
+        let Self::Join(token) = self else {
+            let recovery = host_key::generate();
+            save(
+                Roster::found(&recovery, (key.public(), host), true)
+                    .ok_or_else(|| Failure::error("The nickname is not valid."))?,
+            )?;
+            print_recovery_key(&recovery);
+            out(
+                "Encrypted traffic between hosts costs CPU time and speed; --trusted-subnets is faster, but whoever is on those subnets can read and forge it.\n\n",
+            );
+            return Ok(Vec::new());
+        };
+        wording(None, Some("Asking the host that has issued the token...")).map(note);
+        let (roster, address) = block_on(redeem(token, &key, host, options))?;
+        save(roster)?;
+        Ok(vec![address])
+    }
+}
+
+/// Finds the issuer at any of its addresses, and uses the token there. Returns the roster, and that address.
+async fn redeem(
+    token: &Token,
+    key: &SecretKey,
+    host: Applicant,
+    options: &LaunchOptions,
+) -> Result<(Roster, String), Failure> {
+    let errors = std::cell::RefCell::new(Vec::new());
+    let meet = async |address: &String| -> anyhow::Result<_> {
+        let peer = peer_names::resolve(address, options.port, options.host).await?;
+        let stream = transport::dial(peer.addr, options.host).await?;
+        Ok((Issuer::meet(stream, token, key).await?, address.clone()))
+    };
+    let attempts = token.addresses.iter().map(|address| {
+        Box::pin(async {
+            meet(address)
+                .await
+                .map_err(|error| errors.borrow_mut().push(format!("  {error}\n")))
+        })
+    });
+    let Ok(((issuer, address), _)) = select_ok(attempts).await else {
+        return Err(Failure::error(format!(
+            "Cannot reach the host that has issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
+             If it has another address from here, run 'weave invite --address ADDRESS' there.",
+            errors.borrow().concat()
+        )));
+    };
+    let roster = issuer
+        .join(token, key, host)
+        .await
+        .map_err(|error| Failure::error(format!("Cannot join: {error}")))?;
+    Ok((roster, address))
+}
