@@ -13,9 +13,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Other hosts", &["invite", "hosts", "revoke", "connect"]),
     (
         "Containers",
-        &[
-            "attach", "detach", "run", "env", "dns-add", "expose", "service", "policy",
-        ],
+        &["attach", "detach", "run", "env", "expose", "service", "policy"],
     ),
     (
         "Inspection",
