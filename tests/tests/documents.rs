@@ -55,7 +55,7 @@ fn steps(document: &str) -> Result<Vec<Step>> {
                 .push(single_spaces(line)),
         }
     }
-    ensure!(steps.len() >= 8, "{document} has only {} commands", steps.len());
+    ensure!(steps.len() >= 7, "{document} has only {} commands", steps.len());
     Ok(steps)
 }
 

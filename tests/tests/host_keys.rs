@@ -349,6 +349,41 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
 }
 
 #[test]
+fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
+    Plan::mesh(3).test("capture", |lab: &Lab| {
+        let [admin, rogue, member] = lab.hosts() else {
+            unreachable!()
+        };
+        let recovery = init(admin, &[])?;
+        join(rogue, admin, &["--admin"])?;
+        join(member, rogue, &[])?;
+        wait_roles(admin, "h1:admin h2:admin h3:member")?;
+        let partition = lab.partition(&[true, false, false])?;
+        admin.sh(&format!(
+            "echo {recovery} | weave-ctl revoke --recovery-key-file - h2"
+        ))?;
+        // The old connections would deliver the revocation once the partition has healed.
+        rogue.weave(&["revoke", "h1"])?.ok()?;
+        wait_roles(member, "h1:revoked h2:admin h3:member")?;
+        partition.unblock()?;
+        admin.weave(&["connect", &member.address().to_string()])?.ok()?;
+        wait_roles(member, "h1:admin h2:revoked h3:member")?;
+        member.wait_connection_to(admin, &["established"])?;
+
+        // A member finds the others again without being told, and a token is never taken for a peer.
+        for host in [admin, member] {
+            host.weave(&["stop"])?.ok()?;
+        }
+        refused(member.weave(&["launch", "WEAVE1-secret"])?, "weave join")?;
+        for host in [admin, member] {
+            host.weave(&["launch", "--no-restart", "--nickname", &host.name()])?
+                .ok()?;
+        }
+        member.wait_connection_to(admin, &["established"]).map(drop)
+    });
+}
+
+#[test]
 fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody() {
     Plan::mesh(2).test("pretend", |lab: &Lab| {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
@@ -372,6 +407,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
                 key: *key,
                 host: host(real.name, "h1"),
                 admin: false,
+                token: None,
             };
             let admission = ours.key.sign(weave_mesh::roster::Purpose::Roster, &admission);
             let forged = Roster::found(

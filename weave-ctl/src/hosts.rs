@@ -34,7 +34,7 @@ const SHARED_OPTIONS: [&str; 6] = [
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run it on an admin, which must be reachable when the other host joins.\n\n\
-    Examples:\n  weave invite\n  weave invite --uses 20 --expires 24h --token-only > token\n  \
+    Examples:\n  weave invite\n  (umask 077; weave invite --uses 20 --expires 24h --token-only > token)\n  \
     weave invite --address vpn.example.com\n  weave invite --list"
 )]
 pub(crate) struct InviteArgs {
@@ -44,13 +44,13 @@ pub(crate) struct InviteArgs {
     /// Number of hosts that can join with the token
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// Time for which the token is valid
+    /// Time for which the token is valid, in s, m or h
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration)]
     expires: Duration,
     /// Address or name at which the other host reaches this one; can be repeated [default: this host's addresses]
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Vec<String>,
-    /// Print only the token, for 'weave join --token-file'
+    /// Print only the token and the options that all hosts share, for 'weave join --token-file'
     #[arg(long)]
     token_only: bool,
     /// List the valid tokens that this host has issued
@@ -246,7 +246,7 @@ pub(super) async fn invite(args: InviteArgs, context: &Context) -> Outcome {
         .filter(|(_, value)| *value != saved::NO_PREFIX)
         .map(|(name, value)| format!("{name}={value} "));
     out(&match args.token_only {
-        true => format!("{}\n", token.encode()),
+        true => format!("{}{}\n", String::from_iter(shared), token.encode()),
         false => format!("weave join {}{}\n", String::from_iter(shared), token.encode()),
     });
     let (hosts, role) = (

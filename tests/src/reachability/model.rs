@@ -82,7 +82,14 @@ impl Config {
                 self.at_host(neighbour.unwrap_or(router), Client::Uplink(source), to)
             }
         };
-        expected.promised_if(probe.kind != Kind::Tcp || matches!(expected, Answered(_)))
+        // Nothing is promised to a revoked host.
+        let is_on_member =
+            |node| matches!(node, Node::Container(number) if self.containers[&number].host == 0);
+        let is_promised = !self.is_revoked
+            || matches!(expected, Answered(to) | Arrives(to) if is_on_member(to) && is_on_member(probe.from));
+        expected
+            .promised_if(is_promised)
+            .promised_if(probe.kind != Kind::Tcp || matches!(expected, Answered(_)))
     }
 
     fn leave_container(&self, sender: &Container, probe: &Probe) -> Expected {

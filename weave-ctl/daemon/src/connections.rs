@@ -36,7 +36,7 @@ pub(crate) enum Event {
     /// A handshake has succeeded, with the address that was dialled and this host's number for the connection. The connection
     /// has no ID yet.
     Connected(Box<(Connected, Accepted)>, Option<SocketAddr>, u64),
-    /// A member has refused this host, with these records.
+    /// A handshake has ended in a refusal, with these records.
     Refused(Vec<String>),
     /// Input for the mesh, with the memory that is reserved for a received message.
     Mesh(MeshInput, Option<Reservation>),
@@ -318,7 +318,8 @@ impl Shared {
     /// Returns the text of a failure, and passes on the records that have come with it.
     async fn explain(&self, error: HandshakeFailure) -> String {
         let text = error.to_string();
-        if let HandshakeFailure::Refused { records, .. } = error {
+        if let HandshakeFailure::Refused { records, .. } | HandshakeFailure::Unwelcome(_, _, records) = error
+        {
             self.send(Event::Refused(records)).await;
         }
         text

@@ -224,7 +224,7 @@ async fn run_once(
         (is_encrypted, options.name) = (true, credentials.own().map(|own| own.name).or(options.name));
     }
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
-    let initial = InitialPeers::choose(&mut options, &saved)?;
+    let initial = InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
     for line in absent_addresses(&options)
         .into_iter()
         .chain(absent_resolv_conf(&options))

@@ -77,6 +77,14 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             containers::check,
         ] {
             found.extend(check(&view));
+            // All else follows from this, and its advice would be wrong.
+            if report
+                .network
+                .as_ref()
+                .is_some_and(|network| network.shut_out.is_some())
+            {
+                break;
+            }
         }
     }
     found.sort_by_key(|finding| finding.severity);

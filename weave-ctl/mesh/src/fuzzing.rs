@@ -100,6 +100,7 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
                 key: second,
                 host: applicant(2),
                 admin: true,
+                token: None,
             },
         ),
         (

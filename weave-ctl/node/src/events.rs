@@ -42,7 +42,7 @@ pub enum Input {
     Connected(Box<Handshake>),
     /// A host wants to join, with its key and the secret of a token. Answered by [`ConnectionCommand::Joined`].
     Applicant(ConnId, (PublicKey, Hex<16>, Applicant)),
-    /// A member has refused this host, with these records of the roster.
+    /// A handshake has ended in a refusal, with these records of the roster.
     Refused(Vec<String>),
     /// Event for the mesh: a received message, the end of a connection, a failed dial, the result of a lookup.
     Mesh(mesh::Input),

@@ -139,6 +139,12 @@ impl Trust {
 
     /// Returns the credentials after a change of the roster, and broadcasts the records that others lack.
     pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Credentials>> {
+        if let Some(seen) = self
+            .credentials()
+            .and_then(|ours| ours.roster.confirmation(ours.key.public()))
+        {
+            self.sign(&seen);
+        }
         let unsent = std::mem::take(&mut self.unsent);
         self.broadcast(out, unsent);
         self.is_changed = false;
@@ -238,11 +244,12 @@ impl Trust {
         host: Applicant,
     ) -> Result<(), Refusal> {
         let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
-        let mut invitations = ours.invitations.iter().enumerate();
-        let (at, invitation) = invitations
-            .find(|(_, one)| one.id == secret.fingerprint())
+        let invitation = ours
+            .invitations
+            .iter()
+            .find(|one| one.id == secret.fingerprint())
             .ok_or(Refusal::UnknownToken)?;
-        invitation.check(now)?;
+        invitation.check(now, &ours.roster)?;
         let (admin, label) = (invitation.is_admin, format!("{}({})", host.name, host.nickname));
         match () {
             () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => return Err(Refusal::NotAdmin),
@@ -251,11 +258,13 @@ impl Trust {
             () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
             () => {}
         }
-        if !self.sign(&Statement::Admit { key, host, admin }) {
+        if !self.sign(&Statement::Admit {
+            key,
+            host,
+            admin,
+            token: Some(secret.fingerprint()),
+        }) {
             return Err(Refusal::Unacceptable);
-        }
-        if let Some(invitation) = self.change().and_then(|ours| ours.invitations.get_mut(at)) {
-            invitation.uses -= 1;
         }
         tracing::info!("{label} has joined, with the key {key:.16}");
         Ok(())
@@ -324,6 +333,7 @@ impl RecordSet for Trust {
                     key,
                     host,
                     admin: false,
+                    token: None,
                 })),
             }
         }

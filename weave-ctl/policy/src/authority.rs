@@ -61,14 +61,37 @@ impl Records {
         })
     }
 
+    /// Returns the records of one document, without those of files on hosts that can no longer change them, once an admin has
+    /// published a later one.
+    pub(crate) fn without_orphans<'a>(&'a self, keys: impl IntoIterator<Item = &'a u64>) -> Vec<&'a Entry> {
+        let mut entries = Vec::from_iter(keys.into_iter().filter_map(|key| self.entries.get(key)));
+        if let Some(roster) = self.locked() {
+            let is_by_admin = |entry: &Entry| entry.signer.is_some_and(|key| roster.is_admin(key));
+            let latest = entries
+                .iter()
+                .filter(|entry| is_by_admin(entry))
+                .map(|entry| entry.stamp)
+                .max();
+            entries.retain(|entry| is_by_admin(entry) || Some(entry.stamp) > latest);
+        }
+        entries
+    }
+
     /// Follows a change of the roster, and removes the records that no longer count. Returns whether other hosts may have
     /// records that this one lacks now: those that the removed ones had replaced, and those that were refused.
     pub fn set_credentials(&mut self, credentials: Arc<Credentials>) -> bool {
         self.credentials = Some(Arc::clone(&credentials));
+        // An admin that answers its revocation must not be able to open the network by voiding the other's policies.
+        let is_contested = |entry: &Entry| {
+            entry.document.is_some()
+                && entry
+                    .signer
+                    .is_some_and(|key| credentials.roster.is_contested(key))
+        };
         let void = Vec::from_iter(
             self.entries
                 .values()
-                .filter(|entry| !self.is_authorised(entry))
+                .filter(|entry| !self.is_authorised(entry) && !is_contested(entry))
                 .map(Entry::key),
         );
         for key in &void {

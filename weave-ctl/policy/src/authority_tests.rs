@@ -36,6 +36,7 @@ fn roster(is_locked: bool) -> Roster {
                 key: secret(number).public(),
                 host: host(number),
                 admin: false,
+                token: None,
             },
         )
     };
@@ -129,4 +130,85 @@ fn the_founder_keeps_its_earlier_policies() {
     let alone = Roster::found(&secret(0), (secret(ADMIN).public(), host), true).unwrap();
     records.set_credentials(Arc::new(Credentials::new(secret(ADMIN), alone)));
     assert_eq!(observe(&records).documents().count(), 1);
+}
+
+fn folder(records: &mut Records, now: u64, has_file: bool) -> Result<(), crate::error::PolicyError> {
+    let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p}, spec: {podSelector: {}}}";
+    let file = has_file.then(|| ("p.yaml".to_owned(), Some(yaml::parse("p.yaml", text).unwrap())));
+    records.set_folder(now, &file.into_iter().collect())
+}
+
+fn copy(from: &Records, to: &mut Records) {
+    for entry in from.entries.values() {
+        to.merge(Entry::decode(&entry.line, u64::MAX).unwrap(), true)
+            .unwrap();
+    }
+}
+
+#[test]
+fn a_file_that_has_moved_to_an_admin_leaves_no_policy_behind() {
+    let (mut member, mut admin) = (publisher(MEMBER, Some(MEMBER)), publisher(ADMIN, Some(ADMIN)));
+    folder(&mut member, 1, true).unwrap();
+    let lock = secret(ADMIN).sign(
+        Purpose::Roster,
+        &Statement::Lock {
+            keeps: member.unauthorised(&roster(false)),
+        },
+    );
+    let locked = roster(false).with([lock.as_str()].into_iter()).unwrap();
+    member.set_credentials(Arc::new(Credentials::new(secret(MEMBER), locked.clone())));
+    admin.set_credentials(Arc::new(Credentials::new(secret(ADMIN), locked)));
+    copy(&member, &mut admin);
+    folder(&mut member, 2, false).unwrap();
+    assert_eq!(admin.documents().count(), 1);
+    folder(&mut admin, 3, true).unwrap();
+    folder(&mut admin, 4, false).unwrap();
+    assert_eq!(admin.documents().count(), 0);
+}
+
+#[test]
+fn an_answer_to_a_revocation_removes_no_policy() {
+    let mut sent = publisher(ADMIN, Some(ADMIN));
+    apply(&mut sent);
+    let mut observer = observe(&sent);
+    let sign = |by, statement| secret(by).sign(Purpose::Roster, &statement);
+    let (key, host) = (
+        secret(MEMBER).public(),
+        Applicant {
+            name: name(MEMBER),
+            nickname: String::new(),
+        },
+    );
+    let lines = [
+        sign(
+            0,
+            Statement::Admit {
+                key,
+                host,
+                admin: true,
+                token: None,
+            },
+        ),
+        sign(
+            ADMIN,
+            Statement::Revoke {
+                key,
+                keeps: [].into(),
+            },
+        ),
+        sign(
+            MEMBER,
+            Statement::Revoke {
+                key: secret(ADMIN).public(),
+                keeps: roster(true)
+                    .chain(secret(OBSERVER).public())
+                    .iter()
+                    .map(|line| Hex::hash_of(line.as_bytes()))
+                    .collect(),
+            },
+        ),
+    ];
+    let contested = roster(true).with(lines.iter().map(String::as_str)).unwrap();
+    observer.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), contested)));
+    assert_eq!(observer.documents().count(), 1);
 }

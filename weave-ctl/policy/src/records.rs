@@ -447,7 +447,7 @@ impl Records {
         }
         let removed = before
             .into_iter()
-            .filter(|(_, (file, _))| !matches!(files.get(*file), Some(None)));
+            .filter(|(_, (file, _))| !matches!(files.get(*file), Some(None)) && self.may_administer());
         contents.extend(removed.map(|(id, (file, _))| content(id, file, None)));
         self.publish(now, self.own, contents)
     }
@@ -526,7 +526,7 @@ impl Records {
     pub fn documents(&self) -> impl Iterator<Item = Published<'_>> {
         self.by_document.values().filter_map(|keys| {
             // A deleted file withdraws only its own publication.
-            let entries = keys.iter().filter_map(|key| self.entries.get(key));
+            let entries = self.without_orphans(keys).into_iter();
             let entries = entries.filter(|entry| entry.document.is_some() || entry.file().is_none());
             entries
                 .reduce(|a, b| if b.is_newer_than(a) { b } else { a })?
@@ -537,7 +537,7 @@ impl Records {
     /// Returns the documents in folders that a later `policy apply` or `policy delete` has put out of force.
     pub fn overridden_files(&self) -> impl Iterator<Item = Published<'_>> {
         self.by_document.values().flat_map(|keys| {
-            let entries = || keys.iter().filter_map(|key| self.entries.get(key));
+            let entries = || self.without_orphans(keys).into_iter();
             let command = entries().find(|entry| entry.file().is_none());
             let is_overridden = move |file: &&Entry| {
                 command

@@ -34,8 +34,8 @@ pub(crate) struct InitArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     override_usage = "weave join [LAUNCH_OPTIONS]... [TOKEN | --token-file FILE]",
-    after_help = "Without a token among the arguments, where other users of this host can see it for a moment, it is read from\n\
-    the file or from standard input. The exit status is 0 if the host has joined.\n\n\
+    after_help = "Without a token among the arguments, where other users of this host can see it while the command runs, it is read\n\
+    from the file or from standard input. The exit status is 0 if the host has joined.\n\n\
     Examples:\n  weave join WEAVE1-…\n  weave join --nickname edge --token-file /run/token\n  ssh host1 weave invite | weave join"
 )]
 pub(crate) struct JoinArgs {
@@ -75,7 +75,7 @@ pub(crate) fn init(args: InitArgs, context: &Context) -> Outcome {
 pub(crate) fn join(args: JoinArgs, context: &Context) -> Outcome {
     need_root()?;
     if Lock::holder(&context.env.paths.run_dir).is_some() {
-        let text = "weave is already running. 'weave hosts' shows its network; to join another one, run 'weave reset' first.";
+        let text = "weave is already running. 'weave hosts' shows its network; to join with a token, run 'weave stop' first.";
         return Err(Failure::new(super::RUNNING, text));
     }
     let (mut options, mut file, mut words) = (Vec::new(), None, args.launch_options.into_iter());
@@ -91,6 +91,8 @@ pub(crate) fn join(args: JoinArgs, context: &Context) -> Outcome {
                 )
             }
             None if word == "-" => {}
+            // All that `invite --token-only` prints may be one argument.
+            None if word.contains(TOKEN_PREFIX) => options.extend(word.split_whitespace().map(str::to_owned)),
             None => options.push(word),
         }
     }
@@ -170,6 +172,16 @@ impl Entry {
                 note("NOTE: this host is a member already, so the token is not used.");
                 return Ok(token.addresses.clone());
             }
+            (Self::Found, Some(_))
+                if saved
+                    .as_ref()
+                    .is_some_and(|saved| saved.roster.hosts().len() == 1) =>
+            {
+                note(
+                    "NOTE: this host has founded its network already, so the recovery key that was printed then stays valid.",
+                );
+                return Ok(Vec::new());
+            }
             (_, Some((own, _))) => {
                 let state = if own.is_member() {
                     "is a member of a network already: 'weave launch --resume' starts it"
@@ -209,7 +221,7 @@ impl Entry {
             )?;
             print_recovery_key(&recovery);
             out(
-                "Encrypted traffic between hosts costs CPU time and speed; --trusted-subnets is faster, but whoever is on those subnets can read and forge it.\n\n",
+                "Encryption costs speed: in userspace, a third of the unencrypted throughput is left. --trusted-subnets keeps all of it, but whoever is on those subnets can read and forge the traffic.\n\n",
             );
             return Ok(Vec::new());
         };

@@ -60,7 +60,7 @@ pub struct LaunchArgs {
     /// Maximum number of connections to peers, 0 for no limit [default: 200]
     #[arg(long, value_name = "COUNT")]
     pub(super) conn_limit: Option<u32>,
-    /// Lowest protocol version accepted from peers, 1 or 2. Has no effect, as only version 2 is in use
+    /// Lowest protocol version accepted from peers, 1 or 2. Has no effect, as version 1 is never accepted
     #[arg(long, value_name = "VERSION", allow_hyphen_values = true)]
     pub(super) min_protocol_version: Option<i64>,
     /// Use the peers and the options of the last launch; options given here replace those
@@ -211,6 +211,13 @@ impl LaunchArgs {
     /// Returns whether the command line names peers.
     pub(crate) fn has_peers(&self) -> bool {
         !self.peers.is_empty()
+    }
+
+    /// Returns whether a token stands in the place of a peer, where it would be logged and looked up in DNS.
+    pub(crate) fn has_token(&self) -> bool {
+        self.peers
+            .iter()
+            .any(|peer| peer.contains(weave_mesh::roster::token::TOKEN_PREFIX))
     }
 
     /// Returns whether this process becomes the daemon instead of starting one.

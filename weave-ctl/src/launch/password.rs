@@ -149,7 +149,8 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     let failed = |e: io::Error| fatal(format!("cannot read the {what} from {shown}: {e}"));
     let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
-    if metadata.is_file() && metadata.permissions().mode() & 0o006 != 0 {
+    let is_input = path == Path::new("/dev/stdin");
+    if !is_input && metadata.is_file() && metadata.permissions().mode() & 0o006 != 0 {
         note(&format!(
             "WARNING: all users of this host can access {shown}: run 'chmod 600 {shown}'."
         ));
@@ -163,9 +164,10 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
         bytes.pop();
     }
     if bytes.is_empty() {
-        return Err(fatal(format!(
-            "the {what} file {shown} is empty: write the {what} into it."
-        )));
+        return Err(fatal(match is_input {
+            true => format!("standard input is empty, but must have the {what}."),
+            false => format!("the {what} file {shown} is empty: write the {what} into it."),
+        }));
     }
     Ok(Password::new(std::mem::take(&mut bytes)))
 }

@@ -47,6 +47,11 @@ pub(crate) fn launch(
     given_words: &[String],
     entry: Option<&Entry>,
 ) -> Outcome {
+    if args.has_token() {
+        return Err(fatal(
+            "a token is not a peer: run 'weave join' with it.".to_owned(),
+        ));
+    }
     // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();

@@ -255,7 +255,11 @@ impl InitialPeers {
     ///
     /// # Errors
     /// Fails if the command line contains an invalid peer.
-    pub(super) fn choose(options: &mut LaunchOptions, saved: &SavedState) -> anyhow::Result<Self> {
+    pub(super) fn choose(
+        options: &mut LaunchOptions,
+        saved: &SavedState,
+        has_key: bool,
+    ) -> anyhow::Result<Self> {
         let (stored, was_stopped) = (&saved.stored, options.paths.run_dir.join(STOP_FILE).exists());
         // Such a host needs to know which peers may have the ring.
         let has_lost_ring =
@@ -308,7 +312,8 @@ impl InitialPeers {
                 replace: true,
             },
             restarts,
-            forgets_peers: was_stopped && !resume && !has_lost_ring,
+            // A host with a key cannot join another network, and its user has never named a peer.
+            forgets_peers: was_stopped && !resume && !has_lost_ring && !has_key,
             flags: flags.into_iter().filter(is_new).collect(),
         })
     }

@@ -16,9 +16,13 @@ use weave_types::name::PeerName;
 use crate::peers::MAX_NICKNAME;
 use crate::record_set::Keys;
 
-/// Room for records, in bytes: about 25,000 admissions. Only the recovery key can add more. Records that have no effect get
-/// the first quarter only.
+/// Room for records, in bytes: about 20,000 admissions. Only the recovery key can add more. Records that have no effect are
+/// dropped when a quarter is used.
 const ROOM: usize = 8 << 20;
+/// Size of the roster from which admins confirm no records, and of one admin's records from which these count as a flood.
+const PLENTY: usize = ROOM / 8;
+/// Maximum size of the revocations that a handshake presents, in bytes.
+const MAX_VERDICTS: usize = 32 << 10;
 /// Maximum number of admissions from the recovery key to a host.
 pub const MAX_CHAIN: usize = 64;
 /// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open count.
@@ -42,7 +46,13 @@ pub enum Statement {
         key: PublicKey,
         host: Applicant,
         admin: bool,
+        /// Fingerprint of the secret of the token that the host has used.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        token: Option<Fingerprint>,
     },
+    /// Confirms records of other admins. Each revocation by the signer keeps them, so an admin that is taken over cannot undo
+    /// what it has accepted before.
+    Seen { lines: BTreeSet<Digest> },
     /// Excludes a key. Of the lines that it has signed, only those in `keeps` still count.
     Revoke { key: PublicKey, keeps: BTreeSet<Digest> },
     /// Ends the use of the password. `keeps` are the records of network policy that count without an authorised signature.
@@ -81,6 +91,11 @@ impl Record {
             _ => None,
         }
     }
+}
+
+/// Returns the length of records, in bytes.
+fn size<'a>(records: impl IntoIterator<Item = &'a Arc<Record>>) -> usize {
+    records.into_iter().map(|one| one.line.len()).sum()
 }
 
 /// Returns the key of a line in the gossip channel.
@@ -130,6 +145,10 @@ pub enum Refusal {
         "the token has been used: get a new one with 'weave invite', or one for several hosts with --uses"
     )]
     UsedToken,
+    #[error(
+        "a host that has joined with the token was revoked, which has ended the token: get a new one with 'weave invite'"
+    )]
+    BurntToken,
     #[error("the token has expired: get a new one with 'weave invite'")]
     ExpiredToken,
     #[error("it is no longer an admin, so its tokens are void: run 'weave invite' on an admin")]
@@ -144,16 +163,23 @@ pub enum Refusal {
     Unacceptable,
 }
 
-/// Set of revocations, by the key that they exclude.
+/// Set of revocations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Revocations(BTreeMap<PublicKey, Vec<Arc<Record>>>);
+struct Revocations {
+    /// Records by the key that they exclude.
+    of: BTreeMap<PublicKey, Vec<Arc<Record>>>,
+    /// Admins, with the records that they have confirmed.
+    seen: BTreeSet<(PublicKey, Digest)>,
+}
 
 impl Revocations {
     fn among<'a>(records: impl IntoIterator<Item = &'a Arc<Record>>) -> Self {
         let mut all = Self::default();
         for record in records {
-            if let Statement::Revoke { key, .. } = record.statement {
-                all.0.entry(key).or_default().push(Arc::clone(record));
+            match &record.statement {
+                Statement::Revoke { key, .. } => all.of.entry(*key).or_default().push(Arc::clone(record)),
+                Statement::Seen { lines } => all.seen.extend(lines.iter().map(|line| (record.by, *line))),
+                _ => {}
             }
         }
         all
@@ -162,7 +188,11 @@ impl Revocations {
     /// Returns whether a line counts in spite of all revocations of its signer.
     fn spare(&self, signer: PublicKey, line: Digest) -> bool {
         let keeps = |one: &Arc<Record>| matches!(&one.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line));
-        self.0.get(&signer).into_iter().flatten().all(keeps)
+        self.of
+            .get(&signer)
+            .into_iter()
+            .flatten()
+            .all(|one| keeps(one) || self.seen.contains(&(one.by, line)))
     }
 }
 
@@ -175,6 +205,8 @@ pub struct Roster {
     /// Records whose signer is or has been an admin, by their key in the gossip channel.
     records: BTreeMap<u64, Arc<Record>>,
     revocations: Revocations,
+    /// Keys that are out only because admins have revoked each other.
+    contested: BTreeSet<PublicKey>,
     /// Records that count, each after the admission of its signer.
     valid: Vec<Arc<Record>>,
     /// Hosts whose admission as an admin counts, also revoked ones.
@@ -217,6 +249,7 @@ impl Roster {
                 key,
                 host,
                 admin: true,
+                token: None,
             },
         ];
         let lines = Vec::from_iter(
@@ -277,7 +310,7 @@ impl Roster {
         let records = BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
         let sorted = Vec::from_iter(records.values().cloned());
         // In doubt a key is out.
-        let (_, revocations) = Self::resolve(root, &sorted);
+        let (sure, revocations) = Self::resolve(root, &sorted);
         let valid = Vec::from_iter(Self::counting(root, &sorted, &revocations).into_iter().cloned());
         let (mut hosts, mut is_locked, mut kept_at_lock) = (BTreeMap::new(), false, BTreeSet::new());
         let all = valid
@@ -286,9 +319,9 @@ impl Roster {
             .chain(sorted.iter().map(|one| (one, false)));
         for (record, counts) in all {
             match &record.statement {
-                Statement::Admit { key, host, admin } => {
+                Statement::Admit { key, host, admin, .. } => {
                     let role = match (counts, admin) {
-                        _ if revocations.0.contains_key(key) => Role::Revoked,
+                        _ if revocations.of.contains_key(key) => Role::Revoked,
                         (true, true) => Role::Admin,
                         (true, false) => Role::Member,
                         (false, _) => Role::Void,
@@ -302,12 +335,18 @@ impl Roster {
                     is_locked = true;
                     kept_at_lock.extend(keeps.iter().filter(|_| counts));
                 }
-                Statement::Found | Statement::Revoke { .. } => {}
+                Statement::Found | Statement::Revoke { .. } | Statement::Seen { .. } => {}
             }
         }
         Self {
             root,
             records,
+            contested: revocations
+                .of
+                .keys()
+                .filter(|key| !sure.of.contains_key(key))
+                .copied()
+                .collect(),
             revocations,
             admins: valid.iter().filter_map(|one| one.admits_admin()).collect(),
             valid,
@@ -321,7 +360,7 @@ impl Roster {
     /// room.
     pub fn with<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Option<Self> {
         let new = lines.filter(|line| !self.records.contains_key(&gossip_key(line)));
-        let mut new = Vec::from_iter(new.filter_map(Record::decode).map(Arc::new));
+        let new = Vec::from_iter(new.filter_map(Record::decode).map(Arc::new));
         // This check is quick, and the only one that a stranger can cause.
         if !new
             .iter()
@@ -329,22 +368,22 @@ impl Roster {
         {
             return None;
         }
-        let all = |new: &[Arc<Record>]| Vec::from_iter(self.records.values().chain(new).cloned());
-        let size = |new: &[Arc<Record>]| all(new).iter().map(|one| one.line.len()).sum::<usize>();
-        if size(&new) > ROOM / 4 {
-            let all = all(&new);
+        let is_new = |one: &Record| !self.records.contains_key(&gossip_key(&one.line));
+        let mut all = Vec::from_iter(self.records.values().chain(&new).cloned());
+        if size(&all) > ROOM / 4 {
             let (sure, _) = Self::resolve(self.root, &all);
-            let effective = BTreeSet::from_iter(
-                Self::counting(self.root, &all, &sure)
-                    .iter()
-                    .map(|one| one.digest),
-            );
-            new.retain(|one| effective.contains(&one.digest));
+            let effective = Vec::from_iter(Self::counting(self.root, &all, &sure).into_iter().cloned());
+            // A revocation that makes room by voiding a flood fits.
+            all = match size(&effective) > ROOM {
+                true => all
+                    .into_iter()
+                    .filter(|one| one.by == self.root || !is_new(one))
+                    .collect(),
+                false => effective,
+            };
         }
-        if size(&new) > ROOM {
-            new.retain(|one| one.by == self.root);
-        }
-        Some(Self::evaluate(self.root, &all(&new))).filter(|next| next.records.len() > self.records.len())
+        Some(Self::evaluate(self.root, &all))
+            .filter(|next| next.records.keys().any(|key| !self.records.contains_key(key)))
     }
 
     /// Returns the roster with the admissions that another host presents, if they make its key a member; `None` if it is one
@@ -390,23 +429,89 @@ impl Roster {
     /// Returns the records that prove to a host that it was revoked.
     #[must_use]
     pub fn proof_of_revocation(&self, key: PublicKey) -> Vec<String> {
-        let first = self.revocations.0.get(&key).and_then(|all| all.first());
+        let first = self.revocations.of.get(&key).and_then(|all| all.first());
         first.map_or_else(Vec::new, |one| {
             [self.chain(one.by), vec![one.line.clone()]].concat()
         })
     }
 
-    /// Returns the revocation of a key. It keeps what counts of the key's records, and the lines in `keeps`.
+    /// Returns the revocations that the recovery key has signed, as many as fit into a handshake.
     #[must_use]
-    pub fn revocation(&self, key: PublicKey, mut keeps: BTreeSet<Digest>) -> Statement {
-        let counting = self.valid.iter().chain(self.revocations.0.values().flatten());
-        keeps.extend(counting.filter(|one| one.by == key).map(|one| one.digest));
+    pub fn verdicts(&self) -> Vec<String> {
+        let mut room = MAX_VERDICTS;
+        let all = self
+            .revocations
+            .of
+            .values()
+            .flatten()
+            .filter(|one| one.by == self.root);
+        all.filter(|one| room.checked_sub(one.line.len()).map(|rest| room = rest).is_some())
+            .map(|one| one.line.clone())
+            .collect()
+    }
+
+    /// Returns the revocation of a key. It keeps what counts of the key's records, and the lines in `keeps`. Of a flood of records
+    /// it keeps only one of each kind for each host that another admin has admitted, or of which `is_met` says that it exists.
+    #[must_use]
+    pub fn revocation(
+        &self,
+        key: PublicKey,
+        mut keeps: BTreeSet<Digest>,
+        is_met: impl Fn(PeerName) -> bool,
+    ) -> Statement {
+        let counting = self.valid.iter().chain(self.revocations.of.values().flatten());
+        let mut signed = Vec::from_iter(counting.filter(|one| one.by == key));
+        if size(signed.iter().copied()) > PLENTY {
+            let by_others = BTreeSet::from_iter(self.valid.iter().filter_map(|one| match one.statement {
+                Statement::Admit { key: admitted, .. } if one.by != key => Some(admitted),
+                _ => None,
+            }));
+            let mut kept = BTreeSet::new();
+            signed.retain(|one| match &one.statement {
+                Statement::Admit { key, .. } | Statement::Revoke { key, .. } => {
+                    self.hosts.get(key).is_some_and(|host| {
+                        (by_others.contains(key) || is_met(host.name))
+                            && one.line.len() < MAX_VERDICTS
+                            && kept.insert((host.name, matches!(one.statement, Statement::Admit { .. })))
+                    })
+                }
+                _ => false,
+            });
+        }
+        keeps.extend(signed.iter().map(|one| one.digest));
         Statement::Revoke { key, keeps }
+    }
+
+    /// Returns an admin's confirmation of the records of other admins that it has not confirmed yet.
+    #[must_use]
+    pub fn confirmation(&self, admin: PublicKey) -> Option<Statement> {
+        let is_new = |one: &&Arc<Record>| {
+            ![admin, self.root].contains(&one.by)
+                && !matches!(one.statement, Statement::Seen { .. })
+                && !self.revocations.seen.contains(&(admin, one.digest))
+        };
+        let lines = BTreeSet::from_iter(self.valid.iter().filter(is_new).map(|one| one.digest));
+        (self.is_admin(admin) && !lines.is_empty() && size(self.records.values()) < PLENTY)
+            .then_some(Statement::Seen { lines })
+    }
+
+    /// Returns the hosts that were admitted with a token.
+    pub fn admitted_with(&self, id: Fingerprint) -> impl Iterator<Item = (&PublicKey, &Host)> {
+        self.records.values().filter_map(move |one| match &one.statement {
+            Statement::Admit { key, token, .. } if *token == Some(id) => self.hosts.get_key_value(key),
+            _ => None,
+        })
+    }
+
+    /// Returns whether a key is out only because admins have revoked each other, so that its revoker may be the attacker.
+    #[must_use]
+    pub fn is_contested(&self, key: PublicKey) -> bool {
+        self.contested.contains(&key)
     }
 
     /// Returns the members of which a revocation is void, because its signer was revoked.
     pub fn spared(&self) -> impl Iterator<Item = &Host> {
-        let all = Revocations::among(self.records.values()).0.into_keys();
+        let all = Revocations::among(self.records.values()).of.into_keys();
         all.filter_map(|key| self.member(key))
     }
 

@@ -30,13 +30,17 @@ fn admit(by: u8, number: u8, admin: bool) -> String {
             key: key(number),
             host: host(number),
             admin,
+            token: None,
         },
     )
 }
 
 /// Returns the revocation that an honest host with this roster signs.
 fn revoke(roster: &Roster, by: u8, number: u8) -> String {
-    secret(by).sign(Purpose::Roster, &roster.revocation(key(number), BTreeSet::new()))
+    secret(by).sign(
+        Purpose::Roster,
+        &roster.revocation(key(number), BTreeSet::new(), |_| false),
+    )
 }
 
 fn plus(roster: &Roster, lines: &[&String]) -> Roster {
@@ -192,6 +196,80 @@ fn a_revoked_admin_cannot_fill_the_roster() {
 }
 
 #[test]
+fn revoking_an_admin_that_has_filled_the_roster_makes_room() {
+    let junk = |number: u8| {
+        let keeps = (0..8000_u32).map(|n| Hex::hash_of(&n.to_be_bytes())).collect();
+        [
+            admit(2, number, false),
+            secret(2).sign(
+                Purpose::Roster,
+                &Statement::Revoke {
+                    key: key(number),
+                    keeps,
+                },
+            ),
+        ]
+    };
+    let full = plus(
+        &network(),
+        &Vec::from_iter(&Vec::from_iter((10..25).flat_map(junk))),
+    );
+    assert_eq!(plus(&full, &Vec::from_iter(&junk(30))), full);
+    let revocation = full.revocation(key(2), BTreeSet::new(), |name| name.as_u64() == 4);
+    let after = plus(&full, &[&secret(1).sign(Purpose::Roster, &revocation)]);
+    assert_eq!(members(&after), [1, 3, 4]);
+    assert!(size(after.records.values()) < 10_000);
+}
+
+#[test]
+fn an_admin_that_is_taken_over_cannot_undo_what_it_has_confirmed() {
+    let roster = network();
+    let roster = plus(&roster, &[&admit(1, 5, true), &revoke(&roster, 1, 3)]);
+    let roster = plus(
+        &roster,
+        &[&secret(2).sign(Purpose::Roster, &roster.confirmation(key(2)).unwrap())],
+    );
+    assert_eq!(roster.confirmation(key(2)), None);
+    let erasure = secret(2).sign(
+        Purpose::Roster,
+        &Statement::Revoke {
+            key: key(1),
+            keeps: BTreeSet::new(),
+        },
+    );
+    // Host 3 stays out, and host 5 an admin, whose revocation of host 2 then stands.
+    assert_eq!(members(&plus(&roster, &[&erasure])), [2, 4, 5]);
+    assert_eq!(
+        members(&plus(&roster, &[&erasure, &revoke(&roster, 5, 2)])),
+        [1, 4, 5]
+    );
+}
+
+#[test]
+fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
+    let id = key(9).fingerprint();
+    let invitation = |uses| Invitation {
+        id,
+        uses,
+        expires: 1,
+        is_admin: false,
+    };
+    let used = Statement::Admit {
+        key: key(5),
+        host: host(5),
+        admin: false,
+        token: Some(id),
+    };
+    let roster = plus(&network(), &[&secret(1).sign(Purpose::Roster, &used)]);
+    assert_eq!(
+        [1, 3].map(|uses| invitation(uses).check(0, &roster)),
+        [Err(Refusal::UsedToken), Ok(2)]
+    );
+    let roster = plus(&roster, &[&revoke(&roster, 2, 5)]);
+    assert_eq!(invitation(3).check(0, &roster), Err(Refusal::BurntToken));
+}
+
+#[test]
 fn a_token_is_refused_unless_it_is_complete() {
     let hash = key(1).fingerprint();
     let token = |address: &str| Token {
@@ -214,15 +292,17 @@ fn ended_invitations_make_room_and_valid_ones_do_not() {
         expires,
         is_admin: false,
     };
-    let mut all = Vec::new();
-    assert!((0..1000).all(|_| new(5).add_to(&mut all, 10)));
+    let (mut all, roster) = (Vec::new(), network());
+    assert!((0..1000).all(|_| new(5).add_to(&mut all, 10, &roster)));
     assert_eq!(
-        (0..1000).filter(|_| new(20).add_to(&mut all, 10)).count(),
+        (0..1000)
+            .filter(|_| new(20).add_to(&mut all, 10, &roster))
+            .count(),
         all.len()
     );
     assert_eq!(
-        (new(5).check(5), new(5).check(4)),
-        (Err(Refusal::ExpiredToken), Ok(()))
+        (new(5).check(5, &roster), new(5).check(4, &roster)),
+        (Err(Refusal::ExpiredToken), Ok(1))
     );
 }
 

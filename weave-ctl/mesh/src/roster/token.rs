@@ -5,7 +5,7 @@ use std::str::FromStr;
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
 
-use super::{Fingerprint, Hex, Refusal};
+use super::{Fingerprint, Hex, Refusal, Role, Roster};
 
 /// Beginning of every token.
 pub const TOKEN_PREFIX: &str = "WEAVE1-";
@@ -85,7 +85,7 @@ impl FromStr for Token {
 pub struct Invitation {
     /// Fingerprint of the secret.
     pub id: Fingerprint,
-    /// Number of hosts that may still join.
+    /// Number of hosts that may join. The roster tells how many have, also to an issuer that was restored from a backup.
     pub uses: u32,
     /// End of the validity, in Unix seconds of the issuer's clock.
     pub expires: i64,
@@ -94,19 +94,22 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Fails if nobody can join with the token any more. `now` is in Unix seconds.
-    pub fn check(&self, now: i64) -> Result<(), Refusal> {
-        match self {
-            Self { uses: 0, .. } => Err(Refusal::UsedToken),
-            Self { expires, .. } if *expires <= now => Err(Refusal::ExpiredToken),
-            _ => Ok(()),
+    /// Returns the number of hosts that may still join, and fails if there is none. `now` is in Unix seconds.
+    pub fn check(&self, now: i64, roster: &Roster) -> Result<usize, Refusal> {
+        let roles = Vec::from_iter(roster.admitted_with(self.id).map(|(_, host)| host.role));
+        match (self.uses as usize).saturating_sub(roles.len()) {
+            0 => Err(Refusal::UsedToken),
+            _ if self.expires <= now => Err(Refusal::ExpiredToken),
+            // The revoked host may still have it.
+            _ if roles.contains(&Role::Revoked) => Err(Refusal::BurntToken),
+            left => Ok(left),
         }
     }
 
     /// Adds this invitation to a list. Returns `false` if the list is full of valid ones.
-    pub fn add_to(self, all: &mut Vec<Self>, now: i64) -> bool {
+    pub fn add_to(self, all: &mut Vec<Self>, now: i64, roster: &Roster) -> bool {
         if all.len() >= MAX_INVITATIONS {
-            let Some(ended) = all.iter().position(|one| one.check(now).is_err()) else {
+            let Some(ended) = all.iter().position(|one| one.check(now, roster).is_err()) else {
                 return false;
             };
             all.remove(ended);

@@ -71,9 +71,9 @@ pub enum HandshakeFailure {
         why: Refusal,
         records: Vec<String>,
     },
-    /// This host has refused the remote's key.
+    /// This host has refused the remote's key. The records are those that it has shown, and the recovery key has signed.
     #[error("the host at {0} {text}", text = if *.1 == Refusal::Revoked { "was revoked" } else { "is not a member of this network" })]
-    Unwelcome(SocketAddr, Refusal),
+    Unwelcome(SocketAddr, Refusal, Vec<String>),
     /// The remote does not have the key that a token names.
     #[error("the host at {0} is not the one that has issued the token, and was not told the secret")]
     Impostor(SocketAddr),

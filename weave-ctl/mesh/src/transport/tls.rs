@@ -25,7 +25,7 @@ use crate::crypto::SessionKey;
 use crate::handshake::{KEYS, MAX_FEATURES};
 use crate::message::MAX_BODY;
 use crate::roster::token::Token;
-use crate::roster::{Applicant, Credentials, Hex, PublicKey, Refusal, Role, Roster, SecretKey};
+use crate::roster::{Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey};
 
 /// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC 8410).
 const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -37,7 +37,7 @@ const EXPORTER: &[u8] = b"EXPORTER-weave-overlays";
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Hello {
-    /// The sender is a member, by these admissions.
+    /// The sender is a member, by these admissions. Revocations that the recovery key has signed follow them.
     Member(Vec<String>),
     /// The dialling host wants to join, with the secret of a token.
     Join(Hex<16>, Applicant),
@@ -220,13 +220,22 @@ pub(super) async fn authenticate(
         ..
     } = link;
     let (roster, remote) = (&ours.roster, *remote);
-    let hello = Hello::Member(roster.chain(ours.key.public()));
+    let hello = Hello::Member([roster.chain(ours.key.public()), roster.verdicts()].concat());
+    let mut verdicts = Vec::new();
     let is_known = roster.member(key).is_some();
     let verdict = if roster
         .hosts()
         .get(&key)
         .is_some_and(|host| host.role == Role::Revoked)
     {
+        // The revocation may be void: only the recovery key's word is taken from this remote.
+        if !outbound && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await {
+            verdicts.extend(
+                lines
+                    .into_iter()
+                    .filter(|line| Purpose::Roster.signer(line) == Some(roster.root())),
+            );
+        }
         Err(Refusal::Revoked)
     } else {
         if outbound {
@@ -254,7 +263,7 @@ pub(super) async fn authenticate(
             // The refusal is reported, whether the remote gets it or not.
             let _ = send(writer, &Hello::Refused(why, roster.proof_of_revocation(key))).await;
             close_gracefully(reader, writer).await;
-            Err(HandshakeFailure::Unwelcome(remote, why))
+            Err(HandshakeFailure::Unwelcome(remote, why, verdicts))
         }
     }
 }

@@ -105,6 +105,19 @@ fn check_admin(ours: &Credentials) -> Result<(), String> {
     )
 }
 
+/// Returns a line that names the members, other than `except`, that cannot hear of a change and so go on accepting `what`.
+fn unreachable(around: &Surroundings<'_>, roster: &Roster, except: Option<PeerName>, what: &str) -> String {
+    let absent = roster.hosts().values().filter(|host| {
+        host.is_member() && Some(host.name) != except && around.mesh.peer(host.name).is_none()
+    });
+    match Vec::from_iter(absent.map(|host| host.nickname.as_str())).join(", ") {
+        none if none.is_empty() => none,
+        names => format!(
+            "These hosts are unreachable, and accept {what} until they meet one that knows: {names}\n"
+        ),
+    }
+}
+
 impl Trust {
     /// Executes a request, and returns the text for the user.
     pub(crate) fn execute(
@@ -138,7 +151,7 @@ impl Trust {
                 };
                 let is_added = self
                     .change()
-                    .is_some_and(|ours| new.add_to(&mut ours.invitations, around.now));
+                    .is_some_and(|ours| new.add_to(&mut ours.invitations, around.now, &ours.roster));
                 is_added
                     .then(String::new)
                     .ok_or("this host has too many valid tokens: withdraw some".to_owned())
@@ -147,20 +160,16 @@ impl Trust {
                 let row = |one: &Invitation| {
                     let role = if one.is_admin { "admin" } else { "member" };
                     let left = units::duration(one.expires.abs_diff(around.now));
-                    [
+                    Some([
                         format!("{:.8}", one.id),
                         role.to_owned(),
-                        one.uses.to_string(),
+                        one.check(around.now, &ours.roster).ok()?.to_string(),
                         format!("in {left}"),
-                    ]
+                    ])
                 };
-                let valid = ours
-                    .invitations
-                    .iter()
-                    .filter(|one| one.check(around.now).is_ok());
                 Ok(table::render(
                     ["ID", "ROLE", "USES LEFT", "EXPIRES"],
-                    valid.map(row),
+                    ours.invitations.iter().filter_map(row),
                 ))
             }
             TrustRequest::Withdraw(id) => {
@@ -187,6 +196,7 @@ impl Trust {
                         key,
                         host,
                         admin: true,
+                        token: None,
                     },
                 )]);
                 Ok(format!(
@@ -232,24 +242,30 @@ impl Trust {
         } else if host.role == Role::Revoked && recovery.is_none() {
             return Ok(format!("{} is revoked already.\n", host.nickname));
         }
-        let revocation = roster.revocation(key, around.policies.signed_by(key));
+        let is_met = |name| {
+            around.mesh.peer(name).is_some()
+                || around.mesh.remembered(name).is_some()
+                || around.owners.contains(&name)
+        };
+        let revocation = roster.revocation(key, around.policies.signed_by(key), is_met);
         let line = recovery.unwrap_or(&ours.key).sign(Purpose::Roster, &revocation);
         if !self.add(&[line]) && host.role != Role::Revoked {
             return Err(FULL.to_owned());
         }
-        let others = roster
-            .hosts()
-            .values()
-            .filter(|other| other.is_member() && other.name != host.name);
-        let absent = others.filter(|other| around.mesh.peer(other.name).is_none());
         let mut text = format!("{} is revoked, with its key {key:.16}.\n", host.nickname);
-        if let absent @ [_, ..] = &Vec::from_iter(absent.map(|other| other.nickname.as_str()))[..] {
-            text += &format!(
-                "These hosts are unreachable, and accept it until they meet one that knows: {}\n",
-                absent.join(", ")
-            );
+        for one in ours
+            .invitations
+            .iter()
+            .filter(|one| one.check(around.now, roster).is_ok())
+        {
+            if roster.admitted_with(one.id).any(|(admitted, _)| *admitted == key) {
+                text += &format!(
+                    "The token {:.8}, with which it has joined, admits no more hosts.\n",
+                    one.id
+                );
+            }
         }
-        Ok(text)
+        Ok(text + &unreachable(around, roster, Some(host.name), "it"))
     }
 
     fn lock(&mut self, around: &Surroundings<'_>, ours: &Credentials, force: bool) -> Result<String, String> {
@@ -268,7 +284,8 @@ impl Trust {
         }
         let keeps = around.policies.unauthorised(&ours.roster);
         self.sign(&Statement::Lock { keeps }).then_some(()).ok_or(FULL)?;
-        Ok("The network is locked: only hosts with a key can connect, and only admins can change policies.\n".to_owned())
+        let text = "The network is locked: only hosts with a key can connect, and only admins can change policies.\n";
+        Ok(text.to_owned() + &unreachable(around, &ours.roster, None, "the password"))
     }
 
     /// Returns the peers that take part in the network, or own addresses in it, and have no key in the roster.

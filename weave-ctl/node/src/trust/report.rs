@@ -63,7 +63,10 @@ impl Trust {
         if !ours.is_locked() {
             warnings.push("the password still lets everybody in who has it: run 'weave lock' on an admin when all hosts are enrolled".to_owned());
         } else if !roster.hosts().values().any(|host| host.role == Role::Admin) {
-            warnings.push("no admin is left: run 'weave recover' on a member".to_owned());
+            warnings.push(
+                "no admin is left: run 'weave recover' on a member, and then apply the policies again"
+                    .to_owned(),
+            );
         }
         Some(Network {
             fingerprint: roster.root().fingerprint().to_string(),
