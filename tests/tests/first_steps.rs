@@ -71,6 +71,7 @@ fn launch_says_what_came_of_it() {
             &format!("{peer}:6790"),
             &["does not answer", "allow TCP 6790"],
         )?;
+        let _streams = lab.block_streams()?;
         let inbound = [
             lab.block_one_way(first, new, 6783)?,
             lab.block_one_way(first, new, 6784)?,

@@ -132,7 +132,7 @@ fn ping_and_doctor_name_faults_of_hosts() {
             "doctor --all",
             &["1 h1 · D 2 h2 D ·", "nothing to repair; 2 of 2"],
         )?;
-        let blocked = second.drop_incoming("udp dport 6783-6784")?;
+        let (_streams, blocked) = (lab.block_streams()?, second.drop_incoming("udp dport 6783-6784")?);
         wait_cause(first, "client server", "udp-blocked", "allow UDP")?;
         wait_json(first, "doctor --all", |found| {
             found["paths"]["h1"]["h2"] == "down" && found["findings"].to_string().contains("path-broken")

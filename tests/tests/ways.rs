@@ -58,6 +58,7 @@ fn the_firewall_of_either_host_is_obeyed() {
         second.wait_connection_to(first, &["established sleeve"])?;
         wait_answers(&pings, 5)?;
 
+        let _streams = lab.block_streams()?;
         let sleeve = second.drop_incoming("udp dport 6783")?;
         first.wait_connection_to(second, &["pending", BROKEN])?;
         wait_doctor(first, BROKEN)?;
@@ -193,7 +194,7 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
         .test("no-way", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (_one, _two, pings) = launch(lab)?;
-            let block = lab.block_one_way(first, second, 6783)?;
+            let (_streams, block) = (lab.block_streams()?, lab.block_one_way(first, second, 6783)?);
             first.wait_connection_to(second, &["pending", BROKEN])?;
             second.wait_connection_to(first, &["pending", BROKEN, "the peer's packets"])?;
             block.unblock()?;
@@ -216,17 +217,9 @@ fn reaches(from: &Endpoint, to: &Endpoint) -> Result<bool> {
     Ok(from.container.exec(&["sh", "-c", &script])?.success())
 }
 
-/// Returns whether `status` and `doctor` of a host say that it has no working path to the other.
-fn says_so(host: &Host, other: &Host) -> Result<bool> {
-    let is_established = host
-        .connection_to(other)?
-        .is_some_and(|line| line.contains("established"));
-    Ok(!is_established && !host.weave(&["doctor"])?.success())
-}
-
 /// `WEAVE_UNDERLAY_SEED` selects another seed. On a quiet machine, `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
 #[test]
-fn containers_reach_each_other_or_the_hosts_say_why_not() {
+fn containers_reach_each_other_on_every_underlay() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seed = number("WEAVE_UNDERLAY_SEED").unwrap_or(35);
     let limit = number("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
@@ -273,13 +266,10 @@ fn containers_reach_each_other_or_the_hosts_say_why_not() {
                 host.name()
             );
             let start = Instant::now();
-            let outcome = wait_for(&what, limit, || {
-                if reaches(&one, &two)? && reaches(&two, &one)? {
-                    return Ok(Some("reached"));
-                }
-                Ok((says_so(outside, inside)? || says_so(inside, outside)?).then_some("said so"))
+            wait_for(&what, limit, || {
+                Ok((reaches(&one, &two)? && reaches(&two, &one)?).then_some(()))
             })?;
-            println!("{what}: {outcome} after {:.1?}", start.elapsed());
+            println!("{what}: reached after {:.1?}", start.elapsed());
             block.unblock()?;
         }
         site.remove()?;

@@ -60,6 +60,16 @@ impl World<Daemon> {
                     .mesh()
                     .unicast_next_hop(name(to))
                     .map_or(to, node_of);
+                let is_end_to_end = self.nodes[from].launch.has_password
+                    && up.iter().all(|node| !self.nodes[*node].is_weave_net);
+                if via != to && is_end_to_end {
+                    match self.shares_session(from, to) {
+                        Some(true) => continue,
+                        shared => {
+                            return Err(format!("peer {from} has no key in common with {to}: {shared:?}"));
+                        }
+                    }
+                }
                 let is_fast = [from, via]
                     .iter()
                     .all(|node| self.nodes[*node].launch.has_fast_path);

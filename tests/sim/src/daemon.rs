@@ -284,6 +284,7 @@ impl World<Daemon> {
                 inherited: host.data_path.next_hops.clone(),
             },
             seed: self.rng.random(),
+            secret: SessionKey::new(rand::random()),
         }
     }
 

@@ -80,7 +80,7 @@ fn filters(world: &mut World, node: usize) -> Filters {
     let peer = &mut world.nodes[node].process;
     let channel = peer.app.channel.as_mut().unwrap();
     channel.topology_changed();
-    if let Some(filters) = channel.take_filters(&peer.mesh) {
+    if let Some(filters) = channel.take_filters(&peer.mesh, false) {
         peer.app.filters = filters;
     }
     peer.app.filters.clone()

@@ -154,6 +154,9 @@ impl Host {
     }
 }
 
+/// Matches the first bytes of a TCP stream for frames (wire.md 14.1), behind a TCP header with timestamps.
+const STREAM: &str = "meta l4proto tcp @th,256,56 0x7765617665f0f0";
+
 impl Lab {
     /// Drops all packets of the fast path (VXLAN) between two hosts.
     ///
@@ -163,12 +166,29 @@ impl Lab {
         self.block_udp(a, b, VXLAN_PORT)
     }
 
-    /// Drops all packets of sleeve between two hosts, fragments included.
+    /// Drops all packets of sleeve between two hosts, fragments included, and lets no stream for them open.
     ///
     /// # Errors
     /// As [`Lab::block_vxlan`].
     pub fn block_sleeve(&self, a: &Host, b: &Host) -> Result<Block> {
-        self.block_udp(a, b, SLEEVE_PORT)
+        let rules = |path: String| {
+            [
+                format!("{path} udp dport {SLEEVE_PORT}"),
+                format!("{path} {STREAM}"),
+            ]
+        };
+        Block::new(
+            self,
+            &Vec::from_iter(match_both_directions(a, b)?.into_iter().flat_map(rules)),
+        )
+    }
+
+    /// Lets no TCP stream for frames open, so that hosts depend on UDP.
+    ///
+    /// # Errors
+    /// If nft fails.
+    pub fn block_streams(&self) -> Result<Block> {
+        Block::new(self, &[STREAM.to_owned()])
     }
 
     /// Drops all packets of the encrypted fast path.

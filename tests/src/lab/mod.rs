@@ -5,7 +5,8 @@
 //!   h1 ──── s1 ──── h2 ──── s2 ──── h3  a line: hosts reach only their neighbours
 //! ```
 //!
-//! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or a narrow path.
+//! [`Lab::site`] puts hosts behind a router, with NAT, a VPN, two uplinks or a narrow path. [`Lab::internet`] puts them behind
+//! NAT routers of different kinds.
 
 mod cable;
 mod container;
@@ -13,6 +14,7 @@ pub mod firewall;
 pub mod firewalld;
 mod host;
 pub mod host_firewall;
+mod internet;
 pub mod netns;
 mod options;
 mod site;
@@ -26,6 +28,7 @@ use anyhow::{Context, Result, bail};
 pub use container::Container;
 pub use firewall::Block;
 pub use host::Host;
+pub use internet::{Internet, Place};
 pub use options::Options;
 use serde::{Deserialize, Serialize};
 pub use site::{Link, Narrow, Nat, Site, Wiring};

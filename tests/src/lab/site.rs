@@ -390,7 +390,7 @@ impl Site<'_> {
     }
 }
 
-fn sh(netns: &str, script: &str) -> Result<()> {
+pub(super) fn sh(netns: &str, script: &str) -> Result<()> {
     let result = netns::run_in(netns, &["sh", "-ec", script])?.ok();
     result.map(drop).with_context(|| format!("in {netns}:\n{script}"))
 }

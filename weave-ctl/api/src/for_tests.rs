@@ -55,6 +55,7 @@ pub fn config() -> Config {
             inherited: BTreeMap::new(),
         },
         seed: 1,
+        secret: weave_mesh::crypto::SessionKey::new([1; 32]),
     }
 }
 

@@ -447,7 +447,33 @@ fn connections_aligned(report: &Report) -> String {
         out.push_str(row.trim_end());
         out.push('\n');
     }
+    out.extend(
+        report
+            .router
+            .distant_peers
+            .iter()
+            .map(|peer| distant(peer, addresses)),
+    );
     out
+}
+
+/// Returns the line of a peer without a connection. `width` is that of the address.
+fn distant(peer: &weave_report::DistantPeer, width: usize) -> String {
+    let (place, state) = match peer.address {
+        Some(address) => (address.to_string(), "established"),
+        None => (format!("via {}", peer.relay), "relayed"),
+    };
+    let name = format!("{}({})", peer.name, peer.nick_name);
+    let info = if peer.is_end_to_end {
+        Connection::peer_info(Some(true), "sleeve", &name)
+    } else {
+        name
+    };
+    let last = peer
+        .reason
+        .as_ref()
+        .map_or("path=direct".to_owned(), |why| format!("reason=\"{why}\""));
+    format!("<> {place:<width$} {state:<11} {info} {last}\n")
 }
 
 fn connections(report: &Report) -> String {
@@ -464,6 +490,13 @@ fn connections(report: &Report) -> String {
             c.address, c.info
         );
     }
+    // Networks that Weave Net could be part of keep its output.
+    let peers = report
+        .router
+        .distant_peers
+        .iter()
+        .filter(|peer| peer.is_end_to_end);
+    out.extend(peers.map(|peer| distant(peer, 21)));
     out
 }
 

@@ -15,7 +15,9 @@ use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
 use weave_mesh::crypto::Password;
 use weave_mesh::passwords::Passwords;
-use weave_mesh::transport::{self, Accepted, Connected, HandshakeFailure, Reader, Reservation, Writer};
+use weave_mesh::transport::{
+    self, Accepted, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
+};
 use weave_node::{ConnectionCommand, Greeting, Handshake, Input, NodeReport};
 use weave_types::trusted::TrustedSubnets;
 
@@ -125,16 +127,25 @@ impl Connections {
         events
     }
 
-    /// Turns an event into the node's input. A new connection gets its ID.
-    pub(crate) fn register(&mut self, event: Event) -> (Input, Option<Reservation>) {
+    /// Turns an event into the node's input. A new connection gets its ID; one that carries frames goes to `take_stream` instead,
+    /// with its ticket.
+    pub(crate) fn register(
+        &mut self,
+        event: Event,
+        take_stream: impl FnOnce(u64, Stream),
+    ) -> Option<(Input, Option<Reservation>)> {
         let ((mut connected, accepted), dialled, our_conn_id) = match event {
-            Event::Mesh(input, reservation) => return (Input::Mesh(input), reservation),
-            Event::Sent(conn) => return (Input::Sent(conn), None),
-            Event::Refused(records) => return (Input::Refused(records), None),
+            Event::Mesh(input, reservation) => return Some((Input::Mesh(input), reservation)),
+            Event::Sent(conn) => return Some((Input::Sent(conn), None)),
+            Event::Refused(records) => return Some((Input::Refused(records), None)),
             Event::Connected(done, dialled, our_conn_id) => (*done, dialled, our_conn_id),
         };
         self.next += 1;
         let input = match accepted {
+            Accepted::Stream(ticket) => {
+                take_stream(ticket, connected.into());
+                return None;
+            }
             Accepted::Applicant(key, secret, host) => Input::Applicant(self.next, (key, secret, host)),
             Accepted::Peer(features) => Input::Connected(Box::new(Handshake {
                 mesh: CompletedHandshake {
@@ -153,7 +164,7 @@ impl Connections {
             })),
         };
         self.unstarted.insert(self.next, connected);
-        (input, None)
+        Some((input, None))
     }
 
     /// Carries out a command of the node. Commands for a closed connection do nothing.
@@ -478,7 +489,7 @@ mod tests {
     async fn next_handshake(connections: &mut Connections) -> Handshake {
         loop {
             let event = connections.next(1).await.remove(0);
-            if let (Input::Connected(handshake), _) = connections.register(event) {
+            if let Some((Input::Connected(handshake), _)) = connections.register(event, |_, _| {}) {
                 return *handshake;
             }
         }

@@ -117,8 +117,12 @@ impl Daemon {
 
     fn on_connection(&mut self, event: Event) {
         // The memory of a received message stays reserved until the message has been handled.
-        let (input, _reservation) = self.connections.register(event);
-        self.handle(input);
+        if let Some((input, _reservation)) = self
+            .connections
+            .register(event, |ticket, stream| self.paths.accept_stream(ticket, stream))
+        {
+            self.handle(input);
+        }
     }
 
     fn stop(&mut self, reason: ExitReason) {

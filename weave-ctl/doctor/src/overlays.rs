@@ -77,13 +77,37 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .run("fix the error above, then: weave restart"),
         );
     }
+    let over_tcp = Vec::from_iter(
+        report
+            .router
+            .connections
+            .iter()
+            .filter(|one| one.remote.as_ref().is_some_and(|remote| remote.is_over_tcp)),
+    );
+    if !over_tcp.is_empty() {
+        let names = Vec::from_iter(
+            over_tcp
+                .iter()
+                .flat_map(|one| &one.remote)
+                .map(|remote| view.names.display(&remote.name)),
+        );
+        found.push(
+            Finding::warning(
+                "over-tcp",
+                format!("UDP does not reach {}, so traffic goes over TCP", list(&names)),
+            )
+            .why("that is slower, and each lost packet delays all containers' traffic to the peer")
+            .run(allow_udp(report.router.port, over_tcp))
+            .run("weave then returns to UDP without a restart"),
+        );
+    }
     // Without a fast path on this host, individual peers need no finding.
     if missing.is_some() {
         return found;
     }
     let mut stuck: BTreeMap<&str, Vec<&Remote>> = BTreeMap::new();
     for remote in view.remotes() {
-        if remote.overlay == "sleeve" && remote.overlay_seconds >= MIN_AGE {
+        if remote.overlay == "sleeve" && !remote.is_over_tcp && remote.overlay_seconds >= MIN_AGE {
             let reason = remote.fallback.as_deref().unwrap_or("reason unknown");
             stuck.entry(reason).or_default().push(remote);
         }

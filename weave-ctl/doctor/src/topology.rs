@@ -98,10 +98,26 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         .iter()
         .map(|route| (route.dest.as_str(), route.via.as_str()))
         .collect();
-    let (mut relayed, mut cut_off) = (Vec::new(), Vec::new());
+    let (mut relayed, mut sealed, mut cut_off) = (Vec::new(), Vec::new(), Vec::new());
     for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
         if !via.contains_key(peer.name.as_str()) {
             cut_off.push(view.names.display(&peer.name));
+        } else if let Some(distant) = router
+            .distant_peers
+            .iter()
+            .find(|one| one.name == peer.name && one.is_end_to_end)
+        {
+            let line = |why| {
+                format!(
+                    "{} (through {}): {why}",
+                    view.names.display(&peer.name),
+                    distant.relay
+                )
+            };
+            match distant.mtu {
+                Some(_) => sealed.extend(distant.reason.iter().map(line)),
+                None => cut_off.extend(distant.reason.iter().map(line)),
+            }
         } else if !neighbours.contains(peer.name.as_str()) {
             let next_hop = via
                 .get(peer.name.as_str())
@@ -121,6 +137,25 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
                 .why("containers of this host cannot reach containers on those hosts")
                 .run("weave status connections, on both sides, shows why a connection is not established")
                 .temporary(),
+        );
+    }
+    if !router.translated_addresses.is_empty() {
+        let seen = list(&Vec::from_iter(
+            router.translated_addresses.iter().map(ToString::to_string),
+        ));
+        found.push(Finding::note("behind-nat", format!("this host is behind NAT: its neighbours see it at {seen}")).why(match router.encryption {
+            true => "traffic to other hosts behind NAT starts relayed, and goes directly if the routers allow it",
+            false => "traffic to other hosts behind NAT stays relayed, as direct paths need a password or host keys",
+        }));
+    }
+    if router.peer_discovery && !sealed.is_empty() {
+        found.push(
+            Finding::note("relayed", format!("traffic is relayed to {}", list(&sealed)))
+                .why("a relay cannot read the traffic, but slows it down, and must be running")
+                .run(format!(
+                    "for a lasting connection, allow or forward TCP and UDP {} to one of the two hosts",
+                    router.port
+                )),
         );
     }
     if router.peer_discovery && !relayed.is_empty() {

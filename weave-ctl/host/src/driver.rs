@@ -11,6 +11,7 @@ use aya::maps::{MapData, RingBuf};
 use tokio::io::unix::AsyncFd;
 use weave_common::Heartbeat;
 use weave_mesh::core::Input as MeshInput;
+use weave_mesh::transport::Stream;
 use weave_node::Input;
 use weave_node::multicast::Filters;
 use weave_node::policy::PolicyOutput;
@@ -22,6 +23,7 @@ use weave_types::address::Cidr;
 
 use crate::handle::Shared;
 use crate::overlays::{Overlays, Sleeve};
+use crate::streams::Streams;
 use crate::worker::Command;
 
 /// Number of waiting commands at which peers may add no more.
@@ -49,6 +51,7 @@ pub struct PathDriver {
     is_bpf: bool,
     ring: Option<AsyncFd<Ring>>,
     sleeve: Option<Sleeve>,
+    streams: Streams,
     tables: NewTables,
 }
 
@@ -66,6 +69,7 @@ impl PathDriver {
             sleeve: overlays.sleeve.as_ref().ok().cloned(),
             sender: Sender::default(),
             is_bpf: overlays.is_bpf(),
+            streams: Streams::default(),
             tables: NewTables::default(),
             host,
         })
@@ -131,10 +135,21 @@ impl PathDriver {
         None
     }
 
-    fn drive_sleeve(&self, command: SleeveCommand) {
-        let Some(engine) = self.sleeve.as_ref().map(Sleeve::engine) else {
-            return;
-        };
+    /// Takes a TCP stream that a neighbour has opened, or closes it if its ticket is not known.
+    pub fn accept_stream(&mut self, ticket: u64, stream: Stream) {
+        if let Some((conn, sleeve)) = self.streams.redeem(ticket).zip(self.sleeve.clone()) {
+            self.streams.start(
+                conn,
+                sleeve,
+                self.host.node.clone(),
+                std::future::ready(Ok(stream)),
+            );
+        }
+    }
+
+    fn drive_sleeve(&mut self, command: SleeveCommand) {
+        let Some(sleeve) = &self.sleeve else { return };
+        let engine = sleeve.engine();
         match command {
             SleeveCommand::Add(connection, state) => engine.add(connection, state),
             SleeveCommand::Update(conn, state) => engine.update(conn, state),
@@ -143,7 +158,22 @@ impl PathDriver {
                     tracing::debug!("cannot send {special:?}: {error}");
                 }
             }
-            SleeveCommand::Remove(conn) => engine.remove(conn),
+            SleeveCommand::Probe(conn, to, probe, ttl) => {
+                if let Err(error) = engine.probe(conn, to, probe, ttl) {
+                    tracing::debug!("cannot send a probe to {to}: {error}");
+                }
+            }
+            SleeveCommand::Dial(conn, from, to, ticket) => self.streams.start(
+                conn,
+                sleeve.clone(),
+                self.host.node.clone(),
+                Stream::dial(from, to, ticket),
+            ),
+            SleeveCommand::Expect(conn, ticket) => drop(self.streams.tickets.insert(conn, ticket)),
+            SleeveCommand::Remove(conn) => {
+                self.streams.remove(conn);
+                engine.remove(conn);
+            }
             SleeveCommand::Tables(tables) => engine.set_tables(*tables),
             SleeveCommand::ForgetPeer(peer) => engine.forget_peer(peer),
         }

@@ -27,6 +27,7 @@ mod repairs;
 mod report;
 mod routes;
 mod start;
+mod streams;
 mod tunnels;
 mod worker;
 

@@ -358,6 +358,7 @@ impl Worker {
             ipv6: sources.iter().any(IpAddr::is_ipv6),
         };
         node.tell(Input::Mesh(MeshInput::Families(families))).await;
+        node.tell(Input::Path(PathInput::Addresses(sources))).await;
         let earlier = std::mem::replace(&mut self.addresses, all.into_iter().map(|(_, ip)| ip).collect());
         if !self.addresses.is_subset(&earlier) {
             node.tell(Input::Mesh(MeshInput::NetworkChanged)).await;

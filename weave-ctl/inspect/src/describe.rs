@@ -26,7 +26,13 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
     let relayed = router
         .unicast_routes
         .iter()
-        .filter(|route| route.via != route.dest && route.dest != router.name);
+        .filter(|route| route.via != route.dest && route.dest != router.name)
+        .filter(|route| {
+            !router
+                .distant_peers
+                .iter()
+                .any(|peer| peer.name == route.dest && peer.address.is_some())
+        });
     let findings = serde_json::to_value(Vec::from_iter(weave_doctor::lasting_findings(report, false)));
     Host {
         name: router.nick_name.clone(),
@@ -42,7 +48,12 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .into_iter()
             .map(|(end, addresses)| container(end, &router.nick_name, addresses, &names))
             .collect(),
-        links: router.connections.iter().filter_map(link).collect(),
+        links: router
+            .connections
+            .iter()
+            .filter_map(link)
+            .chain(router.distant_peers.iter().map(distant_link))
+            .collect(),
         relays: relayed
             .map(|route| (route.dest.clone(), route.via.clone()))
             .collect(),
@@ -97,6 +108,25 @@ fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>
         addresses,
         dns_names,
     }
+}
+
+fn distant_link(peer: &weave_report::DistantPeer) -> (String, Link) {
+    let link = Link {
+        path: if peer.address.is_some() {
+            "sleeve"
+        } else {
+            "relayed"
+        }
+        .to_owned(),
+        encrypted: peer.is_end_to_end,
+        mtu: peer.mtu.map(u64::from),
+        reason: peer
+            .address
+            .map(|address| format!("direct to {address}, without a connection"))
+            .or(peer.reason.clone()),
+        ..Link::default()
+    };
+    (peer.name.clone(), link)
 }
 
 fn link(connection: &Connection) -> Option<(String, Link)> {

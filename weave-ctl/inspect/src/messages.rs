@@ -100,7 +100,7 @@ pub struct Host {
     /// Part of the allocation range that it owns, from 0 to 1.
     pub share: f64,
     pub containers: Vec<Container>,
-    /// Paths to its neighbours, by peer name.
+    /// Paths to the peers that it reaches, by peer name.
     pub links: BTreeMap<String, Link>,
     /// Next hop towards each peer that it reaches through another.
     pub relays: BTreeMap<String, String>,
@@ -114,11 +114,11 @@ pub struct Host {
     pub gaps: Vec<String>,
 }
 
-/// Path from a host to its neighbour.
+/// Path from a host to a peer.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Link {
-    /// `direct` or `stack` on the fast path, `sleeve`, or `down`.
+    /// `direct` or `stack` on the fast path, `sleeve`, `relayed`, or `down`.
     pub path: String,
     pub encrypted: bool,
     /// Length of the longest packet of a container, in bytes.

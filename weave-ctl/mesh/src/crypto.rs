@@ -61,18 +61,18 @@ impl std::fmt::Debug for Password {
 pub struct LowOrderKey;
 
 /// Key pair of this peer for one connection.
-pub(crate) struct KeyPair(StaticSecret);
+pub struct KeyPair(StaticSecret);
 
 impl KeyPair {
     /// Creates a key pair from 32 random bytes.
     #[must_use]
-    pub(crate) fn new(private: Zeroizing<[u8; 32]>) -> Self {
+    pub fn new(private: Zeroizing<[u8; 32]>) -> Self {
         Self(StaticSecret::from(*private))
     }
 
     /// Returns the public key, which is sent to the remote.
     #[must_use]
-    pub(crate) fn public(&self) -> [u8; PUBLIC_KEY] {
+    pub fn public(&self) -> [u8; PUBLIC_KEY] {
         PublicKey::from(&self.0).to_bytes()
     }
 }
@@ -90,7 +90,7 @@ pub struct SessionKey([u8; 32]);
 impl SessionKey {
     /// Derives the session key, which is equal at both ends if their passwords are equal: SHA-256 of NaCl's
     /// `crypto_box_beforenm` result and the password.
-    pub(crate) fn derive(
+    pub fn derive(
         ours: &KeyPair,
         theirs: [u8; PUBLIC_KEY],
         password: &Password,

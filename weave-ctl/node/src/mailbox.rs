@@ -1,23 +1,42 @@
-//! Channel for the questions that hosts ask each other, and for their answers (control.md 9.1). The node only carries them.
+//! Channels whose messages are not state. One has the questions that hosts ask each other, and their answers (control.md 9.1),
+//! which the node only carries.
+
+use std::sync::Arc;
 
 use weave_mesh::channel::{Channel, ChannelContext, GossipData, Rejected};
 use weave_mesh::records::Limits;
+use weave_types::Now;
 use weave_types::name::PeerName;
 
 pub(crate) const CHANNEL: &str = "weave-ask";
 /// Maximum length of a message, in bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
-/// Messages that have arrived in this turn, with their senders.
-#[derive(Default)]
-pub(crate) struct Mailbox(pub(crate) Vec<(PeerName, Vec<u8>)>);
+/// Channel of messages to single peers, and of a notice to all.
+pub(crate) struct Mailbox {
+    /// Messages that have arrived in this turn, with their senders.
+    pub(crate) received: Vec<(PeerName, Vec<u8>)>,
+    /// Time of the latest broadcast, which has no content.
+    pub(crate) notice_at: Option<Now>,
+    max_message: usize,
+}
+
+impl Mailbox {
+    pub(crate) fn new(max_message: usize) -> Self {
+        Self {
+            received: Vec::new(),
+            notice_at: None,
+            max_message,
+        }
+    }
+}
 
 type Relayed = Result<Option<GossipData>, Rejected>;
 
 impl Channel for Mailbox {
     fn limits(&self) -> Limits {
         Limits {
-            message: MAX_MESSAGE,
+            message: self.max_message,
             ..Limits::NO_RECORDS
         }
     }
@@ -28,12 +47,13 @@ impl Channel for Mailbox {
         from: PeerName,
         payload: &[u8],
     ) -> Result<(), Rejected> {
-        self.0.push((from, payload.into()));
+        self.received.push((from, payload.into()));
         Ok(())
     }
 
-    fn on_broadcast(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Relayed {
-        Ok(None)
+    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Relayed {
+        self.notice_at = Some(out.now());
+        Ok(Some(Arc::new(())))
     }
 
     fn on_gossip(&mut self, _: &mut dyn ChannelContext, _: &[u8]) -> Relayed {

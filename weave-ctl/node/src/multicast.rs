@@ -76,6 +76,7 @@ pub struct Multicast {
     must_repeat: bool,
     /// Whether `filters` have to be computed again.
     is_stale: bool,
+    is_end_to_end: bool,
     filters: Filters,
 }
 
@@ -95,6 +96,7 @@ impl Multicast {
             changed: Keys::new(),
             must_repeat: false,
             is_stale: false,
+            is_end_to_end: false,
             filters: Filters::new(),
         }
     }
@@ -130,9 +132,11 @@ impl Multicast {
     }
 
     /// Returns the filters, if they have changed. They hold for all origins: the peers to which a neighbour passes a
-    /// flood on are among those whose route leads through this neighbour, as both come from the same search.
-    pub fn take_filters(&mut self, mesh: &Mesh) -> Option<Filters> {
-        std::mem::take(&mut self.is_stale).then_some(())?;
+    /// flood on are among those whose route leads through this neighbour, as both come from the same search. With
+    /// `is_end_to_end`, each peer gets a copy of its own.
+    pub fn take_filters(&mut self, mesh: &Mesh, is_end_to_end: bool) -> Option<Filters> {
+        let has_changed = std::mem::replace(&mut self.is_end_to_end, is_end_to_end) != is_end_to_end;
+        (std::mem::take(&mut self.is_stale) || has_changed).then_some(())?;
         let current = mesh.peers().filter_map(|peer| {
             let (_, record) = self.records.get(&peer.name.as_u64())?;
             Some((
@@ -143,6 +147,7 @@ impl Multicast {
         let current: BTreeMap<PeerName, &Groups> = current.collect();
         let (mut filters, mut unfiltered) = (Filters::new(), BTreeSet::new());
         for (to, via) in mesh.unicast_routes().filter_map(|(to, via)| Some((to, via?))) {
+            let via = if is_end_to_end { to } else { via };
             let id = mesh
                 .short_id_of(via)
                 .filter(|id| mesh.short_id_owner(*id) == Some(via));

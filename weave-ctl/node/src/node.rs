@@ -2,6 +2,7 @@
 
 mod commit;
 mod connections;
+pub(crate) mod distant;
 mod greeting;
 mod members;
 mod requests;
@@ -27,6 +28,7 @@ use weave_types::ipv6_range::Ipv6Range;
 pub(crate) use self::members::Waiting;
 use crate::addresses::Addresses;
 use crate::links::Links;
+use crate::mailbox::{self, Mailbox};
 use crate::multicast::Multicast;
 use crate::names::{self, NameTable};
 use crate::parts::{Gossip, Parts};
@@ -70,6 +72,8 @@ pub struct Config {
     pub paths: weave_paths::Config,
     /// Seed of all random numbers. None of them is a secret.
     pub seed: u64,
+    /// Seed of the keys of sessions with distant peers, and of tickets.
+    pub secret: weave_mesh::crypto::SessionKey,
 }
 
 /// Settings of address allocation.
@@ -189,7 +193,8 @@ impl Node {
                 .map(|domain| NameTable::new(name, domain, config.ipv6)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
-            mailbox: Default::default(),
+            mailbox: Mailbox::new(mailbox::MAX_MESSAGE),
+            distant: Mailbox::new(distant::MAX_MESSAGE),
             trust: Trust::new(
                 Applicant {
                     name,
@@ -209,7 +214,7 @@ impl Node {
                 delayed: Vec::new(),
             },
             out: Vec::from_iter(config.addresses.is_some().then_some(Output::FindAttached)),
-            paths: Paths::new(time.now, config.paths.clone()),
+            paths: Paths::new(time.now, config.paths.clone(), &config.secret, config.discovery),
             keyring: Keyring::new(config.passwords.take()),
             config,
             identity,
@@ -359,10 +364,15 @@ impl Node {
             self.follow_roster(time);
             self.gossip.relay_takeovers(time);
             self.settle(time);
+            self.serve_distant(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
-            let filters = self.gossip.parts.multicast.take_filters(&self.gossip.mesh);
+            let filters = self
+                .gossip
+                .parts
+                .multicast
+                .take_filters(&self.gossip.mesh, self.paths.is_end_to_end());
             self.out.extend(filters.map(Output::Multicast));
-            let mail = self.gossip.parts.mailbox.0.drain(..);
+            let mail = self.gossip.parts.mailbox.received.drain(..);
             self.out
                 .extend(mail.map(|(from, message)| Output::Mail(from, message)));
             if let Some(names) = &mut self.gossip.parts.names {
@@ -439,6 +449,7 @@ impl Node {
         self.gossip.names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
         self.tick_roster(time);
+        self.give_notice(time, true);
         self.update_claim();
         if self.gossip.allocator().is_some_and(Allocator::has_ring)
             && !std::mem::replace(&mut self.is_member_saved, true)
@@ -478,6 +489,7 @@ impl Node {
                     data,
                 },
             ),
+            PathOutput::Mail(to, message) => self.send_to_distant(time, to, message),
             PathOutput::Established(conn) => {
                 self.links.mark_proven(conn);
                 self.connection(ConnectionCommand::Proven(conn));
@@ -548,6 +560,7 @@ impl Node {
                 self.gossip
                     .names(time, |names, out| names.set_reachable(out, reachable));
                 self.announce_known_peers();
+                self.give_notice(time, false);
             }
             mesh::Output::ShortIdsChanged => {
                 self.paths.topology_changed();

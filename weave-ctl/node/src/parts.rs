@@ -18,6 +18,7 @@ use crate::addresses::Addresses;
 use crate::mailbox::{self, Mailbox};
 use crate::multicast::{self, Multicast};
 use crate::names::NameTable;
+use crate::node::distant;
 use crate::policy::{Context, Policy};
 use crate::trust::{self, Surroundings, Trust};
 
@@ -32,6 +33,8 @@ pub(crate) struct Parts {
     pub(crate) policy: Policy,
     pub(crate) multicast: Multicast,
     pub(crate) mailbox: Mailbox,
+    /// Messages of distant peers.
+    pub(crate) distant: Mailbox,
     pub(crate) trust: Trust,
 }
 
@@ -42,7 +45,12 @@ impl Channels for Parts {
         addresses
             .chain([takeover_channel::CHANNEL])
             .chain(self.names.iter().map(|_| names::CHANNEL))
-            .chain([policy::CHANNEL, multicast::CHANNEL, mailbox::CHANNEL])
+            .chain([
+                policy::CHANNEL,
+                multicast::CHANNEL,
+                mailbox::CHANNEL,
+                distant::CHANNEL,
+            ])
             .chain(self.trust.is_enabled().then_some(trust::CHANNEL))
             .collect()
     }
@@ -55,6 +63,7 @@ impl Channels for Parts {
             (policy::CHANNEL, ..) => Some(self.policy.channel()),
             (multicast::CHANNEL, ..) => Some(&mut self.multicast),
             (mailbox::CHANNEL, ..) => Some(&mut self.mailbox),
+            (distant::CHANNEL, ..) => Some(&mut self.distant),
             (trust::CHANNEL, ..) if self.trust.is_enabled() => Some(&mut self.trust),
             _ => None,
         }
@@ -103,7 +112,8 @@ impl Gossip {
             .any(|channel| has_local_state(body, own, channel))
     }
 
-    fn with<R>(
+    /// Lends a part its channel.
+    pub(crate) fn with<R>(
         &mut self,
         time: Time,
         channel: &'static str,

@@ -176,6 +176,19 @@ impl Sources<'_> {
                     dest: dest.to_string(),
                     via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
                 });
+        let distant = |(peer, via): (PeerName, Option<PeerName>)| {
+            let via = via.filter(|_| mesh.connection_to(peer).is_none())?;
+            let status = self.paths.distant_status(now, peer);
+            Some(weave_report::DistantPeer {
+                name: peer.to_string(),
+                nick_name: nickname(peer),
+                relay: nickname(via),
+                address: status.direct.ok(),
+                reason: status.direct.err().map(str::to_owned),
+                is_end_to_end: self.paths.is_end_to_end(),
+                mtu: status.mtu,
+            })
+        };
         let collisions = mesh.collisions(now).map(|collision| weave_report::Collision {
             name: self.identity.name.to_string(),
             nick_name: collision.nickname.clone(),
@@ -209,6 +222,8 @@ impl Sources<'_> {
                 .map(|(target, error)| (target.to_owned(), error.map(str::to_owned)))
                 .collect(),
             overlay_diagnostics: diagnostics.collect(),
+            distant_peers: mesh.unicast_routes().filter_map(distant).collect(),
+            translated_addresses: self.paths.translated_addresses().into_iter().collect(),
             renamed: self.identity.renamed.clone(),
             collisions: collisions.collect(),
             ..Router::default()
@@ -310,6 +325,7 @@ impl Sources<'_> {
             path_mtu: path.path_mtu,
             overlay: path.overlay.map_or("none", |_| path.name).to_owned(),
             overlay_seconds: self.time.now.saturating_sub(path.since).as_secs(),
+            is_over_tcp: path.is_over_tcp,
             fallback: path.fallback,
             failure: path.failure,
             ..Remote::default()

@@ -301,6 +301,7 @@ fn start_sleeve() -> engine::Engine {
     run("ip", "link set sleeve up");
     for peer in [2, 3] {
         let connection = sleeve::SleeveConnection {
+            labels: None,
             conn: peer.into(),
             remote: name(peer),
             session: None,
@@ -316,6 +317,7 @@ fn start_sleeve() -> engine::Engine {
         engine.add(
             connection,
             sleeve::PathState {
+                carrier: sleeve::Carrier::Udp,
                 local,
                 remote,
                 limits,

@@ -25,6 +25,8 @@ pub enum PathInput {
     Route(ConnId, UnderlayRoute),
     /// A neighbour has no underlay route; the text says why.
     NoRoute(ConnId, String),
+    /// Addresses of this host on the interfaces that may lead to other hosts.
+    Addresses(Vec<IpAddr>),
     /// The ESP tunnel of a connection has changed.
     Tunnel(ConnId, TunnelEvent),
 }
@@ -121,6 +123,12 @@ pub enum SleeveCommand {
     Add(sleeve::SleeveConnection, sleeve::PathState),
     Update(ConnId, sleeve::PathState),
     Send(ConnId, sleeve::SpecialFrame),
+    /// Sends a probe to an address, with the usual TTL or this one.
+    Probe(ConnId, SocketAddr, sleeve::Probe, Option<u8>),
+    /// Opens the TCP stream of a connection from a local address, with a ticket. It replaces an earlier one.
+    Dial(ConnId, IpAddr, SocketAddr, u64),
+    /// Accepts one TCP stream with this ticket.
+    Expect(ConnId, u64),
     Remove(ConnId),
     Tables(Box<sleeve::Tables>),
     /// Forgets the MAC addresses of a peer that has left the topology.
@@ -151,6 +159,8 @@ pub enum PathOutput {
         tag: u8,
         data: Vec<u8>,
     },
+    /// Sends a message to a distant peer. It may get lost.
+    Mail(PeerName, crate::distant::message::Message),
     /// An overlay of the connection carries frames for the first time.
     Established(ConnId),
     /// The connection has to be closed, for the reason in the text.

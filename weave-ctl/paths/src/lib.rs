@@ -1,6 +1,7 @@
 //! Paths to the neighbours of a host: heartbeats, the choice between the fast path and sleeve, the MTU, the exchange of
 //! keys, and the forwarding tables that follow from them. No I/O.
 
+pub mod distant;
 pub mod esp;
 mod events;
 pub mod feature;

@@ -9,14 +9,18 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
+use crate::distant::Sighting;
 use crate::forwarding::{FastPath, Overlay};
 use crate::heartbeat::Path;
 use crate::mtu::{ESP_OVERHEAD, MIN_MTU, WEAVE_NET_MTU};
 use crate::sleeve::forwarder::Forwarder;
 use crate::sleeve::headers::Headers;
-use crate::sleeve::{Limits, PathState, SLEEVE};
+use crate::sleeve::{Carrier, Limits, PathState, SLEEVE};
 use crate::switch::{FASTDP, NoCommonOverlay, Switch, SwitchConfig};
 use crate::{Config, NewConnection, UnderlayRoute, feature};
+
+/// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole packets.
+const STREAM_PAYLOAD: u16 = 16 << 10;
 
 /// No overlay can be used on a connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,6 +46,10 @@ pub(crate) struct Neighbour {
     pub(crate) port: u16,
     /// Local and remote address of the TCP connection.
     pub(crate) addrs: (IpAddr, IpAddr),
+    /// Address that this host has dialled.
+    pub(crate) dialled: Option<SocketAddr>,
+    /// What the neighbour has found out about this host.
+    pub(crate) sighting: Sighting,
     /// Overlay MTU of the neighbour, in bytes.
     pub(crate) remote_mtu: Option<u32>,
     /// Prefix of the IPv6 addresses of the neighbour's containers.
@@ -81,6 +89,8 @@ pub struct PathStatus {
     pub has_fast_path: bool,
     /// Reason why the fast path is not in use.
     pub fallback: Option<String>,
+    /// Whether sleeve is in use, and its frames go over TCP.
+    pub is_over_tcp: bool,
     /// Whether frames skip this host's stack; `None` unless the fast path is in use.
     pub is_direct: Option<bool>,
     /// Reason why frames take this host's stack, unless that is usual for this connection.
@@ -139,9 +149,19 @@ impl Neighbour {
         let tcp_port = if new.outbound { remote.port() } else { config.port };
         let remote_mtu = extra.get(feature::MTU).and_then(|mtu| mtu.parse().ok());
         let assumed = implementation.is_none().then(|| config.mtu.of_weave_net());
+        let mut switch = Switch::new(now, switch)?;
+        if feature::has(extra, feature::CARRIERS) {
+            switch.enable_carriers(new.outbound);
+        }
         Ok(Self {
             remote: new.features.name,
-            switch: Switch::new(now, switch)?,
+            switch,
+            dialled: new.outbound.then_some(remote),
+            sighting: Sighting {
+                local,
+                seen: None,
+                routers: None,
+            },
             port: tcp_port.wrapping_add(1),
             addrs: (local, remote.ip()),
             remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU).or(assumed),
@@ -167,6 +187,9 @@ impl Neighbour {
     /// Explains why the fast path is not in use; `None` while it is.
     fn reason(&self) -> Option<String> {
         let reason = self.switch.reason()?;
+        if self.switch.is_over_tcp() {
+            return Some("UDP does not reach the peer, so frames go over TCP".to_owned());
+        }
         if self.switch.fastdp().is_none() {
             return Some(reason);
         }
@@ -259,9 +282,9 @@ impl Neighbour {
         }
     }
 
-    /// Returns the size limits of sleeve, from its probes. Probes take half a minute if the neighbour's MTU is much
+    /// Returns the size limits of sleeve in UDP, from its probes. Probes take half a minute if the neighbour's MTU is much
     /// smaller, so the announced MTU is used as well. `local_mtu` is this host's overlay MTU.
-    pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<Limits> {
+    pub(crate) fn udp_limits(&self, local_mtu: u32) -> Option<Limits> {
         let found = self.switch.sleeve()?.limits();
         let announced = self.remote_mtu.filter(|mtu| *mtu < local_mtu);
         let Some(announced) = announced.and_then(|mtu| u16::try_from(mtu).ok()) else {
@@ -276,6 +299,22 @@ impl Neighbour {
         })
     }
 
+    /// Returns the size limits of sleeve on its present carrier.
+    pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<Limits> {
+        if !self.switch.is_over_tcp() {
+            return self.udp_limits(local_mtu);
+        }
+        let mtu = u16::try_from(self.remote_mtu.unwrap_or(local_mtu).min(local_mtu)).unwrap_or(u16::MAX);
+        let max_payload = mtu
+            .saturating_add(self.headers(true).mtu_overhead())
+            .max(STREAM_PAYLOAD);
+        Some(Limits {
+            mtu,
+            max_payload,
+            fragmentation: false,
+        })
+    }
+
     /// Returns the state that the worker threads of sleeve need.
     pub(crate) fn sleeve_state(&self, local_mtu: u32) -> Option<PathState> {
         let sleeve = self.switch.sleeve()?;
@@ -283,6 +322,11 @@ impl Neighbour {
             local: self.addrs.0,
             remote: sleeve.remote(),
             limits: self.sleeve_limits(local_mtu)?,
+            carrier: if self.switch.is_over_tcp() {
+                Carrier::Tcp
+            } else {
+                Carrier::Udp
+            },
         })
     }
 
@@ -397,6 +441,7 @@ impl Neighbour {
         PathStatus {
             overlay,
             is_direct: is_in_use.then(|| self.sends_directly()),
+            is_over_tcp: self.switch.is_over_tcp() && !is_in_use,
             detour: self.detour().filter(|_| is_in_use),
             failure,
             name: if is_fast { FASTDP } else { SLEEVE },

@@ -13,13 +13,15 @@ use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 use weave_types::socket_address::zone;
 
+use crate::distant::{self, Distant, DistantStatus, FIRST_SESSION, LOW_TTLS, Sighting};
 use crate::esp::Message;
 use crate::forwarding::Forwarding;
 use crate::heartbeat::{self, ReceivedHeartbeat};
 use crate::mtu::{MIN_MTU, Mtu};
 use crate::neighbour::{Neighbour, cannot_encrypt};
 use crate::sleeve::forwarder::Forwarder;
-use crate::sleeve::{PathEvent, SLEEVE, Session, SleeveConnection};
+use crate::sleeve::stream::Step;
+use crate::sleeve::{PathEvent, Probe, SLEEVE, Session, SleeveConnection};
 use crate::switch::{Action, CONTROL_MTU, FASTDP, Switch};
 use crate::tables::Sources;
 use crate::{
@@ -85,6 +87,13 @@ pub struct Paths {
     /// Next deadline of each neighbour.
     timers: BTreeSet<(Now, ConnId)>,
     forwarding: Forwarding,
+    distant: Distant,
+    /// Whether frames for distant peers go in their sessions, and not from neighbour to neighbour.
+    is_end_to_end: bool,
+    /// Whether the keys of sessions are signed.
+    is_signed: bool,
+    /// Number of neighbours that know nothing of distant peers.
+    older: usize,
     /// Whether [`Self::flush`] has to compute the tables.
     is_stale: bool,
     /// Whether a peer has been expelled since then.
@@ -93,9 +102,14 @@ pub struct Paths {
 }
 
 impl Paths {
+    /// Creates the paths of a host. `secret` is random, and seeds keys and tickets. `discovery`: direct paths are sought.
     #[must_use]
-    pub fn new(now: Now, mut config: Config) -> Self {
+    pub fn new(now: Now, mut config: Config, secret: &SessionKey, discovery: bool) -> Self {
         Self {
+            distant: Distant::new(&config, secret, !discovery),
+            is_end_to_end: false,
+            is_signed: false,
+            older: 0,
             forwarding: Forwarding::adopt(now, std::mem::take(&mut config.inherited)),
             config,
             neighbours: BTreeMap::new(),
@@ -125,7 +139,8 @@ impl Paths {
         ];
         let all = always
             .into_iter()
-            .chain(self.config.has_aes.then_some(feature::AES));
+            .chain(self.config.has_aes.then_some(feature::AES))
+            .chain(self.config.has_sleeve.then_some(feature::CARRIERS));
         features
             .extra
             .extend(all.map(|(key, value)| (key.to_owned(), value.to_owned())));
@@ -137,8 +152,59 @@ impl Paths {
         Some(self.neighbours.get(&conn)?.status(self.mtu().bytes()))
     }
 
+    /// Describes the path to a peer that is reached through others.
+    #[must_use]
+    pub fn distant_status(&self, now: Now, peer: PeerName) -> DistantStatus {
+        let why = match () {
+            () if self.is_end_to_end => return self.distant.status(now, peer),
+            () if self.config.is_encrypted => {
+                "some host runs Weave Net or an older weave, so relays decrypt the frames"
+            }
+            () => "a direct path without a connection needs a password or host keys",
+        };
+        DistantStatus {
+            direct: Err(why),
+            mtu: None,
+        }
+    }
+
+    /// Returns the addresses at which neighbours see this host, if they are not its own.
+    #[must_use]
+    pub fn translated_addresses(&self) -> BTreeSet<SocketAddr> {
+        self.distant.translated().collect()
+    }
+
+    /// Returns whether a neighbour knows nothing of distant peers, and so needs relays that decrypt.
+    #[must_use]
+    pub fn has_older_neighbour(&self) -> bool {
+        self.older > 0
+    }
+
+    /// Returns whether frames for distant peers go in their sessions.
+    #[must_use]
+    pub fn is_end_to_end(&self) -> bool {
+        self.is_end_to_end
+    }
+
+    /// Sets whether all hosts know sessions, and whether the caller checks the signatures of their messages.
+    pub fn set_end_to_end(&mut self, now: Now, is_possible: bool, is_signed: bool) {
+        let is_end_to_end = is_possible && self.config.is_encrypted && self.config.has_sleeve;
+        self.is_stale |= std::mem::replace(&mut self.is_end_to_end, is_end_to_end) != is_end_to_end;
+        if !std::mem::replace(&mut self.is_signed, is_signed) && is_signed {
+            self.distant.renew(now);
+        }
+    }
+
+    /// Handles a message of a peer that is in the topology.
+    pub fn on_message(&mut self, now: Now, from: PeerName, message: distant::message::Message) {
+        if self.config.is_encrypted && self.config.has_sleeve {
+            self.distant.on_message(now, from, message);
+        }
+    }
+
     /// Returns the outputs since the last call.
     pub fn take_outputs(&mut self) -> Vec<PathOutput> {
+        self.out.append(&mut self.distant.out);
         std::mem::take(&mut self.out)
     }
 
@@ -148,6 +214,7 @@ impl Paths {
         let timers = [
             self.timers.first().map(|(at, _)| *at),
             self.forwarding.next_deadline(),
+            self.distant.next_deadline(),
         ];
         timers.into_iter().flatten().min()
     }
@@ -169,6 +236,7 @@ impl Paths {
                     outbound: new.outbound,
                     aes_gcm,
                 }),
+                labels: None,
                 strict_source: !neighbour.is_weave_net(),
                 ecn: feature::has(&new.features.extra, feature::ECN),
             };
@@ -190,6 +258,7 @@ impl Paths {
             is_weave_net: neighbour.is_weave_net(),
         };
         self.kernel(KernelCommand::Open(conn, path));
+        self.older += usize::from(!neighbour.switch.has_carriers());
         self.neighbours.insert(conn, neighbour);
         self.is_stale = true;
         // This starts the neighbour's timer.
@@ -199,6 +268,7 @@ impl Paths {
     /// Stops the overlays of a connection that has ended.
     pub fn remove(&mut self, conn: ConnId) {
         if let Some(neighbour) = self.neighbours.remove(&conn) {
+            self.older -= usize::from(!neighbour.switch.has_carriers());
             self.timers.remove(&(neighbour.deadline, conn));
             self.kernel(KernelCommand::Close(conn));
             self.sleeve(SleeveCommand::Remove(conn));
@@ -216,6 +286,7 @@ impl Paths {
         };
         self.forwarding.forget_next_hops(is_at);
         self.forwarding.forget_peer(peer);
+        self.distant.forget(peer);
         (self.is_stale, self.has_expelled) = (true, true);
     }
 
@@ -245,6 +316,11 @@ impl Paths {
         match input {
             PathInput::Heartbeat(heartbeat) => self.on_heartbeat(now, mesh, &heartbeat),
             PathInput::HeartbeatSent(conn, result) => self.on_heartbeat_sent(conn, result),
+            PathInput::Sleeve(conn, event) if conn >= FIRST_SESSION => {
+                self.distant.on_sleeve(now, conn, event)
+            }
+            PathInput::Sleeve(conn, PathEvent::Probe(probe, from)) => self.on_probe(conn, probe, from),
+            PathInput::Addresses(addresses) => self.distant.addresses = addresses,
             PathInput::Sleeve(conn, PathEvent::TooBig { path_mtu }) => {
                 // The kernel believes any ICMP error, so only the route's own MTU is certain.
                 let route = self.neighbours.get(&conn).and_then(|n| n.route.as_ref());
@@ -292,20 +368,32 @@ impl Paths {
         for conn in due {
             self.drive(now, mesh, conn, |switch| switch.tick(now));
         }
+        self.distant.tick(now);
         self.is_stale |= self.next_deadline().is_some_and(|at| at <= now);
     }
 
     /// Replaces the forwarding tables, once for all changes since the last call.
     pub fn flush(&mut self, now: Now, mesh: &mut Mesh) {
-        if !self.is_stale {
+        if !(std::mem::take(&mut self.is_stale) | std::mem::take(&mut self.distant.is_changed)) {
             return;
         }
-        self.is_stale = false;
+        let sightings = self.neighbours.values().map(|n| Sighting {
+            seen: n.sighting.seen.filter(|_| !n.switch.is_over_tcp()),
+            ..n.sighting
+        });
+        self.distant.set_sightings(now, sightings.collect());
+        let distant = mesh
+            .unicast_routes()
+            .filter(|(to, via)| self.is_end_to_end && via.is_some_and(|via| via != *to));
+        self.distant.set_peers(now, &distant.map(|(to, _)| to).collect());
+        // Sleeve must know a session before a table names it.
+        self.out.append(&mut self.distant.out);
         let floods = mesh.broadcast_routes();
         let sources = Sources {
             config: &self.config,
             mesh,
             neighbours: &self.neighbours,
+            distant: self.is_end_to_end.then_some(&self.distant),
             mtu: self.mtu().bytes(),
         };
         let view = sources.view(floods);
@@ -333,7 +421,7 @@ impl Paths {
             return;
         };
         let mtu = self.config.mtu.bytes();
-        if let Some(limits) = neighbour.sleeve_limits(mtu) {
+        if let Some(limits) = neighbour.udp_limits(mtu) {
             neighbour
                 .switch
                 .set_sleeve_mtu(u32::from(limits.mtu).min(mtu) as u16);
@@ -388,6 +476,44 @@ impl Paths {
             }
             Action::Esp(message) => self.kernel(KernelCommand::Keys(conn, message)),
             Action::Sleeve(special) => self.sleeve(SleeveCommand::Send(conn, special)),
+            Action::Stream(Step::Dial(ticket)) => {
+                let dial = neighbour
+                    .dialled
+                    .map(|to| SleeveCommand::Dial(conn, neighbour.addrs.0, to, ticket));
+                dial.into_iter().for_each(|dial| self.sleeve(dial));
+            }
+            Action::Stream(step) => {
+                let ticket = (step == Step::Offer).then(|| self.distant.random());
+                ticket
+                    .into_iter()
+                    .for_each(|ticket| self.sleeve(SleeveCommand::Expect(conn, ticket)));
+                self.drive(now, mesh, conn, |switch| switch.send_ticket(ticket));
+            }
+            Action::Seen(seen) => {
+                (neighbour.sighting.seen, neighbour.sighting.routers, self.is_stale) =
+                    (Some(seen), None, true);
+                // The replies show how many routers lie between this host and one beyond its NAT.
+                let is_translated = neighbour.is_encrypted() && seen.ip() != neighbour.addrs.0;
+                if let Some(to) = neighbour
+                    .switch
+                    .sleeve()
+                    .and_then(Forwarder::remote)
+                    .filter(|_| is_translated)
+                {
+                    for ttl in LOW_TTLS {
+                        self.sleeve(SleeveCommand::Probe(
+                            conn,
+                            to,
+                            Probe {
+                                token: ttl.into(),
+                                is_reply: false,
+                                mtu: 0,
+                            },
+                            Some(ttl),
+                        ));
+                    }
+                }
+            }
             Action::SleeveChanged => {
                 if let Some(state) = neighbour.sleeve_state(mtu) {
                     tracing::debug!("sleeve to {}: {state:?}", neighbour.remote);
@@ -410,6 +536,16 @@ impl Paths {
                 let reason = format!("no working forwarders to {}", neighbour.remote);
                 self.out.push(PathOutput::Close(conn, reason));
             }
+        }
+    }
+
+    /// Handles a neighbour's probe. Its token is the TTL with which it was sent.
+    fn on_probe(&mut self, conn: ConnId, probe: Probe, from: SocketAddr) {
+        if !probe.is_reply {
+            self.sleeve(SleeveCommand::Probe(conn, from, Probe::reply(probe.token), None));
+        } else if let Some(Neighbour { sighting, .. }) = self.neighbours.get_mut(&conn) {
+            let routers = u8::try_from(probe.token.saturating_sub(1)).ok();
+            (sighting.routers, self.is_stale) = (routers.into_iter().chain(sighting.routers).min(), true);
         }
     }
 

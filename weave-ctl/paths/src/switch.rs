@@ -14,6 +14,7 @@ use super::heartbeat_timing::Intervals;
 use super::sleeve::forwarder::{self, Forwarder};
 use super::sleeve::headers::Headers;
 use super::sleeve::proof::Proof;
+use super::sleeve::stream::{Step, Stream};
 use super::sleeve::{PathEvent, SLEEVE, SpecialFrame};
 
 /// Name of the fast path in the feature `Overlays` (wire.md 7.1).
@@ -33,6 +34,12 @@ pub(crate) const CONTROL_DIRECT: u8 = 0x46;
 /// Tag of the control message of sleeve that reports whether the sender's tests fail: one byte. The host whose firewall drops
 /// them would not know otherwise. Only for peers that support [`CONTROL_HEARTBEAT_STATUS`].
 const CONTROL_FAILING: u8 = 0x47;
+/// Tag of the control message of sleeve that reports the source of the other end's heartbeats, as text (wire.md 14.4).
+const CONTROL_SEEN: u8 = 0x48;
+/// Tag of the control message of sleeve that has a ticket for a TCP stream, or asks for one (wire.md 14.1).
+const CONTROL_STREAM: u8 = 0x49;
+/// Time after the last frame for which sleeve counts as in use beside the fast path, as it carries the pieces of distant peers.
+const RELAYING: Duration = Duration::from_secs(30);
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,6 +56,10 @@ pub enum Action {
     Sleeve(SpecialFrame),
     /// Remote address or limits of sleeve have changed.
     SleeveChanged,
+    /// Take a step towards a TCP stream.
+    Stream(Step),
+    /// The remote sees this host's packets come from this address.
+    Seen(SocketAddr),
     /// Send a control message over TCP (wire.md 7.4).
     Control {
         /// Index of the overlay in the list of common overlays.
@@ -115,6 +126,14 @@ pub struct Switch {
     last_heartbeat: Now,
     /// MTU of the path as measured by sleeve, in bytes of IP packet; see [`Switch::path_mtu`].
     path_mtu: Option<u16>,
+    /// `None` unless both ends can carry frames over TCP.
+    stream: Option<Stream>,
+    /// Whether sleeve's frames go over the stream.
+    is_over_tcp: bool,
+    /// Time of the latest report that sleeve has sent frames.
+    sleeve_traffic_at: Option<Now>,
+    /// Content of the latest [`CONTROL_SEEN`] that this host has sent.
+    seen: Option<SocketAddr>,
 }
 
 impl Switch {
@@ -180,7 +199,36 @@ impl Switch {
             fastdp_down_since: None,
             last_heartbeat: now,
             path_mtu: None,
+            stream: None,
+            is_over_tcp: false,
+            sleeve_traffic_at: None,
+            seen: None,
         })
+    }
+
+    /// Enables what needs the feature `SleeveCarriers` at both ends. `is_outbound`: this host has dialled.
+    pub(crate) fn enable_carriers(&mut self, is_outbound: bool) {
+        self.stream = self.sleeve().map(|_| Stream::new(is_outbound));
+    }
+
+    /// Returns whether both ends have sleeve with all its carriers.
+    pub(crate) fn has_carriers(&self) -> bool {
+        self.stream.is_some()
+    }
+
+    /// Returns whether sleeve's frames go over TCP.
+    pub(crate) fn is_over_tcp(&self) -> bool {
+        self.is_over_tcp
+    }
+
+    /// Returns the action that sends a ticket for the stream, or without one asks for it.
+    pub(crate) fn send_ticket(&self, ticket: Option<u64>) -> Vec<Action> {
+        let data = Vec::from_iter(ticket.iter().flat_map(|ticket| ticket.to_be_bytes()));
+        Vec::from_iter(self.sleeve.as_ref().map(|&(index, _)| Action::Control {
+            index,
+            tag: CONTROL_STREAM,
+            data,
+        }))
     }
 
     /// UID of the connection.
@@ -214,6 +262,7 @@ impl Switch {
         match self.overlay? {
             Overlay::Fastdp if self.fastdp()?.usable() => None,
             Overlay::Fastdp => Some("the peer does not answer on sleeve"),
+            Overlay::Sleeve if self.stream.as_ref().is_some_and(|stream| stream.is_open) => None,
             Overlay::Sleeve if self.proof.has_failed() => {
                 Some("packets of full size do not reach the peer by sleeve")
             }
@@ -296,12 +345,17 @@ impl Switch {
             .into_iter()
             .chain(sleeve)
             .chain(self.proof.next_deadline())
+            .chain(self.stream.as_ref().and_then(Stream::next_deadline))
             .min()
             .map_or(dead, |at| at.min(dead))
     }
 
     /// Handles the timers that have expired by `now`.
     pub fn tick(&mut self, now: Now) -> Vec<Action> {
+        // TCP notices a dead peer by itself.
+        if self.is_over_tcp {
+            self.last_heartbeat = now;
+        }
         if self.last_heartbeat + CONNECTION_TIMEOUT <= now {
             // Returned only once: the caller closes the connection.
             self.last_heartbeat = now;
@@ -313,12 +367,25 @@ impl Switch {
             .map(|(_, path)| path.tick(now))
             .unwrap_or_default();
         let mut sleeve = self.sleeve.as_mut().map(|(_, f)| f.tick(now)).unwrap_or_default();
-        if self.proof.tick(now, self.overlay == Some(Overlay::Sleeve)) {
+        let is_tested = self.uses_sleeve(now) && self.sleeve().is_some_and(Forwarder::established);
+        if self.proof.tick(now, is_tested) {
+            let heartbeat = SpecialFrame::Heartbeat {
+                conn_uid: self.conn_uid,
+            };
+            sleeve.extend(
+                (self.has_carriers() && self.proof.is_in_doubt())
+                    .then_some(forwarder::Action::Send(heartbeat)),
+            );
             sleeve.push(forwarder::Action::Send(SpecialFrame::MtuTest {
                 mtu: self.proof.mtu,
             }));
         }
         self.apply(now, fastdp, sleeve)
+    }
+
+    fn uses_sleeve(&self, now: Now) -> bool {
+        self.overlay == Some(Overlay::Sleeve)
+            || self.has_carriers() && self.sleeve_traffic_at.is_some_and(|at| now < at + RELAYING)
     }
 
     /// Handles a heartbeat received on the fast path.
@@ -348,17 +415,32 @@ impl Switch {
 
     /// Handles an event of sleeve.
     pub fn on_sleeve(&mut self, now: Now, event: PathEvent) -> Vec<Action> {
-        let Some((_, forwarder)) = &mut self.sleeve else {
+        let Some((index, forwarder)) = &mut self.sleeve else {
             return Vec::new();
         };
-        if matches!(event, PathEvent::Heartbeat { conn_uid, .. } if conn_uid == self.conn_uid) {
-            self.last_heartbeat = now;
-        }
-        if event == PathEvent::Traffic {
-            self.proof.on_traffic(now);
+        let mut report = None;
+        match (event, &mut self.stream) {
+            (PathEvent::Heartbeat { conn_uid, from }, stream) if conn_uid == self.conn_uid => {
+                self.last_heartbeat = now;
+                let is_news = stream.is_some() && self.seen.replace(from) != Some(from);
+                report = is_news.then(|| Action::Control {
+                    index: *index,
+                    tag: CONTROL_SEEN,
+                    data: from.to_string().into(),
+                });
+            }
+            (PathEvent::Traffic, _) => {
+                self.proof.on_traffic(now);
+                self.sleeve_traffic_at = Some(now);
+            }
+            (PathEvent::Stream(is_open), Some(stream)) => stream.is_open = is_open,
+            _ => {}
         }
         let sleeve = forwarder.on_event(now, event);
         self.apply(now, Vec::new(), sleeve)
+            .into_iter()
+            .chain(report)
+            .collect()
     }
 
     /// Handles a control message received over TCP. Unknown and malformed messages are ignored (wire.md
@@ -392,8 +474,17 @@ impl Switch {
             if tag == CONTROL_FAILING {
                 self.failing.1 = data == [1];
             }
+            let own = self.stream.as_mut().and_then(|stream| match tag {
+                CONTROL_STREAM => stream.on_message(now, data).map(Action::Stream),
+                CONTROL_SEEN => str::from_utf8(data).ok()?.parse().ok().map(Action::Seen),
+                _ => None,
+            });
             let actions = forwarder.on_control(now, tag, data);
-            return self.apply(now, Vec::new(), actions);
+            return self
+                .apply(now, Vec::new(), actions)
+                .into_iter()
+                .chain(own)
+                .collect();
         }
         Vec::new()
     }
@@ -463,6 +554,7 @@ impl Switch {
                 }
             }
         }
+        established |= self.stream.as_ref().is_some_and(|stream| stream.is_open) && !self.established;
         if established && !std::mem::replace(&mut self.established, true) {
             actions.push(Action::Established);
         }
@@ -470,12 +562,29 @@ impl Switch {
             actions.push(Action::Changed);
         }
         self.select_overlay(now, &mut actions);
+        self.select_carrier(now, &mut actions);
         let is_failing = self.quick && self.proof.is_lasting();
         if std::mem::replace(&mut self.failing.0, is_failing) != is_failing {
             actions.push(control(sleeve_index, CONTROL_FAILING, vec![is_failing.into()]));
         }
         self.adopt_path_mtu(&mut actions);
         actions
+    }
+
+    /// Moves sleeve's frames to TCP while UDP does not deliver them, and asks for the stream if they need it.
+    fn select_carrier(&mut self, now: Now, actions: &mut Vec<Action>) {
+        let udp_works = self.sleeve().is_some_and(Forwarder::usable) && !self.proof.has_failed();
+        let is_needed = !udp_works
+            && (self.overlay != Some(Overlay::Fastdp)
+                || self.uses_sleeve(now)
+                || !self.fastdp().is_some_and(Path::usable));
+        let Some(stream) = &mut self.stream else { return };
+        actions.extend(stream.update(now, is_needed).map(Action::Stream));
+        let is_over_tcp = stream.is_open && !udp_works;
+        if std::mem::replace(&mut self.is_over_tcp, is_over_tcp) != is_over_tcp {
+            actions.insert(0, Action::SleeveChanged);
+            actions.push(Action::Changed);
+        }
     }
 
     /// Adopts the path MTU measured by sleeve: any value while the fast path does not work, and only a larger
@@ -508,12 +617,17 @@ impl Switch {
             let since = *self.fastdp_down_since.get_or_insert(now);
             // The fast path is left only if the remote daemon shows that it is alive. A silent daemon may just be busy,
             // while its kernel still forwards.
+            let stream = self.stream.as_ref();
             let alive = self.peer_misses_heartbeats
+                || stream.is_some_and(|stream| stream.heard_at >= Some(since))
                 || self
                     .sleeve()
                     .is_some_and(|sleeve| sleeve.last_heartbeat() >= since);
             let leave_fastdp = before != Some(Overlay::Fastdp) || !self.quick || alive;
-            if leave_fastdp && self.sleeve().is_some_and(Forwarder::usable) {
+            if leave_fastdp
+                && (self.sleeve().is_some_and(Forwarder::usable)
+                    || stream.is_some_and(|stream| stream.is_open))
+            {
                 self.overlay = Some(Overlay::Sleeve);
             }
         }

@@ -9,6 +9,7 @@ use weave_mesh::routes::Tree;
 use weave_types::name::PeerName;
 
 use crate::Config;
+use crate::distant::Distant;
 use crate::forwarding::{Overlay, SleevePath, View};
 use crate::neighbour::Neighbour;
 use crate::sleeve::{FloodTree, NextHop, Tables};
@@ -18,6 +19,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) config: &'a Config,
     pub(crate) mesh: &'a Mesh,
     pub(crate) neighbours: &'a BTreeMap<ConnId, Neighbour>,
+    /// Sessions with distant peers; `None` unless keys are end to end.
+    pub(crate) distant: Option<&'a Distant>,
     /// Overlay MTU, in bytes.
     pub(crate) mtu: u32,
 }
@@ -39,7 +42,7 @@ impl Sources<'_> {
         let orphans = mesh
             .peers()
             .filter(|peer| mesh.connection_to(peer.name).is_none() && peer.is_established_with(own));
-        View {
+        let mut view = View {
             own_id: mesh.short_id_of(own).map_or(0, |id| id.get().into()),
             own_name: Some(own),
             peers: numbered
@@ -51,12 +54,53 @@ impl Sources<'_> {
                 .collect(),
             fast_paths: self.by_name(|_, n| n.fast_path(self.mtu)),
             sleeve_paths: self.by_name(|_, n| {
-                let (mtu, usable) = (n.sleeve_limits(self.mtu)?.mtu.into(), n.switch.sleeve()?.usable());
+                let (mtu, usable) = (
+                    n.sleeve_limits(self.mtu)?.mtu.into(),
+                    n.switch.sleeve()?.usable() || n.switch.is_over_tcp(),
+                );
                 Some(SleevePath { mtu, usable })
             }),
             overlays: self.by_name(|_, n| n.switch.overlay()),
             floods,
             orphans: orphans.map(|peer| peer.name).collect(),
+        };
+        self.distant
+            .iter()
+            .for_each(|distant| self.bypass_relays(distant, &mut view));
+        view
+    }
+
+    /// Makes each distant peer a next hop of its own, so that no host passes on frames that it can read. Each host then sends
+    /// its floods to all peers itself.
+    fn bypass_relays(&self, distant: &Distant, view: &mut View) {
+        let mut reached = Vec::new();
+        for (to, via) in view.routes.iter_mut().filter(|(to, via)| to != via) {
+            let has_relay = view.overlays.contains_key(&std::mem::replace(via, *to));
+            // A new connection may be there before its route.
+            if !view.overlays.contains_key(to)
+                && let Some((_, mtu)) = distant.session(*to).filter(|_| has_relay)
+            {
+                view.overlays.insert(*to, Overlay::Sleeve);
+                view.sleeve_paths.insert(
+                    *to,
+                    SleevePath {
+                        mtu: mtu.into(),
+                        usable: true,
+                    },
+                );
+            }
+            reached.extend(view.overlays.get(to).map(|_| *to));
+        }
+        for (origin, tree) in &mut view.floods {
+            match *origin == self.config.name {
+                true => tree.to.append(&mut reached),
+                false => {
+                    *tree = Tree {
+                        from: Some(*origin),
+                        to: Vec::new(),
+                    }
+                }
+            }
         }
     }
 
@@ -72,7 +116,7 @@ impl Sources<'_> {
             true => neighbour.mtu(self.mtu),
             false => neighbour.vxlan_limit(self.mtu).0,
         };
-        let hops = self.by_name(|conn, neighbour| {
+        let mut hops = self.by_name(|conn, neighbour| {
             Some(match neighbour.switch.overlay()? {
                 Overlay::Sleeve => NextHop::Sleeve(conn),
                 Overlay::Fastdp => NextHop::Vxlan {
@@ -82,6 +126,16 @@ impl Sources<'_> {
                 },
             })
         });
+        for peer in view.overlays.keys() {
+            if let Some((conn, _)) = self.distant.and_then(|distant| distant.session(*peer)) {
+                hops.entry(*peer).or_insert(NextHop::Sleeve(conn));
+            }
+        }
+        let carriers = self.by_name(|conn, neighbour| neighbour.switch.has_carriers().then_some(conn));
+        let relays = self
+            .mesh
+            .unicast_routes()
+            .filter_map(|(to, via)| Some((to, *carriers.get(&via?)?)));
         let flood = |tree: &Tree| FloodTree {
             from: tree.from,
             hops: tree
@@ -94,6 +148,7 @@ impl Sources<'_> {
             mtu: u16::try_from(self.mtu).unwrap_or(u16::MAX),
             by_id: ids.iter().map(|(name, id)| (*id, *name)).collect(),
             ids,
+            relays: relays.collect(),
             known: self.mesh.peers().map(|peer| peer.name).collect(),
             unicast: view
                 .routes

@@ -84,6 +84,9 @@ pub struct Remote {
     pub overlay: String,
     /// Time since the last change of the overlay, in seconds.
     pub overlay_seconds: u64,
+    /// Whether sleeve's frames go over TCP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_over_tcp: bool,
     /// Reason why the fast path is not in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<String>,

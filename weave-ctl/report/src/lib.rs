@@ -219,6 +219,31 @@ pub struct Router {
     /// Extension: peers with the name of this peer, seen within the last ten minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub collisions: Vec<Collision>,
+    /// Extension: peers that are reachable without a connection.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub distant_peers: Vec<DistantPeer>,
+    /// Extension: addresses at which neighbours see this host's UDP packets, if NAT has changed them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub translated_addresses: Vec<std::net::SocketAddr>,
+}
+
+/// Peer to which this host has a route, but no connection.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DistantPeer {
+    pub name: String,
+    pub nick_name: String,
+    /// Nickname of the neighbour through which the route leads.
+    pub relay: String,
+    /// UDP address of the direct path; `None` while frames are relayed.
+    pub address: Option<std::net::SocketAddr>,
+    /// Reason why frames are relayed.
+    pub reason: Option<String>,
+    /// Whether frames are encrypted with a key that no relay has.
+    pub is_end_to_end: bool,
+    /// Overlay MTU of the two hosts, in bytes, once they have such a key.
+    #[serde(rename = "MTU")]
+    pub mtu: Option<u16>,
 }
 
 /// Known peer.

@@ -505,6 +505,17 @@ impl<'a> Ping<'a> {
         if first.peer == last {
             self.step("path", format!("within the host {}", first.name));
         }
+        if let Some(link) = first.links.get(last).filter(|link| link.path == "relayed") {
+            let secrecy = if link.encrypted {
+                ", encrypted from end to end"
+            } else {
+                ""
+            };
+            self.step(
+                "path",
+                format!("relayed{secrecy}: {}", link.reason.as_deref().unwrap_or_default()),
+            );
+        }
         for (host, next, link) in survey.route(first, last) {
             let ends = format!("{} -> {}", host.name, survey.name_of(next));
             let reason = link.and_then(|link| link.reason.as_deref());

@@ -86,6 +86,8 @@ pub(crate) struct DataPath {
     sleeve_paths: BTreeMap<ConnId, SleevePath>,
     /// Latest connection on sleeve to each host.
     sleeve_conns: BTreeMap<usize, ConnId>,
+    /// Sessions with distant peers.
+    sessions: BTreeMap<ConnId, sleeve::SleeveConnection>,
     sleeve_tables: Box<sleeve::Tables>,
 }
 
@@ -134,6 +136,30 @@ impl World<Daemon> {
         };
         let agrees = |hop: &NextHop| (hop.flags & NextHop::SLEEVE != 0) == (overlay == Overlay::Sleeve);
         (!host.launch.has_fast_path || self.next_hop(from, to).is_some_and(agrees)).then_some(overlay)
+    }
+
+    /// Returns whether a host sends its frames for another in a session whose key that one has; `None` if it uses no session.
+    #[must_use]
+    pub fn shares_session(&self, from: usize, to: usize) -> Option<bool> {
+        let path = &self.nodes[from].data_path;
+        let sleeve::NextHop::Sleeve(conn) = path.sleeve_tables.unicast.get(&crate::name(to))? else {
+            return None;
+        };
+        let key = |one: &sleeve::SleeveConnection| one.session.as_ref().map(|session| session.key.clone());
+        let ours = key(path.sessions.get(conn)?);
+        Some(
+            self.nodes[to]
+                .data_path
+                .sessions
+                .values()
+                .any(|theirs| key(theirs) == ours),
+        )
+    }
+
+    /// Returns the number of sessions in which a host accepts packets.
+    #[must_use]
+    pub fn sessions(&self, node: usize) -> usize {
+        self.nodes[node].data_path.sessions.len()
     }
 
     /// Makes each change in the kernel of a host take longer, as it does under load.
@@ -230,6 +256,13 @@ impl World<Daemon> {
         let sealed = self.nodes[node].launch.has_password;
         let path = &mut self.nodes[node].data_path;
         match command {
+            // No probe passes and no stream opens, so distant peers stay relayed.
+            SleeveCommand::Probe(..) | SleeveCommand::Dial(..) | SleeveCommand::Expect(..) => {}
+            SleeveCommand::Add(connection, _) if connection.labels.is_some() => {
+                path.sessions.insert(connection.conn, connection);
+            }
+            SleeveCommand::Update(conn, _) if path.sessions.contains_key(&conn) => {}
+            SleeveCommand::Remove(conn) if path.sessions.remove(&conn).is_some() => {}
             SleeveCommand::Add(connection, state) => {
                 let (peer, remote) = (node_of(connection.remote), state.remote);
                 path.sleeve_paths
@@ -295,7 +328,7 @@ impl World<Daemon> {
                     },
                     SpecialFrame::FragmentationTest => PathEvent::FragmentationTest,
                     SpecialFrame::MtuTest { mtu } => PathEvent::MtuTest { mtu },
-                    SpecialFrame::MtuProvocation => return,
+                    SpecialFrame::MtuProvocation | SpecialFrame::Probe(_) => return,
                 };
                 if let Some(&conn) = path.sleeve_conns.get(&from) {
                     self.tell(node, Input::Path(PathInput::Sleeve(conn, event)));

@@ -77,6 +77,7 @@ pub(super) fn node(
         },
         paths: paths.clone(),
         seed: rand::random(),
+        secret: weave_mesh::crypto::SessionKey::new(rand::random()),
     }
 }
 

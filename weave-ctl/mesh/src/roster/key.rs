@@ -84,6 +84,8 @@ pub enum Purpose {
     Enrolment,
     /// Proof of a host's key on a connection that was made with a password.
     Connection,
+    /// Message to a peer that is not a neighbour.
+    Distant,
 }
 
 impl Purpose {
@@ -93,6 +95,7 @@ impl Purpose {
             Self::Policy => "policy",
             Self::Enrolment => "enrolment",
             Self::Connection => "connection",
+            Self::Distant => "distant",
         };
         format!("weave {name}\n{signed}")
     }

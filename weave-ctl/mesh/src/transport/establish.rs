@@ -22,7 +22,7 @@ use super::{Reader, TransportError, Writer, canonical, socket};
 use crate::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
 use crate::handshake::{
     CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError, KEYS,
-    MAX_FEATURES, check_flag, check_header, header,
+    MAX_FEATURES, STREAM, check_flag, check_header, header,
 };
 use crate::passwords::Proofs;
 use crate::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
@@ -118,6 +118,8 @@ pub enum Accepted {
     Peer(Features),
     /// Host that has dialled in order to join: its key, the secret of its token, and its names.
     Applicant(PublicKey, Hex<16>, Applicant),
+    /// Neighbour that opens a [`Stream`](super::Stream) with this ticket.
+    Stream(u64),
 }
 
 impl Connected {
@@ -197,6 +199,16 @@ pub async fn greet(
     };
     let max = credentials.and_then(Credentials::own).map_or(min, |_| KEYS);
     let (mut link, version) = parameters.open(stream, min..=max).await?;
+    if version == STREAM {
+        link.reader.fill_in_time(size_of::<u64>()).await?;
+        let ticket = link
+            .reader
+            .buffer
+            .first_chunk()
+            .copied()
+            .map_or(0, u64::from_be_bytes);
+        return Ok((link, Accepted::Stream(ticket)));
+    }
     let Some(credentials) = credentials.filter(|_| version == KEYS) else {
         let theirs = parameters.finish_classic(&mut link).await?;
         return Ok((link, Accepted::Peer(theirs)));
@@ -248,7 +260,7 @@ impl<'a> HandshakeParameters<'a> {
     ) -> Result<(Connected, u8), HandshakeFailure> {
         let mut link = Connected::new(stream, self.header_timeout)?;
         (link.reader.timeout, link.trusted_by_us) = (self.read_timeout, self.ours.trusted);
-        let version = exchange_headers(&mut link, versions).await?;
+        let version = exchange_headers(&mut link, versions, self.outbound).await?;
         let rest = match self.outbound {
             true => self.read_timeout,
             false => self.read_timeout.min(INBOUND_TIMEOUT),
@@ -385,12 +397,14 @@ impl<'a> HandshakeParameters<'a> {
 pub(super) async fn exchange_headers(
     link: &mut Connected,
     versions: RangeInclusive<u8>,
+    is_outbound: bool,
 ) -> Result<u8, HandshakeFailure> {
     let Connected { reader, writer, .. } = link;
     writer.write(&header(&versions)).await?;
     let header = reader.fill_in_time(HEADER.len()).await;
     let got = std::mem::take(&mut reader.buffer);
     match (header, <[u8; 7]>::try_from(got.as_slice())) {
+        (Ok(()), Ok(theirs)) if !is_outbound && theirs == self::header(&(STREAM..=STREAM)) => Ok(STREAM),
         (Ok(()), Ok(header)) => {
             let version = check_header(header, versions);
             if matches!(version, Err(HeaderError::Incompatible { .. })) {

@@ -7,6 +7,7 @@ mod establish;
 #[cfg(test)]
 mod sealed_tests;
 mod socket;
+mod stream;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
@@ -21,6 +22,7 @@ use budget::MessageMemory;
 pub use budget::Reservation;
 pub use establish::{Accepted, Connected, HandshakeFailure, greet, perform_handshake};
 pub use socket::{canonical, dial, listen, listen_on};
+pub use stream::Stream;
 pub use tls::{Issuer, join_answer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};

@@ -474,7 +474,7 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
     let ((a, b), ours, theirs, features) = (pair().await, founder(1), founder(2), features(1));
     let stranger = async {
         let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
-        establish::exchange_headers(&mut link, 3..=3).await.unwrap();
+        establish::exchange_headers(&mut link, 3..=3, true).await.unwrap();
         assert_eq!(
             tls::encrypt(&mut link, &theirs.key, true).await.unwrap(),
             ours.key.public()

@@ -280,7 +280,7 @@ impl Issuer {
     ) -> Result<Self, HandshakeFailure> {
         let mut link = Connected::new(stream, super::establish::HEADER_TIMEOUT)?;
         let remote = link.remote;
-        match exchange_headers(&mut link, KEYS..=KEYS).await {
+        match exchange_headers(&mut link, KEYS..=KEYS, true).await {
             Err(HandshakeFailure::Header(crate::handshake::HeaderError::Incompatible { .. })) => {}
             Err(error) => return Err(error),
             Ok(_) if encrypt(&mut link, key, true).await?.fingerprint() == token.issuer => {

@@ -78,7 +78,7 @@ counters! {
     injected,
     /// TCP segments merged into a larger frame.
     coalesced,
-    /// Frames relayed between two other peers.
+    /// Frames relayed between two other peers, including pieces that this host cannot read.
     relayed,
     /// Frames sent in VXLAN: relayed frames, and frames too long for the fast path.
     relayed_vxlan,
@@ -117,7 +117,7 @@ counters! {
     drop_congested,
     /// Packets dropped: longer than the path's MTU known to the kernel.
     drop_path_mtu,
-    /// Packets dropped: the kernel's queues are full.
+    /// Packets dropped: the queues of the kernel or of a TCP stream are full.
     drop_busy,
     /// Packets dropped: the kernel refused to send.
     drop_send_error,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, PipeReader, PipeWriter};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,8 +24,9 @@ use super::send_queue::report_path_mtu;
 use super::shared::{OnPathEvent, Sockets, ThreadContext};
 use super::snapshot::{Connection, SharedSnapshot, SnapshotReader};
 use super::socket::{DualSocket, Message};
+use super::stream::StreamQueue;
 use super::tap::Tap;
-use super::{FrameSource, PathState, SleeveConnection, SpecialFrame, Tables};
+use super::{FrameSource, PathState, Probe, SleeveConnection, SpecialFrame, Tables};
 
 /// Settings of the engine.
 #[derive(Debug, Clone)]
@@ -80,6 +81,8 @@ pub struct Engine {
     macs: Arc<Macs>,
     /// Context for special frames, which the event loop sends itself.
     context: ThreadContext,
+    /// Receiver for the packets of all TCP streams, which runs in the thread of its caller.
+    from_streams: Mutex<Option<Incoming>>,
     thread_counters: Vec<Arc<ThreadCounters>>,
     /// Sum of the counters of threads that have ended.
     earlier: Counters,
@@ -130,6 +133,7 @@ impl Engine {
             published: Arc::default(),
             macs: Arc::new(Macs::default()),
             context,
+            from_streams: Mutex::default(),
             thread_counters: Vec::new(),
             earlier: Counters::default(),
             failed: Arc::default(),
@@ -187,6 +191,9 @@ impl Engine {
             let outgoing = Outgoing::new(Arc::clone(&tap), sender, reader, macs);
             let (sender, reader, macs) = thread_state();
             let incoming = Incoming::new(sender, reader, macs);
+            if let Some((sender, reader, macs)) = (number == 0).then(thread_state) {
+                self.from_streams = Mutex::new(Some(Incoming::new(sender, reader, macs)));
+            }
             self.spawn(format!("sleeve-out-{number}"), &stop_reader, |stop| {
                 outgoing.run(stop)
             })?;
@@ -199,7 +206,7 @@ impl Engine {
 
     /// Stops the threads, which removes the TAP.
     fn stop_threads(&mut self) {
-        self.stop = None;
+        (self.stop, self.from_streams) = (None, Mutex::default());
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -288,14 +295,7 @@ impl Engine {
             .get(&conn)
             .ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
-        connection.shared.has_sent.store(false, Ordering::Relaxed);
-        let df = special_df(special);
-        let mut packet = Vec::new();
-        packet::start(&mut packet, self.context.own_name, connection.sealed());
-        append_special(&mut packet, self.context.own_name, connection.remote, special);
-        if let Some(sealer) = &connection.shared.sealer {
-            sealer.seal(df, &mut packet).map_err(io::Error::other)?;
-        }
+        let (df, packet) = (special_df(special), self.special_packet(connection, special)?);
         let message = Message {
             remote,
             local: connection.state.local,
@@ -314,6 +314,54 @@ impl Engine {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Sends a probe at once, with the usual TTL or this one.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the connection is not known, or if the kernel refuses to send.
+    pub fn probe(&self, conn: ConnId, to: SocketAddr, probe: Probe, ttl: Option<u8>) -> io::Result<()> {
+        let snapshot = self.published.get();
+        let connection = snapshot
+            .connections
+            .get(&conn)
+            .ok_or(io::ErrorKind::NotConnected)?;
+        let packet = self.special_packet(connection, SpecialFrame::Probe(probe))?;
+        self.context.socket(true).send_with_ttl(&packet, to, ttl)
+    }
+
+    fn special_packet(&self, connection: &Connection, special: SpecialFrame) -> io::Result<Vec<u8>> {
+        connection.shared.has_sent.store(false, Ordering::Relaxed);
+        let (own_name, mut packet) = (self.context.own_name, Vec::new());
+        packet::start(&mut packet, connection.our_label(own_name), connection.sealed());
+        append_special(&mut packet, own_name, connection.remote, special);
+        if let Some(sealer) = &connection.shared.sealer {
+            sealer
+                .seal(special_df(special), &mut packet)
+                .map_err(io::Error::other)?;
+        }
+        Ok(packet)
+    }
+
+    /// Returns the queue of the packets that a connection sends over TCP.
+    #[must_use]
+    pub fn stream_queue(&self, conn: ConnId) -> Option<Arc<StreamQueue>> {
+        Some(Arc::clone(
+            &self.published.get().connections.get(&conn)?.shared.stream,
+        ))
+    }
+
+    /// Handles the complete packets at the start of what has arrived on a connection's TCP stream, and returns their length in
+    /// bytes.
+    pub fn receive(&self, conn: ConnId, bytes: &mut [u8]) -> usize {
+        let mut incoming = self.from_streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let packets = super::stream::packets(bytes);
+        let end = packets.last().map_or(0, |last| last.end);
+        incoming
+            .iter_mut()
+            .for_each(|incoming| incoming.process_stream(conn, bytes, &packets));
+        end
     }
 
     /// Returns the sum of all threads' counters.

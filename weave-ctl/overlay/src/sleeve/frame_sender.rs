@@ -11,12 +11,13 @@ use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
 use super::packet::ETH_LEN;
+use super::pieces::Piece;
 use super::segment::Frames;
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
-use super::snapshot::Snapshot;
+use super::snapshot::{Connection, Snapshot};
 use super::tap::Tap;
-use super::{FrameSource, Limits, NextHop, PathEvent, ecn};
+use super::{Carrier, FrameSource, Limits, NextHop, PathEvent, ecn};
 
 /// Handling of a frame, depending on its length and the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,11 +154,19 @@ impl FrameSender {
                     } else {
                         class & !weave_common::ecn::MASK
                     };
-                    let has_sent = &connection.shared.has_sent;
-                    if !has_sent.load(Ordering::Relaxed) && !has_sent.swap(true, Ordering::Relaxed) {
-                        (self.context.events)(conn, PathEvent::Traffic);
-                    }
-                    (ResolvedNextHop::Sleeve(connection, class), connection.limits())
+                    self.report_traffic(connection);
+                    let resolved = match connection.state.carrier {
+                        Carrier::Udp | Carrier::Tcp => ResolvedNextHop::Sleeve(connection, class),
+                        Carrier::Narrow => ResolvedNextHop::Pieces(connection, connection),
+                        Carrier::Relay => {
+                            let Some(relay) = snapshot.relay(connection.remote) else {
+                                return self.context.counters.drop_no_route.count();
+                            };
+                            self.report_traffic(relay);
+                            ResolvedNextHop::Pieces(connection, relay)
+                        }
+                    };
+                    (resolved, connection.limits())
                 }
                 None => return self.context.counters.drop_no_route.count(),
             },
@@ -204,6 +213,20 @@ impl FrameSender {
                     }
                 }
             }
+        }
+    }
+
+    /// Queues another peer's piece for a neighbour.
+    pub(crate) fn relay_piece(&mut self, next: &Arc<Connection>, peers: PeerPair, piece: Piece, data: &[u8]) {
+        self.report_traffic(next);
+        self.send_queue.push_pieces(next, peers, piece, data);
+    }
+
+    /// Tells the daemon's loop of the first frame on a connection.
+    fn report_traffic(&self, connection: &Connection) {
+        let has_sent = &connection.shared.has_sent;
+        if !has_sent.load(Ordering::Relaxed) && !has_sent.swap(true, Ordering::Relaxed) {
+            (self.context.events)(connection.conn, PathEvent::Traffic);
         }
     }
 

@@ -19,10 +19,24 @@ pub fn packet(data: &[u8]) {
     let Ok((_, records)) = packet::split(data) else {
         return;
     };
+    assert!(
+        super::stream::packets(data)
+            .iter()
+            .all(|packet| packet.end <= data.len())
+    );
+    let mut joiner = super::pieces::Joiner::default();
     let read: Vec<_> = packet::records(records).filter_map(Result::ok).collect();
     let mut written = Vec::new();
     for record in &read {
         let _ = packet::kind(record.frame);
+        if let Some((piece, data)) = super::pieces::Piece::parse(record.frame) {
+            assert!(record.frame.starts_with(&piece.header()));
+            assert!(
+                joiner
+                    .add(record.src, piece, data)
+                    .is_none_or(|whole| whole.len() == usize::from(piece.total))
+            );
+        }
         assert_eq!(
             packet::append_record(&mut written, record.src, record.dst, record.frame),
             Ok(())

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use quinn_udp::RecvMeta;
 use weave_common::LEAF_TAG;
 use weave_common::ecn::may_mark;
+use weave_mesh::ConnId;
 use weave_types::name::PeerName;
 
 use super::coalesce::Coalescer;
@@ -17,6 +18,7 @@ use super::frame_sender::FrameSender;
 use super::macs::{Location, Macs, Spoofed};
 use super::outgoing::macs;
 use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
+use super::pieces::{Joiner, Piece};
 use super::seal::OpenError;
 use super::segment::Frames;
 use super::send_queue::PeerPair;
@@ -37,6 +39,21 @@ pub(crate) struct Incoming {
     macs: Arc<Macs>,
     coalescer: Coalescer,
     batch: BatchCache,
+    joiner: Joiner,
+    /// Packets that have been put together from pieces in this batch, with their source peers.
+    joined: Vec<(PeerName, Range<usize>)>,
+    joined_bytes: Vec<u8>,
+}
+
+/// Way by which a packet has come.
+#[derive(Clone, Copy)]
+enum Arrival {
+    /// In UDP from this address, with this ECN field.
+    Udp(SocketAddr, u8),
+    /// On the TCP stream of this connection.
+    Stream(ConnId),
+    /// In pieces that name this source peer.
+    Pieces(PeerName),
 }
 
 /// Results of lookups, reused within one batch.
@@ -65,13 +82,16 @@ impl Incoming {
     /// Creates the state before the thread starts.
     #[must_use]
     pub(crate) fn new(sender: FrameSender, reader: SnapshotReader, macs: Arc<Macs>) -> Self {
-        let (coalescer, batch) = Default::default();
+        let (coalescer, batch, joiner, joined, joined_bytes) = Default::default();
         Self {
             sender,
             reader,
             macs,
             coalescer,
             batch,
+            joiner,
+            joined,
+            joined_bytes,
         }
     }
 
@@ -112,15 +132,38 @@ impl Incoming {
             while at < end {
                 let range = at..(at + stride).min(end);
                 at = range.end;
-                self.on_packet(&snapshot, meta, buffer, range);
+                let arrival = Arrival::Udp(meta.addr, meta.ecn.map_or(0, |mark| mark as u8));
+                self.on_packet(&snapshot, arrival, buffer, range);
             }
         }
+        self.finish_batch(&snapshot, buffer);
+    }
+
+    /// Processes the packets at these positions of a buffer, which have come over the TCP stream of a connection.
+    pub(crate) fn process_stream(&mut self, conn: ConnId, buffer: &mut [u8], packets: &[Range<usize>]) {
+        let snapshot = self.reader.latest();
+        self.batch = BatchCache::default();
+        for range in packets {
+            self.on_packet(&snapshot, Arrival::Stream(conn), buffer, range.clone());
+        }
+        self.finish_batch(&snapshot, buffer);
+    }
+
+    fn finish_batch(&mut self, snapshot: &Snapshot, buffer: &[u8]) {
         self.coalescer.flush(buffer, &mut self.sender);
+        if !self.joined.is_empty() {
+            let mut buffer = std::mem::take(&mut self.joined_bytes);
+            for (src, range) in std::mem::take(&mut self.joined) {
+                self.on_packet(snapshot, Arrival::Pieces(src), &mut buffer, range);
+            }
+            self.coalescer.flush(&buffer, &mut self.sender);
+            buffer.clear();
+            self.joined_bytes = buffer;
+        }
         self.sender.flush();
     }
 
-    fn on_packet(&mut self, snapshot: &Snapshot, meta: &RecvMeta, buffer: &mut [u8], range: Range<usize>) {
-        let (from, mark) = (meta.addr, meta.ecn.map_or(0, |mark| mark as u8));
+    fn on_packet(&mut self, snapshot: &Snapshot, arrival: Arrival, buffer: &mut [u8], range: Range<usize>) {
         let counters = &self.sender.context.counters;
         counters.received_packets.count();
         let Some(bytes) = buffer.get_mut(range.clone()) else {
@@ -133,13 +176,19 @@ impl Incoming {
             .batch
             .connection
             .take()
-            .filter(|connection| connection.remote == name)
+            .filter(|connection| connection.their_label() == name)
         {
             Some(connection) => connection,
             None => match snapshot.by_peer.get(&name) {
                 Some(connection) => Arc::clone(connection),
                 None => return counters.drop_unknown_sender.count(),
             },
+        };
+        let (from, mark) = match arrival {
+            Arrival::Udp(from, mark) => (Some(from), mark),
+            Arrival::Stream(conn) if conn == connection.conn => (None, 0),
+            Arrival::Pieces(src) if src == connection.remote && connection.labels.is_some() => (None, 0),
+            _ => return counters.drop_unknown_sender.count(),
         };
         let mut trusted = true;
         let start = match &connection.shared.opener {
@@ -156,7 +205,7 @@ impl Incoming {
             },
             None => {
                 let address = connection.state.remote.map(|remote| remote.ip());
-                trusted = !connection.strict_source || address == Some(from.ip());
+                trusted = !connection.strict_source || from.is_none_or(|from| address == Some(from.ip()));
                 NAME_LEN
             }
         };
@@ -172,7 +221,7 @@ impl Incoming {
                 Ok(record) if ecn::refuses(record.frame, mark) => counters.drop_congested.count(),
                 Ok(record) => {
                     counters.received_frames.count();
-                    self.on_record(snapshot, &connection, from, trusted, record, buffer);
+                    self.on_record(snapshot, &connection, arrival, trusted, record, buffer);
                 }
                 Err(_) => counters.drop_malformed.count(),
             }
@@ -184,7 +233,7 @@ impl Incoming {
         &mut self,
         snapshot: &Snapshot,
         connection: &Arc<Connection>,
-        from: SocketAddr,
+        arrival: Arrival,
         trusted: bool,
         record: Record<'_>,
         buffer: &[u8],
@@ -197,11 +246,18 @@ impl Incoming {
             Kind::Special(special) => Some(special),
             Kind::Damaged => return counters.drop_special.count(),
         };
+        let is_between_ends = src == connection.remote && dst == context.own_name;
         if let Some(special) = special {
-            if src != connection.remote || dst != context.own_name {
-                return counters.drop_special.count();
-            }
-            return self.on_special_frame(connection, from, trusted, special);
+            return match arrival {
+                Arrival::Udp(from, _) if is_between_ends => {
+                    self.on_special_frame(connection, from, trusted, special)
+                }
+                _ => counters.drop_special.count(),
+            };
+        }
+        // A distant peer is nobody's relay.
+        if connection.labels.is_some() && !is_between_ends {
+            return counters.drop_unknown_peer.count();
         }
         if !trusted {
             return counters.drop_wrong_source.count();
@@ -228,10 +284,43 @@ impl Incoming {
                 tag
             }
         };
-        if dst == context.own_name {
+        if let Some((piece, data)) = Piece::parse(frame) {
+            match arrival {
+                Arrival::Pieces(_) => counters.drop_malformed.count(),
+                _ => self.on_piece(snapshot, connection, PeerPair { src, dst }, piece, data),
+            }
+        } else if dst == context.own_name {
             self.deliver(snapshot, connection, src, tag, frame, buffer);
         } else {
             self.relay(snapshot, connection, PeerPair { src, dst }, frame);
+        }
+    }
+
+    /// Adds a piece to its packet, or relays it. Pieces stay on sleeve, as only its threads can put them together.
+    fn on_piece(
+        &mut self,
+        snapshot: &Snapshot,
+        connection: &Connection,
+        peers: PeerPair,
+        piece: Piece,
+        data: &[u8],
+    ) {
+        let counters = &self.sender.context.counters;
+        if peers.dst == self.sender.context.own_name {
+            if let Some(packet) = self.joiner.add(peers.src, piece, data) {
+                let start = self.joined_bytes.len();
+                self.joined_bytes.extend(packet);
+                self.joined.push((peers.src, start..self.joined_bytes.len()));
+            }
+            return;
+        }
+        match snapshot.relay(peers.dst) {
+            None => counters.drop_no_route.count(),
+            Some(next) if next.remote == connection.remote => counters.drop_returning.count(),
+            Some(next) => {
+                counters.relayed.count();
+                self.sender.relay_piece(next, peers, piece, data);
+            }
         }
     }
 
@@ -249,7 +338,8 @@ impl Incoming {
             _ if !trusted => return context.counters.drop_wrong_source.count(),
             SpecialFrame::FragmentationTest => PathEvent::FragmentationTest,
             SpecialFrame::MtuTest { mtu } => PathEvent::MtuTest { mtu },
-            SpecialFrame::MtuProvocation => return,
+            SpecialFrame::Probe(probe) if connection.sealed() => PathEvent::Probe(probe, from),
+            SpecialFrame::MtuProvocation | SpecialFrame::Probe(_) => return,
         };
         if !connection.may_report(context.now(), trusted) {
             return context.counters.drop_special_rate.count();

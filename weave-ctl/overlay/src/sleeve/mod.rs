@@ -30,18 +30,21 @@ pub(crate) mod macs;
 mod offload_tests;
 mod outgoing;
 pub mod packet;
+mod pieces;
 pub(crate) mod seal;
 mod segment;
 mod send_queue;
 mod shared;
 mod snapshot;
 mod socket;
+pub mod stream;
 mod tap;
 mod vxlan;
 
 pub use cipher::gcm::has_aes_instructions;
 pub use weave_paths::sleeve::{
-    FloodTree, Limits, NextHop, PathEvent, PathState, Session, SleeveConnection, SpecialFrame, Tables,
+    Carrier, FloodTree, Limits, NextHop, PathEvent, PathState, Probe, Session, SleeveConnection,
+    SpecialFrame, Tables,
 };
 
 /// Destination MAC address of spanning tree frames.

@@ -4,7 +4,7 @@
 pub use weave_paths::sleeve::headers::*;
 use weave_types::name::PeerName;
 
-use super::SpecialFrame;
+use super::{Probe, SpecialFrame};
 
 /// Length of the frame of a fragmentation test, in bytes.
 pub(crate) const FRAGMENTATION_TEST_LEN: usize = 60001;
@@ -12,6 +12,8 @@ pub(crate) const FRAGMENTATION_TEST_LEN: usize = 60001;
 pub(crate) const MTU_PROVOCATION_LEN: usize = 60000;
 /// Length of the frame of a heartbeat, in bytes.
 pub(crate) const HEARTBEAT_LEN: usize = ETH_LEN + 8;
+/// Length of a probe behind the Ethernet header and without padding, in bytes: 1 for a request or 2 for a reply, and the token.
+const PROBE_LEN: u16 = 9;
 
 /// Error while decoding a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -139,6 +141,7 @@ pub(crate) fn special_len(special: SpecialFrame) -> u16 {
         SpecialFrame::FragmentationTest => FRAGMENTATION_TEST_LEN as u16,
         SpecialFrame::MtuProvocation => MTU_PROVOCATION_LEN as u16,
         SpecialFrame::MtuTest { mtu } => mtu.saturating_add(ETH_LEN as u16),
+        SpecialFrame::Probe(probe) => probe.mtu.max(PROBE_LEN).saturating_add(ETH_LEN as u16),
     }
 }
 
@@ -149,15 +152,22 @@ pub(crate) fn special_df(special: SpecialFrame) -> bool {
     special != SpecialFrame::FragmentationTest
 }
 
-/// Appends a record with a special frame. All bytes are zero, except the connection UID in a heartbeat.
+/// Appends a record with a special frame. All bytes are zero, except the contents of a heartbeat or a probe.
 pub(crate) fn append_special(packet: &mut Vec<u8>, src: PeerName, dst: PeerName, special: SpecialFrame) {
     let len = special_len(special);
     packet.extend_from_slice(&record_header(src, dst, len));
-    let frame = packet.len();
-    packet.resize(frame + usize::from(len), 0);
-    if let SpecialFrame::Heartbeat { conn_uid } = special {
-        packet[frame + ETH_LEN..].copy_from_slice(&conn_uid.to_be_bytes());
+    let end = packet.len() + usize::from(len);
+    packet.extend_from_slice(&[0; ETH_LEN]);
+    match special {
+        SpecialFrame::Heartbeat { conn_uid } => packet.extend(conn_uid.to_be_bytes()),
+        SpecialFrame::Probe(probe) => packet.extend(
+            [1 + u8::from(probe.is_reply)]
+                .into_iter()
+                .chain(probe.token.to_be_bytes()),
+        ),
+        _ => {}
     }
+    packet.resize(end, 0);
 }
 
 /// Type of a received frame.
@@ -189,6 +199,15 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
             true => Kind::Special(SpecialFrame::FragmentationTest),
             false => Kind::Damaged,
         };
+    }
+    if let [kind @ (1 | 2), token @ ..] = rest
+        && let Some(token) = token.first_chunk().copied().map(u64::from_be_bytes)
+    {
+        return Kind::Special(SpecialFrame::Probe(Probe {
+            token,
+            is_reply: *kind == 2,
+            mtu: 0,
+        }));
     }
     u16::try_from(rest.len()).map_or(Kind::Damaged, |mtu| Kind::Special(SpecialFrame::MtuTest { mtu }))
 }

@@ -8,16 +8,22 @@ use std::sync::atomic::Ordering;
 use weave_paths::sleeve::headers::Headers;
 use weave_types::name::PeerName;
 
-use super::packet::{MAX_PAYLOAD, RECORD_HEADER_LEN, packet_overhead, record_header};
+use super::packet::{
+    self, ETH_LEN, MAX_PAYLOAD, NAME_LEN, NUMBER_LEN, RECORD_HEADER_LEN, SEALED_OVERHEAD, packet_overhead,
+    record_header,
+};
+use super::pieces::Piece;
 use super::shared::ThreadContext;
 use super::snapshot::Connection;
 use super::socket::{MAX_SEGMENTS, Message, path_mtu};
-use super::{NextHop, PathEvent};
+use super::{Carrier, NextHop, PathEvent};
 
 /// Maximum number of frames in one packet.
 const MAX_FRAMES: u32 = 100;
 /// Maximum number of packet builders, one for each neighbour and path. Each has a buffer of 64 KB.
 const MAX_BUILDERS: usize = 32;
+/// Minimum number of bytes for which a piece is begun in the rest of a packet.
+const MIN_PIECE: usize = 32;
 
 /// Source and destination peer of a frame.
 #[derive(Clone, Copy)]
@@ -32,6 +38,8 @@ pub(crate) struct PeerPair {
 pub(crate) enum ResolvedNextHop<'a> {
     /// Sleeve packets on this connection, with this traffic class.
     Sleeve(&'a Arc<Connection>, u8),
+    /// Packets of the first connection, in pieces on the second.
+    Pieces(&'a Arc<Connection>, &'a Arc<Connection>),
     /// VXLAN packets with this VNI and traffic class.
     Vxlan(NextHop, u32, u8),
 }
@@ -42,6 +50,9 @@ pub(crate) struct SendQueue {
     builders: Vec<PacketBuilder>,
     spare: Vec<Vec<u8>>,
     vxlan: super::vxlan::VxlanOut,
+    /// Connections of the packet in `whole`, as in [`ResolvedNextHop::Pieces`]. It is cut up once its frame has been written.
+    uncut: Option<(Arc<Connection>, Arc<Connection>)>,
+    whole: Vec<u8>,
 }
 
 /// Builds packets for one neighbour on one path (DF or fragmentable).
@@ -70,6 +81,8 @@ impl SendQueue {
             builders: Vec::new(),
             spare: Vec::new(),
             vxlan,
+            uncut: None,
+            whole: Vec::new(),
         }
     }
 
@@ -109,6 +122,18 @@ impl SendQueue {
             ResolvedNextHop::Sleeve(connection, class) => {
                 self.reserve_frame(connection, df, *class, peers, len)
             }
+            ResolvedNextHop::Pieces(connection, next) => {
+                self.cut();
+                let Ok(total) = u16::try_from(SEALED_OVERHEAD + RECORD_HEADER_LEN + len) else {
+                    self.context.counters.drop_too_big.count();
+                    return None;
+                };
+                packet::start(&mut self.whole, connection.our_label(self.context.own_name), true);
+                self.whole.extend(record_header(peers.src, peers.dst, len as u16));
+                self.whole.resize(total.into(), 0);
+                self.uncut = Some((Arc::clone(connection), Arc::clone(next)));
+                self.whole.get_mut(SEALED_OVERHEAD + RECORD_HEADER_LEN..)
+            }
             ResolvedNextHop::Vxlan(next_hop, vni, class) => {
                 let space = self.vxlan.reserve_frame(*next_hop, *vni, *class, len)?;
                 self.context.counters.relayed_vxlan.count();
@@ -117,12 +142,81 @@ impl SendQueue {
         }
     }
 
+    /// Encrypts the packet in `whole`, if there is one, and queues its pieces.
+    fn cut(&mut self) {
+        let Some((connection, next)) = self.uncut.take() else {
+            return;
+        };
+        let mut whole = std::mem::take(&mut self.whole);
+        if connection
+            .shared
+            .sealer
+            .as_ref()
+            .is_some_and(|sealer| sealer.seal(true, &mut whole).is_ok())
+        {
+            // The end of the packet number tells packets apart.
+            let id = whole
+                .first_chunk::<{ NAME_LEN + NUMBER_LEN }>()
+                .and_then(|head| head.last_chunk().copied());
+            let piece = Piece {
+                id: id.map_or(0, u32::from_be_bytes),
+                offset: 0,
+                total: whole.len() as u16,
+            };
+            self.push_pieces(
+                &next,
+                PeerPair {
+                    src: self.context.own_name,
+                    dst: connection.remote,
+                },
+                piece,
+                &whole,
+            );
+        }
+        self.whole = whole;
+    }
+
+    /// Queues data that begin at `piece`. They are cut so that they fill packets, of which one system call then sends many.
+    pub(crate) fn push_pieces(
+        &mut self,
+        next: &Arc<Connection>,
+        peers: PeerPair,
+        mut piece: Piece,
+        mut data: &[u8],
+    ) {
+        while !data.is_empty()
+            && let Some(builder) = self
+                .builder(next, true)
+                .and_then(|index| self.builders.get(index))
+        {
+            let room = |used: usize| {
+                usize::from(next.limits().max_payload).saturating_sub(used + RECORD_HEADER_LEN + ETH_LEN)
+            };
+            let rest = room(builder.buffer.len() - builder.start);
+            let room = if builder.frames > 0 && rest >= MIN_PIECE {
+                rest
+            } else {
+                room(packet_overhead(next.sealed())).max(MIN_PIECE)
+            };
+            let (now, later) = data.split_at(room.min(data.len()));
+            let Some((header, space)) = self
+                .reserve_frame(next, true, 0, peers, ETH_LEN + now.len())
+                .and_then(<[u8]>::split_first_chunk_mut)
+            else {
+                return;
+            };
+            *header = piece.header();
+            space.copy_from_slice(now);
+            (piece.offset, data) = (piece.offset + now.len() as u16, later);
+        }
+    }
+
     fn builder(&mut self, connection: &Arc<Connection>, df: bool) -> Option<usize> {
         let same = |builder: &PacketBuilder| builder.df == df && Arc::ptr_eq(&builder.connection, connection);
         if let Some(index) = self.builders.iter().position(same) {
             return Some(index);
         }
-        if connection.state.remote.is_none() {
+        if connection.state.remote.is_none() && connection.state.carrier != Carrier::Tcp {
             self.context.counters.drop_no_contact.count();
             return None;
         }
@@ -146,6 +240,7 @@ impl SendQueue {
 
     /// Sends all packets.
     pub(crate) fn flush(&mut self) {
+        self.cut();
         for builder in &mut self.builders {
             builder.finish(&self.context);
         }
@@ -166,7 +261,10 @@ impl SendQueue {
         let context = &self.context;
         let socket = context.socket(df);
         let can_send = |builder: &&mut PacketBuilder| {
-            builder.df == df && !builder.buffer.is_empty() && (builder.finished <= 1 || socket.supports_gso())
+            builder.connection.state.carrier != Carrier::Tcp
+                && builder.df == df
+                && !builder.buffer.is_empty()
+                && (builder.finished <= 1 || socket.supports_gso())
         };
         let mut ready: Vec<&mut PacketBuilder> = self.builders.iter_mut().filter(can_send).collect();
         if ready.len() < 2 {
@@ -245,7 +343,8 @@ impl PacketBuilder {
                 self.send(context, self.start);
             }
             self.start = self.buffer.len();
-            self.buffer.extend_from_slice(&context.own_name.to_bytes());
+            self.buffer
+                .extend_from_slice(&self.connection.our_label(context.own_name).to_bytes());
             self.buffer.resize(self.start + overhead, 0);
         }
         let header = record_header(peers.src, peers.dst, u16::try_from(len).ok()?);
@@ -314,11 +413,17 @@ fn transmit(
     packets: &[u8],
     segment: usize,
 ) {
+    let count = packets.len().div_ceil(segment.max(1)) as u64;
+    if connection.state.carrier == Carrier::Tcp {
+        return match connection.shared.stream.push(packets.chunks(segment.max(1))) {
+            true => connection.shared.traffic.record_sent(count, packets.len() as u64),
+            false => context.counters.drop_busy.add(count),
+        };
+    }
     let Some(remote) = connection.state.remote else {
         return context.counters.drop_no_contact.count();
     };
     let socket = context.socket(df);
-    let count = packets.len().div_ceil(segment.max(1)) as u64;
     let message = |contents, segment| Message {
         remote,
         local: connection.state.local,
@@ -376,6 +481,7 @@ fn on_send_error(context: &ThreadContext, connection: &Connection, df: bool, err
 fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
     let (second, checked) = (context.now().as_secs(), &connection.shared.mtu_checked);
     if checked.load(Ordering::Relaxed) != second
+        && connection.state.carrier == Carrier::Udp
         && checked.swap(second, Ordering::Relaxed) != second
         && let Some(remote) = connection.state.remote
         && let Ok(path_mtu) = path_mtu(connection.state.local, remote)

@@ -12,6 +12,7 @@ use weave_types::name::PeerName;
 
 use super::counters::TrafficCounters;
 use super::seal::{Opener, Sealer};
+use super::stream::StreamQueue;
 use super::{Limits, PathState, SleeveConnection, Tables};
 
 /// Connection, as the worker threads see it.
@@ -21,6 +22,8 @@ pub(crate) struct Connection {
     pub(crate) conn: ConnId,
     /// Name of the neighbour.
     pub remote: PeerName,
+    /// See [`SleeveConnection::labels`].
+    pub(crate) labels: Option<(PeerName, PeerName)>,
     /// Unencrypted data is accepted from the neighbour's own address only.
     pub(crate) strict_source: bool,
     /// The neighbour passes marks of congestion on to the frames.
@@ -37,9 +40,10 @@ pub(crate) struct Shared {
     pub(crate) sealer: Option<Sealer>,
     /// `None` if the connection is not encrypted.
     pub(crate) opener: Option<Opener>,
+    pub(crate) stream: Arc<StreamQueue>,
     /// Traffic counters.
     pub(crate) traffic: TrafficCounters,
-    /// Whether the daemon has been told of a frame since it last sent a special frame.
+    /// Whether the daemon has been told of a frame since it last sent a special frame or an update.
     pub(crate) has_sent: AtomicBool,
     /// Number of events reported to the daemon in the current period, with the period in the upper 32 bits.
     /// Unauthenticated senders and the neighbour are counted separately.
@@ -62,18 +66,30 @@ impl Connection {
         Self {
             conn: connection.conn,
             remote: connection.remote,
+            labels: connection.labels,
             strict_source: connection.strict_source,
             ecn: connection.ecn,
             state,
             shared: Arc::new(Shared {
                 sealer: session.map(Sealer::new),
                 opener: session.map(Opener::new),
+                stream: Arc::default(),
                 traffic: TrafficCounters::default(),
                 has_sent: AtomicBool::new(false),
                 reports: Default::default(),
                 mtu_checked: AtomicU64::default(),
             }),
         }
+    }
+
+    /// Returns the name with which packets from the peer begin.
+    pub(crate) fn their_label(&self) -> PeerName {
+        self.labels.map_or(self.remote, |(_, theirs)| theirs)
+    }
+
+    /// Returns the name with which packets to the peer begin, given this host's name.
+    pub(crate) fn our_label(&self, own_name: PeerName) -> PeerName {
+        self.labels.map_or(own_name, |(ours, _)| ours)
     }
 
     /// Size limits of the connection.
@@ -111,7 +127,7 @@ impl Connection {
 pub(crate) struct Snapshot {
     /// Connections by number.
     pub(crate) connections: HashMap<ConnId, Arc<Connection>>,
-    /// Connection on which packets of each neighbour are received: the newest.
+    /// Connection on which the packets with each name or label are received: the newest.
     pub(crate) by_peer: HashMap<PeerName, Arc<Connection>>,
     /// Forwarding tables.
     pub(crate) tables: Arc<Tables>,
@@ -120,10 +136,16 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
+    /// Returns the connection to the neighbour that gets the pieces for a peer.
+    pub(crate) fn relay(&self, peer: PeerName) -> Option<&Arc<Connection>> {
+        self.connections.get(self.tables.relays.get(&peer)?)
+    }
+
     /// Adds a connection. Packets of its neighbour are received on this connection from now on.
     pub(crate) fn add(&mut self, connection: Connection) {
         let connection = Arc::new(connection);
-        self.by_peer.insert(connection.remote, Arc::clone(&connection));
+        self.by_peer
+            .insert(connection.their_label(), Arc::clone(&connection));
         self.connections.insert(connection.conn, connection);
     }
 
@@ -132,13 +154,14 @@ impl Snapshot {
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;
         };
+        connection.shared.has_sent.store(false, Ordering::Relaxed);
         *connection = Arc::new(Connection {
             state,
             ..Connection::clone(connection)
         });
         if let Some(current) = self
             .by_peer
-            .get_mut(&connection.remote)
+            .get_mut(&connection.their_label())
             .filter(|l| l.conn == conn)
         {
             *current = Arc::clone(connection);
@@ -152,10 +175,10 @@ impl Snapshot {
         };
         if self
             .by_peer
-            .get(&connection.remote)
+            .get(&connection.their_label())
             .is_some_and(|known| known.conn == conn)
         {
-            self.by_peer.remove(&connection.remote);
+            self.by_peer.remove(&connection.their_label());
         }
     }
 }

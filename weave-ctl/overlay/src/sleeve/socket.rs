@@ -1,14 +1,14 @@
 //! UDP sockets of sleeve, with and without the "don't fragment" bit (DF). One system call sends or receives several
 //! messages, each with several packets.
 
-use std::io::{self, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::{in_pktinfo, in6_pktinfo};
-use nix::sys::socket::{getsockopt, sockopt::IpMtu};
+use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, sockopt::IpMtu};
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
@@ -104,6 +104,28 @@ impl DualSocket {
     /// Disables messages with several packets, after the network card has refused one.
     pub(crate) fn disable_gso(&self) {
         self.gso.store(false, Ordering::Relaxed);
+    }
+
+    /// Sends one packet from the address that the kernel chooses, with the usual TTL or this one.
+    pub(crate) fn send_with_ttl(&self, packet: &[u8], to: SocketAddr, ttl: Option<u8>) -> io::Result<()> {
+        let hops = ttl.map(libc::c_int::from);
+        let (socket, control) = match to {
+            SocketAddr::V4(_) => (&self.ipv4, hops.as_ref().map(ControlMessage::Ipv4Ttl)),
+            SocketAddr::V6(_) => (&self.ipv6, hops.as_ref().map(ControlMessage::Ipv6HopLimit)),
+        };
+        let socket = socket
+            .as_ref()
+            .ok_or(io::ErrorKind::Unsupported)?
+            .socket
+            .as_raw_fd();
+        sendmsg(
+            socket,
+            &[IoSlice::new(packet)],
+            control.as_slice(),
+            MsgFlags::empty(),
+            Some(&SockaddrStorage::from(to)),
+        )?;
+        Ok(())
     }
 
     /// Sends up to [`MAX_MESSAGES`] messages, and returns how many the kernel accepted: at least one. Stops before a

@@ -196,7 +196,10 @@ impl Forwarder {
             {
                 this.on_heartbeat(now, from, actions);
             }
-            PathEvent::Heartbeat { .. } | PathEvent::Traffic => {}
+            PathEvent::Heartbeat { .. }
+            | PathEvent::Traffic
+            | PathEvent::Probe(..)
+            | PathEvent::Stream(_) => {}
             PathEvent::FragmentationTest => this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions),
             PathEvent::MtuTest { mtu } => this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions),
             PathEvent::MtuHint { path_mtu } => {

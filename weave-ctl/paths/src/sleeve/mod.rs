@@ -4,6 +4,7 @@ pub mod forwarder;
 pub mod headers;
 pub mod pmtu;
 pub(crate) mod proof;
+pub mod stream;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -33,6 +34,39 @@ pub enum SpecialFrame {
         /// Overlay MTU under test, in bytes.
         mtu: u16,
     },
+    Probe(Probe),
+}
+
+/// Test whether an address leads to a peer, or the reply to one (wire.md 14.4). Only encrypted connections have it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Probe {
+    /// Number that the reply repeats.
+    pub token: u64,
+    pub is_reply: bool,
+    /// Overlay MTU to which the frame is padded, in bytes.
+    pub mtu: u16,
+}
+
+impl Probe {
+    pub(crate) fn reply(token: u64) -> Self {
+        Self {
+            token,
+            is_reply: true,
+            mtu: 0,
+        }
+    }
+}
+
+/// What carries the frames of a connection. Special frames always go in UDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Carrier {
+    Udp,
+    /// The connection's TCP stream.
+    Tcp,
+    /// Pieces, through the next hop in [`Tables::relays`].
+    Relay,
+    /// Pieces in UDP, as a direct path to a distant peer does not carry packets of full size.
+    Narrow,
 }
 
 /// Event on a connection, reported by the worker threads to the daemon's event loop.
@@ -45,7 +79,11 @@ pub enum PathEvent {
         /// UDP source address.
         from: SocketAddr,
     },
-    /// The first frame since the last special frame has been sent.
+    /// A probe has arrived from this address.
+    Probe(Probe, SocketAddr),
+    /// The TCP stream is open, or has ended.
+    Stream(bool),
+    /// The first frame since the last special frame or update has been sent.
     Traffic,
     /// An undamaged fragmentation test has arrived.
     FragmentationTest,
@@ -97,6 +135,8 @@ pub struct SleeveConnection {
     pub remote: PeerName,
     /// Encryption, or `None` for unencrypted packets.
     pub session: Option<Session>,
+    /// For a distant peer: what stands in place of the sender's name, in packets that are sent and in those that arrive.
+    pub labels: Option<(PeerName, PeerName)>,
     /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off for Weave
     /// Net 2, which may send packets without DF from another address.
     pub strict_source: bool,
@@ -113,6 +153,7 @@ pub struct PathState {
     pub remote: Option<SocketAddr>,
     /// Size limits.
     pub limits: Limits,
+    pub carrier: Carrier,
 }
 
 /// Next hop of a frame: the neighbour, and the overlay in use towards that neighbour.
@@ -148,6 +189,8 @@ pub struct Tables {
     pub known: std::collections::HashSet<PeerName>,
     /// Next hop by destination peer. Peers without a route are absent.
     pub unicast: HashMap<PeerName, NextHop>,
+    /// Connection to the neighbour that gets the pieces for each peer.
+    pub relays: HashMap<PeerName, ConnId>,
     /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF programs are in
     /// use, they serve the next hops on the fast path: see [`FrameSource`].
     pub floods: HashMap<PeerName, FloodTree>,

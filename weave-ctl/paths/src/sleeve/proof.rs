@@ -56,6 +56,11 @@ impl Proof {
         }
     }
 
+    /// Returns whether a test has been missed, so that a router may have given this host another address.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.unanswered > 1
+    }
+
     /// Returns whether a test has to be sent. `is_in_use`: frames go by sleeve.
     pub(crate) fn tick(&mut self, now: Now, is_in_use: bool) -> bool {
         if self.due.is_none_or(|due| now < due) {

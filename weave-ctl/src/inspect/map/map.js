@@ -112,7 +112,7 @@ function hosts() {
     edge.width = edge.isQuiet ? (nodes.size > 20 ? .6 : 1.4) : 2.6;
     edge.details = panel => edge.ways.forEach(way => {
       make(panel, 'h3', {}, way.title);
-      row(panel, way.path, way.label, way.link.path && (way.link.encrypted ? 'encrypted' : 'not encrypted'));
+      row(panel, way.path, way.label, way.link.encrypted ? 'encrypted' : way.link.path && way.path !== 'relayed' ? 'not encrypted' : '');
       for (const why of [way.link.reason, way.link.narrow]) if (why) make(panel, 'p', {}, why);
     });
   }

@@ -1,0 +1,56 @@
+//! Opening of a second TCP connection to a neighbour, which carries frames (wire.md 14.1).
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::establish::{Connected, HEADER_TIMEOUT};
+use crate::handshake::{HEADER, STREAM, header};
+
+/// Maximum number of bytes that wait in the kernel without having been sent.
+const MAX_UNSENT: i32 = 32 << 10;
+
+/// Connection behind its ticket.
+pub struct Stream {
+    pub reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
+    pub writer: Box<dyn AsyncWrite + Send + Sync + Unpin>,
+}
+
+impl Stream {
+    /// Connects to a neighbour, and presents a ticket.
+    ///
+    /// # Errors
+    /// Fails if the neighbour does not answer within 20 s.
+    pub async fn dial(from: IpAddr, to: SocketAddr, ticket: u64) -> io::Result<Self> {
+        let socket = super::dial(
+            to,
+            Some(from).filter(|from| !weave_types::socket_address::is_link_local(*from)),
+        )
+        .await?;
+        let greet = async {
+            let mut link = Connected::new(socket, HEADER_TIMEOUT)?;
+            link.writer
+                .write(&[&header(&(STREAM..=STREAM))[..], &ticket.to_be_bytes()].concat())
+                .await?;
+            link.reader.fill_in_time(HEADER.len()).await.map(|()| link)
+        };
+        greet.await.map(Self::from).map_err(io::Error::other)
+    }
+}
+
+impl From<Connected> for Stream {
+    fn from(link: Connected) -> Self {
+        // Without the option, frames only wait longer.
+        let _ = weave_types::sockopt::set(
+            &link.reader.socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_NOTSENT_LOWAT,
+            MAX_UNSENT,
+        );
+        Self {
+            reader: link.reader.half,
+            writer: link.writer.half,
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Gossip channel `weave-distant` (wire.md 14.2, 14.5): messages between distant peers, and the notice that the network has
+//! hosts which know nothing of them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use weave_mesh::roster::Purpose;
+use weave_paths::distant::message::Message;
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use super::{Node, TICK};
+use crate::Time;
+
+pub(crate) const CHANNEL: &str = "weave-distant";
+/// Maximum length of a message, in bytes.
+pub(crate) const MAX_MESSAGE: usize = 4096;
+/// Time for which a notice about older hosts counts. It is repeated with each tick.
+const NOTICE_LIFETIME: Duration = Duration::from_secs(20);
+/// Minimum interval between notices that changes of the topology cause.
+const NOTICE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Message with both its ends, so that a signature holds for this pair only.
+#[derive(Serialize, Deserialize)]
+struct Letter {
+    from: PeerName,
+    to: PeerName,
+    message: Message,
+}
+
+impl Node {
+    pub(super) fn send_to_distant(&mut self, time: Time, to: PeerName, message: Message) {
+        let letter = Letter {
+            from: self.identity.name,
+            to,
+            message,
+        };
+        let text = match self.gossip.parts.trust.credentials() {
+            Some(ours) => ours.key.sign(Purpose::Distant, &letter),
+            None => serde_json::to_string(&letter).unwrap_or_default(),
+        };
+        // Offers, answers and calls are repeated.
+        self.gossip
+            .with(time, CHANNEL, |_, out| drop(out.unicast(to, text.into())));
+    }
+
+    /// Passes received messages to the paths, and tells these whether keys are end to end.
+    pub(super) fn serve_distant(&mut self, time: Time) {
+        let parts = &mut self.gossip.parts;
+        let roster = parts.trust.locked();
+        let is_noticed = |at: Now| time.now < at + NOTICE_LIFETIME;
+        let has_older_hosts =
+            parts.distant.notice_at.is_some_and(is_noticed) || self.paths.has_older_neighbour();
+        self.paths
+            .set_end_to_end(time.now, roster.is_some() || !has_older_hosts, roster.is_some());
+        for (from, bytes) in parts.distant.received.drain(..) {
+            let text = String::from_utf8_lossy(&bytes);
+            let is_signed = |roster: &weave_mesh::roster::Roster| {
+                Purpose::Distant
+                    .signer(&text)
+                    .and_then(|key| roster.member(key))
+                    .is_some_and(|host| host.name == from)
+            };
+            if let Ok(letter) = serde_json::from_str::<Letter>(&text)
+                && (letter.from, letter.to) == (from, self.identity.name)
+                && self.gossip.mesh.peer(from).is_some()
+                && roster.is_none_or(is_signed)
+            {
+                self.paths.on_message(time.now, from, letter.message);
+            }
+        }
+    }
+
+    /// Tells all peers if a neighbour is an older host, unless another peer has just done so or nothing is relayed.
+    pub(super) fn give_notice(&mut self, time: Time, is_tick: bool) {
+        let (mesh, pause) = (
+            &self.gossip.mesh,
+            if is_tick { TICK / 2 } else { NOTICE_INTERVAL },
+        );
+        let count = mesh.peers().count();
+        if self.config.paths.is_encrypted
+            && self.paths.has_older_neighbour()
+            && mesh.peers().any(|peer| peer.connections.len() + 1 < count)
+            && self
+                .gossip
+                .parts
+                .distant
+                .notice_at
+                .is_none_or(|at| at + pause <= time.now)
+        {
+            self.gossip.parts.distant.notice_at = Some(time.now);
+            self.gossip
+                .with(time, CHANNEL, |_, out| out.broadcast(Arc::new(())));
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Queue of the packets that wait for the TCP stream of a connection (wire.md 14.1).
+
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
+
+use tokio::sync::Notify;
+
+/// Number of waiting bytes from which packets are dropped, so that containers' TCP slows down and delays stay short.
+const CAPACITY: usize = 128 << 10;
+
+/// Packets, each behind its length as a big-endian u16.
+#[derive(Default)]
+pub struct StreamQueue {
+    bytes: Mutex<Vec<u8>>,
+    filled: Notify,
+}
+
+impl StreamQueue {
+    /// Appends packets of at most 65,535 bytes. Returns `false`, and drops them, if the queue is full.
+    pub(crate) fn push<'a>(&self, packets: impl Iterator<Item = &'a [u8]>) -> bool {
+        let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_room = bytes.len() < CAPACITY;
+        for packet in packets.take_while(|_| has_room) {
+            bytes.extend_from_slice(&(packet.len() as u16).to_be_bytes());
+            bytes.extend_from_slice(packet);
+        }
+        self.filled.notify_one();
+        has_room
+    }
+
+    /// Waits for packets, and replaces the contents of `batch` by all of them. There may be none.
+    pub async fn take(&self, batch: &mut Vec<u8>) {
+        self.filled.notified().await;
+        batch.clear();
+        std::mem::swap(
+            batch,
+            &mut self.bytes.lock().unwrap_or_else(PoisonError::into_inner),
+        );
+    }
+}
+
+/// Returns the positions of the complete packets in bytes of a stream that begin with a length.
+pub(crate) fn packets(bytes: &[u8]) -> Vec<Range<usize>> {
+    let at = |start: usize| {
+        let len = u16::from_be_bytes(*bytes.get(start..)?.first_chunk()?);
+        Some(start + 2..start + 2 + usize::from(len)).filter(|packet| packet.end <= bytes.len())
+    };
+    std::iter::successors(at(0), |packet| at(packet.end)).collect()
+}

@@ -1,0 +1,277 @@
+//! Search for a direct path to one distant peer, and its upkeep (wire.md 14.4). Pure state machine.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use weave_mesh::token_bucket::{Rate, TokenBucket};
+use weave_types::Now;
+
+use super::message::{Location, Nat, Turn};
+
+/// Maximum number of addresses that a host announces. Two more are learnt from its probes.
+pub(crate) const MAX_CANDIDATES: usize = 8;
+/// Number of probes to each candidate in one search.
+const ROUNDS: u8 = 4;
+/// Interval between probes in a search, and on a path that is in use or in doubt.
+const QUICK: Duration = Duration::from_millis(300);
+/// Interval between probes on a path without traffic. Routers forget a mapping after 30 s or more.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// Number of probes in a row without a reply after which a path is lost.
+const MAX_UNANSWERED: u8 = 4;
+/// Time without traffic after which a path is closed.
+const IDLE: Duration = Duration::from_secs(120);
+/// Pause after the first search that fails, and the longest one. A probe that arrives too early occupies the port in a Linux
+/// router for 30 s, and each further one would prolong that.
+const PAUSES: [Duration; 2] = [Duration::from_secs(35), Duration::from_secs(280)];
+/// Interval between calls that get no answer.
+const RECALL: Duration = Duration::from_millis(500);
+/// Limit for a peer's messages, each of which may name new addresses.
+const MESSAGES: Rate = Rate {
+    burst: 9,
+    every: Duration::from_secs(1),
+};
+
+/// Action that the caller must carry out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Send this host's candidates.
+    Tell(Turn),
+    /// Send a probe with this token.
+    Probe(SocketAddr, u64, Purpose),
+    /// [`Direct::path`] may have changed. The next frame has to be reported.
+    Changed,
+}
+
+/// Purpose of a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// To open this host's routers; it has a low TTL.
+    Open,
+    /// To test an address that the peer has not proved.
+    Search,
+    /// To test the path in use.
+    Keep,
+    /// To test whether that path carries packets of full size. The lowest bit of the token is set.
+    Measure,
+}
+
+/// Address of the peer, with the secret that only a receiver at this address learns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Candidate {
+    address: SocketAddr,
+    token: u64,
+}
+
+#[derive(Debug)]
+struct Path {
+    to: Candidate,
+    /// Numbers of short and of full probes since the last reply to one.
+    unanswered: [u8; 2],
+}
+
+/// State of the search.
+#[derive(Debug)]
+pub(crate) struct Direct {
+    /// The best come first.
+    candidates: Vec<Candidate>,
+    path: Option<Path>,
+    /// Remaining rounds of the search.
+    rounds: u8,
+    due: Option<Now>,
+    /// Time of the latest frame or call.
+    active_at: Option<Now>,
+    /// Time before which this host does not call.
+    paused_until: Now,
+    /// Number of searches in a row that have failed.
+    failures: u32,
+    theirs: Option<Nat>,
+    messages: TokenBucket,
+}
+
+impl Direct {
+    pub(crate) fn new(now: Now) -> Self {
+        Self {
+            candidates: Vec::new(),
+            path: None,
+            rounds: 0,
+            due: None,
+            active_at: None,
+            paused_until: now,
+            failures: 0,
+            theirs: None,
+            messages: TokenBucket::new(now),
+        }
+    }
+
+    /// Returns the proved address, and whether packets of full size reach it.
+    pub(crate) fn path(&self) -> Option<(SocketAddr, bool)> {
+        let path = self.path.as_ref()?;
+        Some((path.to.address, path.unanswered[1] < MAX_UNANSWERED))
+    }
+
+    /// Returns what the peer has said about its place, if the latest search has failed.
+    pub(crate) fn failure(&self) -> Option<Nat> {
+        self.theirs.filter(|_| self.failures > 0)
+    }
+
+    pub(crate) fn is_active(&self, now: Now) -> bool {
+        self.active_at.is_some_and(|at| now < at + IDLE)
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Now> {
+        self.due
+    }
+
+    fn wake(&mut self, at: Now) {
+        self.due = Some(self.due.map_or(at, |due| due.min(at)));
+    }
+
+    /// Allows a new search at once, because this host has another address.
+    pub(crate) fn resume(&mut self, now: Now) {
+        (self.paused_until, self.failures) = (now, 0);
+        self.wake(now);
+    }
+
+    /// Handles the first frame since the latest probe or [`Action::Changed`].
+    pub(crate) fn on_traffic(&mut self, now: Now) -> Vec<Action> {
+        self.active_at = Some(now);
+        if self.path.is_some() || self.rounds > 0 {
+            self.wake(now + QUICK);
+            return Vec::new();
+        }
+        let calls = self.paused_until <= now;
+        self.paused_until = if calls { now + RECALL } else { self.paused_until };
+        self.wake(self.paused_until);
+        Vec::from_iter(calls.then_some(Action::Tell(Turn::Call)))
+    }
+
+    /// Handles the peer's candidates. `random` returns secret numbers.
+    pub(crate) fn on_candidates(
+        &mut self,
+        now: Now,
+        turn: Turn,
+        theirs: &Location,
+        mut random: impl FnMut() -> u64,
+    ) -> Vec<Action> {
+        if !self.messages.take(now, MESSAGES) {
+            return Vec::new();
+        }
+        let known = std::mem::take(&mut self.candidates);
+        for address in theirs.addresses.iter().take(MAX_CANDIDATES) {
+            let earlier = known.iter().find(|one| one.address == *address).copied();
+            self.candidates.push(earlier.unwrap_or(Candidate {
+                address: *address,
+                token: random() & !1,
+            }));
+        }
+        (self.theirs, self.active_at) = (Some(theirs.nat), Some(now));
+        if turn == Turn::Call {
+            return self
+                .probes(Purpose::Open)
+                .chain([Action::Tell(Turn::Ready)])
+                .collect();
+        }
+        let is_searching = std::mem::replace(&mut self.rounds, ROUNDS) > 0;
+        self.wake(now + QUICK);
+        let first = self.probes(Purpose::Search).filter(|_| !is_searching);
+        first
+            .chain((turn == Turn::Ready).then_some(Action::Tell(Turn::Go)))
+            .collect()
+    }
+
+    /// Returns probes to the candidates that are better than the path in use.
+    fn probes(&self, purpose: Purpose) -> impl Iterator<Item = Action> {
+        let better = self
+            .candidates
+            .iter()
+            .take_while(|one| self.sound_path() != Some(one.address));
+        better.map(move |one| Action::Probe(one.address, one.token, purpose))
+    }
+
+    /// Returns the address in use, unless it is in doubt.
+    fn sound_path(&self) -> Option<SocketAddr> {
+        self.path
+            .as_ref()
+            .filter(|path| path.unanswered[0] < 2)
+            .map(|path| path.to.address)
+    }
+
+    /// Handles a probe of the peer. Its address may be one that nobody else has seen.
+    pub(crate) fn on_probe(&mut self, now: Now, address: SocketAddr, token: u64) -> Vec<Action> {
+        if self.sound_path().is_some() || !self.is_active(now) {
+            return Vec::new();
+        }
+        let known = self.candidates.iter().find(|one| one.address == address).copied();
+        let to = known.unwrap_or(Candidate {
+            address,
+            token: token & !1,
+        });
+        if known.is_none() {
+            self.candidates.truncate(MAX_CANDIDATES + 1);
+            self.candidates.push(to);
+        }
+        vec![Action::Probe(address, to.token, Purpose::Search)]
+    }
+
+    /// Handles a reply. Returns the address that it proves, and the actions.
+    pub(crate) fn on_reply(&mut self, now: Now, token: u64) -> Option<(SocketAddr, Vec<Action>)> {
+        let before = self.path();
+        if let Some(path) = self.path.as_mut().filter(|path| path.to.token == token & !1) {
+            path.unanswered[usize::from(token & 1 == 1)] = 0;
+            let address = path.to.address;
+            return Some((
+                address,
+                Vec::from_iter((self.path() != before).then_some(Action::Changed)),
+            ));
+        }
+        let mut better = self
+            .candidates
+            .iter()
+            .take_while(|one| self.sound_path() != Some(one.address));
+        let to = *better.find(|one| one.token == token)?;
+        (self.path, self.failures) = (
+            Some(Path {
+                to,
+                unanswered: [0, MAX_UNANSWERED],
+            }),
+            0,
+        );
+        self.wake(now + QUICK);
+        Some((
+            to.address,
+            vec![
+                Action::Changed,
+                Action::Probe(to.address, token | 1, Purpose::Measure),
+            ],
+        ))
+    }
+
+    /// Handles the timer, if it has expired.
+    pub(crate) fn tick(&mut self, now: Now) -> Vec<Action> {
+        if self.due.take_if(|due| *due <= now).is_none() {
+            return Vec::new();
+        }
+        let (before, is_active) = (self.path(), self.is_active(now));
+        let mut actions = Vec::new();
+        if self.rounds == 1 && self.path.is_none() {
+            self.paused_until = now + (PAUSES[0] * (1 << self.failures.min(8))).min(PAUSES[1]);
+            self.failures = self.failures.saturating_add(1);
+        }
+        self.rounds = self.rounds.saturating_sub(1);
+        if self.rounds > 0 {
+            actions.extend(self.probes(Purpose::Search));
+            self.wake(now + QUICK);
+        }
+        self.path
+            .take_if(|path| !is_active || path.unanswered[0] >= MAX_UNANSWERED);
+        if let Some(Path { to, unanswered }) = &mut self.path {
+            actions.push(Action::Probe(to.address, to.token, Purpose::Keep));
+            actions.push(Action::Probe(to.address, to.token | 1, Purpose::Measure));
+            let next = if unanswered[0] > 0 { QUICK } else { KEEPALIVE };
+            *unanswered = unanswered.map(|count| count.saturating_add(1));
+            self.wake(now + next);
+        }
+        actions.extend((self.path().is_none() || self.path() != before).then_some(Action::Changed));
+        actions
+    }
+}

@@ -1,0 +1,90 @@
+//! Messages between distant peers (wire.md 14.2, 14.4). They travel as gossip unicasts, in JSON.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use weave_mesh::roster::Hex;
+
+/// Public X25519 key, made for one session.
+pub(crate) type Public = Hex<32>;
+
+/// Message to a distant peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Message {
+    /// Proposes a session.
+    Offer(Terms),
+    /// Accepts the offer with this key. The sender can decrypt.
+    Answer(Public, Terms),
+    /// Confirms the answer with this key. The sender can decrypt.
+    Confirm(Public),
+    /// Step towards a direct path.
+    Candidates(Turn, Location),
+}
+
+/// One end's part of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    pub key: Public,
+    /// Whether the processor has instructions for AES.
+    pub aes: bool,
+    /// Overlay MTU, in bytes.
+    pub mtu: u16,
+}
+
+/// Progress of the sender of [`Message::Candidates`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Turn {
+    /// It has traffic, and has sent nothing yet.
+    Call,
+    /// It has opened its routers with packets that do not reach the receiver's.
+    Ready,
+    /// It sends probes.
+    Go,
+}
+
+/// Where a host may be reached by UDP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    /// Its own addresses, then those at which its neighbours see it; the best first.
+    pub addresses: Vec<SocketAddr>,
+    pub nat: Nat,
+}
+
+/// What lies between a host and its neighbours.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Nat {
+    /// They see it at its own addresses.
+    None,
+    /// They see it at another address, with its own port.
+    SamePort,
+    /// They see it at another address and port.
+    RandomPorts,
+    /// None of them gets its UDP packets.
+    NoUdp,
+    /// The host was launched with `--no-discovery`, and neither sends probes nor tells its addresses.
+    Hidden,
+}
+
+impl Nat {
+    /// Returns the likely reason why no probe has passed between this host and a peer.
+    pub(crate) fn explain(self, theirs: Self) -> &'static str {
+        match (self, theirs) {
+            (Self::Hidden, _) => "this host was launched with --no-discovery",
+            (_, Self::Hidden) => "the peer was launched with --no-discovery",
+            (Self::NoUdp, _) => "UDP is blocked at this host",
+            (_, Self::NoUdp) => "UDP is blocked at the peer",
+            (Self::RandomPorts, Self::RandomPorts) => "both hosts are behind NAT with random ports",
+            (Self::RandomPorts, _) => {
+                "this host is behind NAT with random ports, and the peer's side filters"
+            }
+            (_, Self::RandomPorts) => {
+                "the peer is behind NAT with random ports, and this host's side filters"
+            }
+            (Self::None, Self::None) => "no UDP passes between the hosts",
+            _ => "no UDP passes the NAT between the hosts",
+        }
+    }
+}
