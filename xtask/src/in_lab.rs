@@ -99,6 +99,8 @@ enum BenchCommand {
     Metrics(bench::metrics::Arguments),
     /// Measure the start of containers with and without the proxy, and of many at once
     Docker(bench::docker::Arguments),
+    /// Measure weave and Nebula behind NAT routers: direct pairs, time until then, throughput
+    Nat(bench::nat::Arguments),
     /// Measure WeaveDNS against dnsmasq: queries per second, latencies; table and target/bench-dns.json
     Dns(bench::dns::Arguments),
     /// Measure the accuracy of bandwidth limits, and the time until a moved address is reached
@@ -128,6 +130,7 @@ fn main() -> ExitCode {
             BenchCommand::Cni(arguments) => bench::cni::run(&arguments),
             BenchCommand::Metrics(arguments) => bench::metrics::run(&arguments),
             BenchCommand::Policy(arguments) => bench::policy::run(&arguments),
+            BenchCommand::Nat(arguments) => bench::nat::run(&arguments),
             BenchCommand::Dns(arguments) => bench::dns::run(&arguments),
             BenchCommand::Services(arguments) => bench::services::run(&arguments),
             BenchCommand::Docker(arguments) => bench::docker::run(&arguments),

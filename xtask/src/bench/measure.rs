@@ -128,7 +128,7 @@ impl Path {
     }
 
     /// Returns the received Gb/s and the total number of gigabits.
-    fn iperf3(&self, streams: u32, times: Times) -> Result<(f64, f64)> {
+    pub fn iperf3(&self, streams: u32, times: Times) -> Result<(f64, f64)> {
         let (address, streams, seconds) = (
             self.address.to_string(),
             streams.to_string(),

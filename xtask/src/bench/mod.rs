@@ -12,6 +12,7 @@ pub mod instructions;
 mod measure;
 mod memory;
 pub mod metrics;
+pub mod nat;
 mod page;
 mod paths;
 pub mod pingpong;

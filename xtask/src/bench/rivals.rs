@@ -55,7 +55,8 @@ fn folder() -> PathBuf {
     target().join("tools/rivals")
 }
 
-fn program(name: &str) -> String {
+/// Returns the path of a rival's program.
+pub fn program(name: &str) -> String {
     folder().join("usr/bin").join(name).display().to_string()
 }
 

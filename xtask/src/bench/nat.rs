@@ -1,0 +1,129 @@
+//! `cargo xtask bench nat`: puts weave and Nebula through the same NAT routers, and reports for each pair of hosts whether it
+//! gets a direct path, how soon, and its throughput.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use serde_json::json;
+use weave_tests::endpoints::answered;
+use weave_tests::lab::{Host, Lab, Options, Place, Plan, netns};
+use weave_tests::process::{Background, LIMIT, wait_for};
+
+use super::measure::{Path, Times};
+use super::{PASSWORD, paths, rivals};
+use crate::released::ensure_release_build_as_root;
+
+/// Places of the pairs. Each has a lab of its own, whose first host is public and relays.
+const PAIRS: [[Place; 2]; 7] = [
+    [Place::Filtering, Place::Filtering],
+    [Place::Filtering, Place::Bare],
+    [Place::Bare, Place::Bare],
+    [Place::TwoRouters, Place::Bare],
+    [Place::Filtering, Place::SameLan],
+    [Place::Filtering, Place::RandomPorts],
+    [Place::Filtering, Place::NoUdp],
+];
+/// Time for which a pair may look for a direct path.
+const PATIENCE: Duration = Duration::from_secs(8);
+/// A path is direct if this many pings are answered while the relay receives less than one of them.
+const PINGS: usize = 5;
+const PING_BYTES: u64 = 1000;
+
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[arg(long, hide = true)]
+    built: bool,
+}
+
+pub fn run(arguments: &Arguments) -> Result<()> {
+    if !ensure_release_build_as_root(arguments.built)? {
+        return Ok(());
+    }
+    println!("{}\n| hosts | weave | Nebula |\n|---|---|---|", rivals::download()?);
+    for [one, two] in PAIRS {
+        let cells = [weave as fn(&Lab) -> _, nebula].map(|program| {
+            let lab = paths::for_benchmark(Plan::mesh(3).options(Options::new().ipv4_only().password(PASSWORD))).build("bench-nat")?;
+            lab.internet(&[Place::Public, one, two])?;
+            program(&lab)
+        });
+        let cells = cells.into_iter().collect::<Result<Vec<String>>>()?;
+        println!("| {one:?}, {two:?} | {} |", cells.join(" | "));
+    }
+    Ok(())
+}
+
+fn weave(lab: &Lab) -> Result<String> {
+    let [relay, left, right] = [lab.host(1)?, lab.host(2)?, lab.host(3)?];
+    relay.launch(&[])?;
+    left.launch(&["198.51.1.2"])?;
+    // A broadcast would start the search, so the containers come before the route between their hosts.
+    let from = left.container("c")?;
+    left.attach(&from, &["10.32.9.2/24"])?;
+    right.launch(&[])?;
+    let to = right.container("c")?;
+    right.attach(&to, &["10.32.9.3/24"])?;
+    right.weave(&["connect", "198.51.1.2"])?.ok()?;
+    for host in [left, right] {
+        wait_for("a route", LIMIT, || Ok((host.report()?.router.unicast_routes.len() == 3).then_some(())))?;
+    }
+    measure(relay, from.netns(), to.netns(), Ipv4Addr::new(10, 32, 9, 3))
+}
+
+/// Nebula's addresses are on the hosts, so its packets pass no container's interface.
+fn nebula(lab: &Lab) -> Result<String> {
+    let (relay, cert) = (lab.host(1)?, rivals::program("nebula-cert"));
+    let ca = relay.run_dir().with_file_name("ca").display().to_string();
+    relay.sh(&format!("{cert} ca -name bench -out-crt {ca}.crt -out-key {ca}.key"))?;
+    let start = |(number, host): (u8, &Host)| {
+        let files = format!("{ca}{number}");
+        host.sh(&format!("{cert} sign -ca-crt {ca}.crt -ca-key {ca}.key -name h{number} -networks 10.77.0.{number}/24 -out-crt {files}.crt -out-key {files}.key"))?;
+        let (all, first) = (json!([{"port": "any", "proto": "any", "host": "any"}]), Vec::from_iter((number > 1).then_some("10.77.0.1")));
+        let settings = json!({
+            "pki": {"ca": format!("{ca}.crt"), "cert": format!("{files}.crt"), "key": format!("{files}.key")},
+            "static_host_map": {"10.77.0.1": ["198.51.1.2:4242"]},
+            "lighthouse": {"am_lighthouse": number == 1, "hosts": first},
+            "relay": {"am_relay": number == 1, "relays": first},
+            "punchy": {"punch": true, "respond": true},
+            "listen": {"host": "0.0.0.0", "port": 4242},
+            "tun": {"dev": "nebula"},
+            "firewall": {"outbound": all, "inbound": all},
+        });
+        fs::write(format!("{files}.yml"), settings.to_string())?;
+        let daemon = host.spawn(&[&rivals::program("nebula"), "-config", &format!("{files}.yml")])?;
+        // A host without UDP never gets this far.
+        let _unreached = wait_for("the lighthouse", PATIENCE, || Ok(host.exec(&["ping", "-c1", "-W1", "10.77.0.1"])?.success().then_some(())));
+        Ok(daemon)
+    };
+    let _daemons = (1..).zip(lab.hosts()).map(start).collect::<Result<Vec<_>>>()?;
+    measure(relay, lab.host(2)?.netns(), lab.host(3)?.netns(), Ipv4Addr::new(10, 77, 0, 3))
+}
+
+/// Sends the first packets between two network namespaces, and describes their path.
+fn measure(relay: &Host, from: &str, to: &str, address: Ipv4Addr) -> Result<String> {
+    let received = || -> Result<u64> {
+        let devices = netns::inside(relay.netns(), || Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
+        Ok(devices.split_once("eth1:").and_then(|(_, rest)| rest.split_whitespace().next()).context("no interface")?.parse()?)
+    };
+    let mut ping = std::process::Command::new("ping");
+    netns::enter(ping.args(["-n", "-i", "0.01", "-s", &PING_BYTES.to_string(), &address.to_string()]), from)?;
+    let (pings, start) = (Background::start(&mut ping)?, Instant::now());
+    let (mut window, mut direct) = ((0, received()?, start), None);
+    while direct.is_none() && start.elapsed() < PATIENCE {
+        std::thread::sleep(Duration::from_millis(5));
+        let now = (answered(&pings.printed()?).len(), received()?, Instant::now());
+        if now.0 >= window.0 + PINGS {
+            direct = (now.1 - window.1 < PING_BYTES).then(|| window.2 - start);
+            window = now;
+        }
+    }
+    drop(pings);
+    let path = match direct {
+        Some(time) => format!("direct within {} ms", time.as_millis()),
+        None if window.0 > 0 => "relayed".to_owned(),
+        None => return Ok("no traffic".to_owned()),
+    };
+    let (rate, _) = Path::new("nat", from, to, address)?.iperf3(1, Times { tcp: 2, ..Times::PUBLISHED })?;
+    Ok(format!("{path}, {rate:.2} Gb/s"))
+}
