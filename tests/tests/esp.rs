@@ -12,7 +12,7 @@ use weave_tests::endpoints::{
     wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
-use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
+use weave_tests::lab::{Host, Lab, Options, Place, Plan, Underlay, netns};
 use weave_tests::packets::{self, Sender};
 use weave_tests::process::{Background, LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
@@ -22,6 +22,7 @@ const PASSWORD: &str = "correct horse battery staple";
 /// Texts in `status connections` for the encrypted fast path (`ESP`) and for its fallback (`SLEEVE`).
 const ESP: &str = "established encrypted fastdp";
 const SLEEVE: &str = "established encrypted sleeve";
+const IN_UDP: &str = "ESP goes in UDP";
 /// Number of IPsec states for one neighbour: four parallel ones (lanes) in each direction.
 const STATES: usize = 8;
 
@@ -219,12 +220,10 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         check_no_loss(pings)?;
         let pings = secret_pings(&one.container, two.ip)?;
 
-        // While ESP is blocked, traffic falls back to encrypted sleeve, and the status gives the reason.
-        let block = lab.block_esp()?;
-        first.wait_connection_to(second, &[SLEEVE, "ESP (IP protocol 50)"])?;
+        // While protocol 50 is blocked, ESP goes in UDP, and the status gives the reason.
+        let _block = lab.block_esp()?;
+        wait_both(first, second, IN_UDP)?;
         wait_answers(&pings, 10)?;
-        block.unblock()?;
-        wait_both(first, second, ESP)?;
 
         // Nothing is sent in clear after a crash or a stop. `reset` and `stop` leave only the other program's policy.
         first.kill_daemon()?;
@@ -360,6 +359,30 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
 
         // The wiretap must have seen both forged packets, which proves that it detects packets in clear.
         wait_until("the forged packets in the capture", || Ok(tap.summary()?.clear >= 2))
+    });
+}
+
+#[test]
+fn esp_passes_nat_for_two_hosts_behind_one_address() {
+    Plan::mesh(3).options(with_password().arg("--no-discovery")).test("esp-nat", |lab: &Lab| {
+        let [public, left, right] = lab.hosts() else { unreachable!() };
+        ensure!(public.has_esp()?, Unsupported::new("needs ESP: cargo xtask test --kernel 6.1 esp"));
+        let internet = lab.internet(&[Place::Public, Place::Filtering, Place::SameLan])?;
+        internet.at_router(left, "nft add rule inet nat passing meta l4proto 50 drop; nft add rule inet nat passing udp dport 6784 drop")?;
+        internet.launch_all(&[])?;
+        let ends = attach_all(lab)?;
+        let captured = || Ok::<_, anyhow::Error>(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
+        for (host, end) in [(left, &ends[1]), (right, &ends[2])] {
+            wait_both(public, host, IN_UDP)?;
+            end.container.wait_ping(ends[0].ip)?;
+        }
+        let before = captured()?;
+        for end in &ends[1..] {
+            bulk_tcp_both_ways(&ends[0], end, 200_000)?;
+        }
+        ensure!(captured()? < before + 10, "the traffic has gone by sleeve");
+        // Sleeve still has its port: it carries the pieces between the two.
+        ends[1].container.wait_ping(ends[2].ip)
     });
 }
 

@@ -158,7 +158,7 @@ fn on_sleeve(view: &View<'_>, reason: &str, remotes: &[&Remote]) -> Finding {
     let finding = match reason.contains("too narrow") || reason.contains("MTU") {
         true => finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path"),
         false if reason.contains("ESP") => finding
-            .run("allow ESP (IP protocol 50) between the hosts, in both directions; behind NAT: weave options set --no-esp")
+            .run("allow ESP (IP protocol 50) between the hosts, in both directions")
             .run(udp),
         false => finding.run(udp),
     };

@@ -100,13 +100,14 @@ impl Esp {
             conn,
             key,
             local,
+            udp: path.outer.map(|outer| (host.config.port, outer)),
             own_name: host.config.name,
             remote_name: path.peer,
             is_weave_net: path.is_weave_net,
         };
         let why = match &mut self.0 {
             _ if host.config.no_esp => "--no-esp".to_owned(),
-            _ if !is_open_vswitch && !device_sends_from(local, remote) => {
+            _ if !is_open_vswitch && path.outer.is_none() && !device_sends_from(local, remote) => {
                 format!("before Linux 5.19, {local} must be the source address of the route to the peer")
             }
             Err(error) => explain(error),
@@ -140,6 +141,7 @@ impl Esp {
     pub(crate) async fn on_message(&mut self, host: &Shared, now: Now, conn: ConnId, message: &Message) {
         let Ok(tunnels) = &mut self.0 else { return };
         let event = match message {
+            Message::InUdp => return,
             Message::InUse => return tunnels.confirm(now, conn),
             Message::Refused => return tunnels.end_session(conn),
             Message::Keys(keys) => match tunnels.use_keys(now, conn, keys) {

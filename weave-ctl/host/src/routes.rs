@@ -32,7 +32,7 @@ impl Routes {
     pub(crate) fn add(&mut self, conn: ConnId, path: &NewPath) {
         let followed = Followed {
             local: path.local,
-            remote: path.remote,
+            remote: SocketAddr::new(path.outer.unwrap_or(path.remote).ip(), path.remote.port()),
             zone: path.zone,
             has_fast_path: path.has_fast_path,
             route: None,

@@ -9,7 +9,7 @@ use weave_mesh::crypto::SessionKey;
 use weave_net::xfrm::{Direction, LANES, Policy, State, Xfrm};
 use weave_net::{NetError, Netns};
 use weave_overlay::fastdp::esp::{KeyLifetime, States, derive_key};
-use weave_paths::esp::{KeyParameters, MIN_SPI, Message};
+use weave_paths::esp::{IN_UDP, KeyParameters, MIN_SPI, Message};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
@@ -21,6 +21,8 @@ pub(crate) struct Session {
     pub(crate) key: SessionKey,
     /// Address of this host.
     pub(crate) local: IpAddr,
+    /// UDP port of this host and address of the neighbour, if ESP goes in UDP.
+    pub(crate) udp: Option<(u16, SocketAddr)>,
     pub(crate) own_name: PeerName,
     pub(crate) remote_name: PeerName,
     /// Weave Net 2 has one key for each direction, which it neither confirms nor replaces.
@@ -34,6 +36,8 @@ struct Tunnel {
     states: States,
     /// Policies, with the SPI that each selects.
     policies: BTreeMap<Policy, u32>,
+    /// Addresses of both ends on the wire, if ESP goes in UDP.
+    ends: Option<[IpAddr; 2]>,
     /// Last time at which a connection or a next hop needed the tunnel.
     needed_at: Now,
 }
@@ -100,16 +104,17 @@ impl Tunnels {
         remote: SocketAddr,
         session: Session,
     ) -> Result<Message, NetError> {
+        self.end_session(session.conn);
         let (states, offer) = session.add_inbound(&self.xfrm, remote)?;
         let tunnel = self.tunnels.entry(remote).or_default();
-        tunnel.needed_at = now;
+        (tunnel.needed_at, tunnel.ends) = (now, session.udp.map(|(_, outer)| [session.local, outer.ip()]));
         tunnel.states.offer(now, states);
         if session.is_weave_net {
             tunnel.states.confirm(now);
         }
         for policy in Policy::all(remote) {
             self.xfrm
-                .set_policy(policy, *tunnel.policies.entry(policy).or_default())?;
+                .set_policy(policy, *tunnel.policies.entry(policy).or_default(), tunnel.ends)?;
         }
         tunnel.session = Some(session);
         tunnel.delete_expired(&self.xfrm, now);
@@ -136,7 +141,7 @@ impl Tunnels {
         let outbound = Policy::all(remote).filter(|policy| policy.lane.is_some());
         for (policy, key) in outbound.zip(keys.iter().cycle()) {
             tunnel.policies.insert(policy, key.spi);
-            self.xfrm.set_policy(policy, key.spi)?;
+            self.xfrm.set_policy(policy, key.spi, tunnel.ends)?;
         }
         tunnel.delete_expired(&self.xfrm, now);
         Ok(true)
@@ -196,7 +201,7 @@ impl Tunnels {
                 .policies
                 .iter()
                 .filter(|(policy, spi)| policies.remove(policy) != Some(**spi));
-            let restored = changed.map(|(policy, spi)| self.xfrm.set_policy(*policy, *spi));
+            let restored = changed.map(|(policy, spi)| self.xfrm.set_policy(*policy, *spi, tunnel.ends));
             if let Some(result) = restored.reduce(Result::and) {
                 let fault = format!("the IPsec policies for {} had been changed", remote.ip());
                 checked.repairs.add("ipsec", fault, result);
@@ -263,7 +268,7 @@ impl Session {
         let add = || {
             let key = KeyParameters {
                 nonce: rand::random(),
-                spi: rand::random_range(MIN_SPI..=u32::MAX),
+                spi: rand::random_range(self.udp.map_or(MIN_SPI, |_| IN_UDP)..=u32::MAX),
             };
             Ok((self.add_state(xfrm, Direction::In, remote, &key)?, key))
         };
@@ -297,11 +302,12 @@ impl Session {
             direction,
             local: self.local,
             remote,
+            outer: self.udp.map(|(_, outer)| outer.ip()),
             spi: key.spi,
         };
         let refused = || NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput);
         let secret = derive_key(key, &self.key, receiver).ok_or_else(refused)?;
-        xfrm.add_state(state, &secret)?;
+        xfrm.add_state(state, &secret, self.udp.map(|(port, outer)| [port, outer.port()]))?;
         Ok(state)
     }
 }

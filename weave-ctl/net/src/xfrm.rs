@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::{
-    Address, AlgAead, Id, ReplayEsn, Selector, UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo,
+    Address, AlgAead, EncapTmpl, UDP_ENCAP_ESPINUDP, XFRM_MODE_BEET, Id, ReplayEsn, Selector, UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo,
     UserTemplate, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA, XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT,
     XFRM_STATE_ESN, XfrmAttrs, XfrmMessage, policy, state,
 };
@@ -45,6 +45,8 @@ pub struct State {
     pub local: IpAddr,
     /// Address of the neighbour, with the UDP port of VXLAN.
     pub remote: SocketAddr,
+    /// Address of the neighbour on the wire, if ESP goes in UDP. `remote` is then an alias, which exists only inside this host.
+    pub outer: Option<IpAddr>,
     /// Security parameter index, in host byte order.
     pub spi: u32,
 }
@@ -143,11 +145,11 @@ impl Xfrm {
     }
 
     /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Packets that the state decrypts get
-    /// [`DECRYPTED_MARK`].
+    /// [`DECRYPTED_MARK`]. `ports`: the UDP ports of this host and of the neighbour, with [`State::outer`] (RFC 3948).
     ///
     /// # Errors
     /// `EEXIST` if the SPI is in use; see also [`is_unsupported`].
-    pub fn add_state(&self, state: State, key: &[u8; 36]) -> Result<(), NetError> {
+    pub fn add_state(&self, state: State, key: &[u8; 36], ports: Option<[u16; 2]>) -> Result<(), NetError> {
         let mut alg_name = [0; 64];
         alg_name[..ALGORITHM.len()].copy_from_slice(ALGORITHM);
         let words = REPLAY_WINDOW / u32::BITS;
@@ -165,6 +167,10 @@ impl Xfrm {
                 ..ReplayEsn::default()
             }),
         ];
+        if let Some([own, theirs]) = ports {
+            let (encap_sport, encap_dport) = if state.direction == Direction::In { (theirs, own) } else { (own, theirs) };
+            nlas.push(XfrmAttrs::EncapsulationTemplate(EncapTmpl { encap_type: UDP_ENCAP_ESPINUDP, encap_sport, encap_dport, encap_oa: Address::default() }));
+        }
         if state.direction == Direction::In {
             nlas.extend([
                 XfrmAttrs::MarkVal(DECRYPTED_MARK),
@@ -199,13 +205,14 @@ impl Xfrm {
     }
 
     /// Adds a policy, or replaces it atomically. `spi` selects the state; 0 allows any of weave's states.
-    pub fn set_policy(&self, policy: Policy, spi: u32) -> Result<(), NetError> {
+    /// `ends`: this host's address and [`State::outer`], if the states have that.
+    pub fn set_policy(&self, policy: Policy, spi: u32, ends: Option<[IpAddr; 2]>) -> Result<(), NetError> {
+        let outbound = ends.filter(|_| policy.lane.is_some());
+        let [saddr, daddr] = outbound.map(|ends| ends.map(|ip| Address::from_ip(&ip))).unwrap_or_default();
         let template = UserTemplate {
-            id: Id {
-                spi,
-                proto: ESP,
-                ..Id::default()
-            },
+            id: Id { daddr, spi, proto: ESP },
+            saddr,
+            mode: if ends.is_some() { XFRM_MODE_BEET } else { 0 },
             family: family(policy.remote.ip()),
             reqid: REQUEST_ID,
             ..UserTemplate::default()
@@ -242,18 +249,9 @@ impl Xfrm {
             .filter(|info| info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0);
         let state = |info: UserSaInfo| {
             let (direction, remote) = parse_selector(&info.selector);
-            let local = if direction == Direction::In {
-                info.id.daddr
-            } else {
-                info.saddr
-            };
-            let (local, spi) = (ip(info.family, local), info.id.spi);
-            let state = State {
-                direction,
-                local,
-                remote,
-                spi,
-            };
+            let (local, outer) = if direction == Direction::In { (info.id.daddr, info.saddr) } else { (info.saddr, info.id.daddr) };
+            let outer = (info.mode == XFRM_MODE_BEET).then(|| ip(info.family, outer));
+            let state = State { direction, local: ip(info.family, local), remote, outer, spi: info.id.spi };
             (state, info.lifetime_cur.packets)
         };
         Ok(ours.map(state).collect())
@@ -437,16 +435,22 @@ fn parse_selector(selector: &Selector) -> (Direction, SocketAddr) {
     )
 }
 
-/// Describes a state in transport mode, with sequence numbers of 64 bits and without a lifetime: traffic must continue
+/// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It is one with sequence numbers of 64 bits and without a lifetime: traffic must continue
 /// while no daemon runs.
 fn state_info(state: State) -> UserSaInfo {
-    let [local, remote] = [state.local, state.remote.ip()].map(|ip| Address::from_ip(&ip));
+    let [local, remote] = [state.local, state.outer.unwrap_or(state.remote.ip())].map(|ip| Address::from_ip(&ip));
     let (saddr, daddr) = match state.direction {
         Direction::In => (remote, local),
         Direction::Out => (local, remote),
     };
+    let mut selector = selector(state.direction, state.remote);
+    // Decrypted packets get the addresses of the selector.
+    if state.outer.is_some() && state.direction == Direction::In {
+        selector.daddr = local;
+    }
     UserSaInfo {
-        selector: selector(state.direction, state.remote),
+        selector,
+        mode: if state.outer.is_some() { XFRM_MODE_BEET } else { 0 },
         id: Id {
             daddr,
             spi: state.spi,

@@ -1,5 +1,9 @@
 //! Control messages that announce the keys of the encrypted fast path (wire.md 8.9).
 
+use std::net::IpAddr;
+
+use weave_types::name::ShortId;
+
 /// Number of *lanes*: flows to a neighbour are spread over them, and each has its own key.
 pub const LANES: usize = 4;
 /// Tag of the control message with one key, as Weave Net 2 sends it.
@@ -10,12 +14,31 @@ const CONTROL_KEYS: u8 = 0x43;
 const CONTROL_IN_USE: u8 = 0x44;
 /// Tag of the control message by which a peer gives up ESP on this connection.
 const CONTROL_REFUSED: u8 = 0x45;
+/// Tag of the control message after which ESP goes in UDP, with new keys and heartbeats.
+const CONTROL_IN_UDP: u8 = 0x4a;
 /// Length of nonce and SPI in a message, in bytes.
 const KEY_LEN: usize = 36;
 /// Length of the message [`CONTROL_KEY`], in bytes.
 const PADDED_LEN: usize = 64;
 /// Lowest SPI that is not reserved (RFC 4303 section 2.1).
 pub const MIN_SPI: u32 = 0x100;
+/// Bits that are set in the SPIs of ESP in UDP. They tell its packets from those of sleeve, which begin with a name.
+pub const IN_UDP: u32 = 0xfff0_0000;
+/// Length of the UDP header in front of ESP, in bytes (RFC 3948).
+pub(crate) const UDP_OVERHEAD: u32 = 8;
+/// Network of the *aliases*, from the reserved block 240.0.0.0/4.
+const ALIASES: [u8; 2] = [255, 119];
+
+/// Returns the address that stands for a neighbour inside this host while ESP goes in UDP. Several neighbours may share their
+/// real one, but BPF programs and IPsec policies know a neighbour by its address. The kernel swaps the two (mode BEET).
+pub(crate) fn alias(neighbour: ShortId) -> IpAddr {
+    let ([a, b], [c, d]) = (ALIASES, neighbour.get().to_be_bytes());
+    IpAddr::from([a, b, c, d])
+}
+
+pub(crate) fn is_alias(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(address) if address.octets().starts_with(&ALIASES))
+}
 
 /// Values from which both ends create one state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +58,8 @@ pub enum Message {
     InUse,
     /// The sender of the message cannot use ESP.
     Refused,
+    /// The sender of the message starts the fast path anew, with ESP in UDP.
+    InUdp,
 }
 
 impl Message {
@@ -56,6 +81,7 @@ impl Message {
             CONTROL_KEYS if data.len() == LANES * KEY_LEN => keys(),
             CONTROL_IN_USE => Some(Self::InUse),
             CONTROL_REFUSED => Some(Self::Refused),
+            CONTROL_IN_UDP => Some(Self::InUdp),
             _ => None,
         }
     }
@@ -71,6 +97,7 @@ impl Message {
             },
             Self::InUse => (CONTROL_IN_USE, Vec::new()),
             Self::Refused => (CONTROL_REFUSED, Vec::new()),
+            Self::InUdp => (CONTROL_IN_UDP, Vec::new()),
         }
     }
 }

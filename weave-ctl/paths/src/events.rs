@@ -88,6 +88,8 @@ pub struct NewPath {
     pub local: IpAddr,
     /// Address of the neighbour in the TCP connection, with the UDP port of VXLAN (wire.md 8.2).
     pub remote: SocketAddr,
+    /// UDP address of the neighbour's sleeve, if ESP goes there. `remote` is then an alias.
+    pub outer: Option<SocketAddr>,
     /// Index of the interface, if the neighbour's address is link-local.
     pub zone: Option<u32>,
     /// Whether the connection tries the fast path, which needs a VXLAN device for the port.

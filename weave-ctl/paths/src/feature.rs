@@ -18,7 +18,7 @@ pub(crate) const ECN: (&str, &str) = ("SleeveECN", "rfc6040");
 /// The peer knows the control messages 0x43 to 0x45 (wire.md 8.9).
 pub(crate) const ESP: (&str, &str) = ("ESP", "lanes");
 /// The peer takes frames over TCP, reports the address at which it sees this host, and serves distant peers (wire.md 14).
-pub(crate) const CARRIERS: (&str, &str) = ("SleeveCarriers", "tcp relay");
+pub(crate) const CARRIERS: (&str, &str) = ("SleeveCarriers", "tcp relay esp");
 
 /// Returns whether a peer has announced a key with this value.
 pub(crate) fn has(announced: &BTreeMap<String, String>, (key, value): (&str, &str)) -> bool {

@@ -17,7 +17,7 @@ use crate::sleeve::forwarder::Forwarder;
 use crate::sleeve::headers::Headers;
 use crate::sleeve::{Carrier, Limits, PathState, SLEEVE};
 use crate::switch::{FASTDP, NoCommonOverlay, Switch, SwitchConfig};
-use crate::{Config, NewConnection, UnderlayRoute, feature};
+use crate::{Config, NewConnection, NewPath, UnderlayRoute, esp, feature};
 
 /// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole packets.
 const STREAM_PAYLOAD: u16 = 16 << 10;
@@ -37,7 +37,6 @@ pub(crate) fn cannot_encrypt(why: &str) -> String {
 }
 
 /// Directly connected peer.
-#[derive(Debug)]
 pub(crate) struct Neighbour {
     pub(crate) remote: PeerName,
     /// State of both overlays and the choice between them.
@@ -46,6 +45,8 @@ pub(crate) struct Neighbour {
     pub(crate) port: u16,
     /// Local and remote address of the TCP connection.
     pub(crate) addrs: (IpAddr, IpAddr),
+    /// What the host has been told to set up.
+    pub(crate) path: NewPath,
     /// Address that this host has dialled.
     pub(crate) dialled: Option<SocketAddr>,
     /// What the neighbour has found out about this host.
@@ -155,6 +156,16 @@ impl Neighbour {
         }
         Ok(Self {
             remote: new.features.name,
+            path: NewPath {
+                peer: new.features.name,
+                local,
+                remote: SocketAddr::new(remote.ip(), tcp_port.wrapping_add(1)),
+                outer: None,
+                zone: weave_types::socket_address::zone(remote),
+                has_fast_path: switch.fastdp().is_some(),
+                key: new.key.clone(),
+                is_weave_net: implementation.is_none(),
+            },
             switch,
             dialled: new.outbound.then_some(remote),
             sighting: Sighting {
@@ -223,14 +234,9 @@ impl Neighbour {
         self.sealed == Some(true)
     }
 
-    /// Returns the neighbour's address in the TCP connection, with the port of VXLAN.
-    pub(crate) fn vxlan_address(&self) -> SocketAddr {
-        SocketAddr::new(self.addrs.1, self.port)
-    }
-
     /// Returns the length of the headers that VXLAN and ESP add to a packet, in bytes.
     fn overhead(&self) -> u32 {
-        let esp = if self.is_encrypted() { ESP_OVERHEAD } else { 0 };
+        let esp = u32::from(self.is_encrypted()) * ESP_OVERHEAD + self.switch.esp_outer().map_or(0, |_| esp::UDP_OVERHEAD);
         match self.addrs.1 {
             IpAddr::V4(_) => OVERHEAD + esp,
             IpAddr::V6(_) => OVERHEAD_IPV6 + esp,
@@ -370,8 +376,11 @@ impl Neighbour {
         }
     }
 
-    /// Explains why the fast path takes this host's stack.
+    /// Explains why the fast path takes this host's stack, or UDP.
     fn detour(&self) -> Option<String> {
+        if self.switch.esp_outer().is_some() {
+            return Some("ESP goes in UDP, as IP protocol 50 has not passed".to_owned());
+        }
         let has_failed = self.switch.fastdp()?.direct() == Some(false);
         let failed = has_failed.then_some("packets that skip it do not reach the peer");
         let why = self.route.as_ref()?.needs_stack.as_deref().or(failed);

@@ -11,7 +11,6 @@ use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
-use weave_types::socket_address::zone;
 
 use crate::distant::{self, Distant, DistantStatus, FIRST_SESSION, LOW_TTLS, Sighting};
 use crate::esp::Message;
@@ -25,7 +24,7 @@ use crate::sleeve::{PathEvent, Probe, SLEEVE, Session, SleeveConnection};
 use crate::switch::{Action, CONTROL_MTU, FASTDP, Switch};
 use crate::tables::Sources;
 use crate::{
-    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand,
+    KernelCommand, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand,
     TunnelEvent, UnderlayRoute, feature,
 };
 
@@ -242,22 +241,13 @@ impl Paths {
             };
             self.sleeve(SleeveCommand::Add(connection, state));
         }
-        let remote = neighbour.vxlan_address();
+        let remote = neighbour.path.remote;
         // The neighbour may have been launched again with other trusted subnets.
         self.forwarding.forget_next_hops(|hop| {
             SocketAddr::new(ip_addr(hop.remote_ip), hop.port) == remote
                 && (hop.flags & NextHop::ENCRYPTED != 0) != new.key.is_some()
         });
-        let path = NewPath {
-            peer: neighbour.remote,
-            local: new.local,
-            remote,
-            zone: zone(new.remote),
-            has_fast_path: neighbour.switch.fastdp().is_some(),
-            key: new.key,
-            is_weave_net: neighbour.is_weave_net(),
-        };
-        self.kernel(KernelCommand::Open(conn, path));
+        self.kernel(KernelCommand::Open(conn, neighbour.path.clone()));
         self.older += usize::from(!neighbour.switch.has_carriers());
         self.neighbours.insert(conn, neighbour);
         self.is_stale = true;
@@ -474,6 +464,16 @@ impl Paths {
             Action::Esp(Message::Refused) => {
                 self.give_up_esp(now, mesh, conn, "the peer cannot use ESP; its status shows why")
             }
+            Action::EspInUdp | Action::Esp(Message::InUdp) => {
+                let Some(alias) = mesh.short_id_of(neighbour.remote).map(crate::esp::alias) else { return };
+                let Some(mut actions) = neighbour.switch.restart_in_udp(now, alias) else { return };
+                actions.extend(neighbour.switch.send_esp(&Message::InUdp).into_iter().filter(|_| action == Action::EspInUdp));
+                neighbour.path.remote.set_ip(alias);
+                neighbour.path.outer = neighbour.switch.esp_outer();
+                let path = neighbour.path.clone();
+                self.kernel(KernelCommand::Open(conn, path));
+                self.drive(now, mesh, conn, |_| actions);
+            }
             Action::Esp(message) => self.kernel(KernelCommand::Keys(conn, message)),
             Action::Sleeve(special) => self.sleeve(SleeveCommand::Send(conn, special)),
             Action::Stream(Step::Dial(ticket)) => {
@@ -578,7 +578,7 @@ impl Paths {
         let Some(remote) = neighbour.switch.fastdp().map(heartbeat::Path::remote) else {
             return;
         };
-        let mtu = neighbour.mtu(self.config.mtu.bytes());
+        let (remote, mtu) = (neighbour.switch.esp_outer().map_or(remote, |outer| outer.ip()), neighbour.mtu(self.config.mtu.bytes()));
         let problem = result.as_ref().err().map(|error| match error {
             SendError::TooBig => format!("the path to {remote} is too narrow for an overlay MTU of {mtu}"),
             SendError::Other(error) => format!("cannot send heartbeats to {remote}: {error}"),

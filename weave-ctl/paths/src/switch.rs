@@ -40,6 +40,8 @@ const CONTROL_SEEN: u8 = 0x48;
 const CONTROL_STREAM: u8 = 0x49;
 /// Time after the last frame for which sleeve counts as in use beside the fast path, as it carries the pieces of distant peers.
 const RELAYING: Duration = Duration::from_secs(30);
+/// Time for which ESP must have failed while sleeve works, before it goes in UDP. Without UDP it outlives the daemon.
+const ESP_PATIENCE: Duration = Duration::from_secs(3);
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,6 +58,8 @@ pub enum Action {
     Sleeve(SpecialFrame),
     /// Remote address or limits of sleeve have changed.
     SleeveChanged,
+    /// Start the fast path anew with [`Switch::restart_in_udp`], and tell the remote.
+    EspInUdp,
     /// Take a step towards a TCP stream.
     Stream(Step),
     /// The remote sees this host's packets come from this address.
@@ -134,6 +138,10 @@ pub struct Switch {
     sleeve_traffic_at: Option<Now>,
     /// Content of the latest [`CONTROL_SEEN`] that this host has sent.
     seen: Option<SocketAddr>,
+    /// Destination of ESP in UDP, once the fast path uses that.
+    esp_outer: Option<SocketAddr>,
+    /// Time since which only sleeve has worked, although there are keys for ESP.
+    esp_fails_since: Option<Now>,
 }
 
 impl Switch {
@@ -203,6 +211,8 @@ impl Switch {
             is_over_tcp: false,
             sleeve_traffic_at: None,
             seen: None,
+            esp_outer: None,
+            esp_fails_since: None,
         })
     }
 
@@ -214,6 +224,30 @@ impl Switch {
     /// Returns whether both ends have sleeve with all its carriers.
     pub(crate) fn has_carriers(&self) -> bool {
         self.stream.is_some()
+    }
+
+    /// Returns the destination of ESP, if that goes in UDP.
+    pub(crate) fn esp_outer(&self) -> Option<SocketAddr> {
+        self.esp_outer
+    }
+
+    /// Replaces the fast path by one whose ESP goes to sleeve's address (wire.md 14.6), if that is possible. It waits for keys.
+    pub(crate) fn restart_in_udp(&mut self, now: Now, alias: IpAddr) -> Option<Vec<Action>> {
+        let outer = self.sleeve()?.remote().filter(|outer| outer.is_ipv4() && self.has_carriers())?;
+        self.fastdp.as_mut()?.1 = Path::new(now, self.conn_uid, alias, Intervals::QUICK);
+        // The remote has just shown that it is alive, so frames go by sleeve meanwhile.
+        (self.esp_outer, self.esp_fails_since, self.awaits_keys, self.overlay) = (Some(outer), None, true, None);
+        Some(self.apply(now, vec![heartbeat::Action::Changed], Vec::new()))
+    }
+
+    /// Asks for ESP in UDP if only sleeve's address works, or if NAT has changed that address.
+    fn watch_esp(&mut self, now: Now, actions: &mut Vec<Action>) {
+        let is_measured = |sleeve: &&Forwarder| sleeve.usable() && !sleeve.is_searching() && !self.is_over_tcp;
+        let outer = self.sleeve().filter(is_measured).and_then(Forwarder::remote).filter(SocketAddr::is_ipv4);
+        let has_failed = self.encrypted && !self.awaits_keys && self.overlay == Some(Overlay::Sleeve) && self.fastdp.is_some();
+        let is_untried = has_failed && self.has_carriers() && outer.is_some() && outer != self.esp_outer;
+        self.esp_fails_since = is_untried.then(|| self.esp_fails_since.unwrap_or(now));
+        actions.extend(self.esp_fails_since.take_if(|since| *since + ESP_PATIENCE <= now).map(|_| Action::EspInUdp));
     }
 
     /// Returns whether sleeve's frames go over TCP.
@@ -291,8 +325,12 @@ impl Switch {
     pub fn reason(&self) -> Option<String> {
         match &self.fastdp {
             Some(_) if self.awaits_keys => Some("the peer has sent no keys for ESP".to_owned()),
+            Some((_, path)) if self.esp_outer.is_some() => Some(format!(
+                "{}; ESP passes neither as IP protocol 50 nor in UDP, or a host's own firewall drops the VXLAN inside it",
+                path.problem()?
+            )),
             Some((_, path)) if self.encrypted => Some(format!(
-                "{}; ESP (IP protocol 50) must pass, without NAT",
+                "{}; ESP (IP protocol 50) does not pass",
                 path.problem()?
             )),
             Some((_, path)) => path.problem().map(str::to_owned),
@@ -563,6 +601,7 @@ impl Switch {
         }
         self.select_overlay(now, &mut actions);
         self.select_carrier(now, &mut actions);
+        self.watch_esp(now, &mut actions);
         let is_failing = self.quick && self.proof.is_lasting();
         if std::mem::replace(&mut self.failing.0, is_failing) != is_failing {
             actions.push(control(sleeve_index, CONTROL_FAILING, vec![is_failing.into()]));

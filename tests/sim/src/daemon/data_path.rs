@@ -49,6 +49,8 @@ pub enum Event {
 /// ESP states of a connection.
 struct Tunnel {
     peer: usize,
+    /// Source of decrypted packets: the neighbour's address, or its alias.
+    source: Ipv6,
     /// SPI that this host can decrypt.
     inbound: u32,
     /// SPI with which this host encrypts, once the neighbour has sent it.
@@ -170,7 +172,8 @@ impl World<Daemon> {
     /// Returns whether the kernel of one host has a next hop for its neighbour's frames, and the neighbour accepts them.
     #[must_use]
     pub fn forwards(&self, from: usize, to: usize) -> bool {
-        let sender = host_ip(address(from).ip());
+        let tunnel = self.nodes[to].data_path.tunnels.values().find(|tunnel| tunnel.peer == from);
+        let sender = tunnel.map_or(host_ip(address(from).ip()), |tunnel| tunnel.source);
         self.next_hop(from, to).is_some_and(|hop| {
             hop.flags & NextHop::SLEEVE != 0 || self.nodes[to].data_path.senders.contains(&sender)
         })
@@ -215,7 +218,11 @@ impl World<Daemon> {
         remote: SocketAddr,
         packet: &[u8],
     ) -> Result<(), SendError> {
-        let to = node_at(SocketAddr::new(remote.ip(), PORT)).unwrap();
+        // ESP in UDP goes to the host of the tunnel.
+        let tunnel = self.nodes[node].data_path.tunnels.get(&conn).map(|tunnel| tunnel.peer);
+        let Some(to) = tunnel.or(node_at(SocketAddr::new(remote.ip(), PORT)).filter(|to| *to < self.nodes.len())) else {
+            return Err(SendError::Other("no IPsec state".to_owned()));
+        };
         let is_sealed = self.nodes[node].launch.has_password;
         let path = &mut self.nodes[node].data_path;
         let spi = path.tunnels.get(&conn).and_then(|tunnel| tunnel.outbound);
@@ -316,7 +323,9 @@ impl World<Daemon> {
             Event::Kernel(command) => self.change_kernel(node, *command),
             Event::Heartbeat(from, heartbeat, spi) => {
                 let decrypts = |tunnel: &Tunnel| tunnel.peer == from && Some(tunnel.inbound) == spi;
-                if !has_password || path.tunnels.values().any(decrypts) {
+                let source = path.tunnels.values().find(|tunnel| decrypts(tunnel)).map(|tunnel| tunnel.source);
+                if !has_password || source.is_some() {
+                    let heartbeat = Heartbeat { outer_src: source.unwrap_or(heartbeat.outer_src), ..heartbeat };
                     self.tell(node, Input::Path(PathInput::Heartbeat(heartbeat)));
                 }
             }
@@ -381,6 +390,7 @@ impl World<Daemon> {
                         conn,
                         Tunnel {
                             peer,
+                            source: host_ip(new.remote.ip()),
                             inbound: spi,
                             outbound: None,
                         },
@@ -410,7 +420,7 @@ impl World<Daemon> {
             KernelCommand::Tables(tables) => {
                 (path.next_hops, path.senders) = (tables.peers, tables.senders.into_keys().collect())
             }
-            KernelCommand::Keys(_, esp::Message::InUse)
+            KernelCommand::Keys(_, esp::Message::InUse | esp::Message::InUdp)
             | KernelCommand::Carries(..)
             | KernelCommand::DropUnusedTunnels
             | KernelCommand::ShortId(_) => {}

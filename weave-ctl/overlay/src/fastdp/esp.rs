@@ -168,6 +168,7 @@ mod tests {
 
     fn state(direction: Direction, spi: u32) -> State {
         State {
+            outer: None,
             direction,
             local: [192, 0, 2, 1].into(),
             remote: ([192, 0, 2, 2], 6784).into(),

@@ -77,6 +77,8 @@ pub struct Engine {
     ifindex: u32,
     /// Sockets of each worker, by queue of the TAP.
     sockets: Vec<Arc<Sockets>>,
+    /// Socket through which the kernel takes ESP in UDP, once a neighbour needs it.
+    esp: Option<socket2::Socket>,
     published: Arc<SharedSnapshot>,
     macs: Arc<Macs>,
     /// Context for special frames, which the event loop sends itself.
@@ -130,6 +132,7 @@ impl Engine {
             tap: config.tap,
             ifindex: 0,
             sockets,
+            esp: None,
             published: Arc::default(),
             macs: Arc::new(Macs::default()),
             context,
@@ -236,6 +239,18 @@ impl Engine {
     #[must_use]
     pub fn ifindex(&self) -> u32 {
         self.ifindex
+    }
+
+    /// Makes the kernel decrypt the packets of ESP that arrive at sleeve's port over IPv4. Returns the interface index of the TAP.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the kernel has no IPsec, or this host no IPv4.
+    pub fn receive_esp(&mut self) -> io::Result<u32> {
+        if self.esp.is_none() {
+            self.esp = Some(self.context.sockets.df.open_for_esp(2 * self.sockets.len() as u32)?);
+        }
+        Ok(self.ifindex)
     }
 
     /// Error of a thread that has ended, or `None` while all threads run. After an error, sleeve does not work until

@@ -8,10 +8,11 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::{in_pktinfo, in6_pktinfo};
-use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, sockopt::IpMtu};
+use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, setsockopt, sockopt::{AttachReusePortCbpf, IpMtu}};
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
+use weave_paths::esp::IN_UDP;
 use weave_types::sockopt::{self, set};
 
 /// Maximum number of packets in one message that all kernels support.
@@ -89,6 +90,32 @@ impl DualSocket {
         let mut opened = ipv4.iter().chain(&ipv6);
         let gso = AtomicBool::new(opened.all(|socket| socket.state.max_gso_segments() > 1));
         Ok(Self { ipv4, ipv6, gso })
+    }
+
+    /// Opens a further IPv4 socket on this port, after the `count` that share it, for ESP in UDP (RFC 3948). The kernel takes nearly
+    /// all that such a socket gets for ESP, so a filter gives it only what begins with [`IN_UDP`].
+    pub(crate) fn open_for_esp(&self, count: u32) -> io::Result<RawSocket> {
+        use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_MOD, BPF_RET, BPF_W};
+        /// Option `UDP_ENCAP`, and its value `UDP_ENCAP_ESPINUDP`.
+        const ENCAP: (i32, i32) = (100, 2);
+        let first = &self.ipv4.as_ref().ok_or(io::ErrorKind::Unsupported)?.socket;
+        // The result is the number of the socket. The end of the sender's name spreads the other packets.
+        let mut program = [
+            (BPF_LD | BPF_W | BPF_ABS, 0, 0),
+            (BPF_JMP | BPF_JGE | BPF_K, 1, IN_UDP),
+            (BPF_RET | BPF_K, 0, count),
+            (BPF_LD | BPF_W | BPF_ABS, 0, 2),
+            (BPF_ALU | BPF_MOD | BPF_K, 0, count),
+            (BPF_RET | BPF_A, 0, 0),
+        ]
+        .map(|(code, jf, k)| libc::sock_filter { code: code as u16, jt: 0, jf, k });
+        setsockopt(first, AttachReusePortCbpf, &libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() })?;
+        let socket = RawSocket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
+        socket.set_reuse_port(true)?;
+        sockopt::set_freebind(&socket)?;
+        set(&socket, libc::SOL_UDP, ENCAP.0, ENCAP.1)?;
+        socket.bind(&first.local_addr()?)?;
+        Ok(socket)
     }
 
     /// Returns the socket for each family: IPv4, IPv6.

@@ -365,7 +365,12 @@ impl Distant {
             ..self.terms
         };
         let label =
-            |from: Public, to: Public| PeerName::from_bytes(&Hex::<6>::hash_of(&[from.0, to.0].concat()).0);
+            |from: Public, to: Public| {
+            let mut hash = Hex::<6>::hash_of(&[from.0, to.0].concat()).0;
+            // No label may look like ESP.
+            hash[0] &= 0x7f;
+            PeerName::from_bytes(&hash)
+        };
         let labels = label(ours.key, theirs.key).zip(label(theirs.key, ours.key))?;
         self.last_session += 1;
         let session = Session {
