@@ -106,7 +106,12 @@ impl CaptureSummary {
             let mut is_clear = frame.windows(SECRET.len()).any(|part| part == SECRET.as_bytes());
             match transport(frame) {
                 Some((libc::IPPROTO_ESP, spi)) => drop(summary.spis.insert(spi)),
-                Some((libc::IPPROTO_UDP, _)) if let Some(spi @ [0xff, 0xf0..=0xff, ..]) = frame.get(42..).and_then(<[u8]>::first_chunk) => drop(summary.spis.insert(u32::from_be_bytes(*spi))),
+                Some((libc::IPPROTO_UDP, _))
+                    if let Some(spi @ [0xff, 0xf0..=0xff, ..]) =
+                        frame.get(42..).and_then(<[u8]>::first_chunk) =>
+                {
+                    drop(summary.spis.insert(u32::from_be_bytes(*spi)))
+                }
                 Some((libc::IPPROTO_UDP, ports)) => is_clear |= ports as u16 == VXLAN_PORT,
                 _ => {}
             }

@@ -35,7 +35,9 @@ fn invite(admin: &Host, options: &[&str]) -> Result<String> {
     Ok(admin
         .weave(&[&["invite", "--token-only"], options].concat())?
         .ok()?
-        .trim()
+        .split_whitespace()
+        .last()
+        .context("no token")?
         .to_owned())
 }
 

@@ -215,6 +215,38 @@ fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses(
         });
 }
 
+#[test]
+fn another_relay_stands_in_for_one_that_hangs() {
+    plan(4).test("nat-hang", |lab: &Lab| {
+        lab.internet(&[
+            Place::Public,
+            Place::RandomPorts,
+            Place::RandomPorts,
+            Place::Public,
+        ])?
+        .launch_all(&[])?;
+        let [first, left, right, second] = lab.hosts() else {
+            unreachable!()
+        };
+        let (one, two) = (left.endpoint("c")?, right.endpoint("c")?);
+        for host in [left, right] {
+            host.wait_connection_to(second, &["established"])?;
+        }
+        let pings = secret_pings(&one.container, two.ip)?;
+        wait_answers(&pings, 25)?;
+        let before = relayed(second)?;
+        first
+            .daemon_pids()
+            .into_iter()
+            .for_each(|pid| weave_tests::process::signal(pid, libc::SIGSTOP));
+        wait_for("the second relay", LIMIT, || {
+            Ok((relayed(second)? > before + 50).then_some(()))
+        })?;
+        ensure!(left.connection_to(first)?.is_some(), "the mesh has noticed first");
+        wait_answers(&pings, 5)
+    });
+}
+
 /// The relay's memory has all that it has decrypted lately. The network has host keys.
 #[test]
 fn a_relay_never_has_the_plain_text() {

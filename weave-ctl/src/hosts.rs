@@ -57,7 +57,7 @@ pub(crate) struct InviteArgs {
     #[arg(long, exclusive = true)]
     list: bool,
     /// Withdraw a token, given by its ID or in full
-    #[arg(long, value_name = "ID", exclusive = true)]
+    #[arg(long, value_name = "ID", exclusive = true, allow_hyphen_values = true)]
     withdraw: Option<String>,
 }
 
@@ -181,12 +181,17 @@ async fn own_addresses(
 
 pub(super) async fn invite(args: InviteArgs, context: &Context) -> Outcome {
     let client = context.env.client();
-    let withdrawn = args.withdraw.map(|text| match text.starts_with(TOKEN_PREFIX) {
-        true => text
-            .parse()
-            .map(|token: Token| token.secret.fingerprint().to_string())
-            .map_err(Failure::error),
-        false => Ok(text),
+    let withdrawn = args.withdraw.map(|text| {
+        match text
+            .split_whitespace()
+            .find(|word| word.starts_with(TOKEN_PREFIX))
+        {
+            Some(token) => token
+                .parse()
+                .map(|token: Token| token.secret.fingerprint().to_string())
+                .map_err(Failure::error),
+            None => Ok(text),
+        }
     });
     if let Some(request) = withdrawn
         .transpose()?

@@ -207,6 +207,11 @@ impl Trial<'_> {
             }
             ensure!(may_wait, "{}", listing("forbidden probes have arrived", &leaks));
             wire.run(Duration::from_secs(1));
+            // Each round opens thousands of sockets.
+            wire = {
+                drop(wire);
+                Wire::open(&self.site)?
+            };
         };
         self.site.is_in_flux = false;
         let sockets = allowed.iter().zip(delivered);

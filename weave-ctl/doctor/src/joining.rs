@@ -106,7 +106,10 @@ fn problems(view: &View<'_>, pending: &[&Connection], has_joined: bool) -> Vec<F
         finding.run =
             vec!["run 'weave stop', and launch again with the password of the other hosts".to_owned()];
     }
-    problems.extend(router.connections.iter().filter_map(unreached));
+    // Hosts behind NAT answer no dial, and need none.
+    let is_needed =
+        |one: &&Connection| !(has_joined && router.encryption) || view.target(&one.address).is_some();
+    problems.extend(router.connections.iter().filter(is_needed).filter_map(unreached));
     if !has_joined && problems.is_empty() {
         let failed = router
             .connections

@@ -242,9 +242,17 @@ impl Overlays {
 
     /// Lets ESP arrive at sleeve's port, and gives a neighbour's alias the route that the kernel needs before it looks at IPsec
     /// policies. It leads to the TAP, so it ends with the daemon, and no packet without a policy leaves by it.
-    pub(crate) async fn prepare_esp_in_udp(&self, host: &Shared, alias: std::net::IpAddr) -> anyhow::Result<()> {
+    pub(crate) async fn prepare_esp_in_udp(
+        &self,
+        host: &Shared,
+        alias: std::net::IpAddr,
+    ) -> anyhow::Result<()> {
         let Ok(sleeve) = &self.sleeve else { return Ok(()) };
-        let tap = sleeve.0.write().unwrap_or_else(PoisonError::into_inner).receive_esp()?;
+        let tap = sleeve
+            .0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .receive_esp()?;
         Ok(weave_net::routes::add_host_route(&host.nl, alias, tap).await?)
     }
 

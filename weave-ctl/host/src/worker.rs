@@ -235,7 +235,9 @@ impl Worker {
         let (host, now) = (&Arc::clone(&self.host), self.now());
         match command {
             KernelCommand::Open(conn, path) => {
-                if path.outer.is_some() && let Err(error) = self.overlays.prepare_esp_in_udp(host, path.remote.ip()).await {
+                if path.outer.is_some()
+                    && let Err(error) = self.overlays.prepare_esp_in_udp(host, path.remote.ip()).await
+                {
                     tracing::warn!("ESP cannot go in UDP: {error}");
                 }
                 if self

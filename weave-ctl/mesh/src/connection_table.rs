@@ -48,6 +48,8 @@ pub(super) struct ConnectionTable {
     by_peer: BTreeMap<PeerName, ConnId>,
     /// Peer whose connection is being admitted: it stays in the topology while an earlier connection with it is closed.
     pub(super) admitting: Option<PeerName>,
+    /// UIDs of the latest established connections that have ended, the newest last.
+    pub(super) lost: std::collections::VecDeque<u64>,
 }
 
 impl ConnectionTable {

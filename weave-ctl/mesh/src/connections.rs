@@ -24,6 +24,11 @@ use super::summary::{ConnectionSummary, PeerSummary};
 use super::targets::{self, AttemptEnd, OpenConnection};
 use super::token_bucket::TokenBucket;
 
+/// Key of the feature that lists connections which the sender has lost (wire.md 2.8).
+const FEATURE_LOST: &str = "Lost";
+/// Maximum number of connections in that list.
+const MAX_LOST: usize = 32;
+
 /// Reasons why a connection is not admitted to the mesh (texts of wire.md 2.7, 2.8).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
@@ -44,6 +49,14 @@ pub(super) enum Refusal {
 }
 
 impl Mesh {
+    /// Returns the feature that tells a peer that its connection with this host is dead. It cannot know that after NAT has given
+    /// this host another address.
+    #[must_use]
+    pub fn lost_connections(&self) -> Option<(String, String)> {
+        let uids = Vec::from_iter(self.connections.lost.iter().map(|uid| format!("{uid:x}")));
+        (!uids.is_empty()).then(|| (FEATURE_LOST.to_owned(), uids.join(" ")))
+    }
+
     pub(super) fn on_handshake(&mut self, call: &mut Call<'_>, handshake: CompletedHandshake) {
         let conn = handshake.conn;
         let dialled = handshake.dialled.map(targets::canonical);
@@ -117,10 +130,15 @@ impl Mesh {
         let multiple = Refusal::Multiple(full_name, self.peers.full_name(own));
         let uid = handshake.our_conn_id ^ theirs.conn_id;
         if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
-            // If the peer has restarted, the old connection is dead and always loses. Otherwise the lower connection
-            // UID wins.
-            let replaced_uid = old.remote_uid != theirs.uid;
-            let (loses, wins) = (uid > old.uid && !replaced_uid, uid < old.uid || replaced_uid);
+            // A dead connection always loses. Otherwise the lower connection UID wins.
+            let mut lost = theirs
+                .extra
+                .get(FEATURE_LOST)
+                .into_iter()
+                .flat_map(|uids| uids.split(' '));
+            let is_dead =
+                old.remote_uid != theirs.uid || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
+            let (loses, wins) = (uid > old.uid && !is_dead, uid < old.uid || is_dead);
             if !loses {
                 self.close(call, old_conn, multiple.to_string());
             }
@@ -392,6 +410,9 @@ impl Mesh {
         };
         let remote = connection.remote;
         tracing::info!(%remote, %error, "connection removed");
+        let lost = &mut self.connections.lost;
+        lost.extend((connection.established && !connection.is_weave_net).then_some(connection.uid));
+        lost.drain(..lost.len().saturating_sub(MAX_LOST));
         let distant = self.peers.set_neighbour(remote, false);
         self.short_ids_changed(call.now, &[distant]);
         self.peers

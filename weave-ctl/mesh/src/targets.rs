@@ -25,7 +25,7 @@ const LONGEST_REMEMBERED_INTERVAL: Duration = Duration::from_secs(3600);
 /// Minimum time between two resets of the retry intervals because of network changes.
 const RETRY_SOON_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a connection counts as stable, from its scheduled start.
-const STABLE_AFTER: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of targets, apart from direct peers.
 pub(crate) const MAX_DISCOVERED: usize = 4096;
 /// Maximum number of simultaneous attempts to discovered addresses, so that gossip cannot cause a flood of

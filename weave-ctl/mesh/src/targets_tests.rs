@@ -167,8 +167,8 @@ fn only_a_stable_connection_resets_the_backoff() {
     w.dials(0);
     w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);
     assert_eq!(w.state("10.0.0.1:6783"), Some(State::Connected));
-    w.fails(at(60), "10.0.0.1:6783", AttemptEnd::Lost);
-    assert_ne!(w.targets.next_try(), Some(at(60)), "not more than a minute");
+    w.fails(at(5), "10.0.0.1:6783", AttemptEnd::Lost);
+    assert_ne!(w.targets.next_try(), Some(at(5)), "not more than 5 s");
     let tried = w.targets.next_try().unwrap();
     assert_eq!(w.dials_at(tried), ["10.0.0.1:6783"]);
     w.targets.record_answer(addr("10.0.0.1:6783"), peer(1), true);

@@ -83,9 +83,20 @@ pub(crate) async fn add_by_source(
 /// # Errors
 /// If the kernel refuses.
 pub async fn add_host_route(nl: &Netlink, address: IpAddr, ifindex: u32) -> Result<(), NetError> {
-    let IpAddr::V4(address) = address else { return Ok(()) };
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).output_interface(ifindex).scope(RouteScope::Link);
-    match nl.create(&format!("add a route to {address}"), Message::NewRoute(route.build())).await {
+    let IpAddr::V4(address) = address else {
+        return Ok(());
+    };
+    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        .destination_prefix(address, 32)
+        .output_interface(ifindex)
+        .scope(RouteScope::Link);
+    match nl
+        .create(
+            &format!("add a route to {address}"),
+            Message::NewRoute(route.build()),
+        )
+        .await
+    {
         Err(error) if error.errno() == Some(libc::EEXIST) => Ok(()),
         other => other,
     }

@@ -6,9 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::{
-    Address, AlgAead, EncapTmpl, UDP_ENCAP_ESPINUDP, XFRM_MODE_BEET, Id, ReplayEsn, Selector, UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo,
-    UserTemplate, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA, XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT,
-    XFRM_STATE_ESN, XfrmAttrs, XfrmMessage, policy, state,
+    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserPolicyId, UserPolicyInfo,
+    UserSaId, UserSaInfo, UserTemplate, XFRM_MODE_BEET, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
+    XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN, XfrmAttrs, XfrmMessage, policy,
+    state,
 };
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 
@@ -168,8 +169,17 @@ impl Xfrm {
             }),
         ];
         if let Some([own, theirs]) = ports {
-            let (encap_sport, encap_dport) = if state.direction == Direction::In { (theirs, own) } else { (own, theirs) };
-            nlas.push(XfrmAttrs::EncapsulationTemplate(EncapTmpl { encap_type: UDP_ENCAP_ESPINUDP, encap_sport, encap_dport, encap_oa: Address::default() }));
+            let (encap_sport, encap_dport) = if state.direction == Direction::In {
+                (theirs, own)
+            } else {
+                (own, theirs)
+            };
+            nlas.push(XfrmAttrs::EncapsulationTemplate(EncapTmpl {
+                encap_type: UDP_ENCAP_ESPINUDP,
+                encap_sport,
+                encap_dport,
+                encap_oa: Address::default(),
+            }));
         }
         if state.direction == Direction::In {
             nlas.extend([
@@ -208,9 +218,15 @@ impl Xfrm {
     /// `ends`: this host's address and [`State::outer`], if the states have that.
     pub fn set_policy(&self, policy: Policy, spi: u32, ends: Option<[IpAddr; 2]>) -> Result<(), NetError> {
         let outbound = ends.filter(|_| policy.lane.is_some());
-        let [saddr, daddr] = outbound.map(|ends| ends.map(|ip| Address::from_ip(&ip))).unwrap_or_default();
+        let [saddr, daddr] = outbound
+            .map(|ends| ends.map(|ip| Address::from_ip(&ip)))
+            .unwrap_or_default();
         let template = UserTemplate {
-            id: Id { daddr, spi, proto: ESP },
+            id: Id {
+                daddr,
+                spi,
+                proto: ESP,
+            },
             saddr,
             mode: if ends.is_some() { XFRM_MODE_BEET } else { 0 },
             family: family(policy.remote.ip()),
@@ -249,9 +265,19 @@ impl Xfrm {
             .filter(|info| info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0);
         let state = |info: UserSaInfo| {
             let (direction, remote) = parse_selector(&info.selector);
-            let (local, outer) = if direction == Direction::In { (info.id.daddr, info.saddr) } else { (info.saddr, info.id.daddr) };
+            let (local, outer) = if direction == Direction::In {
+                (info.id.daddr, info.saddr)
+            } else {
+                (info.saddr, info.id.daddr)
+            };
             let outer = (info.mode == XFRM_MODE_BEET).then(|| ip(info.family, outer));
-            let state = State { direction, local: ip(info.family, local), remote, outer, spi: info.id.spi };
+            let state = State {
+                direction,
+                local: ip(info.family, local),
+                remote,
+                outer,
+                spi: info.id.spi,
+            };
             (state, info.lifetime_cur.packets)
         };
         Ok(ours.map(state).collect())
@@ -438,7 +464,8 @@ fn parse_selector(selector: &Selector) -> (Direction, SocketAddr) {
 /// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It is one with sequence numbers of 64 bits and without a lifetime: traffic must continue
 /// while no daemon runs.
 fn state_info(state: State) -> UserSaInfo {
-    let [local, remote] = [state.local, state.outer.unwrap_or(state.remote.ip())].map(|ip| Address::from_ip(&ip));
+    let [local, remote] =
+        [state.local, state.outer.unwrap_or(state.remote.ip())].map(|ip| Address::from_ip(&ip));
     let (saddr, daddr) = match state.direction {
         Direction::In => (remote, local),
         Direction::Out => (local, remote),

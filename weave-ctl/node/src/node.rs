@@ -542,6 +542,7 @@ impl Node {
                 tracing::info!("connection to {remote} has ended");
                 self.disconnect(conn);
                 self.paths.remove(conn);
+                self.greet();
             }
             mesh::Output::Ready { conn } => self.links.mark_ready(conn),
             mesh::Output::OverlayControlReceived {

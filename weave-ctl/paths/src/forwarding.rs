@@ -383,7 +383,8 @@ impl Forwarding {
 /// Returns whether a next hop keeps working after the daemon at either end has died.
 fn survives_daemon(hop: &NextHop) -> bool {
     // ESP in UDP arrives through a socket of the daemon.
-    hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE && !crate::esp::is_alias(weave_common::ip_addr(hop.remote_ip))
+    hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE
+        && !crate::esp::is_alias(weave_common::ip_addr(hop.remote_ip))
 }
 
 fn next_hop(view: &View, via: PeerName) -> Option<NextHop> {

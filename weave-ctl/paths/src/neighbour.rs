@@ -236,7 +236,8 @@ impl Neighbour {
 
     /// Returns the length of the headers that VXLAN and ESP add to a packet, in bytes.
     fn overhead(&self) -> u32 {
-        let esp = u32::from(self.is_encrypted()) * ESP_OVERHEAD + self.switch.esp_outer().map_or(0, |_| esp::UDP_OVERHEAD);
+        let esp = u32::from(self.is_encrypted()) * ESP_OVERHEAD
+            + self.switch.esp_outer().map_or(0, |_| esp::UDP_OVERHEAD);
         match self.addrs.1 {
             IpAddr::V4(_) => OVERHEAD + esp,
             IpAddr::V6(_) => OVERHEAD_IPV6 + esp,

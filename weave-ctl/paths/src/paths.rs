@@ -24,8 +24,8 @@ use crate::sleeve::{PathEvent, Probe, SLEEVE, Session, SleeveConnection};
 use crate::switch::{Action, CONTROL_MTU, FASTDP, Switch};
 use crate::tables::Sources;
 use crate::{
-    KernelCommand, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand,
-    TunnelEvent, UnderlayRoute, feature,
+    KernelCommand, PathCommand, PathInput, PathOutput, PathStatus, SendError, SleeveCommand, TunnelEvent,
+    UnderlayRoute, feature,
 };
 
 /// Time for which a notification about traffic outweighs a report without traffic, which may have been read earlier.
@@ -465,9 +465,19 @@ impl Paths {
                 self.give_up_esp(now, mesh, conn, "the peer cannot use ESP; its status shows why")
             }
             Action::EspInUdp | Action::Esp(Message::InUdp) => {
-                let Some(alias) = mesh.short_id_of(neighbour.remote).map(crate::esp::alias) else { return };
-                let Some(mut actions) = neighbour.switch.restart_in_udp(now, alias) else { return };
-                actions.extend(neighbour.switch.send_esp(&Message::InUdp).into_iter().filter(|_| action == Action::EspInUdp));
+                let Some(alias) = mesh.short_id_of(neighbour.remote).map(crate::esp::alias) else {
+                    return;
+                };
+                let Some(mut actions) = neighbour.switch.restart_in_udp(now, alias) else {
+                    return;
+                };
+                actions.extend(
+                    neighbour
+                        .switch
+                        .send_esp(&Message::InUdp)
+                        .into_iter()
+                        .filter(|_| action == Action::EspInUdp),
+                );
                 neighbour.path.remote.set_ip(alias);
                 neighbour.path.outer = neighbour.switch.esp_outer();
                 let path = neighbour.path.clone();
@@ -578,7 +588,10 @@ impl Paths {
         let Some(remote) = neighbour.switch.fastdp().map(heartbeat::Path::remote) else {
             return;
         };
-        let (remote, mtu) = (neighbour.switch.esp_outer().map_or(remote, |outer| outer.ip()), neighbour.mtu(self.config.mtu.bytes()));
+        let (remote, mtu) = (
+            neighbour.switch.esp_outer().map_or(remote, |outer| outer.ip()),
+            neighbour.mtu(self.config.mtu.bytes()),
+        );
         let problem = result.as_ref().err().map(|error| match error {
             SendError::TooBig => format!("the path to {remote} is too narrow for an overlay MTU of {mtu}"),
             SendError::Other(error) => format!("cannot send heartbeats to {remote}: {error}"),

@@ -134,6 +134,8 @@ pub struct Switch {
     stream: Option<Stream>,
     /// Whether sleeve's frames go over the stream.
     is_over_tcp: bool,
+    /// Whether sleeve delivers, on either carrier, as far as is known.
+    has_sleeve: bool,
     /// Time of the latest report that sleeve has sent frames.
     sleeve_traffic_at: Option<Now>,
     /// Content of the latest [`CONTROL_SEEN`] that this host has sent.
@@ -209,6 +211,7 @@ impl Switch {
             path_mtu: None,
             stream: None,
             is_over_tcp: false,
+            has_sleeve: false,
             sleeve_traffic_at: None,
             seen: None,
             esp_outer: None,
@@ -226,6 +229,11 @@ impl Switch {
         self.stream.is_some()
     }
 
+    /// Returns whether pieces that are sent to the remote can be expected to arrive.
+    pub(crate) fn can_relay(&self) -> bool {
+        self.has_sleeve
+    }
+
     /// Returns the destination of ESP, if that goes in UDP.
     pub(crate) fn esp_outer(&self) -> Option<SocketAddr> {
         self.esp_outer
@@ -233,21 +241,41 @@ impl Switch {
 
     /// Replaces the fast path by one whose ESP goes to sleeve's address (wire.md 14.6), if that is possible. It waits for keys.
     pub(crate) fn restart_in_udp(&mut self, now: Now, alias: IpAddr) -> Option<Vec<Action>> {
-        let outer = self.sleeve()?.remote().filter(|outer| outer.is_ipv4() && self.has_carriers())?;
+        let outer = self
+            .sleeve()?
+            .remote()
+            .filter(|outer| outer.is_ipv4() && self.has_carriers())?;
         self.fastdp.as_mut()?.1 = Path::new(now, self.conn_uid, alias, Intervals::QUICK);
         // The remote has just shown that it is alive, so frames go by sleeve meanwhile.
-        (self.esp_outer, self.esp_fails_since, self.awaits_keys, self.overlay) = (Some(outer), None, true, None);
+        (
+            self.esp_outer,
+            self.esp_fails_since,
+            self.awaits_keys,
+            self.overlay,
+        ) = (Some(outer), None, true, None);
         Some(self.apply(now, vec![heartbeat::Action::Changed], Vec::new()))
     }
 
     /// Asks for ESP in UDP if only sleeve's address works, or if NAT has changed that address.
     fn watch_esp(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let is_measured = |sleeve: &&Forwarder| sleeve.usable() && !sleeve.is_searching() && !self.is_over_tcp;
-        let outer = self.sleeve().filter(is_measured).and_then(Forwarder::remote).filter(SocketAddr::is_ipv4);
-        let has_failed = self.encrypted && !self.awaits_keys && self.overlay == Some(Overlay::Sleeve) && self.fastdp.is_some();
+        let is_measured =
+            |sleeve: &&Forwarder| sleeve.usable() && !sleeve.is_searching() && !self.is_over_tcp;
+        let outer = self
+            .sleeve()
+            .filter(is_measured)
+            .and_then(Forwarder::remote)
+            .filter(SocketAddr::is_ipv4);
+        let has_failed = self.encrypted
+            && !self.awaits_keys
+            && self.overlay == Some(Overlay::Sleeve)
+            && self.fastdp.is_some();
         let is_untried = has_failed && self.has_carriers() && outer.is_some() && outer != self.esp_outer;
         self.esp_fails_since = is_untried.then(|| self.esp_fails_since.unwrap_or(now));
-        actions.extend(self.esp_fails_since.take_if(|since| *since + ESP_PATIENCE <= now).map(|_| Action::EspInUdp));
+        actions.extend(
+            self.esp_fails_since
+                .take_if(|since| *since + ESP_PATIENCE <= now)
+                .map(|_| Action::EspInUdp),
+        );
     }
 
     /// Returns whether sleeve's frames go over TCP.
@@ -329,10 +357,9 @@ impl Switch {
                 "{}; ESP passes neither as IP protocol 50 nor in UDP, or a host's own firewall drops the VXLAN inside it",
                 path.problem()?
             )),
-            Some((_, path)) if self.encrypted => Some(format!(
-                "{}; ESP (IP protocol 50) does not pass",
-                path.problem()?
-            )),
+            Some((_, path)) if self.encrypted => {
+                Some(format!("{}; ESP (IP protocol 50) does not pass", path.problem()?))
+            }
             Some((_, path)) => path.problem().map(str::to_owned),
             None => self.fastdp_unavailable.clone(),
         }
@@ -620,6 +647,12 @@ impl Switch {
         let Some(stream) = &mut self.stream else { return };
         actions.extend(stream.update(now, is_needed).map(Action::Stream));
         let is_over_tcp = stream.is_open && !udp_works;
+        let has_sleeve = udp_works || stream.is_open;
+        if std::mem::replace(&mut self.has_sleeve, has_sleeve) != has_sleeve
+            && !actions.contains(&Action::Changed)
+        {
+            actions.push(Action::Changed);
+        }
         if std::mem::replace(&mut self.is_over_tcp, is_over_tcp) != is_over_tcp {
             actions.insert(0, Action::SleeveChanged);
             actions.push(Action::Changed);

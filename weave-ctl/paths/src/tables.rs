@@ -131,11 +131,22 @@ impl Sources<'_> {
                 hops.entry(*peer).or_insert(NextHop::Sleeve(conn));
             }
         }
-        let carriers = self.by_name(|conn, neighbour| neighbour.switch.has_carriers().then_some(conn));
-        let relays = self
-            .mesh
-            .unicast_routes()
-            .filter_map(|(to, via)| Some((to, *carriers.get(&via?)?)));
+        let carriers =
+            self.by_name(|conn, n| n.switch.has_carriers().then_some((conn, n.switch.can_relay())));
+        // The mesh needs up to a minute to give up a relay that hangs, so another common neighbour stands in.
+        let relay = |to: PeerName, via: PeerName| {
+            let &(conn, works) = carriers.get(&via)?;
+            let mut others = carriers.iter().filter(|(_, (_, works))| *works);
+            let other = (!works && via != to).then(|| {
+                others.find(|(name, _)| {
+                    self.mesh
+                        .peer(**name)
+                        .is_some_and(|peer| peer.is_established_with(to))
+                })
+            });
+            Some((to, other.flatten().map_or(conn, |(_, (other, _))| *other)))
+        };
+        let relays = self.mesh.unicast_routes().filter_map(|(to, via)| relay(to, via?));
         let flood = |tree: &Tree| FloodTree {
             from: tree.from,
             hops: tree

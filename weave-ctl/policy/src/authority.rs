@@ -55,7 +55,10 @@ impl Records {
 
     pub(crate) fn is_authorised(&self, entry: &Entry) -> bool {
         self.locked().is_none_or(|roster| {
-            entry.is_signed_rightly(roster)
+            // A revoked host goes on enforcing the policies between its own containers.
+            let own_key = self.credentials.as_ref().map(|ours| ours.key.public());
+            entry.document_id().is_none() && entry.record.origin == self.own && entry.signer == own_key
+                || entry.is_signed_rightly(roster)
                 || roster.was_kept_at_lock(entry.digest())
                     && (entry.document_id().is_some() || roster.names().contains(&entry.record.origin))
         })

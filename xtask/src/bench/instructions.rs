@@ -38,8 +38,14 @@ pub struct Arguments {
 
 pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.inside {
-        println!("| path | UDP packet, 64 B | TCP round trip, 64 B | TCP, 60 kB and its ACK |\n|---|---|---|---|");
-        return if arguments.encrypted { encrypted() } else { plain().and_then(|()| encrypted()) };
+        println!(
+            "| path | UDP packet, 64 B | TCP round trip, 64 B | TCP, 60 kB and its ACK |\n|---|---|---|---|"
+        );
+        return if arguments.encrypted {
+            encrypted()
+        } else {
+            plain().and_then(|()| encrypted())
+        };
     } else if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
@@ -94,7 +100,12 @@ fn weave(options: Options, overlay: &str, targets: &[(&str, usize)]) -> Result<(
             wait_linked(host, &to)?;
         }
         from.wait_ping(address)?;
-        row(&format!("{name}, {}", interface(&from)?.0), from.netns(), to.netns(), address.into())?;
+        row(
+            &format!("{name}, {}", interface(&from)?.0),
+            from.netns(),
+            to.netns(),
+            address.into(),
+        )?;
     }
     lab.remove()
 }

@@ -41,10 +41,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
-    println!("{}\n| hosts | weave | Nebula |\n|---|---|---|", rivals::download()?);
+    println!(
+        "{}\n| hosts | weave | Nebula |\n|---|---|---|",
+        rivals::download()?
+    );
     for [one, two] in PAIRS {
         let cells = [weave as fn(&Lab) -> _, nebula].map(|program| {
-            let lab = paths::for_benchmark(Plan::mesh(3).options(Options::new().ipv4_only().password(PASSWORD))).build("bench-nat")?;
+            let lab =
+                paths::for_benchmark(Plan::mesh(3).options(Options::new().ipv4_only().password(PASSWORD)))
+                    .build("bench-nat")?;
             lab.internet(&[Place::Public, one, two])?;
             program(&lab)
         });
@@ -66,7 +71,9 @@ fn weave(lab: &Lab) -> Result<String> {
     right.attach(&to, &["10.32.9.3/24"])?;
     right.weave(&["connect", "198.51.1.2"])?.ok()?;
     for host in [left, right] {
-        wait_for("a route", LIMIT, || Ok((host.report()?.router.unicast_routes.len() == 3).then_some(())))?;
+        wait_for("a route", LIMIT, || {
+            Ok((host.report()?.router.unicast_routes.len() == 3).then_some(()))
+        })?;
     }
     measure(relay, from.netns(), to.netns(), Ipv4Addr::new(10, 32, 9, 3))
 }
@@ -75,11 +82,16 @@ fn weave(lab: &Lab) -> Result<String> {
 fn nebula(lab: &Lab) -> Result<String> {
     let (relay, cert) = (lab.host(1)?, rivals::program("nebula-cert"));
     let ca = relay.run_dir().with_file_name("ca").display().to_string();
-    relay.sh(&format!("{cert} ca -name bench -out-crt {ca}.crt -out-key {ca}.key"))?;
+    relay.sh(&format!(
+        "{cert} ca -name bench -out-crt {ca}.crt -out-key {ca}.key"
+    ))?;
     let start = |(number, host): (u8, &Host)| {
         let files = format!("{ca}{number}");
         host.sh(&format!("{cert} sign -ca-crt {ca}.crt -ca-key {ca}.key -name h{number} -networks 10.77.0.{number}/24 -out-crt {files}.crt -out-key {files}.key"))?;
-        let (all, first) = (json!([{"port": "any", "proto": "any", "host": "any"}]), Vec::from_iter((number > 1).then_some("10.77.0.1")));
+        let (all, first) = (
+            json!([{"port": "any", "proto": "any", "host": "any"}]),
+            Vec::from_iter((number > 1).then_some("10.77.0.1")),
+        );
         let settings = json!({
             "pki": {"ca": format!("{ca}.crt"), "cert": format!("{files}.crt"), "key": format!("{files}.key")},
             "static_host_map": {"10.77.0.1": ["198.51.1.2:4242"]},
@@ -93,21 +105,47 @@ fn nebula(lab: &Lab) -> Result<String> {
         fs::write(format!("{files}.yml"), settings.to_string())?;
         let daemon = host.spawn(&[&rivals::program("nebula"), "-config", &format!("{files}.yml")])?;
         // A host without UDP never gets this far.
-        let _unreached = wait_for("the lighthouse", PATIENCE, || Ok(host.exec(&["ping", "-c1", "-W1", "10.77.0.1"])?.success().then_some(())));
+        let _unreached = wait_for("the lighthouse", PATIENCE, || {
+            Ok(host
+                .exec(&["ping", "-c1", "-W1", "10.77.0.1"])?
+                .success()
+                .then_some(()))
+        });
         Ok(daemon)
     };
     let _daemons = (1..).zip(lab.hosts()).map(start).collect::<Result<Vec<_>>>()?;
-    measure(relay, lab.host(2)?.netns(), lab.host(3)?.netns(), Ipv4Addr::new(10, 77, 0, 3))
+    measure(
+        relay,
+        lab.host(2)?.netns(),
+        lab.host(3)?.netns(),
+        Ipv4Addr::new(10, 77, 0, 3),
+    )
 }
 
 /// Sends the first packets between two network namespaces, and describes their path.
 fn measure(relay: &Host, from: &str, to: &str, address: Ipv4Addr) -> Result<String> {
     let received = || -> Result<u64> {
-        let devices = netns::inside(relay.netns(), || Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
-        Ok(devices.split_once("eth1:").and_then(|(_, rest)| rest.split_whitespace().next()).context("no interface")?.parse()?)
+        let devices = netns::inside(relay.netns(), || {
+            Ok(fs::read_to_string("/proc/thread-self/net/dev")?)
+        })?;
+        Ok(devices
+            .split_once("eth1:")
+            .and_then(|(_, rest)| rest.split_whitespace().next())
+            .context("no interface")?
+            .parse()?)
     };
     let mut ping = std::process::Command::new("ping");
-    netns::enter(ping.args(["-n", "-i", "0.01", "-s", &PING_BYTES.to_string(), &address.to_string()]), from)?;
+    netns::enter(
+        ping.args([
+            "-n",
+            "-i",
+            "0.01",
+            "-s",
+            &PING_BYTES.to_string(),
+            &address.to_string(),
+        ]),
+        from,
+    )?;
     let (pings, start) = (Background::start(&mut ping)?, Instant::now());
     let (mut window, mut direct) = ((0, received()?, start), None);
     while direct.is_none() && start.elapsed() < PATIENCE {
@@ -124,6 +162,12 @@ fn measure(relay: &Host, from: &str, to: &str, address: Ipv4Addr) -> Result<Stri
         None if window.0 > 0 => "relayed".to_owned(),
         None => return Ok("no traffic".to_owned()),
     };
-    let (rate, _) = Path::new("nat", from, to, address)?.iperf3(1, Times { tcp: 2, ..Times::PUBLISHED })?;
+    let (rate, _) = Path::new("nat", from, to, address)?.iperf3(
+        1,
+        Times {
+            tcp: 2,
+            ..Times::PUBLISHED
+        },
+    )?;
     Ok(format!("{path}, {rate:.2} Gb/s"))
 }

@@ -172,7 +172,11 @@ impl World<Daemon> {
     /// Returns whether the kernel of one host has a next hop for its neighbour's frames, and the neighbour accepts them.
     #[must_use]
     pub fn forwards(&self, from: usize, to: usize) -> bool {
-        let tunnel = self.nodes[to].data_path.tunnels.values().find(|tunnel| tunnel.peer == from);
+        let tunnel = self.nodes[to]
+            .data_path
+            .tunnels
+            .values()
+            .find(|tunnel| tunnel.peer == from);
         let sender = tunnel.map_or(host_ip(address(from).ip()), |tunnel| tunnel.source);
         self.next_hop(from, to).is_some_and(|hop| {
             hop.flags & NextHop::SLEEVE != 0 || self.nodes[to].data_path.senders.contains(&sender)
@@ -219,8 +223,14 @@ impl World<Daemon> {
         packet: &[u8],
     ) -> Result<(), SendError> {
         // ESP in UDP goes to the host of the tunnel.
-        let tunnel = self.nodes[node].data_path.tunnels.get(&conn).map(|tunnel| tunnel.peer);
-        let Some(to) = tunnel.or(node_at(SocketAddr::new(remote.ip(), PORT)).filter(|to| *to < self.nodes.len())) else {
+        let tunnel = self.nodes[node]
+            .data_path
+            .tunnels
+            .get(&conn)
+            .map(|tunnel| tunnel.peer);
+        let Some(to) =
+            tunnel.or(node_at(SocketAddr::new(remote.ip(), PORT)).filter(|to| *to < self.nodes.len()))
+        else {
             return Err(SendError::Other("no IPsec state".to_owned()));
         };
         let is_sealed = self.nodes[node].launch.has_password;
@@ -323,9 +333,16 @@ impl World<Daemon> {
             Event::Kernel(command) => self.change_kernel(node, *command),
             Event::Heartbeat(from, heartbeat, spi) => {
                 let decrypts = |tunnel: &Tunnel| tunnel.peer == from && Some(tunnel.inbound) == spi;
-                let source = path.tunnels.values().find(|tunnel| decrypts(tunnel)).map(|tunnel| tunnel.source);
+                let source = path
+                    .tunnels
+                    .values()
+                    .find(|tunnel| decrypts(tunnel))
+                    .map(|tunnel| tunnel.source);
                 if !has_password || source.is_some() {
-                    let heartbeat = Heartbeat { outer_src: source.unwrap_or(heartbeat.outer_src), ..heartbeat };
+                    let heartbeat = Heartbeat {
+                        outer_src: source.unwrap_or(heartbeat.outer_src),
+                        ..heartbeat
+                    };
                     self.tell(node, Input::Path(PathInput::Heartbeat(heartbeat)));
                 }
             }

@@ -66,6 +66,7 @@ impl Node {
         features
             .extra
             .extend(self.claim.iter().flat_map(|claim| claim.features()));
+        features.extra.extend(self.gossip.mesh.lost_connections());
         self.paths.features(&mut features);
         Greeting {
             features,

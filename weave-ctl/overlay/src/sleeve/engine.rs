@@ -248,7 +248,12 @@ impl Engine {
     /// Returns an error if the kernel has no IPsec, or this host no IPv4.
     pub fn receive_esp(&mut self) -> io::Result<u32> {
         if self.esp.is_none() {
-            self.esp = Some(self.context.sockets.df.open_for_esp(2 * self.sockets.len() as u32)?);
+            self.esp = Some(
+                self.context
+                    .sockets
+                    .df
+                    .open_for_esp(2 * self.sockets.len() as u32)?,
+            );
         }
         Ok(self.ifindex)
     }

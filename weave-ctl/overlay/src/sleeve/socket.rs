@@ -8,7 +8,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::{in_pktinfo, in6_pktinfo};
-use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, setsockopt, sockopt::{AttachReusePortCbpf, IpMtu}};
+use nix::sys::socket::{
+    ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, setsockopt,
+    sockopt::{AttachReusePortCbpf, IpMtu},
+};
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
@@ -108,8 +111,20 @@ impl DualSocket {
             (BPF_ALU | BPF_MOD | BPF_K, 0, count),
             (BPF_RET | BPF_A, 0, 0),
         ]
-        .map(|(code, jf, k)| libc::sock_filter { code: code as u16, jt: 0, jf, k });
-        setsockopt(first, AttachReusePortCbpf, &libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() })?;
+        .map(|(code, jf, k)| libc::sock_filter {
+            code: code as u16,
+            jt: 0,
+            jf,
+            k,
+        });
+        setsockopt(
+            first,
+            AttachReusePortCbpf,
+            &libc::sock_fprog {
+                len: program.len() as u16,
+                filter: program.as_mut_ptr(),
+            },
+        )?;
         let socket = RawSocket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_reuse_port(true)?;
         sockopt::set_freebind(&socket)?;

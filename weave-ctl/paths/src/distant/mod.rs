@@ -364,8 +364,7 @@ impl Distant {
             key: Hex(pair.public()),
             ..self.terms
         };
-        let label =
-            |from: Public, to: Public| {
+        let label = |from: Public, to: Public| {
             let mut hash = Hex::<6>::hash_of(&[from.0, to.0].concat()).0;
             // No label may look like ESP.
             hash[0] &= 0x7f;
