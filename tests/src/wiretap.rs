@@ -108,9 +108,9 @@ impl CaptureSummary {
                 Some((libc::IPPROTO_ESP, spi)) => drop(summary.spis.insert(spi)),
                 Some((libc::IPPROTO_UDP, _))
                     if let Some(spi @ [0xff, 0xf0..=0xff, ..]) =
-                        frame.get(42..).and_then(<[u8]>::first_chunk) =>
+                        frame.get(42..).and_then(<[u8]>::first_chunk::<4>) =>
                 {
-                    drop(summary.spis.insert(u32::from_be_bytes(*spi)))
+                    summary.spis.extend([u32::from_be_bytes(*spi)])
                 }
                 Some((libc::IPPROTO_UDP, ports)) => is_clear |= ports as u16 == VXLAN_PORT,
                 _ => {}

@@ -8,7 +8,6 @@ use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{Endpoint, attach_all, wait_all_pings};
 use weave_tests::lab::{Container, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
-use weave_tests::sleeve::PASSWORD;
 
 /// Groups of both families. The first has the MAC address of the link-local group 224.0.0.1.
 const GROUPS: [IpAddr; 2] = [
@@ -141,7 +140,7 @@ fn the_fast_path_carries_a_group_only_to_its_listeners() {
 
 #[test]
 fn sleeve_carries_a_group_only_to_its_listeners() {
-    let options = Options::new().no_fastdp().password(PASSWORD);
+    let options = Options::new().no_fastdp();
     Plan::line(3)
         .options(options)
         .test("groups-sleeve", |lab| check_line(lab, "xxx"));

@@ -34,7 +34,7 @@ fn line(seed: u64) -> World<Daemon> {
 fn wait_session(world: &mut World<Daemon>, expected: Option<bool>) {
     world.run_until("the session between the ends", 60, |world| {
         let found = [world.shares_session(0, 2), world.shares_session(2, 0)];
-        (found == [expected; 2] && world.forwards(0, 2))
+        (found == [expected; 2] && (expected.is_none() || world.forwards(0, 2)))
             .then_some(())
             .ok_or(format!("{found:?}"))
     });
@@ -61,7 +61,7 @@ fn relays_decrypt_only_while_an_older_host_is_there() {
     world.launch(3, &[2]);
     wait_session(&mut world, None);
     world.run(60);
-    assert!(world.shares_session(0, 2).is_none() && world.forwards(0, 3) && world.forwards(3, 0));
+    assert!(world.shares_session(0, 2).is_none() && world.shares_session(0, 3).is_none());
     world.crash(3);
     wait_session(&mut world, Some(true));
 }

@@ -54,6 +54,7 @@ impl Network {
         };
         network.command(0, &TrustRequest::Found(recovery_key()));
         network.wait_members(&Vec::from_iter(0..PEERS));
+        network.world.run(10);
         let closed = network.world.closed.clone();
         network.command(0, &TrustRequest::Lock { force: false });
         network.command(1, &TrustRequest::Recover(recovery_key()));

@@ -144,8 +144,8 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             router.translated_addresses.iter().map(ToString::to_string),
         ));
         found.push(Finding::note("behind-nat", format!("this host is behind NAT: its neighbours see it at {seen}")).why(match router.encryption {
-            true => "traffic to other hosts behind NAT starts relayed, and goes directly if the routers allow it",
-            false => "traffic to other hosts behind NAT stays relayed, as direct paths need a password or host keys",
+            true => "traffic to hosts without a connection starts relayed, and goes directly if the routers allow it",
+            false => "traffic to hosts without a connection stays relayed, as direct paths need a password or host keys",
         }));
     }
     if router.peer_discovery && !sealed.is_empty() {
