@@ -373,7 +373,7 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
         let ends = attach_all(lab)?;
         let captured = || Ok::<_, anyhow::Error>(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
         for (host, end) in [(left, &ends[1]), (right, &ends[2])] {
-            wait_both(public, host, IN_UDP)?;
+            wait_both(public, host, IN_UDP).with_context(|| public.sh("grep -vw 0 /proc/net/xfrm_stat; ip -s xfrm state | head -40; ip xfrm policy | head -30; ip route").unwrap_or_default())?;
             end.container.wait_ping(ends[0].ip)?;
         }
         let before = captured()?;

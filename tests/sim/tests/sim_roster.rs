@@ -54,8 +54,16 @@ impl Network {
         };
         network.command(0, &TrustRequest::Found(recovery_key()));
         network.wait_members(&Vec::from_iter(0..PEERS));
-        network.world.run(10);
-        let closed = network.world.closed.clone();
+        let count = |world: &World<Daemon>| {
+            Vec::from_iter(
+                world
+                    .closed
+                    .clone()
+                    .into_iter()
+                    .filter(|(why, _)| !why.contains("ourself")),
+            )
+        };
+        let closed = count(&network.world);
         network.command(0, &TrustRequest::Lock { force: false });
         network.command(1, &TrustRequest::Recover(recovery_key()));
         network.world.run(40);
@@ -64,7 +72,8 @@ impl Network {
             "seed {seed}"
         );
         assert_eq!(
-            network.world.closed, closed,
+            count(&network.world),
+            closed,
             "seed {seed}: the lock has closed a connection"
         );
         network

@@ -78,7 +78,8 @@ pub(crate) async fn add_by_source(
     Ok(())
 }
 
-/// Adds a route to one address through an interface of this host, unless it exists.
+/// Adds a route to one address through an interface of this host, unless it exists. It has the highest MTU, as IPsec obeys that
+/// even though it sends by another route.
 ///
 /// # Errors
 /// If the kernel refuses.
@@ -90,11 +91,12 @@ pub async fn add_host_route(nl: &Netlink, address: IpAddr, ifindex: u32) -> Resu
         .destination_prefix(address, 32)
         .output_interface(ifindex)
         .scope(RouteScope::Link);
+    let mut route = route.build();
+    route.attributes.push(RouteAttribute::Metrics(vec![
+        netlink_packet_route::route::RouteMetric::Mtu(65_520),
+    ]));
     match nl
-        .create(
-            &format!("add a route to {address}"),
-            Message::NewRoute(route.build()),
-        )
+        .create(&format!("add a route to {address}"), Message::NewRoute(route))
         .await
     {
         Err(error) if error.errno() == Some(libc::EEXIST) => Ok(()),
