@@ -78,7 +78,7 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
             world.run(40);
         }
         wait_session(&mut world, Some(true));
-        let letter = json!({"from": name(2), "to": name(0), "message": {"offer": {"key": Hex([9; 32]), "aes": true, "mtu": 1400}}});
+        let letter = json!({"from": name(2), "to": name(0), "message": {"offer": {"key": Hex([9; 32]), "uid": 1, "aes": true, "mtu": 1400}}});
         let payload = world.nodes[1]
             .saved_credentials()
             .unwrap()

@@ -100,6 +100,8 @@ impl Config {
         };
         let is_on_link = subnet_of(source) == subnet_of(*to.ip());
         match probe.kind {
+            // The addresses of a revoked host's containers are free.
+            _ if self.is_revoked && sender.may_float && !sender.addresses.contains(&source) => Unspecified,
             // Only the fast path checks source addresses (docs/isolation.md).
             _ if !self.may_use(sender, source) => Unspecified.only_if(self.hosts[sender.host].no_fastdp),
             // An IPv4 network allows no IPv6 address.

@@ -24,8 +24,8 @@ const PADDED_LEN: usize = 64;
 pub const MIN_SPI: u32 = 0x100;
 /// Bits that are set in the SPIs of ESP in UDP. They tell its packets from those of sleeve, which begin with a name.
 pub const IN_UDP: u32 = 0xfff0_0000;
-/// Length of the UDP header in front of ESP, in bytes (RFC 3948).
-pub(crate) const UDP_OVERHEAD: u32 = 8;
+/// Bytes that ESP in UDP needs in addition: the UDP header (RFC 3948), and 8 that the kernel keeps free in the mode BEET.
+pub(crate) const UDP_OVERHEAD: u32 = 16;
 /// Network of the *aliases*, from the reserved block 240.0.0.0/4.
 const ALIASES: [u8; 2] = [255, 119];
 

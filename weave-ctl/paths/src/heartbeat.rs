@@ -130,6 +130,12 @@ impl Path {
             .then_some(Action::ReportDirect(arrives))
     }
 
+    /// Returns the path, of which an acknowledgement alone does not prove that it works.
+    pub(crate) fn in_doubt(mut self) -> Self {
+        self.timing.doubt();
+        self
+    }
+
     /// Destination address of VXLAN packets.
     #[must_use]
     pub fn remote(&self) -> IpAddr {

@@ -102,6 +102,11 @@ impl HeartbeatTiming {
         }
     }
 
+    /// Takes the path for silent until a heartbeat arrives.
+    pub(crate) fn doubt(&mut self) {
+        self.healthy = false;
+    }
+
     /// Returns whether frames can use the path: heartbeats are acknowledged, and arrive at both ends.
     #[must_use]
     pub(crate) fn usable(&self) -> bool {

@@ -31,6 +31,9 @@ use crate::{
 /// Time for which a notification about traffic outweighs a report without traffic, which may have been read earlier.
 const TRAFFIC_RACE: Duration = Duration::from_secs(1);
 
+/// Interval at which the topology is asked for the UID of a restarted distant peer: that alone changes no route.
+const RECHECK: Duration = Duration::from_millis(250);
+
 /// Overlays of this host.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -91,6 +94,8 @@ pub struct Paths {
     is_end_to_end: bool,
     /// Whether the keys of sessions are signed.
     is_signed: bool,
+    /// Time at which the tables are computed again, as a session waits for the topology to have its daemon.
+    recheck_at: Option<Now>,
     /// Number of neighbours that know nothing of distant peers.
     older: usize,
     /// Whether [`Self::flush`] has to compute the tables.
@@ -108,6 +113,7 @@ impl Paths {
             distant: Distant::new(&config, secret, !discovery),
             is_end_to_end: false,
             is_signed: false,
+            recheck_at: None,
             older: 0,
             forwarding: Forwarding::adopt(now, std::mem::take(&mut config.inherited)),
             config,
@@ -214,6 +220,7 @@ impl Paths {
             self.timers.first().map(|(at, _)| *at),
             self.forwarding.next_deadline(),
             self.distant.next_deadline(),
+            self.recheck_at,
         ];
         timers.into_iter().flatten().min()
     }
@@ -371,11 +378,20 @@ impl Paths {
             seen: n.sighting.seen.filter(|_| !n.switch.is_over_tcp()),
             ..n.sighting
         });
+        self.distant.terms.uid = mesh.own().map_or(0, |own| own.uid);
         self.distant.set_sightings(now, sightings.collect());
         let distant = mesh
             .unicast_routes()
             .filter(|(to, via)| self.is_end_to_end && via.is_some_and(|via| via != *to));
-        self.distant.set_peers(now, &distant.map(|(to, _)| to).collect());
+        let distant: BTreeSet<PeerName> = distant.map(|(to, _)| to).collect();
+        self.distant.set_peers(now, &distant);
+        let mut sessions = distant
+            .iter()
+            .filter(|name| self.distant.session(**name).is_some())
+            .filter_map(|name| mesh.peer(*name));
+        self.recheck_at = sessions
+            .any(|peer| !self.distant.is_with(peer.name, peer.uid))
+            .then(|| now + RECHECK);
         // Sleeve must know a session before a table names it.
         self.out.append(&mut self.distant.out);
         let floods = mesh.broadcast_routes();

@@ -245,7 +245,7 @@ impl Switch {
             .sleeve()?
             .remote()
             .filter(|outer| outer.is_ipv4() && self.has_carriers())?;
-        self.fastdp.as_mut()?.1 = Path::new(now, self.conn_uid, alias, Intervals::QUICK);
+        self.fastdp.as_mut()?.1 = Path::new(now, self.conn_uid, alias, Intervals::QUICK).in_doubt();
         // The remote has just shown that it is alive, so frames go by sleeve meanwhile.
         (
             self.esp_outer,

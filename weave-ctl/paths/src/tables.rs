@@ -79,6 +79,10 @@ impl Sources<'_> {
             // A new connection may be there before its route.
             if !view.overlays.contains_key(to)
                 && let Some((_, mtu)) = distant.session(*to).filter(|_| has_relay)
+                && self
+                    .mesh
+                    .peer(*to)
+                    .is_some_and(|peer| distant.is_with(*to, peer.uid))
             {
                 view.overlays.insert(*to, Overlay::Sleeve);
                 view.sleeve_paths.insert(

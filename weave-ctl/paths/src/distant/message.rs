@@ -26,6 +26,8 @@ pub enum Message {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     pub key: Public,
+    /// UID of the daemon. Its session is of no use once the topology has another.
+    pub uid: u64,
     /// Whether the processor has instructions for AES.
     pub aes: bool,
     /// Overlay MTU, in bytes.

@@ -91,7 +91,7 @@ pub(crate) struct Distant {
     name: PeerName,
     port: u16,
     /// Terms of this host, but for the key.
-    terms: Terms,
+    pub(crate) terms: Terms,
     is_hidden: bool,
     rng: StdRng,
     peers: BTreeMap<PeerName, Peer>,
@@ -116,6 +116,7 @@ impl Distant {
             port: config.port,
             terms: Terms {
                 key: Hex([0; 32]),
+                uid: 0,
                 aes: config.has_aes,
                 mtu,
             },
@@ -141,6 +142,14 @@ impl Distant {
     pub(crate) fn session(&self, peer: PeerName) -> Option<(ConnId, u16)> {
         let session = self.peers.get(&peer)?.current.as_ref()?;
         Some((session.conn, session.mtu()))
+    }
+
+    /// Returns whether the session with a peer is one with the daemon that has this UID.
+    pub(crate) fn is_with(&self, peer: PeerName, uid: u64) -> bool {
+        self.peers
+            .get(&peer)
+            .and_then(|peer| peer.current.as_ref())
+            .is_some_and(|session| session.theirs.uid == uid)
     }
 
     pub(crate) fn status(&self, now: Now, name: PeerName) -> DistantStatus {
