@@ -220,10 +220,12 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         check_no_loss(pings)?;
         let pings = secret_pings(&one.container, two.ip)?;
 
-        // While protocol 50 is blocked, ESP goes in UDP, and the status gives the reason.
-        let _block = lab.block_esp()?;
-        wait_both(first, second, IN_UDP)?;
+        // While ESP is blocked, traffic falls back to encrypted sleeve, and the status gives the reason.
+        let block = lab.block_esp()?;
+        first.wait_connection_to(second, &[SLEEVE, "ESP (IP protocol 50)"])?;
         wait_answers(&pings, 10)?;
+        block.unblock()?;
+        wait_both(first, second, ESP)?;
 
         // Nothing is sent in clear after a crash or a stop. `reset` and `stop` leave only the other program's policy.
         first.kill_daemon()?;

@@ -148,6 +148,11 @@ impl Path {
         self.timing.usable()
     }
 
+    /// Returns whether the remote has ever acknowledged a heartbeat.
+    pub(crate) fn established(&self) -> bool {
+        self.timing.established()
+    }
+
     /// Reason why the path is not usable.
     #[must_use]
     pub(crate) fn problem(&self) -> Option<&'static str> {

@@ -41,7 +41,7 @@ const CONTROL_STREAM: u8 = 0x49;
 /// Time after the last frame for which sleeve counts as in use beside the fast path, as it carries the pieces of distant peers.
 const RELAYING: Duration = Duration::from_secs(30);
 /// Time for which ESP must have failed while sleeve works, before it goes in UDP. Without UDP it outlives the daemon.
-const ESP_PATIENCE: Duration = Duration::from_secs(3);
+const ESP_PATIENCE: Duration = Duration::from_secs(10);
 /// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -269,7 +269,10 @@ impl Switch {
             && !self.awaits_keys
             && self.overlay == Some(Overlay::Sleeve)
             && self.fastdp.is_some();
-        let is_untried = has_failed && self.has_carriers() && outer.is_some() && outer != self.esp_outer;
+        // Protocol 50 is not given up for an outage, once it has passed.
+        let has_passed = self.esp_outer.is_none() && self.fastdp().is_some_and(Path::established);
+        let is_untried =
+            has_failed && !has_passed && self.has_carriers() && outer.is_some() && outer != self.esp_outer;
         self.esp_fails_since = is_untried.then(|| self.esp_fails_since.unwrap_or(now));
         actions.extend(
             self.esp_fails_since
