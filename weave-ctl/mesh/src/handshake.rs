@@ -14,7 +14,7 @@ pub const CLASSIC: u8 = 2;
 /// Protocol version with host keys (wire.md 13.3).
 pub const KEYS: u8 = 3;
 /// Version in the header of a connection that carries frames (wire.md 14.1). No listener announces it.
-pub(crate) const STREAM: u8 = 0xf0;
+pub const STREAM: u8 = 0xf0;
 
 /// Returns the header that both sides send first: protocol name, lowest and highest version.
 #[must_use]
