@@ -45,11 +45,11 @@ pub(crate) struct Neighbour {
     pub(crate) port: u16,
     /// Local and remote address of the TCP connection.
     pub(crate) addrs: (IpAddr, IpAddr),
-    /// What the host has been told to set up.
+    /// The path that the host has been told to set up.
     pub(crate) path: NewPath,
     /// Address that this host has dialled.
     pub(crate) dialled: Option<SocketAddr>,
-    /// What the neighbour has found out about this host.
+    /// The neighbour's observation of this host.
     pub(crate) sighting: Sighting,
     /// Overlay MTU of the neighbour, in bytes.
     pub(crate) remote_mtu: Option<u32>,

@@ -38,15 +38,15 @@ pub struct Terms {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Turn {
-    /// It has traffic, and has sent nothing yet.
+    /// The sender has traffic, and has sent nothing yet.
     Call,
-    /// It has opened its routers with packets that do not reach the receiver's.
+    /// The sender has opened its routers with packets that do not reach the receiver's.
     Ready,
-    /// It sends probes.
+    /// The sender sends probes.
     Go,
 }
 
-/// Where a host may be reached by UDP.
+/// The UDP addresses at which a host may be reached, and its kind of NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
     /// Its own addresses, then those at which its neighbours see it; the best first.
@@ -54,17 +54,17 @@ pub struct Location {
     pub nat: Nat,
 }
 
-/// What lies between a host and its neighbours.
+/// The kind of NAT between a host and its neighbours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Nat {
-    /// They see it at its own addresses.
+    /// Neighbours see the host at its own addresses.
     None,
-    /// They see it at another address, with its own port.
+    /// Neighbours see the host at another address, with its own port.
     SamePort,
-    /// They see it at another address and port.
+    /// Neighbours see the host at another address and port.
     RandomPorts,
-    /// None of them gets its UDP packets.
+    /// No neighbour gets the host's UDP packets.
     NoUdp,
     /// The host was launched with `--no-discovery`, and neither sends probes nor tells its addresses.
     Hidden,

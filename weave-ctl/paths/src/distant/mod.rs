@@ -44,7 +44,7 @@ const UNPROVED: Rate = Rate {
 /// TTLs that a packet may have which opens this host's routers: it passes one, two or three of them.
 pub(crate) const LOW_TTLS: [u8; 3] = [2, 3, 4];
 
-/// What a neighbour has found out about this host.
+/// A neighbour's observation of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sighting {
     /// Address of this host in the connection.
