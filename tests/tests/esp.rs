@@ -383,6 +383,10 @@ fn esp_passes_nat_for_two_hosts_behind_one_address() {
             bulk_tcp_both_ways(&ends[0], end, 200_000)?;
         }
         ensure!(captured()? < before + 10, "the traffic has gone by sleeve");
+        // The route to the aliases ends with the TAP.
+        public.sh("ip link del $(ip route show 255.119.0.0/16 | cut -d' ' -f3)")?;
+        wait_for("the route to the aliases", LIMIT, || Ok(public.sh("ip route")?.contains("255.119.").then_some(())))?;
+        wait_both(public, left, IN_UDP)?;
         // Sleeve still has its port: it carries the pieces between the two.
         ends[1].container.wait_ping(ends[2].ip)
     });

@@ -139,7 +139,7 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
         let pings = secret_pings(&one.container, two.ip)?;
         wait_answers(&pings, 5)?;
         internet.at_router(left, "nft flush chain inet nat passing")?;
-        internet.renumber(left)?;
+        internet.renumber(left, 3)?;
         right.wait_connection_to(left, &["198.51.2.3:6783", DIRECT])?;
         left.wait_connection_to(right, &[DIRECT])?;
         wait_answers(&pings, 5)?;

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use weave_tests::case::Unsupported;
 use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, wait_answers};
-use weave_tests::lab::{Host, Lab, Link, Narrow, Nat, Options, Plan, Wiring};
+use weave_tests::lab::{Host, Lab, Link, Narrow, Nat, Options, Place, Plan, Wiring};
 use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::sleeve::PASSWORD;
 use weave_tests::wiretap::{Wiretap, secret_pings};
 
 const BROKEN: &str = "no overlay works";
@@ -217,22 +218,38 @@ fn reaches(from: &Endpoint, to: &Endpoint) -> Result<bool> {
     Ok(from.container.exec(&["sh", "-c", &script])?.success())
 }
 
-/// `WEAVE_UNDERLAY_SEED` selects another seed. On a quiet machine, `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
+/// Returns the seed, which `WEAVE_UNDERLAY_SEED` selects, and the time for a step. On a quiet machine,
+/// `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
+fn seed_and_limit() -> (u64, Duration) {
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let limit = number("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
+    (number("WEAVE_UNDERLAY_SEED").unwrap_or(35), limit)
+}
+
+fn answer_multicast(ends: [&Endpoint; 2]) -> Result<()> {
+    let command = ["sysctl", "-qw", "net.ipv4.icmp_echo_ignore_broadcasts=0"];
+    ends.iter()
+        .try_for_each(|end| end.container.exec(&command)?.ok().map(drop))
+}
+
+fn wait_reached(what: &str, limit: Duration, one: &Endpoint, two: &Endpoint) -> Result<()> {
+    let start = Instant::now();
+    wait_for(what, limit, || {
+        Ok((reaches(one, two)? && reaches(two, one)?).then_some(()))
+    })?;
+    println!("{what}: reached after {:.1?}", start.elapsed());
+    Ok(())
+}
+
 #[test]
 fn containers_reach_each_other_on_every_underlay() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seed = number("WEAVE_UNDERLAY_SEED").unwrap_or(35);
-    let limit = number("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
+    let (seed, limit) = seed_and_limit();
     Plan::mesh(2).test("underlays", |lab: &Lab| {
         let (outside, inside) = (lab.host(1)?, lab.host(2)?);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut site = lab.site(&[inside], Wiring::default())?;
         let (one, two, _pings) = launch(lab)?;
-        for end in [&one, &two] {
-            end.container
-                .exec(&["sysctl", "-qw", "net.ipv4.icmp_echo_ignore_broadcasts=0"])?
-                .ok()?;
-        }
+        answer_multicast([&one, &two])?;
         for step in 0..8 {
             let narrow = [
                 None,
@@ -265,14 +282,43 @@ fn containers_reach_each_other_on_every_underlay() {
                 "seed {seed}, step {step}: {wiring:?}, {} drops {ports}, incoming {is_incoming}",
                 host.name()
             );
-            let start = Instant::now();
-            wait_for(&what, limit, || {
-                Ok((reaches(&one, &two)? && reaches(&two, &one)?).then_some(()))
-            })?;
-            println!("{what}: reached after {:.1?}", start.elapsed());
+            wait_reached(&what, limit, &one, &two)?;
             block.unblock()?;
         }
         site.remove()?;
         one.container.wait_ping(two.ip)
+    });
+}
+
+/// Both hosts are behind NAT, and a third relays. Each step gives one of them another kind of router, with a new address.
+#[test]
+fn containers_reach_each_other_on_every_underlay_with_nat() {
+    use Place::{Bare, Filtering, NoUdp, Public, RandomPorts, TwoRouters};
+    let (seed, limit) = seed_and_limit();
+    let plan = Plan::mesh(3).options(Options::new().password(PASSWORD));
+    plan.test("underlays-nat", |lab: &Lab| {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut places = [Public, Filtering, if rng.random() { TwoRouters } else { Bare }];
+        let internet = lab.internet(&places)?;
+        internet.launch_all(&[])?;
+        let (one, two) = (lab.host(2)?.endpoint("c")?, lab.host(3)?.endpoint("c")?);
+        answer_multicast([&one, &two])?;
+        let _pings = secret_pings(&one.container, two.ip)?;
+        lab.host(2)?.wait_connection_to(lab.host(3)?, &["path=direct"])?;
+        let mut kinds = [Filtering, Bare, RandomPorts, NoUdp];
+        kinds.shuffle(&mut rng);
+        for (step, kind) in (0..).zip(kinds) {
+            let number = rng.random_range(2..=3);
+            let host = lab.host(number)?;
+            places[number - 1] = kind;
+            internet.replace_router(host, kind)?;
+            internet.renumber(host, 3 + step)?;
+            let what = format!(
+                "seed {seed}, step {step}: {places:?}, a new address for {}",
+                host.name()
+            );
+            wait_reached(&what, limit, &one, &two)?;
+        }
+        Ok(())
     });
 }

@@ -114,11 +114,19 @@ pub(crate) async fn send(client: &Client, request: &TrustRequest) -> Result<Stri
 
 async fn network(client: &Client) -> Result<(Network, u16), Failure> {
     let report = client.report().await?;
-    let network = report.network.ok_or_else(|| {
+    let mut network = report.network.ok_or_else(|| {
         Failure::error(
             "This network has no host keys: see 'weave init --help'. 'weave status peers' lists its hosts.",
         )
     })?;
+    // No connection shows the address of a distant peer.
+    for peer in &report.router.distant_peers {
+        let host = network.hosts.iter_mut().find(|host| host.name == peer.name);
+        if let Some(host) = host.filter(|host| host.addresses.is_empty()) {
+            host.addresses
+                .extend(peer.address.map(|address| address.to_string()));
+        }
+    }
     Ok((network, report.router.port))
 }
 
@@ -280,6 +288,7 @@ pub(super) async fn hosts(args: HostsArgs, context: &Context) -> Outcome {
         let (addresses, seen) = match host.last_seen_seconds {
             _ if host.key == network.key => ("this host".to_owned(), "now".to_owned()),
             None => ("-".to_owned(), "-".to_owned()),
+            Some(0) if host.addresses.is_empty() => ("(relayed)".to_owned(), "now".to_owned()),
             Some(0) => (Vec::from_iter(addresses).join(" "), "now".to_owned()),
             Some(seconds) => (
                 Vec::from_iter(addresses).join(" "),

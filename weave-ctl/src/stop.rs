@@ -122,11 +122,25 @@ async fn warn_of_sleeve(context: &Context) {
             .connections
             .iter()
             .filter_map(|one| one.remote.as_ref());
-        let on_sleeve = remotes.filter(|remote| remote.overlay == "sleeve");
-        let hosts: Vec<&str> = on_sleeve.map(|remote| remote.nick_name.as_str()).collect();
+        // The daemon of an earlier build only names the overlay.
+        let neighbours = remotes.filter(|remote| remote.needs_daemon || remote.overlay == "sleeve");
+        let distant = report
+            .router
+            .distant_peers
+            .iter()
+            .filter(|peer| peer.is_end_to_end);
+        let names = neighbours
+            .map(|one| &*one.nick_name)
+            .chain(distant.map(|one| &*one.nick_name));
+        let mut hosts = Vec::from_iter(names);
+        let relayed = report
+            .sleeve
+            .as_ref()
+            .and_then(|sleeve| sleeve.counters.get("relayed"));
+        hosts.extend((relayed > Some(&0)).then_some("and between those for which this host relays"));
         if !hosts.is_empty() {
             note(&format!(
-                "WARNING: traffic to these hosts uses sleeve, and stops until the daemon runs again: {}",
+                "WARNING: traffic to these hosts needs the daemon, and stops until it runs again: {}",
                 hosts.join(", ")
             ));
         }

@@ -124,9 +124,18 @@ impl Internet<'_> {
     ///
     /// # Errors
     /// If the kernel refuses.
-    pub fn renumber(&self, host: &Host) -> Result<()> {
+    pub fn renumber(&self, host: &Host, last_byte: u8) -> Result<()> {
         let net = format!("198.51.{}", host.number());
-        self.at_router(host, &format!("ip address flush dev wan; ip address add {net}.3/24 dev wan; ip route add default via {net}.1"))
+        self.at_router(host, &format!("ip address flush dev wan; ip address add {net}.{last_byte}/24 dev wan; ip route add default via {net}.1"))
+    }
+
+    /// Makes the outermost router of a host one of another kind.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub fn replace_router(&self, host: &Host, place: Place) -> Result<()> {
+        self.at_router(host, "nft delete table inet nat")?;
+        translate(&self.router(host.number()), place)
     }
 
     /// Launches all hosts, each with the first one as its peer.

@@ -1,6 +1,6 @@
 //! Check for peers whose traffic does not use the fast path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_report::Remote;
 use weave_report::fastdp::{FastDatapath, UNCHECKED};
@@ -91,13 +91,18 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .flat_map(|one| &one.remote)
                 .map(|remote| view.names.display(&remote.name)),
         );
+        let own = format!("port {} of this host", report.router.port);
+        let targets = over_tcp
+            .iter()
+            .map(|one| if one.outbound { &one.address } else { &own });
+        let targets = Vec::from_iter(BTreeSet::from_iter(targets.cloned()));
         found.push(
             Finding::warning(
                 "over-tcp",
                 format!("UDP does not reach {}, so traffic goes over TCP", list(&names)),
             )
             .why("that is slower, and each lost packet delays all containers' traffic to the peer")
-            .run(allow_udp(report.router.port, over_tcp))
+            .run(format!("allow UDP to the same ports as TCP: {}", list(&targets)))
             .run("weave then returns to UDP without a restart"),
         );
     }

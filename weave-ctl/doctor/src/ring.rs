@@ -178,6 +178,18 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         found.push(finding);
         return;
     }
+    // An isolated host cannot tell which of the others run, and must not advise their removal.
+    if unreachable.len() > 1 && view.remotes().next().is_none() {
+        let names = list(&Vec::from_iter(
+            unreachable.keys().map(|name| view.names.display(name)),
+        ));
+        let what = format!("this host has no connection, and so reaches none of {names}");
+        return found.push(
+            Finding::warning("owner-unreachable", what)
+                .why("some of them may be running: hosts behind NAT reach each other only while one with an open port runs")
+                .run("weave status connections, which shows the hosts that this one dials"),
+        );
+    }
     for (name, (size, since)) in unreachable {
         let since = since.map(|s| format!(" for {}", seconds(s))).unwrap_or_default();
         found.push(

@@ -240,20 +240,16 @@ impl Overlays {
         Ok(())
     }
 
-    /// Lets ESP arrive at sleeve's port, and gives a neighbour's alias the route that the kernel needs before it looks at IPsec
-    /// policies. It leads to the TAP, so it ends with the daemon, and no packet without a policy leaves by it.
-    pub(crate) async fn prepare_esp_in_udp(
-        &self,
-        host: &Shared,
-        alias: std::net::IpAddr,
-    ) -> anyhow::Result<()> {
+    /// Lets ESP arrive at sleeve's port, and gives the aliases of neighbours the route that the kernel needs before it looks at
+    /// IPsec policies. It leads to the TAP, so it ends with the daemon, and no packet without a policy leaves by it.
+    pub(crate) async fn prepare_esp_in_udp(&self, host: &Shared) -> anyhow::Result<()> {
         let Ok(sleeve) = &self.sleeve else { return Ok(()) };
         let tap = sleeve
             .0
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .receive_esp()?;
-        Ok(weave_net::routes::add_host_route(&host.nl, alias, tap).await?)
+        Ok(weave_net::routes::add_for_ipsec(&host.nl, weave_paths::esp::ALIASES, tap).await?)
     }
 
     /// Restores the VXLAN devices. Returns whether any was broken, and may have another index now.

@@ -236,7 +236,7 @@ impl Worker {
         match command {
             KernelCommand::Open(conn, path) => {
                 if path.outer.is_some()
-                    && let Err(error) = self.overlays.prepare_esp_in_udp(host, path.remote.ip()).await
+                    && let Err(error) = self.overlays.prepare_esp_in_udp(host).await
                 {
                     tracing::warn!("ESP cannot go in UDP: {error}");
                 }
@@ -495,6 +495,15 @@ impl Worker {
             self.due.resolve = Now::ZERO;
         }
         overlays.repair_tap(host, &bridge, &links, repairs).await;
+        if self
+            .esp
+            .remotes()
+            .iter()
+            .any(|remote| weave_paths::esp::is_alias(remote.ip()))
+            && let Err(error) = overlays.prepare_esp_in_udp(host).await
+        {
+            repairs.add("ipsec", "ESP in UDP had lost its route".to_owned(), Err(error));
+        }
         self.ports.repair(host, now, &bridge, &links, repairs).await;
         self.due.reconcile = self
             .ports

@@ -153,7 +153,12 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
 /// Returns all other hosts that this one knows of, each with the reason that it has unless it answers.
 pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
     let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
-    let owners = owners.map(|entry| (&entry.peer, (&entry.nickname, Silence::Unreachable)));
+    let why = if own.links.is_empty() {
+        Silence::NoConnection
+    } else {
+        Silence::Unreachable
+    };
+    let owners = owners.map(|entry| (&entry.peer, (&entry.nickname, why)));
     let present = report.router.peers.iter().map(|peer| {
         let is_old = own.links.get(&peer.name).is_some_and(|link| link.is_weave_net);
         (

@@ -73,6 +73,8 @@ pub struct Silent {
 #[serde(rename_all = "snake_case")]
 pub enum Silence {
     Unreachable,
+    /// The asking host has no connection, so it cannot tell whether the other runs.
+    NoConnection,
     NoAnswer,
     WeaveNet,
 }
@@ -81,6 +83,7 @@ impl fmt::Display for Silence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unreachable => "is not reachable",
+            Self::NoConnection => "is not reachable, as this host has no connection to any other",
             Self::NoAnswer => "did not answer in time: its daemon hangs, or is older",
             Self::WeaveNet => "runs Weave Net, which answers no questions",
         })

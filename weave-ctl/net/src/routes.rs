@@ -3,7 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteProtocol, RouteScope};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMetric, RouteProtocol, RouteScope,
+};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::RouteMessageBuilder;
 use serde::{Deserialize, Serialize};
@@ -78,30 +80,23 @@ pub(crate) async fn add_by_source(
     Ok(())
 }
 
-/// Adds a route to one address through an interface of this host, unless it exists. It has the highest MTU, as IPsec obeys that
+/// Adds a route to a network through an interface of this host, unless it exists. It has the highest MTU, as IPsec obeys that
 /// even though it sends by another route.
 ///
 /// # Errors
 /// If the kernel refuses.
-pub async fn add_host_route(nl: &Netlink, address: IpAddr, ifindex: u32) -> Result<(), NetError> {
-    let IpAddr::V4(address) = address else {
-        return Ok(());
-    };
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(address, 32)
-        .output_interface(ifindex)
-        .scope(RouteScope::Link);
-    let mut route = route.build();
-    route.attributes.push(RouteAttribute::Metrics(vec![
-        netlink_packet_route::route::RouteMetric::Mtu(65_520),
-    ]));
-    match nl
-        .create(&format!("add a route to {address}"), Message::NewRoute(route))
+pub async fn add_for_ipsec(
+    nl: &Netlink,
+    (network, length): (Ipv4Addr, u8),
+    ifindex: u32,
+) -> Result<(), NetError> {
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(network, length);
+    let mut route = route.output_interface(ifindex).scope(RouteScope::Link).build();
+    route
+        .attributes
+        .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(65_520)]));
+    nl.create(&format!("add route {network}/{length}"), Message::NewRoute(route))
         .await
-    {
-        Err(error) if error.errno() == Some(libc::EEXIST) => Ok(()),
-        other => other,
-    }
 }
 
 /// Returns the routes of all tables of a namespace, direct ones first. With `interface`, only those that were added

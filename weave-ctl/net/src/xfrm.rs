@@ -461,8 +461,8 @@ fn parse_selector(selector: &Selector) -> (Direction, SocketAddr) {
     )
 }
 
-/// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It is one with sequence numbers of 64 bits and without a lifetime: traffic must continue
-/// while no daemon runs.
+/// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It has sequence numbers of 64 bits,
+/// and no lifetime: traffic must continue while no daemon runs.
 fn state_info(state: State) -> UserSaInfo {
     let [local, remote] =
         [state.local, state.outer.unwrap_or(state.remote.ip())].map(|ip| Address::from_ip(&ip));

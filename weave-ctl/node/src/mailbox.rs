@@ -18,14 +18,17 @@ pub(crate) struct Mailbox {
     pub(crate) received: Vec<(PeerName, Vec<u8>)>,
     /// Time of the latest broadcast, which has no content.
     pub(crate) notice_at: Option<Now>,
+    /// Whether the channel has notices. Otherwise broadcasts end here.
+    has_notices: bool,
     max_message: usize,
 }
 
 impl Mailbox {
-    pub(crate) fn new(max_message: usize) -> Self {
+    pub(crate) fn new(max_message: usize, has_notices: bool) -> Self {
         Self {
             received: Vec::new(),
             notice_at: None,
+            has_notices,
             max_message,
         }
     }
@@ -53,7 +56,7 @@ impl Channel for Mailbox {
 
     fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Relayed {
         self.notice_at = Some(out.now());
-        Ok(Some(Arc::new(())))
+        Ok(self.has_notices.then(|| Arc::new(()) as GossipData))
     }
 
     fn on_gossip(&mut self, _: &mut dyn ChannelContext, _: &[u8]) -> Relayed {

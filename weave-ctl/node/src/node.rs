@@ -193,8 +193,8 @@ impl Node {
                 .map(|domain| NameTable::new(name, domain, config.ipv6)),
             policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
             multicast: Multicast::new(name, uid),
-            mailbox: Mailbox::new(mailbox::MAX_MESSAGE),
-            distant: Mailbox::new(distant::MAX_MESSAGE),
+            mailbox: Mailbox::new(mailbox::MAX_MESSAGE, false),
+            distant: Mailbox::new(distant::MAX_MESSAGE, true),
             trust: Trust::new(
                 Applicant {
                     name,

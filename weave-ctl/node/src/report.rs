@@ -326,6 +326,7 @@ impl Sources<'_> {
             overlay: path.overlay.map_or("none", |_| path.name).to_owned(),
             overlay_seconds: self.time.now.saturating_sub(path.since).as_secs(),
             is_over_tcp: path.is_over_tcp,
+            needs_daemon: path.needs_daemon,
             fallback: path.fallback,
             failure: path.failure,
             ..Remote::default()

@@ -1,6 +1,6 @@
 //! Control messages that announce the keys of the encrypted fast path (wire.md 8.9).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weave_types::name::ShortId;
 
@@ -26,18 +26,19 @@ pub const MIN_SPI: u32 = 0x100;
 pub const IN_UDP: u32 = 0xfff0_0000;
 /// Bytes that ESP in UDP needs in addition: the UDP header (RFC 3948), and 8 that the kernel keeps free in the mode BEET.
 pub(crate) const UDP_OVERHEAD: u32 = 16;
-/// Network of the *aliases*, from the reserved block 240.0.0.0/4.
-const ALIASES: [u8; 2] = [255, 119];
+/// Network of the *aliases* and its prefix length, from the reserved block 240.0.0.0/4.
+pub const ALIASES: (Ipv4Addr, u8) = (Ipv4Addr::new(255, 119, 0, 0), 16);
 
 /// Returns the address that stands for a neighbour inside this host while ESP goes in UDP. Several neighbours may share their
 /// real one, but BPF programs and IPsec policies know a neighbour by its address. The kernel swaps the two (mode BEET).
 pub(crate) fn alias(neighbour: ShortId) -> IpAddr {
-    let ([a, b], [c, d]) = (ALIASES, neighbour.get().to_be_bytes());
-    IpAddr::from([a, b, c, d])
+    Ipv4Addr::from_bits(ALIASES.0.to_bits() | u32::from(neighbour.get())).into()
 }
 
-pub(crate) fn is_alias(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V4(address) if address.octets().starts_with(&ALIASES))
+/// Returns whether an address is in [`ALIASES`].
+#[must_use]
+pub fn is_alias(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(address) if address.octets()[..2] == ALIASES.0.octets()[..2])
 }
 
 /// Values from which both ends create one state.

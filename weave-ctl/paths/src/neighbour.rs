@@ -9,7 +9,7 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 use weave_types::socket_address::is_link_local;
 
-use crate::distant::Sighting;
+use crate::distant::locator::Sighting;
 use crate::forwarding::{FastPath, Overlay};
 use crate::heartbeat::Path;
 use crate::mtu::{ESP_OVERHEAD, MIN_MTU, WEAVE_NET_MTU};
@@ -41,11 +41,7 @@ pub(crate) struct Neighbour {
     pub(crate) remote: PeerName,
     /// State of both overlays and the choice between them.
     pub(crate) switch: Switch,
-    /// UDP port of VXLAN in both directions (wire.md 8.2).
-    pub(crate) port: u16,
-    /// Local and remote address of the TCP connection.
-    pub(crate) addrs: (IpAddr, IpAddr),
-    /// The path that the host has been told to set up.
+    /// Path that the host has been told to set up. Its port is that of VXLAN in both directions (wire.md 8.2).
     pub(crate) path: NewPath,
     /// Address that this host has dialled.
     pub(crate) dialled: Option<SocketAddr>,
@@ -92,6 +88,8 @@ pub struct PathStatus {
     pub fallback: Option<String>,
     /// Whether sleeve is in use, and its frames go over TCP.
     pub is_over_tcp: bool,
+    /// Whether frames pass only while the daemon runs: by sleeve, or as ESP in UDP.
+    pub needs_daemon: bool,
     /// Whether frames skip this host's stack; `None` unless the fast path is in use.
     pub is_direct: Option<bool>,
     /// Reason why frames take this host's stack, unless that is usual for this connection.
@@ -173,8 +171,6 @@ impl Neighbour {
                 seen: None,
                 routers: None,
             },
-            port: tcp_port.wrapping_add(1),
-            addrs: (local, remote.ip()),
             remote_mtu: remote_mtu.filter(|mtu| *mtu >= MIN_MTU).or(assumed),
             ipv6_prefix: extra.get(feature::IPV6_PREFIX).cloned(),
             implementation,
@@ -225,7 +221,7 @@ impl Neighbour {
 
     /// Returns the address family and encryption that determine the length of sleeve's headers.
     pub(crate) fn headers(&self, sealed: bool) -> Headers {
-        let ipv6 = self.addrs.1.is_ipv6();
+        let ipv6 = self.path.remote.ip().is_ipv6();
         Headers { ipv6, sealed }
     }
 
@@ -238,7 +234,7 @@ impl Neighbour {
     fn overhead(&self) -> u32 {
         let esp = u32::from(self.is_encrypted()) * ESP_OVERHEAD
             + self.switch.esp_outer().map_or(0, |_| esp::UDP_OVERHEAD);
-        match self.addrs.1 {
+        match self.path.remote.ip() {
             IpAddr::V4(_) => OVERHEAD + esp,
             IpAddr::V6(_) => OVERHEAD_IPV6 + esp,
         }
@@ -326,7 +322,7 @@ impl Neighbour {
     pub(crate) fn sleeve_state(&self, local_mtu: u32) -> Option<PathState> {
         let sleeve = self.switch.sleeve()?;
         Some(PathState {
-            local: self.addrs.0,
+            local: self.path.local,
             remote: sleeve.remote(),
             limits: self.sleeve_limits(local_mtu)?,
             carrier: if self.switch.is_over_tcp() {
@@ -397,8 +393,8 @@ impl Neighbour {
         let (ifindex, vxlan_ifindex) = devices.unwrap_or_default();
         Some(FastPath {
             remote: path.remote(),
-            local: self.addrs.0,
-            port: self.port,
+            local: self.path.local,
+            port: self.path.remote.port(),
             ifindex,
             vxlan_ifindex,
             mtu: self.mtu(local_mtu),
@@ -452,6 +448,7 @@ impl Neighbour {
             overlay,
             is_direct: is_in_use.then(|| self.sends_directly()),
             is_over_tcp: self.switch.is_over_tcp() && !is_in_use,
+            needs_daemon: overlay == Some(Overlay::Sleeve) || self.switch.esp_outer().is_some(),
             detour: self.detour().filter(|_| is_in_use),
             failure,
             name: if is_fast { FASTDP } else { SLEEVE },

@@ -12,7 +12,8 @@ use weave_mesh::handshake::Features;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
-use crate::distant::{self, Distant, DistantStatus, FIRST_SESSION, LOW_TTLS, Sighting};
+use crate::distant::locator::{LOW_TTLS, Sighting};
+use crate::distant::{self, Distant, DistantStatus, FIRST_SESSION};
 use crate::esp::Message;
 use crate::forwarding::Forwarding;
 use crate::heartbeat::{self, ReceivedHeartbeat};
@@ -176,7 +177,7 @@ impl Paths {
     /// Returns the addresses at which neighbours see this host, if they are not its own.
     #[must_use]
     pub fn translated_addresses(&self) -> BTreeSet<SocketAddr> {
-        self.distant.translated().collect()
+        self.distant.locator.translated().collect()
     }
 
     /// Returns whether a neighbour knows nothing of distant peers, and so needs relays that decrypt.
@@ -317,7 +318,7 @@ impl Paths {
                 self.distant.on_sleeve(now, conn, event)
             }
             PathInput::Sleeve(conn, PathEvent::Probe(probe, from)) => self.on_probe(conn, probe, from),
-            PathInput::Addresses(addresses) => self.distant.addresses = addresses,
+            PathInput::Addresses(addresses) => self.distant.locator.addresses = addresses,
             PathInput::Sleeve(conn, PathEvent::TooBig { path_mtu }) => {
                 // The kernel believes any ICMP error, so only the route's own MTU is certain.
                 let route = self.neighbours.get(&conn).and_then(|n| n.route.as_ref());
@@ -505,7 +506,7 @@ impl Paths {
             Action::Stream(Step::Dial(ticket)) => {
                 let dial = neighbour
                     .dialled
-                    .map(|to| SleeveCommand::Dial(conn, neighbour.addrs.0, to, ticket));
+                    .map(|to| SleeveCommand::Dial(conn, neighbour.path.local, to, ticket));
                 dial.into_iter().for_each(|dial| self.sleeve(dial));
             }
             Action::Stream(step) => {
@@ -519,7 +520,7 @@ impl Paths {
                 (neighbour.sighting.seen, neighbour.sighting.routers, self.is_stale) =
                     (Some(seen), None, true);
                 // The replies show how many routers lie between this host and one beyond its NAT.
-                let is_translated = neighbour.is_encrypted() && seen.ip() != neighbour.addrs.0;
+                let is_translated = neighbour.is_encrypted() && seen.ip() != neighbour.path.local;
                 if let Some(to) = neighbour
                     .switch
                     .sleeve()
@@ -527,16 +528,8 @@ impl Paths {
                     .filter(|_| is_translated)
                 {
                     for ttl in LOW_TTLS {
-                        self.sleeve(SleeveCommand::Probe(
-                            conn,
-                            to,
-                            Probe {
-                                token: ttl.into(),
-                                is_reply: false,
-                                mtu: 0,
-                            },
-                            Some(ttl),
-                        ));
+                        let probe = Probe::request(ttl.into(), 0);
+                        self.sleeve(SleeveCommand::Probe(conn, to, probe, Some(ttl)));
                     }
                 }
             }

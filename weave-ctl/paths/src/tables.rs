@@ -124,8 +124,11 @@ impl Sources<'_> {
             Some(match neighbour.switch.overlay()? {
                 Overlay::Sleeve => NextHop::Sleeve(conn),
                 Overlay::Fastdp => NextHop::Vxlan {
-                    remote: SocketAddr::new(neighbour.switch.fastdp()?.remote(), neighbour.port),
-                    local: neighbour.addrs.0,
+                    remote: SocketAddr::new(
+                        neighbour.switch.fastdp()?.remote(),
+                        neighbour.path.remote.port(),
+                    ),
+                    local: neighbour.path.local,
                     mtu: u16::try_from(vxlan_mtu(neighbour)).unwrap_or(u16::MAX),
                 },
             })

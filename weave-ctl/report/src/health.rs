@@ -87,6 +87,9 @@ pub struct Remote {
     /// Whether sleeve's frames go over TCP.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_over_tcp: bool,
+    /// Whether frames pass only while the daemon runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_daemon: bool,
     /// Reason why the fast path is not in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<String>,

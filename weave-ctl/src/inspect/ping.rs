@@ -345,7 +345,7 @@ impl<'a> Ping<'a> {
         match (self.survey.hosts.iter().find(has), silent) {
             (None, Some(host)) if host.why != Silence::WeaveNet => {
                 let what = format!("the host {} {}", host.name, host.why);
-                match self.refusal().filter(|_| host.why == Silence::Unreachable) {
+                match self.refusal().filter(|_| host.why != Silence::NoAnswer) {
                     Some(refusal) => Err(Fault {
                         what: format!("{what}; {}", refusal.what),
                         ..refusal

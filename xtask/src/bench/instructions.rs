@@ -12,10 +12,10 @@ use anyhow::{Result, ensure};
 use weave_tests::lab::{Options, Plan, netns};
 use weave_tests::netkit::{interface, wait_linked};
 use weave_tests::process::LIMIT;
-use xtask::build::programs;
 use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 use super::paths;
+use crate::released::ensure_release_build_as_root;
 
 /// Number of times that each exchange is measured.
 const REPEATS: usize = 301;
@@ -27,70 +27,87 @@ pub struct Arguments {
     /// Debian's kernel to boot; netkit needs 6.12 or newest
     #[arg(long, default_value = "6.12")]
     kernel: Kernel,
+    /// Count only the encrypted paths
+    #[arg(long)]
+    encrypted: bool,
     #[arg(long, hide = true)]
     inside: bool,
+    #[arg(long, hide = true)]
+    built: bool,
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.inside {
-        return table();
+        println!(
+            "| path | UDP packet, 64 B | TCP round trip, 64 B | TCP, 60 kB and its ACK |\n|---|---|---|---|"
+        );
+        return if arguments.encrypted {
+            encrypted()
+        } else {
+            plain().and_then(|()| encrypted())
+        };
+    } else if !ensure_release_build_as_root(arguments.built)? {
+        return Ok(());
     }
     let current_exe = quote(&std::env::current_exe()?.to_string_lossy());
-    crate::setup::run(crate::setup::Detail::Changes)?;
-    programs()?;
-    let mut machine = Machine::emulate(&Guest::prepare(arguments.kernel, Arch::HOST)?, None)?;
-    let command = format!("{current_exe} bench instructions --inside");
+    let mut machine = Machine::emulate(&Guest::prepare(arguments.kernel, Arch::HOST)?, None, true)?;
+    // On a real host udev loads the module.
+    let only = if arguments.encrypted { "--encrypted" } else { "" };
+    let command = format!("modprobe -q aesni_intel; {current_exe} bench instructions --inside {only}");
     let status = machine.stream(&command, Duration::from_secs(3600), |line| println!("{line}"))?;
     ensure!(status == 0, "the measurement has failed");
     Ok(())
 }
 
-fn table() -> Result<()> {
-    println!(
-        "| path | UDP packet, 64 B | TCP round trip, 64 B | TCP, 60 kB and its ACK |\n|---|---|---|---|"
-    );
-    let plan = || Plan::mesh(2).without_firewall();
+fn plan() -> Plan {
+    Plan::mesh(2).without_firewall()
+}
+
+fn plain() -> Result<()> {
     let plain = plan().build("count-plain")?;
     let (first, second) = (plain.host(1)?, plain.host(2)?);
     row("native", first.netns(), second.netns(), second.address())?;
     let (from, to, address) = paths::kernel_tunnel(&plain)?;
     row("kernel vxlan", from.netns(), to.netns(), address.into())?;
     plain.remove()?;
-    // Hosts that encrypt all traffic do not use netkit. A trusted subnet that contains no host enables netkit, while
-    // everything is still encrypted.
-    let encrypted = Options::new()
-        .password("correct horse battery staple")
-        .arg("--trusted-subnets=192.0.2.0/24");
-    for (options, is_encrypted) in [(Options::new(), false), (encrypted, true)] {
-        for options in [options.clone().arg("--no-netkit"), options] {
-            let lab = plan().options(options).build("count-weave")?;
-            lab.launch_all(&[])?;
-            let (first, second) = (lab.host(1)?, lab.host(2)?);
-            let (from, _) = first.attached("from")?;
-            first.wait_connection_to(second, &["established", "fastdp"])?;
-            second.wait_connection_to(first, &["established", "fastdp"])?;
-            let targets = match is_encrypted {
-                true => vec![("weave with ESP", second)],
-                false => vec![("weave", second), ("weave on one host", first)],
-            };
-            for (name, host) in targets {
-                let (to, address) = host.attached("to")?;
-                if first.weave(&["status"])?.ok()?.contains("Attach: tcx") {
-                    wait_linked(first, &from)?;
-                    wait_linked(host, &to)?;
-                }
-                from.wait_ping(address)?;
-                row(
-                    &format!("{name}, {}", interface(&from)?.0),
-                    from.netns(),
-                    to.netns(),
-                    address.into(),
-                )?;
-            }
-            lab.remove()?;
-        }
+    for options in [Options::new().arg("--no-netkit"), Options::new()] {
+        weave(options, "fastdp", &[("weave", 2), ("weave on one host", 1)])?;
     }
     Ok(())
+}
+
+fn encrypted() -> Result<()> {
+    let options = || Options::new().password(super::PASSWORD);
+    weave(options().arg("--no-esp"), "sleeve", &[("sleeve with AES-GCM", 2)])?;
+    weave(options(), "fastdp", &[("ESP", 2)])?;
+    crate::shell::run(std::process::Command::new("modprobe").arg("esp4_offload"))?;
+    weave(options(), "fastdp", &[("ESP with esp4_offload", 2)])
+}
+
+/// Prints a row for each target: its name, and the number of its host.
+fn weave(options: Options, overlay: &str, targets: &[(&str, usize)]) -> Result<()> {
+    let lab = plan().options(options).build("count-weave")?;
+    lab.launch_all(&[])?;
+    let (first, second) = (lab.host(1)?, lab.host(2)?);
+    let (from, _) = first.attached("from")?;
+    first.wait_connection_to(second, &["established", overlay])?;
+    second.wait_connection_to(first, &["established", overlay])?;
+    for (name, number) in targets {
+        let host = lab.host(*number)?;
+        let (to, address) = host.attached("to")?;
+        if first.weave(&["status"])?.ok()?.contains("Attach: tcx") {
+            wait_linked(first, &from)?;
+            wait_linked(host, &to)?;
+        }
+        from.wait_ping(address)?;
+        row(
+            &format!("{name}, {}", interface(&from)?.0),
+            from.netns(),
+            to.netns(),
+            address.into(),
+        )?;
+    }
+    lab.remove()
 }
 
 /// Measures the path between two network namespaces, and prints its row.

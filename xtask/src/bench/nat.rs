@@ -1,5 +1,5 @@
 //! `cargo xtask bench nat`: puts weave and Nebula through the same NAT routers, and reports for each pair of hosts whether it
-//! gets a direct path, how soon, and its throughput.
+//! gets a direct path, how soon, its throughput, and for how long a new public address interrupts it.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde_json::json;
 use weave_tests::endpoints::answered;
-use weave_tests::lab::{Host, Lab, Options, Place, Plan, netns};
-use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::lab::{Host, Internet, Lab, Options, Place, Plan, netns};
+use weave_tests::process::{Background, LIMIT, wait_for, wait_for_without_backoff};
 
 use super::measure::{Path, Times};
 use super::{PASSWORD, paths, rivals};
@@ -26,7 +26,7 @@ const PAIRS: [[Place; 2]; 7] = [
     [Place::Filtering, Place::NoUdp],
 ];
 /// Time for which a pair may look for a direct path.
-const PATIENCE: Duration = Duration::from_secs(8);
+const PATIENCE: Duration = Duration::from_secs(12);
 /// A path is direct if this many pings are answered while the relay receives less than one of them.
 const PINGS: usize = 5;
 const PING_BYTES: u64 = 1000;
@@ -42,16 +42,19 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     println!(
-        "{}\n| hosts | weave | Nebula |\n|---|---|---|",
+        "{}\n| hosts | weave | Nebula | Nebula without its relay |\n|---|---|---|---|",
         rivals::download()?
     );
+    let programs: [fn(&Lab, &Internet<'_>) -> _; 3] = [
+        weave,
+        |lab, internet| nebula(lab, internet, true),
+        |lab, internet| nebula(lab, internet, false),
+    ];
     for [one, two] in PAIRS {
-        let cells = [weave as fn(&Lab) -> _, nebula].map(|program| {
-            let lab =
-                paths::for_benchmark(Plan::mesh(3).options(Options::new().ipv4_only().password(PASSWORD)))
-                    .build("bench-nat")?;
-            lab.internet(&[Place::Public, one, two])?;
-            program(&lab)
+        let cells = programs.map(|program| {
+            let plan = Plan::mesh(3).options(Options::new().ipv4_only().password(PASSWORD));
+            let lab = paths::for_benchmark(plan).build("bench-nat")?;
+            program(&lab, &lab.internet(&[Place::Public, one, two])?)
         });
         let cells = cells.into_iter().collect::<Result<Vec<String>>>()?;
         println!("| {one:?}, {two:?} | {} |", cells.join(" | "));
@@ -59,7 +62,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn weave(lab: &Lab) -> Result<String> {
+fn weave(lab: &Lab, internet: &Internet<'_>) -> Result<String> {
     let [relay, left, right] = [lab.host(1)?, lab.host(2)?, lab.host(3)?];
     relay.launch(&[])?;
     left.launch(&["198.51.1.2"])?;
@@ -75,11 +78,17 @@ fn weave(lab: &Lab) -> Result<String> {
             Ok((host.report()?.router.unicast_routes.len() == 3).then_some(()))
         })?;
     }
-    measure(relay, from.netns(), to.netns(), Ipv4Addr::new(10, 32, 9, 3))
+    measure(
+        lab,
+        internet,
+        [from.netns(), to.netns()],
+        Ipv4Addr::new(10, 32, 9, 3),
+    )
 }
 
-/// Nebula's addresses are on the hosts, so its packets pass no container's interface.
-fn nebula(lab: &Lab) -> Result<String> {
+/// Nebula's addresses are on the hosts, so its packets pass no container's interface. A pair that has reached the relay first
+/// may stay there, so it is also measured without one.
+fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String> {
     let (relay, cert) = (lab.host(1)?, rivals::program("nebula-cert"));
     let ca = relay.run_dir().with_file_name("ca").display().to_string();
     relay.sh(&format!(
@@ -96,8 +105,8 @@ fn nebula(lab: &Lab) -> Result<String> {
             "pki": {"ca": format!("{ca}.crt"), "cert": format!("{files}.crt"), "key": format!("{files}.key")},
             "static_host_map": {"10.77.0.1": ["198.51.1.2:4242"]},
             "lighthouse": {"am_lighthouse": number == 1, "hosts": first},
-            "relay": {"am_relay": number == 1, "relays": first},
-            "punchy": {"punch": true, "respond": true},
+            "relay": {"am_relay": number == 1, "relays": first, "use_relays": has_relay},
+            "punchy": {"punch": true, "respond": true, "delay": "100ms", "respond_delay": "1s"},
             "listen": {"host": "0.0.0.0", "port": 4242},
             "tun": {"dev": "nebula"},
             "firewall": {"outbound": all, "inbound": all},
@@ -114,16 +123,13 @@ fn nebula(lab: &Lab) -> Result<String> {
         Ok(daemon)
     };
     let _daemons = (1..).zip(lab.hosts()).map(start).collect::<Result<Vec<_>>>()?;
-    measure(
-        relay,
-        lab.host(2)?.netns(),
-        lab.host(3)?.netns(),
-        Ipv4Addr::new(10, 77, 0, 3),
-    )
+    let ends = [lab.host(2)?.netns(), lab.host(3)?.netns()];
+    measure(lab, internet, ends, Ipv4Addr::new(10, 77, 0, 3))
 }
 
 /// Sends the first packets between two network namespaces, and describes their path.
-fn measure(relay: &Host, from: &str, to: &str, address: Ipv4Addr) -> Result<String> {
+fn measure(lab: &Lab, internet: &Internet<'_>, [from, to]: [&str; 2], address: Ipv4Addr) -> Result<String> {
+    let relay = lab.host(1)?;
     let received = || -> Result<u64> {
         let devices = netns::inside(relay.netns(), || {
             Ok(fs::read_to_string("/proc/thread-self/net/dev")?)
@@ -156,7 +162,6 @@ fn measure(relay: &Host, from: &str, to: &str, address: Ipv4Addr) -> Result<Stri
             window = now;
         }
     }
-    drop(pings);
     let path = match direct {
         Some(time) => format!("direct within {} ms", time.as_millis()),
         None if window.0 > 0 => "relayed".to_owned(),
@@ -169,5 +174,13 @@ fn measure(relay: &Host, from: &str, to: &str, address: Ipv4Addr) -> Result<Stri
             ..Times::PUBLISHED
         },
     )?;
-    Ok(format!("{path}, {rate:.2} Gb/s"))
+    internet.renumber(lab.host(2)?, 3)?;
+    let (start, before) = (Instant::now(), answered(&pings.printed()?).len());
+    let back = wait_for_without_backoff("answers at the new address", PATIENCE, || {
+        Ok((answered(&pings.printed()?).len() > before + PINGS).then(|| start.elapsed()))
+    });
+    let gap = back.map_or(format!("over {} s", PATIENCE.as_secs()), |time| {
+        format!("{:.1} s", time.as_secs_f64())
+    });
+    Ok(format!("{path}; {rate:.2} Gb/s; {gap}"))
 }

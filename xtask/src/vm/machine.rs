@@ -75,16 +75,18 @@ impl Machine {
                 Err(error) => println!("  KVM does not work: {error:#}"),
             }
         }
-        Self::emulate(guest, cable)
+        Self::emulate(guest, cable, false)
     }
 
-    /// Boots a machine with one emulated processor, also if the host has KVM.
+    /// Boots a machine with one emulated processor, also if the host has KVM. `has_aes`: it has all instructions that
+    /// can be emulated, which is slower.
     ///
     /// # Errors
     /// As [`Machine::boot`].
-    pub fn emulate(guest: &Guest, cable: Option<&UnixStream>) -> Result<Self> {
+    pub fn emulate(guest: &Guest, cable: Option<&UnixStream>, has_aes: bool) -> Result<Self> {
         println!("  booting Linux {} in emulation", guest.release);
         let model = match guest.arch {
+            _ if has_aes => "max",
             Arch::Amd64 => "qemu64,+rdrand",
             Arch::Arm64 => "cortex-a57",
         };

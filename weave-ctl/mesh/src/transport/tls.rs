@@ -199,7 +199,7 @@ async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFail
     serde_json::from_slice(frame.body()).map_err(|_| HandshakeFailure::Hello)
 }
 
-/// What the remote has turned out to be.
+/// Role of the remote, as the handshake has shown it.
 pub(super) enum Remote {
     /// Member, with its key and its admissions.
     Member(PublicKey, Vec<String>),

@@ -127,9 +127,10 @@ impl Direct {
     }
 
     /// Allows a new search at once, because this host has another address.
-    pub(crate) fn resume(&mut self, now: Now) {
+    pub(crate) fn resume(&mut self, now: Now) -> Vec<Action> {
         (self.paused_until, self.failures) = (now, 0);
         self.wake(now);
+        Vec::new()
     }
 
     /// Handles the first frame since the latest probe or [`Action::Changed`].

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::message::Turn;
+use super::message::{Location, Turn};
 use super::*;
 use crate::mtu::Mtu;
 
@@ -27,7 +27,7 @@ fn host(number: usize, seed: u8) -> Distant {
         inherited: BTreeMap::new(),
     };
     let mut host = Distant::new(&config, &SessionKey::new([seed; 32]), false);
-    host.addresses = vec![address(number).ip()];
+    host.locator.addresses = vec![address(number).ip()];
     host
 }
 
@@ -151,6 +151,27 @@ fn a_member_cannot_aim_many_probes_at_an_address() {
     assert!(pair.strays.iter().all(|to| to.ip() == victim(1).ip()));
     assert!((1..20).contains(&pair.strays.len()), "{}", pair.strays.len());
     assert_eq!(pair.direct(), [None; 2]);
+}
+
+#[test]
+fn addresses_that_a_member_has_named_are_forgotten() {
+    let mut pair = Pair::new();
+    pair.run(5);
+    for round in 0..=255 {
+        let addresses = Vec::from_iter((1..9).map(|last| SocketAddr::from(([100, 64, round, last], 9))));
+        pair.deliver((
+            0,
+            Message::Candidates(
+                Turn::Go,
+                Location {
+                    addresses,
+                    nat: Nat::None,
+                },
+            ),
+        ));
+        pair.run(1);
+    }
+    assert!((8..200).contains(&pair.hosts[0].unproved.len()));
 }
 
 proptest! {

@@ -34,6 +34,7 @@ pub enum SpecialFrame {
         /// Overlay MTU under test, in bytes.
         mtu: u16,
     },
+    /// Test of an address, or the reply.
     Probe(Probe),
 }
 
@@ -48,16 +49,23 @@ pub struct Probe {
 }
 
 impl Probe {
-    pub(crate) fn reply(token: u64) -> Self {
+    pub(crate) fn request(token: u64, mtu: u16) -> Self {
         Self {
             token,
+            is_reply: false,
+            mtu,
+        }
+    }
+
+    pub(crate) fn reply(token: u64) -> Self {
+        Self {
             is_reply: true,
-            mtu: 0,
+            ..Self::request(token, 0)
         }
     }
 }
 
-/// What carries the frames of a connection. Special frames always go in UDP.
+/// Carrier of the frames of a connection. Special frames always go in UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
     Udp,

@@ -75,7 +75,7 @@ function services() {
 
 function hosts() {
   const nodes = new Map(), edges = new Map(), rank = ['direct', 'stack', 'relayed', 'sleeve', 'down'];
-  const silence = { unreachable: 'not reachable', no_answer: 'no answer', weave_net: 'Weave Net' };
+  const silence = { unreachable: 'not reachable', no_connection: 'not reachable', no_answer: 'no answer', weave_net: 'Weave Net' };
   for (const host of [...data.hosts, ...data.silent]) {
     const own = data.containers.filter(container => container.host === host.name), findings = host.findings ?? [];
     const tone = host.why ? (host.why === 'weave_net' ? 'warning' : 'down') : findings[0]?.severity ?? '';

@@ -1,0 +1,111 @@
+//! Place of this host in the network: its own addresses, and those at which its neighbours see it (wire.md 14.4).
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use weave_types::socket_address::is_link_local;
+
+use super::direct::MAX_CANDIDATES;
+use super::message::{Location, Nat};
+
+/// TTLs that a packet may have which opens this host's routers: it passes one, two or three of them.
+pub(crate) const LOW_TTLS: [u8; 3] = [2, 3, 4];
+/// Maximum number of candidates that are addresses of NAT routers.
+const MAX_TRANSLATED: usize = 2;
+
+/// A neighbour's observation of this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Sighting {
+    /// Address of this host in the connection.
+    pub(crate) local: IpAddr,
+    /// Source of this host's UDP packets when they arrive; `None` while they do not.
+    pub(crate) seen: Option<SocketAddr>,
+    /// Number of routers on the way, if there are few.
+    pub(crate) routers: Option<u8>,
+}
+
+/// All that this host knows about its place.
+#[derive(Default)]
+pub(crate) struct Locator {
+    /// UDP port of sleeve.
+    pub(super) port: u16,
+    /// See [`Nat::Hidden`].
+    pub(super) is_hidden: bool,
+    /// Addresses of this host on interfaces that lead to other hosts.
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(super) sightings: Vec<Sighting>,
+}
+
+impl Locator {
+    /// Returns the addresses at which neighbours see this host through NAT.
+    pub(crate) fn translated(&self) -> impl Iterator<Item = SocketAddr> {
+        let all = self.sightings.iter();
+        all.filter_map(|one| one.seen.filter(|seen| seen.ip() != one.local))
+    }
+
+    fn own(&self) -> impl Iterator<Item = IpAddr> {
+        let in_use = self.sightings.iter().map(|one| one.local);
+        in_use.chain(self.addresses.iter().copied())
+    }
+
+    pub(super) fn nat(&self) -> Nat {
+        match () {
+            () if self.is_hidden => Nat::Hidden,
+            () if self.translated().any(|seen| seen.port() != self.port) => Nat::RandomPorts,
+            () if self.translated().next().is_some() => Nat::SamePort,
+            () if self.sightings.iter().any(|one| one.seen.is_some()) => Nat::None,
+            () => Nat::NoUdp,
+        }
+    }
+
+    /// Returns what this host tells a distant peer.
+    pub(super) fn location(&self) -> Location {
+        let with_port = |ip| SocketAddr::new(ip, self.port);
+        let mut addresses = distinct(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
+        addresses.sort_by_key(|address| !is_private(address.ip()));
+        // A router that has changed the port only because another of its hosts uses it may keep it for the next destination.
+        let guesses = self.translated().map(|seen| with_port(seen.ip()));
+        addresses.extend(distinct(self.translated().chain(guesses), MAX_TRANSLATED));
+        addresses.retain(|_| !self.is_hidden);
+        Location {
+            addresses,
+            nat: self.nat(),
+        }
+    }
+
+    /// Returns whether this host sends probes to an address that a peer has named.
+    pub(super) fn may_probe(&self, address: &SocketAddr) -> bool {
+        !self.is_hidden && is_reachable(address) && self.own().all(|own| own != address.ip())
+    }
+
+    /// Returns the TTL of a packet that passes this host's routers, but not the last one before a neighbour beyond them.
+    pub(super) fn low_ttl(&self) -> u8 {
+        let [lowest, .., highest] = LOW_TTLS;
+        let routers = self.sightings.iter().filter_map(|one| one.routers).min();
+        routers.unwrap_or(highest).max(lowest)
+    }
+}
+
+/// Returns the first `limit` different addresses that another host could reach.
+fn distinct(addresses: impl Iterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
+    let mut known = BTreeSet::new();
+    addresses
+        .filter(|one| is_reachable(one) && known.insert(*one))
+        .take(limit)
+        .collect()
+}
+
+/// Returns whether an address can be that of one other host.
+fn is_reachable(address: &SocketAddr) -> bool {
+    let ip = address.ip();
+    let is_special =
+        ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST;
+    !is_special && !is_link_local(ip) && ip == ip.to_canonical() && address.port() != 0
+}
+
+fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private(),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}

@@ -1,0 +1,91 @@
+//! Session with a distant peer: a key that no relay knows, and the connection of sleeve that uses it (wire.md 14.2).
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use weave_mesh::ConnId;
+use weave_mesh::crypto::{KeyPair, Password, SessionKey};
+use weave_mesh::roster::Hex;
+use weave_types::name::PeerName;
+
+use super::message::{Public, Terms};
+use crate::mtu::MIN_MTU;
+use crate::sleeve::headers::Headers;
+use crate::sleeve::{self, Carrier, Limits, PathState, SleeveConnection};
+
+/// UDP payload that fits every path that carries IPv6, in bytes.
+const NARROW_PAYLOAD: u16 = 1232;
+
+pub(super) struct Session {
+    pub(super) conn: ConnId,
+    pub(super) ours: Terms,
+    pub(super) theirs: Terms,
+}
+
+/// Returns what stands in place of the sender's name in the packets of one direction.
+fn label(from: Public, to: Public) -> Option<PeerName> {
+    let mut hash = Hex::<6>::hash_of(&[from.0, to.0].concat()).0;
+    // No label may look like ESP.
+    hash[0] &= 0x7f;
+    PeerName::from_bytes(&hash)
+}
+
+impl Session {
+    /// Derives the key. `pair` is that of [`Self::ours`]. Returns `None` if the peer's terms are of no use.
+    pub(super) fn connection(
+        &self,
+        remote: PeerName,
+        pair: &KeyPair,
+        has_offered: bool,
+    ) -> Option<SleeveConnection> {
+        let Self { conn, ours, theirs } = *self;
+        // Whoever can send gossip knows the password, so it would add nothing.
+        let key = SessionKey::derive(pair, theirs.key.0, &Password::default()).ok();
+        Some(SleeveConnection {
+            conn,
+            remote,
+            session: Some(sleeve::Session {
+                key: key.filter(|_| u32::from(theirs.mtu) >= MIN_MTU)?,
+                outbound: has_offered,
+                aes_gcm: ours.aes && theirs.aes,
+            }),
+            labels: Some((label(ours.key, theirs.key)?, label(theirs.key, ours.key)?)),
+            strict_source: true,
+            ecn: true,
+        })
+    }
+
+    /// Returns the overlay MTU of the pair, in bytes.
+    pub(super) fn mtu(&self) -> u16 {
+        self.ours.mtu.min(self.theirs.mtu)
+    }
+
+    /// Returns what sleeve's threads need. Containers have the same MTU on every carrier.
+    pub(super) fn state(&self, path: Option<(SocketAddr, bool)>) -> PathState {
+        let headers = Headers {
+            ipv6: path.is_some_and(|(to, _)| to.is_ipv6()),
+            sealed: true,
+        };
+        let full = self
+            .mtu()
+            .saturating_add(headers.mtu_overhead() - headers.ip_udp());
+        let (carrier, max_payload) = match path {
+            Some((_, true)) => (Carrier::Udp, full),
+            Some((_, false)) => (Carrier::Narrow, full.min(NARROW_PAYLOAD)),
+            None => (Carrier::Relay, full),
+        };
+        PathState {
+            local: if headers.ipv6 {
+                Ipv6Addr::UNSPECIFIED.into()
+            } else {
+                Ipv4Addr::UNSPECIFIED.into()
+            },
+            remote: path.map(|(to, _)| to),
+            limits: Limits {
+                mtu: self.mtu(),
+                max_payload,
+                fragmentation: false,
+            },
+            carrier,
+        }
+    }
+}
