@@ -322,13 +322,41 @@ pub(crate) fn disable_device_offloads(netns: &str, device: &str) -> Result<()> {
     netns::inside(netns, || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         for command in [ETHTOOL_STXCSUM, ETHTOOL_STSO, ETHTOOL_SGSO] {
-            ethtool_off(&socket, device, command)
+            ethtool_set(&socket, device, command, false)
                 .with_context(|| format!("cannot switch offloads of {device} off"))?;
         }
         Ok(())
     })
 }
 
+impl Lab {
+    /// Makes the hosts get single packets, and join them as they do behind a network card (GRO). A veth pair otherwise passes
+    /// a packet of 64 kB on as a whole.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub fn segment_on_the_link(&self) -> Result<()> {
+        let set = |netns: &str, device: &str, command, is_on| {
+            netns::inside(netns, || {
+                Ok(ethtool_set(
+                    &UdpSocket::bind("0.0.0.0:0")?,
+                    device,
+                    command,
+                    is_on,
+                )?)
+            })
+        };
+        for host in self.hosts() {
+            let port = format!("p{}-0", host.number());
+            netns::ip(&["-n", &self.underlay(), "link", "set", &port, "gso_max_segs", "1"])?;
+            set(&self.underlay(), &port, ETHTOOL_STSO, false)?;
+            set(host.netns(), "eth0", ETHTOOL_SGRO, true)?;
+        }
+        Ok(())
+    }
+}
+
+const ETHTOOL_SGRO: u32 = 0x2c;
 const ETHTOOL_STXCSUM: u32 = 0x17;
 const ETHTOOL_STSO: u32 = 0x1f;
 const ETHTOOL_SGSO: u32 = 0x24;
@@ -339,8 +367,11 @@ struct EthtoolValue {
     data: u32,
 }
 
-fn ethtool_off(socket: &UdpSocket, device: &str, command: u32) -> std::io::Result<()> {
-    let mut value = EthtoolValue { command, data: 0 };
+fn ethtool_set(socket: &UdpSocket, device: &str, command: u32, is_on: bool) -> std::io::Result<()> {
+    let mut value = EthtoolValue {
+        command,
+        data: is_on.into(),
+    };
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request

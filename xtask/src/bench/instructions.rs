@@ -4,12 +4,12 @@
 //! One thread sends and receives, so that the machine never waits. Medians leave out interrupts and other processes.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use weave_tests::lab::{Options, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::netkit::{interface, wait_linked};
 use weave_tests::process::LIMIT;
 use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote};
@@ -71,43 +71,63 @@ fn plain() -> Result<()> {
     row("kernel vxlan", from.netns(), to.netns(), address.into())?;
     plain.remove()?;
     for options in [Options::new().arg("--no-netkit"), Options::new()] {
-        weave(options, "fastdp", &[("weave", 2), ("weave on one host", 1)])?;
+        weave(options, "fastdp", |lab, from| {
+            path("weave", from, lab.host(2)?)?;
+            path("weave on one host", from, lab.host(1)?)
+        })?;
     }
     Ok(())
 }
 
 fn encrypted() -> Result<()> {
     let options = || Options::new().password(super::PASSWORD);
-    weave(options().arg("--no-esp"), "sleeve", &[("sleeve with AES-GCM", 2)])?;
-    weave(options(), "fastdp", &[("ESP", 2)])?;
+    let both_links = |name: &'static str| {
+        move |lab: &Lab, from: &Container| {
+            path(name, from, lab.host(2)?)?;
+            lab.segment_on_the_link()?;
+            path(&format!("{name}, segments and GRO"), from, lab.host(2)?)
+        }
+    };
+    weave(
+        options().arg("--no-esp"),
+        "sleeve",
+        both_links("sleeve with AES-GCM"),
+    )?;
+    weave(options(), "fastdp", both_links("ESP"))?;
     crate::shell::run(std::process::Command::new("modprobe").arg("esp4_offload"))?;
-    weave(options(), "fastdp", &[("ESP with esp4_offload", 2)])
+    weave(options(), "fastdp", both_links("ESP with esp4_offload"))
 }
 
-/// Prints a row for each target: its name, and the number of its host.
-fn weave(options: Options, overlay: &str, targets: &[(&str, usize)]) -> Result<()> {
+/// Launches two hosts, and calls `measure` with a container of the first once they use this overlay.
+fn weave(options: Options, overlay: &str, measure: impl Fn(&Lab, &Container) -> Result<()>) -> Result<()> {
     let lab = plan().options(options).build("count-weave")?;
     lab.launch_all(&[])?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
-    let (from, _) = first.attached("from")?;
     first.wait_connection_to(second, &["established", overlay])?;
     second.wait_connection_to(first, &["established", overlay])?;
-    for (name, number) in targets {
-        let host = lab.host(*number)?;
-        let (to, address) = host.attached("to")?;
-        if first.weave(&["status"])?.ok()?.contains("Attach: tcx") {
-            wait_linked(first, &from)?;
-            wait_linked(host, &to)?;
-        }
-        from.wait_ping(address)?;
-        row(
-            &format!("{name}, {}", interface(&from)?.0),
-            from.netns(),
-            to.netns(),
-            address.into(),
-        )?;
-    }
+    measure(&lab, &container(first, "from")?.0)?;
+    first.wait_connection_to(second, &["established", overlay])?;
     lab.remove()
+}
+
+fn container(host: &Host, name: &str) -> Result<(Container, Ipv4Addr)> {
+    let (container, address) = host.attached(name)?;
+    if host.weave(&["status"])?.ok()?.contains("Attach: tcx") {
+        wait_linked(host, &container)?;
+    }
+    Ok((container, address))
+}
+
+/// Prints the row of the path to a new container on a host.
+fn path(name: &str, from: &Container, host: &Host) -> Result<()> {
+    let (to, address) = container(host, &format!("to{}", name.len()))?;
+    from.wait_ping(address)?;
+    row(
+        &format!("{name}, {}", interface(from)?.0),
+        from.netns(),
+        to.netns(),
+        address.into(),
+    )
 }
 
 /// Measures the path between two network namespaces, and prints its row.
