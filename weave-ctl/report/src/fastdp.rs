@@ -82,10 +82,8 @@ impl FastDatapath {
 
 /// Returns the counters of dropped packets, without their prefix and without zeros.
 pub fn drops(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, u64)> {
-    counters
-        .iter()
-        .filter_map(|(name, count)| Some((name.strip_prefix(FastDatapath::DROP_PREFIX)?, *count)))
-        .filter(|(_, count)| *count > 0)
+    let counted = counters.iter().filter(|(_, count)| **count > 0);
+    counted.filter_map(|(name, count)| Some((name.strip_prefix(FastDatapath::DROP_PREFIX)?, *count)))
 }
 
 /// State of the Open vSwitch datapath.

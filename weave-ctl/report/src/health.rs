@@ -39,9 +39,7 @@ impl Process {
     /// Returns a text with the reason why nothing can be saved; `None` while the disk works.
     #[must_use]
     pub fn disk_failure(&self) -> Option<String> {
-        self.unsaved
-            .as_ref()
-            .map(|why| format!("nothing can be saved: {why}"))
+        Some(format!("nothing can be saved: {}", self.unsaved.as_ref()?))
     }
 
     /// Returns a text with the number and the time of restarts.

@@ -227,6 +227,20 @@ pub struct Router {
     pub translated_addresses: Vec<std::net::SocketAddr>,
 }
 
+impl Router {
+    /// Returns the connections whose neighbour is known.
+    pub fn remotes(&self) -> impl Iterator<Item = (&Connection, &Remote)> {
+        let connections = self.connections.iter();
+        connections.filter_map(|one| Some((one, one.remote.as_ref()?)))
+    }
+
+    /// Returns the connections whose latest attempt has failed.
+    pub fn attempts(&self) -> impl Iterator<Item = (&Connection, &Attempt)> {
+        let connections = self.connections.iter();
+        connections.filter_map(|one| Some((one, one.attempt.as_ref()?)))
+    }
+}
+
 /// Peer to which this host has a route, but no connection.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -339,19 +353,22 @@ impl Connection {
         format!("{encryption}{overlay:<6} {peer}")
     }
 
+    /// Returns an attribute that is a text.
+    #[must_use]
+    pub fn attr(&self, name: &str) -> Option<&str> {
+        self.attrs.as_ref()?.get(name)?.as_str()
+    }
+
     /// Returns the name of the overlay in use.
     #[must_use]
     pub fn overlay(&self) -> Option<&str> {
-        self.attrs.as_ref()?.get("name")?.as_str()
+        self.attr("name")
     }
 
     /// Returns whether frames skip this host's stack.
     #[must_use]
     pub fn is_direct(&self) -> bool {
-        self.attrs
-            .as_ref()
-            .and_then(|attrs| attrs.get("way"))
-            .is_some_and(|way| way == "direct")
+        self.attr("way") == Some("direct")
     }
 
     /// Returns the description of a failed attempt; `retry` is `None` if no further attempt follows.

@@ -2,7 +2,7 @@
 //! (docs/services.md).
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,20 @@ pub struct HostAddress {
     pub uses: Vec<String>,
     /// Description of who reaches containers through the address.
     pub admits: String,
+}
+
+impl HostAddress {
+    /// Returns whether this is the address, with any prefix length.
+    #[must_use]
+    pub fn is(&self, ip: IpAddr) -> bool {
+        self.address.starts_with(&format!("{ip}/"))
+    }
+
+    /// Returns whether [`Self::uses`] has this name.
+    #[must_use]
+    pub fn has_use(&self, name: &str) -> bool {
+        self.uses.iter().any(|own| own == name)
+    }
 }
 
 /// Exported, imported or routed port.
@@ -64,14 +78,10 @@ impl TargetStatus {
 impl ServiceStatus {
     /// Returns one line for each error and each target that is down.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        let down = self
-            .targets
-            .iter()
-            .filter_map(|target| Some(format!("{} is down: {}", target.title(), target.down.as_ref()?)));
-        self.errors
-            .iter()
-            .cloned()
-            .chain(down)
-            .map(|problem| format!("{} {}: {problem}", self.kind, self.listen))
+        let down =
+            |target: &TargetStatus| Some(format!("{} is down: {}", target.title(), target.down.as_ref()?));
+        let errors = self.errors.iter().cloned();
+        let problems = errors.chain(self.targets.iter().filter_map(down));
+        problems.map(|problem| format!("{} {}: {problem}", self.kind, self.listen))
     }
 }

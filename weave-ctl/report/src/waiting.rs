@@ -1,5 +1,7 @@
 //! Reason why requests for addresses wait, for every way of attaching a container.
 
+use std::collections::BTreeSet;
+
 use crate::{Ipam, Report};
 
 /// Advice for a host that has lost its data, until it has an address ring.
@@ -25,75 +27,50 @@ impl Report {
         let ipam = self.ipam.as_ref().unwrap_or(&none);
         let undivided = "the address range is not divided yet";
         let unreachable = ipam.entries.iter().filter(|entry| !entry.is_known_peer);
-        let mut unreachable: Vec<&str> = unreachable
-            .map(|entry| {
-                if entry.nickname.is_empty() {
-                    &*entry.peer
-                } else {
-                    &entry.nickname
-                }
-            })
-            .collect();
-        unreachable.sort_unstable();
-        unreachable.dedup();
-        let (reason, needs_peer) = match (&ipam.paxos, ipam.pending_claims.first()) {
-            _ if self
-                .process
-                .iter()
-                .flat_map(|process| &process.trouble)
-                .any(|one| one == DATA_LOST) =>
-            {
-                (format!("this host has no address ring. {DATA_LOST}"), true)
-            }
+        let names = unreachable.map(|entry| match entry.nickname.as_str() {
+            "" => entry.peer.as_str(),
+            nickname => nickname,
+        });
+        let names = BTreeSet::from_iter(names);
+        let unreachable = Vec::from_iter(names.iter().copied()).join(", ");
+        let mut troubles = self.process.iter().flat_map(|process| &process.trouble);
+        let has_lost_data = troubles.any(|one| one == DATA_LOST);
+        let vote = ipam.paxos.as_ref().filter(|paxos| paxos.elector);
+        let vote = vote.map(|paxos| (paxos.quorum, paxos.known_nodes));
+        let claim = ipam.pending_claims.first().filter(|_| ipam.paxos.is_none());
+        let for_peer = |reason: String| (reason, true);
+        let for_now = |reason: String| (reason, false);
+        let (reason, needs_peer) = match (vote, claim) {
+            _ if has_lost_data => for_peer(format!("this host has no address ring. {DATA_LOST}")),
             // The vote has no quorum until it begins.
-            (Some(paxos), _) if paxos.elector && paxos.quorum == 0 => (
-                format!("{undivided}: the vote on that waits for the other hosts"),
-                true,
-            ),
-            (Some(paxos), _) if paxos.elector && paxos.known_nodes < paxos.quorum => {
-                let (quorum, known) = (paxos.quorum, paxos.known_nodes);
-                (
-                    format!(
-                        "{undivided}: {quorum} hosts must agree on that, and only {known} can be reached"
-                    ),
-                    true,
-                )
+            (Some((0, _)), _) => for_peer(format!("{undivided}: the vote on that waits for the other hosts")),
+            (Some((quorum, known)), _) if known < quorum => for_peer(format!(
+                "{undivided}: {quorum} hosts must agree on that, and only {known} can be reached"
+            )),
+            (Some(_), _) => for_now("the hosts are dividing the address range".to_owned()),
+            _ if ipam.entries.is_empty() => {
+                for_peer(format!("{undivided}, or no peer has told this host how"))
             }
-            (Some(paxos), _) if paxos.elector => {
-                ("the hosts are dividing the address range".to_owned(), false)
-            }
-            _ if ipam.entries.is_empty() => (format!("{undivided}, or no peer has told this host how"), true),
-            _ if ipam.entries.iter().all(|entry| !entry.is_known_peer) => (
-                format!(
-                    "all addresses belong to hosts that cannot be reached: {}",
-                    unreachable.join(", ")
-                ),
-                true,
-            ),
-            (None, Some(claim)) if ipam.pending_allocates.is_empty() => (
-                format!("the host that owns {} has not handed it over", claim.cidr.addr),
-                false,
-            ),
+            _ if ipam.entries.iter().all(|entry| !entry.is_known_peer) => for_peer(format!(
+                "all addresses belong to hosts that cannot be reached: {unreachable}"
+            )),
+            (_, Some(claim)) if ipam.pending_allocates.is_empty() => for_now(format!(
+                "the host that owns {} has not handed it over",
+                claim.cidr.addr
+            )),
             _ if ipam.pending_allocates.is_empty() => {
-                ("addresses are free, but another step is slow".to_owned(), false)
+                for_now("addresses are free, but another step is slow".to_owned())
             }
-            _ if unreachable.is_empty() => ("no address of the subnet is free".to_owned(), false),
-            _ => (
-                format!(
-                    "no address of the subnet is free, except perhaps on hosts that cannot be reached: {}",
-                    unreachable.join(", ")
-                ),
-                false,
-            ),
+            _ if names.is_empty() => for_now("no address of the subnet is free".to_owned()),
+            _ => for_now(format!(
+                "no address of the subnet is free, except perhaps on hosts that cannot be reached: {unreachable}"
+            )),
         };
-        let mut connections = self.router.connections.iter().filter(|_| needs_peer);
-        let failed =
-            connections.find_map(|one| Some(format!(" ({}: {})", one.address, one.attempt.as_ref()?.error)));
+        let failed = self.router.attempts().next().filter(|_| needs_peer);
+        let failed = failed.map(|(one, attempt)| format!(" ({}: {})", one.address, attempt.error));
+        let failed = failed.unwrap_or_default();
         Wait {
-            reason: format!(
-                "{reason}{}; 'weave doctor' says what to do",
-                failed.unwrap_or_default()
-            ),
+            reason: format!("{reason}{failed}; 'weave doctor' says what to do"),
             // Hosts that are connected may soon decide without the missing ones.
             needs_peer: needs_peer && self.router.peers.len() <= 1,
         }

@@ -75,12 +75,8 @@ impl Range {
 
 impl fmt::Display for Range {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}-{}",
-            Ipv4Addr::from(self.start),
-            Ipv4Addr::from(self.end.wrapping_sub(1))
-        )
+        let [first, last] = [self.start, self.end.wrapping_sub(1)].map(Ipv4Addr::from);
+        write!(f, "{first}-{last}")
     }
 }
 
@@ -129,11 +125,8 @@ impl Cidr {
     #[must_use]
     pub fn range(self) -> Range {
         let start = self.network().addr;
-        let end = u64::from(start) + self.size();
-        Range {
-            start,
-            end: u32::try_from(end).unwrap_or(u32::MAX),
-        }
+        let end = u32::try_from(u64::from(start) + self.size()).unwrap_or(u32::MAX);
+        Range { start, end }
     }
 
     /// Returns all addresses of the network except the first and the last, which are never allocated.
@@ -171,14 +164,8 @@ impl FromStr for Cidr {
 
     /// Parses `A.B.C.D/L` and keeps the host bits.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match network(text) {
-            Some(IpNetwork::V4(found)) => Ok(Self {
-                addr: found.ip().into(),
-                prefix_len: found.prefix(),
-            }),
-            Some(IpNetwork::V6(_)) => Err(CidrError::NotIpv4(text.to_owned())),
-            None => Err(CidrError::Syntax(text.to_owned())),
-        }
+        let found = ipv4(&[parse(text)?]).next();
+        found.ok_or_else(|| CidrError::NotIpv4(text.to_owned()))
     }
 }
 

@@ -1,9 +1,15 @@
-//! Atomic replacement of small state files.
+//! Reading and atomic replacement of small state files.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::{fs, io};
+
+/// Reads a file in JSON; `None` if it is missing or damaged.
+#[must_use]
+pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
 
 /// Replaces a file, so that readers see either the old or the new content. The content is first written to the same
 /// path with the extension `new`. It is not flushed to disk, and may be lost in a power failure.

@@ -24,12 +24,10 @@ impl FromStr for Hostname {
     fn from_str(text: &str) -> Result<Self, InvalidHostname> {
         let name = text.strip_suffix('.').unwrap_or(text);
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let is_label = |label: &str| (1..=MAX_LABEL).contains(&label.len());
         let reason = if !name.chars().all(is_allowed) {
             "it may have only letters, digits, '-', '_' and dots"
-        } else if !name
-            .split('.')
-            .all(|label| (1..=MAX_LABEL).contains(&label.len()))
-        {
+        } else if !name.split('.').all(is_label) {
             "each part between dots must have 1 to 63 characters"
         } else if name.len() > MAX_NAME {
             "it may have at most 253 characters, with its domain"

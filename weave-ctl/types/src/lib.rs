@@ -22,5 +22,15 @@ pub mod usable;
 /// Version of this program, as displayed and as sent to peers.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// Parses a boolean like Go's `strconv.ParseBool`.
+#[must_use]
+pub fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
 /// Time since an arbitrary start, supplied by the caller of a state machine.
 pub type Now = std::time::Duration;

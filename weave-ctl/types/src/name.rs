@@ -127,10 +127,7 @@ impl ShortId {
     /// Creates an ID; `None` above 4095 (wire.md 12.12: such an ID is treated as absent).
     #[must_use]
     pub fn new(number: u64) -> Option<Self> {
-        u16::try_from(number)
-            .ok()
-            .filter(|n| usize::from(*n) < Self::COUNT)
-            .map(Self)
+        (number < Self::COUNT as u64).then_some(Self(number as u16))
     }
 
     /// Returns the number, 0 to 4095.

@@ -9,18 +9,9 @@ use std::os::fd::AsRawFd;
 /// # Errors
 /// Returns the error of `setsockopt`.
 pub fn set(socket: &impl AsRawFd, level: i32, option: i32, value: i32) -> io::Result<()> {
-    let length = size_of::<i32>() as libc::socklen_t;
+    let (fd, length) = (socket.as_raw_fd(), size_of::<i32>() as libc::socklen_t);
     // SAFETY: the descriptor is open and `value` is readable for `length` bytes.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            level,
-            option,
-            std::ptr::from_ref(&value).cast(),
-            length,
-        )
-    };
-    match result {
+    match unsafe { libc::setsockopt(fd, level, option, (&raw const value).cast(), length) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
@@ -41,20 +32,14 @@ pub fn set_freebind(socket: &impl AsRawFd) -> io::Result<()> {
 /// # Errors
 /// Returns the error of `setsockopt`.
 pub fn set_df(socket: &impl AsRawFd, local: IpAddr, df: bool) -> io::Result<()> {
-    if local.is_ipv4() {
-        let discover = if df {
-            libc::IP_PMTUDISC_PROBE
-        } else {
-            libc::IP_PMTUDISC_DONT
-        };
-        return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, discover);
-    }
-    let discover = if df {
-        libc::IPV6_PMTUDISC_PROBE
-    } else {
-        libc::IPV6_PMTUDISC_DONT
+    let (ipv4, ipv6) = match df {
+        true => (libc::IP_PMTUDISC_PROBE, libc::IPV6_PMTUDISC_PROBE),
+        false => (libc::IP_PMTUDISC_DONT, libc::IPV6_PMTUDISC_DONT),
     };
-    set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, discover)?;
+    if local.is_ipv4() {
+        return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, ipv4);
+    }
+    set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, ipv6)?;
     set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, df.into())
 }
 

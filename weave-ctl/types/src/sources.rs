@@ -65,12 +65,10 @@ impl FromStr for Sources {
         let sources = match text {
             "none" => Self::None,
             "any" => Self::Any,
-            _ => Self::Networks(
-                text.split(',')
-                    .map(str::trim)
-                    .map(network)
-                    .collect::<Result<_, _>>()?,
-            ),
+            _ => {
+                let networks = text.split(',').map(str::trim).map(network);
+                Self::Networks(networks.collect::<Result<_, _>>()?)
+            }
         };
         (sources.to_string().len() <= MAX_TEXT)
             .then_some(sources)
@@ -130,11 +128,8 @@ impl Sources {
     #[must_use]
     pub fn ranges(&self, given: &BTreeSet<IpAddr>) -> Vec<RangeInclusive<IpAddr>> {
         let unspecified = IpNetwork::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let dhcp = self
-            .networks()
-            .iter()
-            .any(IpNetwork::is_ipv4)
-            .then_some(&unspecified);
+        let has_ipv4 = self.networks().iter().any(IpNetwork::is_ipv4);
+        let dhcp = has_ipv4.then_some(&unspecified);
         let mut ranges = Vec::new();
         for network in self.networks().iter().chain(dhcp) {
             let address = |bits: u128| match network {
@@ -144,18 +139,12 @@ impl Sources {
             let (first, last) = (bits(network.network()), bits(network.broadcast()));
             let mut add = |start: Option<u128>, end: Option<u128>| {
                 if let Some((start, end)) = start.zip(end).filter(|(start, end)| start <= end) {
-                    ranges.push((
-                        (start, end) == (first, last),
-                        end - start,
-                        address(start)..=address(end),
-                    ));
+                    let is_whole = (start, end) == (first, last);
+                    ranges.push((is_whole, end - start, address(start)..=address(end)));
                 }
             };
             let mut start = Some(first);
-            for hole in given
-                .range(address(first)..=address(last))
-                .map(|hole| bits(*hole))
-            {
+            for hole in given.range(address(first)..=address(last)).copied().map(bits) {
                 add(start, hole.checked_sub(1));
                 start = hole.checked_add(1);
             }

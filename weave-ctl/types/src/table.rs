@@ -24,18 +24,14 @@ pub fn render_within<const N: usize>(
     }
     let shortened = |cell: &str, width: usize| match cell.chars().count() {
         length if length <= width => cell.to_owned(),
-        length => String::from_iter(
-            cell.chars()
-                .take(width / 2)
-                .chain(['…'])
-                .chain(cell.chars().skip(length - (width - 1) / 2)),
-        ),
+        length => {
+            let end = cell.chars().skip(length - (width - 1) / 2);
+            cell.chars().take(width / 2).chain(['…']).chain(end).collect()
+        }
     };
     let line = |row: &[String; N]| {
-        let cells = row
-            .iter()
-            .zip(widths)
-            .map(|(cell, width)| format!("{:<width$}  ", shortened(cell, width)));
+        let cells = row.iter().zip(widths);
+        let cells = cells.map(|(cell, width)| format!("{:<width$}  ", shortened(cell, width)));
         format!("{}\n", cells.collect::<String>().trim_end())
     };
     rows.iter().map(line).collect()

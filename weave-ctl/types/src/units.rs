@@ -11,15 +11,12 @@ pub fn bytes(n: u64) -> String {
     }
     #[allow(clippy::cast_precision_loss)] // at most four digits are shown
     let mut size = n as f64 / 1024.0;
-    let mut units = UNITS.iter();
-    let mut unit = units.next();
-    while size >= 1023.5
-        && let Some(next) = units.next()
-    {
-        size /= 1024.0;
-        unit = Some(next);
+    let mut unit = UNITS[0];
+    for next in &UNITS[1..] {
+        if size >= 1023.5 {
+            (size, unit) = (size / 1024.0, next);
+        }
     }
-    let unit = unit.copied().unwrap_or_default();
     if size < 9.95 {
         format!("{size:.1} {unit}")
     } else {
@@ -48,11 +45,8 @@ pub fn duration(seconds: u64) -> String {
         (seconds / 60 % 60, 'm'),
         (seconds % 60, 's'),
     ];
-    let text: String = parts
-        .into_iter()
-        .filter(|(n, _)| *n > 0)
-        .map(|(n, unit)| format!("{n}{unit}"))
-        .collect();
+    let shown = parts.into_iter().filter(|(n, _)| *n > 0);
+    let text: String = shown.map(|(n, unit)| format!("{n}{unit}")).collect();
     if text.is_empty() { "0s".to_owned() } else { text }
 }
 

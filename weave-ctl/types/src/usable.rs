@@ -61,11 +61,8 @@ pub fn interface_address(given: IpNetwork) -> Checked {
     let why = "it is the address of the subnet itself; give an address in it, or net:SUBNET for any of them";
     refuse_if(reserves && given.ip() == given.network(), given, why)?;
     let why = "it is the broadcast address of the subnet; give another address in it";
-    refuse_if(
-        reserves && given.is_ipv4() && given.ip() == given.broadcast(),
-        given,
-        why,
-    )
+    let is_broadcast = given.is_ipv4() && given.ip() == given.broadcast();
+    refuse_if(reserves && is_broadcast, given, why)
 }
 
 /// Checks an address for a name in WeaveDNS. A name may stand for a multicast group, or for a loopback address.
@@ -102,11 +99,8 @@ pub fn listener(text: &str) -> Checked {
 /// Checks the MTU of a container's interface, in bytes; 0 stands for that of the bridge.
 pub fn mtu(bytes: u32) -> Checked {
     let why = "an Ethernet interface carries 68 to 65535 bytes";
-    refuse_if(
-        !matches!(bytes, 0 | 68..=65535),
-        format_args!("the MTU {bytes}"),
-        why,
-    )
+    let is_valid = matches!(bytes, 0 | 68..=65535);
+    refuse_if(!is_valid, format_args!("the MTU {bytes}"), why)
 }
 
 /// Checks the time after which something is repeated.
